@@ -1,6 +1,6 @@
-# Postgres with wal2json, for whoever wants that plugin instead of pgoutput.
+# Postgres with wal2json, for use instead of pgoutput.
 FROM postgres:17
-# The newest minor is wanted.
+# Unpinned, to get the latest minor release.
 # hadolint ignore=DL3008
 RUN apt-get update \
     && apt-get install -y --no-install-recommends postgresql-17-wal2json \

@@ -1,4 +1,4 @@
-# Every setting of docs/settings.md can stand here. After a change:
+# Any setting in docs/settings.md can go here. After a change:
 # kubectl rollout restart deployment/walferry
 apiVersion: v1
 kind: ConfigMap

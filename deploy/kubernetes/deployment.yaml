@@ -1,4 +1,4 @@
-# Two relays: one publishes, the other stands by and takes over when the first one ends.
+# Two relays: the leader publishes, and the standby takes over when it exits.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -9,7 +9,7 @@ spec:
   selector:
     matchLabels: {app: walferry}
   strategy:
-    # A new relay stands by before an old one is stopped.
+    # A new relay is ready as a standby before an old one is stopped.
     rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
   template:
     metadata:
@@ -31,10 +31,10 @@ spec:
             matchLabels: {app: walferry}
       containers:
         - name: relay
-          image: walferry # the name under which you have pushed it
+          image: walferry # replace with your image
           envFrom:
             - configMapRef: {name: walferry}
-            # CDC_KAFKA__SASL__PASSWORD and the like, where Kafka wants a login.
+            # CDC_KAFKA__SASL__PASSWORD and other secret settings.
             - secretRef: {name: walferry-settings, optional: true}
           ports:
             - {name: http, containerPort: 8080}
@@ -56,7 +56,7 @@ spec:
             - {name: secrets, mountPath: /run/secrets/walferry, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:
-        # As a file the password may change while the relay runs.
+        # A mounted password can be rotated without a restart.
         - name: secrets
           secret: {secretName: walferry, defaultMode: 0440}
         # A resnapshot keeps the ids of published events here.

@@ -4,7 +4,7 @@ metadata:
   name: walferry
 spec:
   maxUnavailable: 1
-  # While Kafka is away no relay is ready: that must not keep a node from being drained.
+  # No relay is ready during a broker outage, and that must not block node drains.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels: {app: walferry}

@@ -1,5 +1,5 @@
-# Runs another command with the relay's settings: write it into `args`, with --yes where
-# it would ask ([prune, --keep, 7d, --yes]), then
+# Runs a one-off command with the relay's settings. Put it into `args`, with --yes if it
+# asks for confirmation ([prune, --keep, 7d, --yes]), then
 # kubectl create -f deploy/kubernetes/command/job.yaml
 apiVersion: batch/v1
 kind: Job
@@ -20,7 +20,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: cdc
-          image: walferry # the name under which you have pushed it
+          image: walferry # replace with your image
           args: [check]
           envFrom:
             - configMapRef: {name: walferry}

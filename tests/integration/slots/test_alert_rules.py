@@ -211,9 +211,9 @@ def test_an_alert_says_which_slot_where_how_much_and_what_to_do(
     alert = {
         "exp_labels": alarm | {"severity": "warning", "instance": INSTANCE},
         "exp_annotations": {
-            "summary": "Slot orders has a consumer that is far behind",
+            "summary": "Slot orders has a lagging consumer",
             "description": "Slot orders (logical, database shop) at watch:9187 has a"
-            " consumer that is far behind (2GiB). slots why orders names the cause.",
+            " lagging consumer (2GiB). slots why orders shows the cause.",
             "runbook": "docs/runbook.md#walferryslotlag",
         },
     }
