@@ -103,7 +103,7 @@ class RequirementMissing(CdcError):
     kind = "requirement"
     section = "something-that-the-relay-needs-is-missing"
     exit_code = ExitCode.REQUIREMENT
-    hint = "run `cdc check` for every requirement with its remedy"
+    hint = "run `cdc check` to see each unmet requirement and its fix"
 
 
 class OperatorNeeded(CdcError):

@@ -95,7 +95,7 @@ class RelayMetrics:
             ),
             (
                 "walferry_oldest_unacked_seconds",
-                "Age of the oldest commit that waits for acknowledgement; 0 if none",
+                "Age of the oldest unacknowledged commit; 0 if none",
                 self.oldest_unacked_s,
             ),
         ):
@@ -110,8 +110,8 @@ class RelayMetrics:
         )
         self._outage = gauge(
             "walferry_outage_seconds",
-            "How long the slot was missing: rows that were inserted and deleted again"
-            " in that time are not published. 0 if it never was, or once accepted",
+            "How long the slot was missing: rows that were both inserted and deleted in"
+            " that time are not published. 0 if it never was, or once accepted",
         )
         self._parked = gauge(
             "walferry_parked_events",

@@ -173,8 +173,8 @@ class Alarms:
         finding = Finding(
             Kind.READING_FAILED,
             READING_FAILED.level(failing_s, was),
-            f"slots cannot be read for {show_seconds(failing_s)}: {reason}",
-            "WAL retention is not monitored meanwhile: check that the server is up",
+            f"the slots have been unreadable for {show_seconds(failing_s)}: {reason}",
+            "check that the server is up; until then, WAL retention is not monitored",
         )
         change = self._raise((_SERVER, finding.kind), finding, None, now)
         return () if change is None else (change,)
@@ -250,11 +250,11 @@ def _missing(name: str, before: Slot) -> Finding:
         Kind.MISSING,
         Level.WARNING,
         f"dropped; its consumer had confirmed {before.position or 'nothing'}",
-        "what was committed since is not kept. If this was unintended: "
+        "later changes are not retained. If the drop was unintended: "
         + (
             RESNAPSHOT
             if before.is_walferry
-            else f"`slots create {name}`, then copy the data to the consumer again"
+            else f"`slots create {name}`, then take a new snapshot for the consumer"
         ),
     )
 
@@ -265,12 +265,12 @@ def _missing_named(
     if name in relay_slots or (before is not None and before.is_walferry):
         remedy = f"{RESNAPSHOT}; for a relay that has never run, `cdc init`"
     else:
-        remedy = "recreate it, then copy the data to the consumer again"
+        remedy = "recreate it, then take a new snapshot for the consumer"
     last = f"; last seen at {before.position}" if before and before.position else ""
     return Finding(
         Kind.MISSING,
         Level.CRITICAL,
-        f"does not exist{last}: what is committed now is not kept",
+        f"does not exist{last}: new changes are not retained",
         f"{remedy}; or stop watching it",
     )
 
@@ -279,11 +279,11 @@ def _replaced(before: Slot, now: Slot) -> Finding:
     return Finding(
         Kind.REPLACED,
         Level.WARNING,
-        "dropped and recreated: what was committed between"
-        f" {before.position or 'its beginning'} and {now.position or 'now'} is not kept"
-        " for its consumer",
-        "nothing, if `cdc resnapshot` made it; otherwise `cdc check` names the commands"
-        " to choose from"
+        "dropped and recreated: its consumer has missed the changes between"
+        f" {before.position or 'its beginning'} and {now.position or 'now'}",
+        "no action is needed if `cdc resnapshot` recreated it; otherwise `cdc check`"
+        " lists the recovery options"
         if before.is_walferry
-        else "compare the consumer's data with the source, and copy what is missing",
+        else "compare the consumer's data with the source, and backfill what is"
+        " missing",
     )

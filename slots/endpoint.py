@@ -57,7 +57,7 @@ def parse_listen(text: str) -> tuple[str, int]:
     if not colon or not port.isascii() or not port.isdigit():
         raise BadListenAddress(f"{text!r} is not a listen address")
     if int(port) >= _PORT_LIMIT:
-        raise BadListenAddress(f"port {port} in {text!r} is beyond {_PORT_LIMIT - 1}")
+        raise BadListenAddress(f"port {port} in {text!r} is above {_PORT_LIMIT - 1}")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:
@@ -174,7 +174,7 @@ class Endpoint:
             return _reply(400, "not an HTTP request\n")
         verb, path = match[1], match[2].decode("latin-1")
         if verb not in {b"GET", b"HEAD"}:
-            return _reply(405, "only GET\n")
+            return _reply(405, "only GET and HEAD are allowed\n")
         reply = self._answer(path)
         end = reply.index(b"\r\n\r\n") + 4
         return reply[:end] if verb == b"HEAD" else reply

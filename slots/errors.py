@@ -55,7 +55,7 @@ class ServerUnavailable(SlotError):
 
     section = "postgres-cannot-be-reached"
     retryable = True
-    hint = "check host, port and firewall, and that the server runs"
+    hint = "check host, port and firewall, and that the server is running"
 
 
 class ServerRefused(SlotError):
@@ -79,7 +79,7 @@ class QueryInterrupted(ServerRefused):
 
     section = "postgres-cannot-be-reached"
     retryable = True
-    hint = "see who holds locks on the outbox (pg_locks, pg_blocking_pids), try again"
+    hint = "check for locks on the outbox (pg_locks, pg_blocking_pids), then try again"
 
 
 class DatabaseMissing(ServerRefused):
@@ -126,7 +126,7 @@ class SlotNotReady(SlotError):
     """The slot's creation waited for open transactions for too long."""
 
     section = "another-process-uses-the-slot"
-    hint = "end the transactions that `slots why` names, then try again"
+    hint = "end the transactions that `slots why` lists, then try again"
 
 
 class SlotBusy(SlotError):

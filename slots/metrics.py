@@ -66,7 +66,7 @@ class SlotMetrics(Collector):
             return
         text = "1 if the last poll of the slots succeeded, else 0"
         yield GaugeMetricFamily("walferry_slots_poll_success", text, self._success)
-        text = "1 for each alarm that is raised; alarms of the server have no slot name"
+        text = "1 for each active alarm; server-wide alarms have no slot name"
         alarms = _family("alarm", text, "alarm", "level")
         for alarm in self._alarms:
             labels = (alarm.slot_name, alarm.slot_type, alarm.database)
@@ -83,7 +83,7 @@ class SlotMetrics(Collector):
                 if value is not None:
                     family.add_metric(_labels(one.slot), value)
             yield family
-        text = "1 for the status of the WAL that the slot needs, 0 for the others"
+        text = "1 for the slot's current wal_status, 0 for the others"
         family = _family("wal_status", text, "wal_status")
         for slot in (one.slot for one in self._slots if one.slot.wal_status):
             for status in WalStatus:
@@ -95,7 +95,7 @@ class SlotMetrics(Collector):
 _MEASURES: Final[tuple[tuple[str, str, Callable[[Diagnosis], float | None]], ...]] = (
     (
         "retained_bytes",
-        "WAL that the server keeps for the slot",
+        "WAL retained for the slot",
         lambda one: one.retained_bytes,
     ),
     (
@@ -105,12 +105,12 @@ _MEASURES: Final[tuple[tuple[str, str, Callable[[Diagnosis], float | None]], ...
     ),
     (
         "transaction_gap_bytes",
-        "WAL that is confirmed, and kept because of open write transactions",
+        "Confirmed WAL that is still retained for open write transactions",
         lambda one: one.gap_bytes,
     ),
     (
         "safe_bytes",
-        "WAL that can be written before the slot is in danger; absent without a limit",
+        "WAL headroom before the slot reaches its limit; absent without a limit",
         lambda one: one.slot.safe_wal_bytes,
     ),
     (
@@ -120,12 +120,12 @@ _MEASURES: Final[tuple[tuple[str, str, Callable[[Diagnosis], float | None]], ...
     ),
     (
         "catalog_xmin_age_transactions",
-        "Age of the oldest catalog rows that VACUUM keeps for the slot",
+        "Age of the slot's catalog_xmin, which holds back VACUUM",
         lambda one: None if one.slot.is_lost else one.slot.catalog_xmin_age,
     ),
     (
         "time_to_loss_seconds",
-        "Time until the slot reaches its limit at the present rate; else absent",
+        "Forecast time until the slot reaches its limit; absent if there is none",
         lambda one: one.time_to_loss_s,
     ),
 )

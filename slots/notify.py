@@ -169,7 +169,7 @@ class Webhook:
         except urllib.error.HTTPError as exc:
             exc.close()
             may_pass = exc.code == _TOO_MANY or exc.code >= _SERVERS_FAULT
-            return f"answered {exc.code}", may_pass
+            return f"HTTP status {exc.code}", may_pass
         except urllib.error.URLError as exc:
             return type(exc.reason).__name__, True
         except Exception as exc:  # noqa: BLE001 - whatever a server may answer

@@ -171,7 +171,7 @@ def slots_page(
     level = max((one.level for one in alarms), default=Level.OK)
     reason = ""
     if view is None:
-        sentence = "Looking at the slots"
+        sentence = "Querying the slots"
     elif view.reading is None:
         # One failed reading is no alarm yet, but there is nothing else to show.
         level = max(level, Level.WARNING)
@@ -290,8 +290,8 @@ def _reader(found: Diagnosis) -> str:
     if slot.is_lost:
         return "lost"
     if slot.active:
-        return f"read by {describe_consumer(slot)}"
-    return "nobody reads from it" + (
+        return f"in use by {describe_consumer(slot)}"
+    return "inactive" + (
         "" if inactive_s is None else f" for {show_seconds(inactive_s)}"
     )
 
@@ -302,7 +302,7 @@ def _kept(found: Diagnosis, kept: Curve) -> Figure:
     if gap:
         note += f", {show_bytes(gap)} for open transactions"
     value = show_bytes(found.retained_bytes)
-    return Figure(label="WAL kept", value=value, note=note, curve=kept)
+    return Figure(label="WAL retained", value=value, note=note, curve=kept)
 
 
 def _limit(found: Diagnosis) -> Figure:
@@ -324,8 +324,8 @@ def _end(found: Diagnosis) -> Figure:
     if found.budget is None:
         value = "unknown"
     elif seconds is None or seconds > _FAR_S:
-        value = "not in sight"
+        value = "not expected"
     else:
         value = f"in {show_seconds(seconds)}" if seconds else "now"
         note = f"growing by {show_rate(growth)}" if growth and growth > 0 else ""
-    return Figure(label="Budget used up", value=value, note=note)
+    return Figure(label="Limit reached", value=value, note=note)

@@ -38,7 +38,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         message = " ".join(str(exc).split()) or type(exc).__name__
         is_usage = isinstance(exc, UsageError)
         if not is_usage and not options.dsn:
-            message += "; name the database by --dsn or in the variable DATABASE_URL"
+            message += "; select the database with --dsn or DATABASE_URL"
         sys.stderr.write(f"error: {message}\n")
         return 2 if is_usage else 1
     sys.stdout.write(f"{written}\n")
@@ -90,7 +90,9 @@ def _prune(options: argparse.Namespace) -> str:
     elif find_spec("psycopg2"):
         deleted = _with_psycopg2(dsn, arguments)
     else:
-        raise UsageError("no driver is installed here: pip install 'psycopg[binary]'")
+        raise UsageError(
+            "no Postgres driver is installed: pip install 'psycopg[binary]'"
+        )
     return f"{deleted} ids deleted"
 
 

@@ -142,8 +142,8 @@ def _problems(message: Message, properties: Mapping[str, Any]) -> Iterator[str]:
     """Say what RabbitMQ or the relay would refuse."""
     if "user_id" in properties:
         yield (
-            "RabbitMQ compares its property user_id with the user that publishes, and"
-            " that is the relay: leave it out"
+            "RabbitMQ validates the user_id property against the publishing user, which"
+            " is the relay's: omit it"
         )
     texts = {name: properties.get(name, "") for name in _TEXTS}
     texts |= {"exchange": message.exchange, "routing_key": message.routing_key}
@@ -152,16 +152,16 @@ def _problems(message: Message, properties: Mapping[str, Any]) -> Iterator[str]:
             isinstance(text, (int, float))
             or len(str(text).encode(errors="replace")) > _MOST_BYTES
         ):
-            yield f"{name} has to be a text of up to 255 bytes, and is {text!r:.40}"
+            yield f"{name} must be a string of up to 255 bytes, not {text!r:.40}"
     if "/" in message.exchange:
         yield f"an exchange name with a / is not supported: {message.exchange!r}"
     for name, allowed in _NUMBERS.items():
         number = properties.get(name, 0)
         if type(number) is not int or number not in allowed:
-            yield f"{name} has to be from 0 to {allowed[-1]}, and is {number!r}"
+            yield f"{name} must be from 0 to {allowed[-1]}, not {number!r}"
     expiration = str(properties.get("expiration", 0))
     if not expiration.isdecimal() or int(expiration) > MOST_MS:
-        yield f"expiration has to be from 0 to {MOST_MS} ms, and is {expiration}"
+        yield f"expiration must be from 0 to {MOST_MS} ms, not {expiration}"
     yield from _unfit(properties.get("headers", {}))
 
 

@@ -56,8 +56,8 @@ def outbox_row(
     about = _name(aggregate_type, "aggregate type")
     if _IN_A_TOPIC.fullmatch(about) is None:
         raise UsageError(
-            f"the aggregate type is {about!r:.80}, and becomes a part of the topic: use"
-            " letters from a to z, digits, and . _ - only"
+            f"the aggregate type is {about!r:.80}, but it becomes part of the topic"
+            " name: use only ASCII letters, digits and . _ -"
         )
     carried = trace_headers() | dict(headers or {})
     return OutboxRow(
@@ -89,7 +89,7 @@ def _jsonb(value: object, what: str) -> str | None:
 def _name(value: object, what: str) -> str:
     """Return a name or a number as text."""
     if value is None or isinstance(value, (bytes, bytearray, memoryview)):
-        raise UsageError(f"the {what} is {value!r}, and has to be text or a number")
+        raise UsageError(f"the {what} is {value!r}, but must be a string or a number")
     # A driver may take the name of an Enum for it, and str() that of its class, too.
     text = str(value.value if isinstance(value, Enum) else value)
     check_text(text, f"the {what}")

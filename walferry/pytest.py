@@ -37,8 +37,8 @@ def outbox_connection(request: pytest.FixtureRequest) -> Any:
         request.getfixturevalue("db")  # of pytest-django
     except pytest.FixtureLookupError:
         pytest.fail(
-            "the fixture outbox needs one named outbox_connection, which returns the"
-            " connection or session that the test uses: write it into conftest.py",
+            "the outbox fixture needs a fixture named outbox_connection that returns"
+            " the test's connection or session: define it in conftest.py",
             pytrace=False,
         )
     from django.db import connection

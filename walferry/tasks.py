@@ -121,8 +121,8 @@ def _open_in_django(using: str | None) -> Any:
     if len(is_open) > 1:
         names = " and ".join(sorted(connection.alias for connection in is_open))
         raise UsageError(
-            f"transactions are open in {names}: say which one the task belongs to, by"
-            f' "with tasks_in(using={is_open[0].alias!r}):"'
+            f'transactions are open in {names}: choose one for the task, using "with'
+            f' tasks_in(using={is_open[0].alias!r}):"'
         )
     return is_open[0] if is_open else None
 

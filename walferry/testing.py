@@ -88,6 +88,7 @@ def _only(event_type: str, key: object, payload: object, table: str) -> Steps[Em
     if len(fitting) != 1:
         listed = "".join(f"\n  {event}" for event in found) or " nothing"
         raise AssertionError(
-            f"{len(fitting)} events {event_type!r} fit, not 1. In the outbox:{listed}"
+            f"expected 1 matching {event_type!r} event, found {len(fitting)}. In the"
+            f" outbox:{listed}"
         )
     return fitting[0]

@@ -20,8 +20,8 @@ _WITHHELD: Final = {
     "skipped": "are skipped: cdc parked list --skipped",
     "discarded": "were discarded, and are omitted",
     "pending": "are left to the relay, which has yet to stream them",
-    "absent": "are not in the outbox, and may have been pruned; the log names them",
-    "rejected": "are rejected, or blocked by an earlier event; the log names them",
+    "absent": "are not in the outbox, and may have been pruned; the log lists them",
+    "rejected": "are rejected, or blocked by an earlier event; the log lists them",
 }
 
 
@@ -75,9 +75,9 @@ def report_lines(report: Report) -> list[str]:
     ]
     if report.begins_at is None:
         return lines
-    lines.append(f"slot {plan.position.slot} begins at {report.begins_at}")
+    lines.append(f"slot {plan.position.slot} starts at {report.begins_at}")
     if report.outage is not None:
-        lines += [f"not brought back: {report.outage.text}", report.outage.remedy]
+        lines += [f"not recovered: {report.outage.text}", report.outage.remedy]
     return lines
 
 

@@ -29,7 +29,7 @@ STATES: Final[Mapping[str, str]] = {
 """Sentences for the event ``state``; one that is empty is not shown."""
 
 _TRIED_AGAIN: Final = "{reason}; retrying in {retry_in_s}"
-_TOPIC: Final = "Events wait: {trouble}"
+_TOPIC: Final = "Delivery delayed: {trouble}"
 
 SENTENCES: Final[Mapping[str, str]] = {
     # The run

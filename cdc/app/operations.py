@@ -36,7 +36,7 @@ async def prune_once(
         raise OperatorNeeded(f"{exc}; nothing is deleted", hint=hint) from exc
     if known is None or known.horizon is None:
         raise RequirementMissing(
-            f"no horizon is stored for relay {config.name}: nothing is certainly"
+            f"no horizon is stored for relay {config.name}: no row is known to be"
             " acknowledged",
             hint="let the relay run for a while; with JSON lines on stdout nothing"
             " is stored",

@@ -57,12 +57,12 @@ def _last_event(position: Position) -> str:
 def _window(found: SourceMismatch) -> str:
     end_lsn = found.position.end_lsn
     if not found.is_same_history:
-        return "unknown: positions of another history cannot be compared"
+        return "unknown: the server's WAL history differs, so LSNs cannot be compared"
     if found.cause is MismatchCause.PUBLICATION:
-        return f"what committed after {whole_until(found.position)}"
+        return f"events committed after {whole_until(found.position)}"
     if found.cause is MismatchCause.MOVED and found.goes_on_at is not None:
-        return f"what committed between {end_lsn} and {found.goes_on_at}"
-    return f"what committed after {end_lsn}"
+        return f"events committed between {end_lsn} and {found.goes_on_at}"
+    return f"events committed after {end_lsn}"
 
 
 def _written(found: SourceMismatch, now_ms: int) -> str:

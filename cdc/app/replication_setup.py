@@ -144,7 +144,7 @@ async def _judged_missing(
     return failure(
         missing.name,
         missing.detail,
-        "`cdc init` for a relay that has never run; for any other one `cdc resnapshot`",
+        "`cdc init` for a relay that has never run; otherwise `cdc resnapshot`",
     )
 
 
@@ -153,7 +153,7 @@ def _slot_gone(config: RelayConfig, known: Position) -> SlotGone | WrongSource:
         return WrongSource(config.name, stored="polling", configured="slot")
     return SlotGone(
         f"slot {config.source.slot} is gone, and relay {config.name} was at"
-        f" {known.end_lsn}: a new slot would skip what was committed since",
+        f" {known.end_lsn}: a new slot would skip the events committed since",
         cause=MismatchCause.DROPPED,
         position=known,
     )
@@ -175,8 +175,8 @@ async def _agreement(config: RelayConfig, positions: PositionStore) -> CheckResu
             name,
             f"relay {config.name} stopped at the transaction that commits at"
             f" {known.failed.commit_lsn}, and has not passed it since",
-            "its log names the reason, and the commands to choose from; `cdc run` says"
-            " it again",
+            "see its log for the reason and the recovery options, or rerun `cdc run` to"
+            " print them",
         )
     return ok(name, f"relay {config.name} is at {known.end_lsn}; the server agrees")
 
@@ -187,4 +187,8 @@ async def _first_start(state: RelayState, name: str) -> CheckResult:
         tables = (await require(state.connection, state.config.source)).tables
         if left_out := await state.left_out(tables):
             return warning(name, left_out, f"start the relay; {REMEDY}")
-    return ok(name, f"no position of relay {state.config.name} yet: a first start")
+    return ok(
+        name,
+        f"relay {state.config.name} has no stored position yet: this is its first"
+        " start",
+    )

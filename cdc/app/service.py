@@ -261,7 +261,7 @@ class Service:
             found.append(Finding(*finding))
         if parked:
             text = f"{parked} events are parked because they cannot be delivered"
-            remedy = "`cdc parked` says why, and what to type"
+            remedy = "`cdc parked` shows the reasons and the next steps"
             found.append(Finding(Kind.PARKED, Level.WARNING, text, remedy))
         return found
 
@@ -279,11 +279,14 @@ class Service:
         elif waits_s > UNREADY_AFTER_S:
             reason = f"the sink has not answered for {waits_s:.0f} s"
         elif session and session.standby_notice:
-            reason = f"the server waits for a standby: {session.standby_notice}"
+            reason = f"the server is waiting for a standby: {session.standby_notice}"
         else:
             return True, "streaming"
         if self._metrics.window_full_s() > _FULL_S:
-            reason = f"the window is full (CDC_WINDOW__BYTES), nothing flows: {reason}"
+            reason = (
+                "the window is full (CDC_WINDOW__BYTES), so reading is paused:"
+                f" {reason}"
+            )
         return False, reason
 
     def status(self) -> dict[str, object]:

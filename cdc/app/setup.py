@@ -84,7 +84,7 @@ def with_queues(sink: Sink) -> Sink:
     """Return the sink; raise SettingsError if ``--queue`` does not apply to it."""
     if not sink.has_queues:
         raise SettingsError(
-            "--queue: this output has no queues",
+            "--queue: this sink has no queues",
             hint="omit it; it is for CDC_SINK=rabbitmq without CDC_RABBITMQ__STREAM",
         )
     return sink

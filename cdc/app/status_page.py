@@ -33,16 +33,16 @@ if TYPE_CHECKING:
 
 SENTENCES: Final[Mapping[State, str]] = {
     State.STARTING: "Starting",
-    State.WAITING: "Waiting for its turn",
-    State.STANDBY: "Standing by: another relay publishes, this one can take over",
+    State.WAITING: "Waiting for the slot or the leader lock",
+    State.STANDBY: "Standing by: another relay is the leader",
     State.STREAMING: "Events are published as they are committed",
-    State.RETRYING: "Nothing is published; the relay keeps retrying",
-    State.STUCK: "Events wait: Postgres keeps failing at one transaction",
+    State.RETRYING: "Publishing is interrupted; the relay keeps retrying",
+    State.STUCK: "Stuck: Postgres cannot decode a transaction",
     State.DRAINING: "Stopping",
     State.RESNAPSHOT: "Publishing rows from the table",
-    State.SLOT_LOST: "Nothing is published until you decide",
-    State.POSITION_MISMATCH: "Nothing is published until you decide",
-    State.PARKED: "Nothing is published until you decide",
+    State.SLOT_LOST: "Publishing is paused until an operator intervenes",
+    State.POSITION_MISMATCH: "Publishing is paused until an operator intervenes",
+    State.PARKED: "Publishing is paused until an operator intervenes",
     State.STOPPED: "Stopped",
 }
 
@@ -52,8 +52,8 @@ _LEVELS: Final = dict.fromkeys((State.WAITING, State.RETRYING), Level.WARNING) |
 }
 _READS: Final = frozenset({State.STREAMING, State.DRAINING})
 _KEPT: Final = (
-    "Postgres keeps the events meanwhile. `cdc check`, with the relay's settings, says"
-    " what is wrong and how to fix it"
+    "Postgres retains the events meanwhile. Run `cdc check` with the relay's settings"
+    " for the cause and the fix"
 )
 _EVENTS_WAIT: Final = runbook("walferryeventswait")
 _SAID_BY_RELAY: Final = frozenset({Kind.CONSUMER, Kind.INACTIVE})
@@ -101,9 +101,9 @@ def relay_page(  # noqa: PLR0913 - an argument a part
     ]
     sentence, level = SENTENCES[state], _LEVELS.get(state, Level.OK)
     if state is State.STREAMING and not status["ready"]:
-        sentence, level = "Events wait", Level.WARNING
+        sentence, level = "Delivery is delayed", Level.WARNING
     elif state is State.STREAMING and (alarms or parked):
-        sentence = "Events are published, and something needs attention"
+        sentence = "Events are published, but something needs attention"
         level = Level.WARNING if parked else level
     level = max([level, *(one.level for one in alarms)])
     advice = [
@@ -165,9 +165,9 @@ def _events(status: Mapping[str, Any], samples: list[tuple[float, Sample]]) -> S
         ),
         _latency([(age_s, one.latency_s) for age_s, one in samples]),
         Figure(
-            label="Oldest event that waits",
+            label="Oldest pending event",
             value=oldest,
-            note="since its commit" if reads else "nothing is read at present",
+            note="since its commit" if reads else "not streaming",
             curve=curve([(age_s, one.waits_s) for age_s, one in samples], show_fine),
         ),
     ]
@@ -206,8 +206,10 @@ def _topics(taken: Mapping[str, Taken], now_s: float) -> Table:
     more = len(taken) - len(latest)
     return Table(
         title="Topics",
-        note=f"the {len(latest)} latest; {more} more have had events" if more else "",
-        columns=["Topic", "Since the start", "Last event"],
+        note=f"the {len(latest)} most recently active; {more} more are not shown"
+        if more
+        else "",
+        columns=["Topic", "Since startup", "Last event"],
         # By name: with the latest first, lines would change places all the time.
         rows=[
             [name, _events_of(taken[name]), _ago(now_s - taken[name].at_s)]

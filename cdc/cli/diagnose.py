@@ -66,7 +66,8 @@ def audit(
     since: Annotated[
         str | None,
         typer.Option(
-            metavar="TIME|ID|LSN", help="Only rows from here on; also an age, like 6h."
+            metavar="TIME|ID|LSN",
+            help="Only rows since this time, or an age such as 6h.",
         ),
     ] = None,
     incremental: Annotated[

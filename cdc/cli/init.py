@@ -93,11 +93,11 @@ def init(
 
     if table is not None and from_debezium:
         raise SettingsError(
-            "--table and --from-debezium exclude each other", hint="use one"
+            "--table and --from-debezium are mutually exclusive", hint="use one"
         )
     if not from_debezium and (worker or key_converter or value_converter):
         raise SettingsError(
-            "--worker and the converters belong to a connector",
+            "--worker and the converter options apply only to a Debezium import",
             hint="add --from-debezium FILE",
         )
     given = read_given(must_exist=table is None and not from_debezium)
@@ -160,7 +160,9 @@ def _save(
     from cdc.settings.writing import add_to_file, as_toml
     from slots.postgres import address
 
-    what = "txid, seq and what else is missing" if upgrade else "what is missing"
+    what = (
+        "txid, seq and any other missing objects" if upgrade else "the missing objects"
+    )
     action = f"{what} at {address(target_of(settings))}?"
     if not new:
         _point_to_outboxes(settings, given)

@@ -48,8 +48,8 @@ def parked(
         typer.Argument(
             metavar="ACTION",
             help="list; show: print events with their contents; retry: deliver them;"
-            " discard: never deliver them; park: continue without the event that the"
-            " relay stops at.",
+            " discard: never deliver them; park: continue without the event that"
+            " stopped the relay.",
         ),
     ] = Action.LIST,
     events: Annotated[
@@ -94,7 +94,7 @@ def parked(
     names = events or []
     if action is not Action.LIST and bool(names) == every:
         raise SettingsError(
-            f"which events? cdc parked {action} needs an id or a position, or --all",
+            f"cdc parked {action} needs an id or a position, or --all",
             hint="cdc parked list shows them",
         )
     wait_s = parse_time(wait, "--wait")
@@ -169,11 +169,13 @@ def _advise(refused: list[str]) -> None:
 
 def _park(place: ParkedEvents, names: list[str]) -> None:
     if len(names) != 1:
-        raise SettingsError("cdc parked park takes the one event that the relay names")
+        raise SettingsError(
+            "cdc parked park takes exactly one event, the one in the relay's error"
+        )
     run_to_end(place.park(names[0]))
     echo(
-        f"event {names[0]} is parked as soon as a relay comes to it: start it, if it"
-        " has stopped"
+        f"event {names[0]} will be parked when the relay reaches it; start the relay if"
+        " it has stopped"
     )
 
 

@@ -47,8 +47,8 @@ _BARE: Final = re.compile(r"\d+(\.\d+)?")
 
 
 @commands.command(
-    epilog="Example: cdc adopt --accept-gap 16/B374D848\n\n"
-    "The relay that has stopped names the position in its message."
+    epilog="Example: cdc adopt --accept-gap 16/B374D848\n\nCopy the LSN from the"
+    " stopped relay's error message."
 )
 def adopt(
     accept_gap: Annotated[
@@ -87,16 +87,15 @@ def adopt(
 
 
 @commands.command(
-    epilog="Example: cdc resnapshot --dry-run\n\n"
-    "Stop every relay of this name first, also a standby. Published events keep their"
-    " ids and get the header cdc.replay."
+    epilog="Example: cdc resnapshot --dry-run\n\nStop the relay and its standbys first."
+    " Published events keep their ids and get the header cdc.replay."
 )
 def resnapshot(
     since: Annotated[
         str | None,
         typer.Option(
             metavar="TIME|ID|LSN",
-            help="Start here, not at the stored position.",
+            help="Start at this time, id or LSN instead of the stored position.",
         ),
     ] = None,
     every: Annotated[
@@ -150,12 +149,16 @@ def resnapshot(
 @commands.command(epilog="Example: cdc replay --since 2026-01-31T12:00Z --key order-17")
 def replay(
     since: Annotated[
-        str | None, typer.Option(metavar="TIME|ID|LSN", help="Only rows from here on.")
+        str | None,
+        typer.Option(
+            metavar="TIME|ID|LSN", help="Only rows since this time, id or LSN."
+        ),
     ] = None,
     until: Annotated[
         str | None,
         typer.Option(
-            metavar="TIME|ID", help="Only rows up to here. A date means 00:00 UTC."
+            metavar="TIME|ID",
+            help="Only rows up to this time or id. A date means 00:00 UTC.",
         ),
     ] = None,
     key: Annotated[str | None, typer.Option(help="Only rows with this key.")] = None,
@@ -177,7 +180,7 @@ def replay(
         typer.Option(
             "--unproven",
             help="Only rows that were skipped or may never have been published, which"
-            " `cdc prune` keeps. Stop every relay of this name first.",
+            " `cdc prune` keeps. Stop the relay and its standbys first.",
         ),
     ] = False,
     park: Park = False,
@@ -237,14 +240,14 @@ def _replay_lines(
     verb = "would be published" if request.dry_run else "published"
     yield f"{progress.published} rows {verb}, {progress.size_bytes} bytes"
     if progress.present:
-        yield f"{progress.present} rows are there already"
+        yield f"{progress.present} rows already in the sink"
     yield from withheld_lines(progress)
     if not progress.total and not request.unproven:
         yield f"no row matches {request.described()}"
     if is_date(request.until or ""):
         yield f"--until {request.until} means 00:00 UTC: that day is not included"
     if progress.published and not request.dry_run:
-        yield f"each carries cdc.replay: {run_id}"
+        yield f"each has the header cdc.replay: {run_id}"
 
 
 def _read_ids(path: str) -> list[str]:
@@ -287,7 +290,7 @@ def prune(
     keep_s = settings.retention.keep_s if keep is None else _age(keep)
     if keep_s is None:
         raise SettingsError(
-            "how long to keep rows is not set",
+            "no retention period is set",
             hint="cdc prune --keep 7d, or CDC_RETENTION__KEEP_S",
         )
     if not dry_run:
@@ -320,5 +323,5 @@ def _lsn(text: str) -> Lsn:
         return Lsn.parse(text)
     except ValueError as exc:
         raise SettingsError(
-            f"--accept-gap: {exc}", hint="the relay's message names the position"
+            f"--accept-gap: {exc}", hint="copy the LSN from the relay's error message"
         ) from None

@@ -94,15 +94,15 @@ def config(as_json: Json = False) -> None:
 @commands.command(epilog="Example: cdc demo --sink jsonl")
 def demo(
     sink: Annotated[
-        str, typer.Option(help="kafka; rabbitmq, where that is installed; or jsonl.")
+        str, typer.Option(help="kafka, rabbitmq (if installed) or jsonl.")
     ] = "kafka",
     source: Annotated[str, typer.Option(help="slot or polling.")] = "slot",
     servers: Annotated[
         bool,
         typer.Option(
             "--servers",
-            help="Only start the servers, to try things on, and say where they are."
-            " Ctrl-C removes them.",
+            help="Only start the servers, and print their addresses. Ctrl-C removes"
+            " them.",
         ),
     ] = False,
 ) -> None:

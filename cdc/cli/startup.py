@@ -20,7 +20,9 @@ if TYPE_CHECKING:
     from cdc.settings import Settings
 
 Json: TypeAlias = Annotated[bool, typer.Option("--json", help="Print JSON.")]
-Yes: TypeAlias = Annotated[bool, typer.Option("--yes", help="Do not ask.")]
+Yes: TypeAlias = Annotated[
+    bool, typer.Option("--yes", help="Do not ask for confirmation.")
+]
 DryRun: TypeAlias = Annotated[
     bool, typer.Option("--dry-run", help="Only count; change nothing.")
 ]
@@ -103,7 +105,7 @@ def confirm(question: str, *, yes: bool) -> None:
         command = shell_command("cdc", *sys.argv[1:], "--yes")
         raise SettingsError(
             f"not confirmed: {question.rstrip('?')}",
-            hint=f"without a terminal that needs --yes: {command}",
+            hint=f"without a terminal, pass --yes: {command}",
         )
     ask(question, yes=yes)
 

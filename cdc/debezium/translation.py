@@ -56,7 +56,7 @@ _RULES: Final = (
     ),
     (
         Report.warn,
-        "CDC_ON_REFUSED decides about events that cannot be published",
+        "CDC_ON_REFUSED applies to events that cannot be published",
         "errors.tolerance errors.deadletterqueue.* event.*.failure.handling.mode",
     ),
     (

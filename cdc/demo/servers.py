@@ -40,9 +40,11 @@ def demo_servers(
     """
     if sink not in BUILT_IN:
         known = ", ".join(sorted(BUILT_IN))
-        raise SettingsError(f"--sink: {sink!r} is none of {known}")
+        raise SettingsError(f"--sink: {sink!r} is not one of {known}")
     if source not in _SETTINGS:
-        raise SettingsError(f"--source: {source!r} is none of {', '.join(_SETTINGS)}")
+        raise SettingsError(
+            f"--source: {source!r} is not one of {', '.join(_SETTINGS)}"
+        )
     with ExitStack() as servers:
         say("starting Postgres 18")
         postgres = servers.enter_context(

@@ -70,7 +70,7 @@ class Program:
         deadline = time.monotonic() + deadline_s
         while not is_ready():
             if not self.is_running():
-                raise self._failure(f"ended with code {self._process.returncode}")
+                raise self._failure(f"exited with code {self._process.returncode}")
             if time.monotonic() > deadline:
                 raise self._failure(f"not ready within {deadline_s:.0f} s")
             time.sleep(_POLL_S)
@@ -80,7 +80,7 @@ class Program:
         try:
             self._process.wait(deadline_s)
         except subprocess.TimeoutExpired as exc:
-            raise self._failure(f"has not ended within {deadline_s:.0f} s") from exc
+            raise self._failure(f"did not exit within {deadline_s:.0f} s") from exc
         cleanup.process_ended(self.pid)
 
     def kill(self) -> None:
@@ -95,7 +95,7 @@ class Program:
         deadline = time.monotonic() + _KILL_DEADLINE_S
         while any(is_alive(pid) for pid in family):
             if time.monotonic() > deadline:
-                raise self._failure("left children that do not end")
+                raise self._failure("left child processes that do not exit")
             time.sleep(_POLL_S)
 
     def _failure(self, what: str) -> RequirementMissing:

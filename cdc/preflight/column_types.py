@@ -48,7 +48,9 @@ def check_types(
                 "if it holds JSON objects: CDC_OUTBOX__COLUMNS__HEADERS=headers",
             )
         )
-    return results or [ok(_NAME, f"the column types of {table.table_name} fit")]
+    return results or [
+        ok(_NAME, f"the column types of {table.table_name} are supported")
+    ]
 
 
 def _payload(

@@ -98,7 +98,7 @@ def _logged(table: Table) -> CheckResult:
         return failure(
             name,
             f"{shown} is temporary: its rows are never in the WAL",
-            "name an ordinary table in CDC_OUTBOX__TABLES",
+            "list an ordinary table in CDC_OUTBOX__TABLES",
         )
     if table.leaves_outside_wal:
         return failure(
@@ -142,9 +142,10 @@ def _published(
             yield warning(
                 "publication.exceptions",
                 f"publication {publication} is FOR ALL TABLES: rows inserted while"
-                f" {name} is excepted never arrive, and the catalog keeps no trace",
-                f"never except {name}, or use a publication FOR TABLE: another"
-                " CDC_SLOT__PUBLICATION, with a slot of its own (`cdc init`)",
+                f" {name} is in its EXCEPT list are lost, and that cannot be detected"
+                " later",
+                f"never exclude {name}, or use a publication FOR TABLE: another"
+                " CDC_SLOT__PUBLICATION, with its own slot (`cdc init`)",
             )
         if table.row_filter is not None:
             yield warning(
@@ -161,7 +162,7 @@ def _is_partition(table: Table) -> CheckResult:
     return failure(
         "outbox.root",
         f"{table.table_name} is a partition: its rows are published as those of {root}",
-        f"name {root} in CDC_OUTBOX__TABLES, and publish it",
+        f"list {root} in CDC_OUTBOX__TABLES, and publish it",
     )
 
 

@@ -47,10 +47,10 @@ async def create_tables(
             )
         if not fits_default_columns(config):
             raise RequirementMissing(
-                f"table {table} does not exist, and the columns mapped are not those of"
-                " the table that `cdc init` creates",
+                f"table {table} does not exist, and the mapped columns differ from"
+                " those that `cdc init` would create",
                 hint="create it yourself first, or leave CDC_OUTBOX__COLUMNS__*,"
-                " CDC_OUTBOX__TOPIC and CDC_RECORD__HEADERS at default columns",
+                " CDC_OUTBOX__TOPIC and CDC_RECORD__HEADERS at their defaults",
             )
     for table in missing:
         denied = f"role {server.role} may not create table {table}"

@@ -204,7 +204,7 @@ def plugin_refused(exc: SlotError, plugin: str, server_version: int) -> CheckRes
         return plugin_not_allowed(plugin)
     return warning(
         name,
-        f"not known whether the server loads {plugin}: {exc}",
+        f"could not check whether the server loads {plugin}: {exc}",
         "run `cdc check` again when a replication slot is free",
     )
 
@@ -220,7 +220,9 @@ async def _publication_age(
     """
     name = PUBLICATION_AGE
     publication = f"publication {config.publication}"
-    older = ok(name, f"{publication} is older than what slot {slot.name} holds")
+    older = ok(
+        name, f"{publication} predates the changes that slot {slot.name} retains"
+    )
     row = await connection.row(_PUBLICATION_AGE, [config.publication])
     if row is None or row[0] > (slot.catalog_xmin_age or 0):
         return older
@@ -237,7 +239,7 @@ async def _publication_age(
     except SlotMissing:  # what 42704 is taken for: here it is the publication
         warned.append(_OBJECT_NOT_IN_STATE)
     except (QueryInterrupted, SlotBusy, PermissionDenied):
-        return ok(name, f"not known whether {publication} is older than the slot")
+        return ok(name, f"could not check whether {publication} is older than the slot")
     finally:
         connection.remove_notice_handler(on_notice)
     if _OBJECT_NOT_IN_STATE not in warned:

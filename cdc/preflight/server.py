@@ -78,8 +78,8 @@ def decoding_requirements(
             "postgres.encoding",
             f"wal2json would send the {server.encoding} text of database"
             f" {server.database} unconverted",
-            "use the plugin that converts: CDC_SLOT__PLUGIN=pgoutput, with a slot and"
-            " a publication of its own (`cdc init`)",
+            "use CDC_SLOT__PLUGIN=pgoutput, which converts it, with a new slot and"
+            " publication (`cdc init`)",
         )
     if server.plugin_libraries is not None:
         listed = listed_libraries(server.plugin_libraries)
@@ -229,7 +229,8 @@ def slot_requirements(
     elif slot.synced and server.is_standby:
         yield failure(
             "slot.persistent",
-            f"slot {slot.name} is copied here from the primary and cannot be read",
+            f"slot {slot.name} is a synchronized copy from the primary and cannot be"
+            " read",
             _TO_PRIMARY,
         )
 
@@ -241,14 +242,14 @@ def _slot_wal(slot: Slot, server: ServerInfo) -> CheckResult:
             SLOT_WAL,
             f"slot {slot.name} is lost{reason}: changes after"
             f" {slot.confirmed_flush_lsn} are gone from the WAL",
-            "what was committed since may be missing in the broker: `cdc resnapshot`"
-            " recreates the slot and publishes what the table still has",
+            "later events may be missing from the broker: `cdc resnapshot` recreates"
+            " the slot and publishes those that are still in the table",
         )
     if slot.wal_status is WalStatus.UNRESERVED:
         return warning(
             SLOT_WAL,
-            f"slot {slot.name} is beyond max_slot_wal_keep_size: the next checkpoint"
-            " may remove its WAL",
+            f"slot {slot.name} exceeds max_slot_wal_keep_size: the next checkpoint may"
+            " remove its WAL",
             "start the relay now, or, if the disk has room: "
             + keep_more(server.slot_wal_keep_mb * MB - (slot.safe_wal_bytes or 0)),
         )
@@ -264,8 +265,7 @@ def _slot_kind(
         yield failure(
             "slot.plugin",
             f"slot {slot.name} decodes with {slot.plugin}, not {config.plugin}",
-            f"CDC_SLOT__PLUGIN={slot.plugin}, or a slot of another name:"
-            " CDC_SLOT__NAME",
+            f"CDC_SLOT__PLUGIN={slot.plugin}, or choose another slot: CDC_SLOT__NAME",
         )
     if slot.database == server.database:
         yield ok("slot.database", f"slot {slot.name} belongs to {slot.database}")
@@ -274,8 +274,8 @@ def _slot_kind(
             "slot.database",
             f"slot {slot.name} belongs to database {slot.database}, the DSN names"
             f" {server.database}",
-            f"name dbname={slot.database} in CDC_POSTGRES__DSN, or a slot of another"
-            " name: CDC_SLOT__NAME",
+            f"set dbname={slot.database} in CDC_POSTGRES__DSN, or choose another slot:"
+            " CDC_SLOT__NAME",
         )
     # pgoutput sends the rows of such a slot when they are prepared, which may be long
     # before they are committed, or rolled back. wal2json waits in any case.
@@ -332,7 +332,7 @@ def warnings(
         yield warning(
             name,
             f"a slot without a consumer for {server.idle_slot_timeout_s} s is"
-            " invalidated, whatever it still holds",
+            " invalidated, even with unconfirmed changes",
             set_for_server("idle_replication_slot_timeout", "0"),
         )
     elif server.idle_slot_timeout_s is not None:
@@ -394,10 +394,11 @@ def clock(server: ServerInfo, now: datetime) -> CheckResult:
     name = "postgres.clock"
     apart_s = (server.clock - now).total_seconds()
     if abs(apart_s) < _CLOCKS_APART_S:
-        return ok(name, "its clock agrees with ours")
+        return ok(name, "the server's clock agrees with this host's")
     return warning(
         name,
-        f"its clock is {abs(apart_s):.0f} s {'ahead of' if apart_s > 0 else 'behind'}"
-        " ours; records carry its commit times",
-        "synchronise the clocks of both machines (NTP)",
+        f"the server's clock is {abs(apart_s):.0f} s"
+        f" {'ahead of' if apart_s > 0 else 'behind'} this host's; records carry its"
+        " commit times",
+        "synchronize the clocks of both machines (NTP)",
     )

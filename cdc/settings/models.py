@@ -64,12 +64,12 @@ class PostgresSettings(Group):
         " pairs, with any libpq option. If empty, libpq's `PG*` variables apply",
     )
     password_file: Annotated[Path | None, UNSET] = Field(
-        None, description="a file with the password, read at every connect"
+        None, description="a file with the password, read for each new connection"
     )
     password_command: Annotated[SecretStr | None, UNSET] = Field(
         None,
-        description="a command that prints the password, run at every connect, without"
-        " a shell",
+        description="a command that prints the password, run for each new connection,"
+        " without a shell",
     )
 
 
@@ -252,7 +252,7 @@ class AlarmSettings(Group):
         " `max_slot_wal_keep_size` is -1",
     )
     no_wal_limit: Literal["on", "off"] = Field(
-        "on", description="warn of a server without `max_slot_wal_keep_size`"
+        "on", description="warn if the server has no `max_slot_wal_keep_size`"
     )
     interval_s: PositiveSeconds = Field(10.0, description="sampling interval")
     notify: Annotated[SecretStr | None, UNSET] = Field(
@@ -388,7 +388,7 @@ class Settings(BaseSettings, Group):
     )
     startup_timeout_s: Seconds = Field(
         60.0,
-        description="how long `cdc run` retries Postgres and the broker at start-up"
+        description="how long `cdc run` retries Postgres and the broker at startup"
         " before it exits with 3. Once it has streamed, it retries indefinitely",
     )
 

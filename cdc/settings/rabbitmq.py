@@ -40,26 +40,25 @@ class RabbitmqSettings(Group):
 
     url: AmqpUrl = Field(
         SecretStr(""),
-        description="where the broker is: `amqp://user:password@host:5672/vhost`, or"
+        description="the broker's URL: `amqp://user:password@host:5672/vhost`, or"
         " `amqps://` for TLS. Separate the nodes of a cluster with commas",
     )
     password_file: Annotated[Path | None, UNSET] = Field(
         None,
-        description="a file with the password, read at every connect; it overrides"
-        " the one in the URL",
+        description="a file with the password, read for each new connection; it"
+        " overrides the one in the URL",
     )
     cafile: Annotated[Path | None, UNSET] = Field(
         None,
-        description="for `amqps://`: file with the certificate authorities to trust;"
-        " when not set, those of the system",
+        description="for `amqps://`: PEM file of trusted certificate authorities; by"
+        " default the system's",
     )
     certfile: Annotated[Path | None, UNSET] = Field(
         None,
-        description="for `amqps://`: file with the client's certificate, where the"
-        " broker asks for one",
+        description="for `amqps://`: PEM file with the client certificate",
     )
     keyfile: Annotated[Path | None, UNSET] = Field(
-        None, description="file with the key of that certificate"
+        None, description="PEM file with its private key"
     )
     key_password: Annotated[SecretStr | None, UNSET] = Field(
         None, description="password of the key"
@@ -87,14 +86,13 @@ class RabbitmqSettings(Group):
     )
     max_message_bytes: Bytes = Field(
         16 << 20,
-        description="the largest payload. A larger one is rejected, see"
-        " `CDC_ON_REFUSED`; to have it delivered, raise `max_message_size` of the"
-        " broker, too",
+        description="size limit of a payload. A larger one is rejected, see"
+        " `CDC_ON_REFUSED`. The broker's `max_message_size` applies too",
     )
     delivery_timeout_s: PositiveSeconds = Field(
         120.0,
-        description="how long to wait for a confirmation. After that the outcome is"
-        " unknown and the events are sent again",
+        description="timeout for a publisher confirm. After it the relay resends the"
+        " events",
     )
 
     @property

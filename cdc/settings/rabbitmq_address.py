@@ -59,8 +59,8 @@ def parse_url(url: str, ports: Mapping[str, int] = PORTS) -> Address:
     if found is None:
         raise ValueError(
             "must be amqp://user:password@host:port/vhost, or amqps:// for TLS;"
-            " write other characters in user, password and vhost as in any URL: %2F"
-            " for /, %40 for @, %3A for :"
+            " percent-encode special characters in user, password and vhost: %2F for /,"
+            " %40 for @, %3A for :"
         )
     return Address(
         hosts=tuple(

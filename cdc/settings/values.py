@@ -92,8 +92,8 @@ def _factory(text: str) -> None:
 def _brokers(text: str) -> None:
     if not all(_BROKER.fullmatch(one.strip()) for one in text.split(",")):
         raise ValueError(
-            "must be host:port, comma-separated, without scheme, user and password"
-            " (CDC_KAFKA__SECURITY_PROTOCOL and CDC_KAFKA__SASL__... are for those)"
+            "must be host:port, comma-separated, without scheme, user and password (set"
+            " those in CDC_KAFKA__SECURITY_PROTOCOL and CDC_KAFKA__SASL__...)"
         )
 
 
@@ -138,7 +138,7 @@ def check_topic_template(text: str) -> None:
         template.literals if template.is_constant else "x" + template.literals
     )
     if wrong is not None:
-        raise ValueError(f"{text!r} gives no legal topic: {wrong}")
+        raise ValueError(f"{text!r} does not produce a legal topic name: {wrong}")
 
 
 def _topic_name(text: str) -> None:
@@ -178,7 +178,7 @@ def _headers(value: dict[str, Any]) -> None:
             raise ValueError(f"header {name!r} must be a string")  # noqa: TRY004 - as above
         Template.parse(template)
         if is_reserved(name):
-            raise ValueError(f"header {name!r} is walferry's own")
+            raise ValueError(f"header {name!r} is reserved by walferry")
 
 
 def _unset(value: Any) -> Any:

@@ -66,7 +66,7 @@ async def create_slot(  # noqa: PLR0913 - one argument for each of the server's 
     except QueryInterrupted as exc:
         raise SlotNotReady(
             f"slot {name} was not ready within {timeout_s:g} s: it waits for every"
-            " write transaction that was open when it began"
+            " write transaction that was open when its creation began"
         ) from exc
 
 
@@ -121,7 +121,9 @@ async def existing_slot(connection: Connection, name: str) -> Slot:
     """Return a slot; raise SlotMissing when there is none of that name."""
     slot = await get_slot(connection, name)
     if slot is None:
-        raise SlotMissing(f"slot {name} does not exist", hint="`slots list` shows all")
+        raise SlotMissing(
+            f"slot {name} does not exist", hint="`slots list` shows the existing slots"
+        )
     return slot
 
 
@@ -134,7 +136,7 @@ def refuse_failover(connection: Connection, *, wanted: bool) -> None:
     """Raise ServerRefused for a failover slot on a server before 17."""
     if wanted and not has_failover_slots(connection):
         raise ServerRefused(
-            "failover slots need Postgres 17 and later",
+            "failover slots need Postgres 17 or later",
             hint="omit --failover; on older servers the high-availability tool"
             " copies slots (Patroni: permanent slots)",
         )

@@ -97,7 +97,7 @@ async def create_slot_with_snapshot(
             raise
         raise SlotNotReady(
             f"slot {name} was not ready within {timeout_s:g} s: it waits for every"
-            " write transaction that was open when it began",
+            " write transaction that was open when its creation began",
             hint=f"{blockers}; end them (SELECT pg_terminate_backend(pid), or COMMIT"
             " PREPARED or ROLLBACK PREPARED in their database), then try again",
         ) from exc
@@ -121,7 +121,7 @@ async def _blockers(connection: Connection, began_at: float) -> str:
         one for one in reading.blockers if one.open_s is None or one.open_s >= waited_s
     ]
     if not old:
-        return "the last of them has ended just now"
+        return "the last of them has just ended"
     rest = f"; {len(old) - _NAMED} more" if len(old) > _NAMED else ""
     return "; ".join(describe_blocker(one) for one in old[:_NAMED]) + rest
 

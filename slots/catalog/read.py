@@ -158,7 +158,7 @@ async def read(
     )
     row = await connection.row(statement)
     if row is None:
-        raise ServerUnavailable("the server gave no reading")
+        raise ServerUnavailable("the slot query returned no result")
     with _understood():
         found = row[0]
         return Reading(
@@ -188,8 +188,8 @@ def _understood() -> Iterator[None]:
         yield
     except (KeyError, TypeError, ValueError) as exc:
         raise ServerRefused(
-            f"the server describes its slots in an unknown way: {exc}",
-            hint="is this Postgres 14 to 19? a newer walferry may know it",
+            f"the server returned slot data in an unknown format: {exc}",
+            hint="Postgres 14 to 19 is supported; for a newer server, upgrade walferry",
         ) from exc
 
 

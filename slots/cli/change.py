@@ -41,7 +41,10 @@ def _create(
     *,
     plugin: Annotated[str, typer.Option(help="Output plugin.")] = "pgoutput",
     physical: Annotated[
-        bool, typer.Option("--physical", help="A slot for a standby or a backup.")
+        bool,
+        typer.Option(
+            "--physical", help="Create a physical slot, for a standby or a backup."
+        ),
     ] = False,
     failover: Annotated[
         bool,
@@ -51,7 +54,7 @@ def _create(
     ] = False,
     two_phase: Annotated[
         bool,
-        typer.Option("--two-phase", help="Send transactions when they are prepared."),
+        typer.Option("--two-phase", help="Decode two-phase transactions at PREPARE."),
     ] = False,
     timeout: Annotated[
         str,
@@ -87,7 +90,7 @@ def _create(
                 listing.cancel()
                 await asyncio.gather(listing, return_exceptions=True)
 
-    echo(f"slot {name} made, it begins at {asyncio.run(create())}")
+    echo(f"slot {name} created at {asyncio.run(create())}")
 
 
 @command("drop", example="slots drop orders_old")
@@ -108,12 +111,12 @@ def _drop(
             reading = await catalog.read(connection)
             slot = existing(reading, name)
             _refuse_busy(slot, force=force)
-            reader = f", after its reader ({describe_consumer(slot)}) has been ended"
+            reader = f" and terminate its consumer ({describe_consumer(slot)})"
             _confirm(
-                f"Drop {slot.slot_type} slot {name} at {address(target)}"
-                f"{reader if slot.active else ''}?"
-                f" {show_bytes(reading.lag_bytes(slot))} that its consumer has not"
-                " confirmed will be lost to it permanently.",
+                f"Drop {slot.slot_type} slot {name} at"
+                f" {address(target)}{reader if slot.active else ''}? Its consumer"
+                f" permanently loses {show_bytes(reading.lag_bytes(slot))} of"
+                " unconfirmed changes.",
                 yes=yes,
             )
             if slot.active:
@@ -146,13 +149,13 @@ def _advance(
             to = end if position == _NOW else min(_lsn(position), end)
             if slot.position is not None and to <= slot.position:
                 raise UsageMistake(
-                    f"slot {name} is at {slot.position} already",
-                    hint="a slot cannot go back",
+                    f"slot {name} is already at {slot.position}",
+                    hint="a slot cannot be moved backwards",
                 )
             _confirm(
-                f"Move slot {name} at {address(target)} from {slot.position} to {to}?"
-                f" {show_bytes(to - (slot.position or to))} of changes are given up:"
-                " its consumer never gets them.",
+                f"Advance slot {name} at {address(target)} from {slot.position} to"
+                f" {to}? {show_bytes(to - (slot.position or to))} of changes will be"
+                " skipped: its consumer never receives them.",
                 yes=yes,
             )
             return await catalog.advance_slot(connection, name, to)
@@ -167,13 +170,15 @@ def _copy(
     copy: Annotated[str, typer.Argument(help="Name of the copy.")],
     *,
     plugin: Annotated[
-        str | None, typer.Option(help="Output plugin of the copy, if another.")
+        str | None,
+        typer.Option(help="Output plugin of the copy. Default: the original's."),
     ] = None,
     yes: Yes = False,
 ) -> None:
     """Copy a slot with its position, to change the plugin without losing changes."""
     _confirm(
-        f"Copy slot {source} to {copy} at {address(target)}? The copy keeps WAL, too.",
+        f"Copy slot {source} to {copy} at {address(target)}? The copy also retains"
+        " WAL.",
         yes=yes,
     )
 
@@ -181,7 +186,7 @@ def _copy(
         async with await connect(target) as connection:
             return await catalog.copy_slot(connection, source, copy, plugin=plugin)
 
-    echo(f"slot {copy} made, it begins at {asyncio.run(make())}")
+    echo(f"slot {copy} created at {asyncio.run(make())}")
 
 
 async def _list_blockers(target: Target) -> None:
@@ -209,7 +214,7 @@ def _refuse_busy(slot: Slot, *, force: bool = False) -> None:
     if slot.active and not force:
         raise SlotBusy(
             f"slot {slot.name} is in use by {describe_consumer(slot)}",
-            hint="stop that consumer first, or (drop only) --force",
+            hint="stop that consumer first, or use `slots drop --force`",
         )
 
 
@@ -227,6 +232,6 @@ def _confirm(question: str, *, yes: bool) -> None:
         return
     if not sys.stdin.isatty():
         raise UsageMistake(
-            f"not confirmed: {question.rstrip('.')}", hint="--yes does it"
+            f"not confirmed: {question.rstrip('.')}", hint="pass --yes to confirm"
         )
     typer.confirm(printable(question), abort=True)

@@ -136,10 +136,10 @@ def _limits(
 
 
 def _missing(name: str) -> Finding:
-    text = "does not exist: what is committed now is not kept"
+    text = "does not exist: new changes are not retained"
     remedy = f"`slots create {name}`, or stop checking it"
     if name in relay_slots():
-        remedy = "`cdc check` says how to recreate it"
+        remedy = "`cdc check` shows how to recreate it"
     return Finding(Kind.MISSING, Level.CRITICAL, text, remedy)
 
 
@@ -206,12 +206,13 @@ async def _failover(
     primary, _ = await look(target, limit_s=limit_s)
     if primary.server.major < _SINCE:
         raise ServerRefused(
-            "failover slots need Postgres 17 and later",
+            "failover slots need Postgres 17 or later",
             hint="on older servers the high-availability tool copies slots",
         )
     if primary.server.is_in_recovery:
         raise ServerRefused(
-            f"{address(target)} is a standby", hint="name the primary with --dsn"
+            f"{address(target)} is a standby",
+            hint="pass the primary's address in --dsn",
         )
     slots = [
         slot
@@ -224,7 +225,7 @@ async def _failover(
         reading, _ = await look(standby, limit_s=limit_s)
         found += _of_standby(reading, address(standby), primary, slots)
     if not standbys:
-        text, remedy = "no standby was checked", "name each with --standby DSN"
+        text, remedy = "no standby was checked", "pass --standby DSN for each one"
         found.append(_found("standbys", text, remedy, Level.WARNING))
     return found, f"{len(slots)} failover slots are ready on {len(standbys)} standbys"
 
@@ -241,7 +242,7 @@ def _not_copied(primary: Reading, names: Sequence[str]) -> Iterator[_Found]:
                 name, "does not exist on the primary", f"`slots create {name}`"
             )
         elif not slot.failover:
-            text = "is no failover slot: a switchover loses it"
+            text = "is not a failover slot: a switchover loses it"
             yield _found(name, text, remedy.format(name))
 
 
@@ -258,15 +259,15 @@ def _of_primary(primary: Reading, slots: Sequence[Slot]) -> Iterator[_Found]:
         )
         yield _found(
             "server",
-            "synchronized_standby_slots is empty: consumers can be given what a"
-            " promoted standby never had",
+            "synchronized_standby_slots is empty: consumers can receive changes that a"
+            " failover then loses",
             alter_system("synchronized_standby_slots", f"'{physical or 'SLOT'}'"),
             Level.WARNING,
         )
     for name in awaited:
         if problem := standby_problem(primary, name):
             text = f"{problem}, and failover slots wait for it"
-            remedy = "start that standby, or take its slot out of the list"
+            remedy = "start that standby, or remove its slot from the list"
             yield _found(name, f"{text} (synchronized_standby_slots)", remedy)
 
 
@@ -274,7 +275,7 @@ def _of_standby(
     standby: Reading, where: str, primary: Reading, slots: Sequence[Slot]
 ) -> Iterator[_Found]:
     if not standby.server.is_in_recovery:
-        yield _found(where, "is no standby", "name a standby with --standby")
+        yield _found(where, "is not a standby", "pass a standby's address in --standby")
         return
     for slot in slots:
         problem = _copy_problem(slot, standby.slot(slot.name), primary)
@@ -289,21 +290,21 @@ def _copy_problem(
     if copy is None:
         return "has no copy", _SET_UP
     if not copy.synced:
-        text = "cannot be copied, a slot of the standby's own is in the way"
+        text = "cannot be synchronized: a local slot of the same name exists"
         return text, f"drop it there: `slots drop {slot.name} --dsn <standby>`"
     if copy.is_lost:
-        text = f"has a copy that is lost ({copy.invalidation_reason})"
+        text = f"has an invalidated copy ({copy.invalidation_reason})"
         remedy = "see the standby's log; the copy is recreated once the cause is fixed"
         return text, remedy
     if copy.temporary:
         text = "has a copy that is not persistent yet"
-        remedy = "let its consumer confirm something: it has to pass the standby's"
+        remedy = "wait for its consumer to advance the slot past the standby's"
         return text, f"{remedy} position"
     confirmed, copied = slot.confirmed_flush_lsn, copy.confirmed_flush_lsn
     behind = 0 if confirmed is None or copied is None else confirmed - copied
     if behind > primary.server.max_wal_bytes:
         text = f"has a copy that is {behind} bytes behind"
-        return text, "see why the slot sync worker on the standby does not keep up"
+        return text, "check why the standby's slot sync worker is lagging"
     return None
 
 

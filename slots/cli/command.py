@@ -72,6 +72,9 @@ def _in_words(exc: Exception) -> tuple[str, int]:
         code = USAGE if isinstance(exc, UsageMistake) else FAILED
     elif text is None:
         # Its own text stays away: nobody has looked whether it holds a secret.
-        text = f"internal error: {type(exc).__name__}; `slots --debug ...` shows where"
+        text = (
+            f"internal error: {type(exc).__name__}; `slots --debug ...` shows the"
+            " traceback"
+        )
         code = FAILED
     return redacted(" ".join(text.split())), code

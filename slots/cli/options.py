@@ -56,8 +56,8 @@ class UsageMistake(SlotError):
 
 app = program(
     "slots",
-    "Show and watch replication slots, and find out why they keep WAL.\n\n"
-    "Works for any slot on Postgres 14 to 19. Name the server with --dsn, SLOTS_DSN,"
+    "Show and watch replication slots, and find out why they retain WAL.\n\nWorks for"
+    " any slot on Postgres 14 to 19. Select the server with --dsn, SLOTS_DSN,"
     " CDC_POSTGRES__DSN (also in .env or cdc.toml) or libpq's PG* variables.",
 )
 
@@ -76,7 +76,7 @@ _PasswordFile = Annotated[
     typer.Option(
         "--password-file",
         envvar="CDC_POSTGRES__PASSWORD_FILE",
-        help="File with the password, read at every connect.",
+        help="File with the password, read for each new connection.",
     ),
 ]
 _PasswordCommand = Annotated[
@@ -84,7 +84,7 @@ _PasswordCommand = Annotated[
     typer.Option(
         "--password-command",
         envvar="CDC_POSTGRES__PASSWORD_COMMAND",
-        help="Command that prints the password, run at every connect.",
+        help="Command that prints the password, run for each new connection.",
     ),
 ]
 _SERVER_OPTIONS: Final = (
@@ -93,7 +93,7 @@ _SERVER_OPTIONS: Final = (
     ("password_command", _PasswordCommand, None),
 )
 Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
-Yes = Annotated[bool, typer.Option("--yes", help="Do not ask.")]
+Yes = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
 LimitTexts = Annotated[
     list[str] | None,
     typer.Option(
@@ -107,11 +107,11 @@ LimitTexts = Annotated[
 Name = Annotated[str, typer.Argument(help="Name of the slot.")]
 AnyName = Annotated[
     str | None,
-    typer.Argument(help="Name of the slot; without one, the slot that needs it most."),
+    typer.Argument(help="Name of the slot. Default: the slot most at risk."),
 ]
 Names = Annotated[
     list[str] | None,
-    typer.Argument(help="Names of slots; all slots when none is given."),
+    typer.Argument(help="Names of slots. Default: all slots."),
 ]
 
 
@@ -260,4 +260,4 @@ def _refuse_unknown_variables() -> None:
         if is_ours and name not in known:
             near = difflib.get_close_matches(name, known, n=1)
             meant = f": did you mean {near[0]}?" if near else ""
-            raise UsageMistake(f"there is no variable {name}{meant}")
+            raise UsageMistake(f"unknown variable {name}{meant}")

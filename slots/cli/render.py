@@ -141,11 +141,11 @@ def cause_lines(found: Diagnosis) -> list[Text]:
         lines.append(_text(f"  {held}{cause.text}"))
         lines.append(_text(f"    -> {cause.remedy}", style="cyan"))
     if not holders:
-        lines.append(Text("  nobody holds anything to speak of", style="green"))
+        lines.append(Text("  no significant WAL is retained", style="green"))
     server = found.reading.server
     if not server.sees_sessions:
         role = sql_identifier(server.role) if server.role_needs_quotes else server.role
-        hint = f"(role {server.role} sees no details of other sessions: GRANT"
+        hint = f"(role {server.role} cannot see details of other sessions: GRANT"
         lines.append(_text(f"  {hint} pg_monitor TO {role})", style="dim"))
     return lines
 
@@ -308,7 +308,7 @@ def _consumer_and_place(found: Diagnosis) -> str:
 
 def _status(slot: Slot) -> str:
     if slot.is_being_made:
-        return "being made"
+        return "creating"
     return "lost" if slot.is_lost else slot.wal_status or "-"
 
 
@@ -372,6 +372,6 @@ def _alarm_lines(view: View) -> Iterator[Text]:
         subject = f"{alarm.slot_name}: " if alarm.slot_name else ""
         yield line.append(_text(f"{alarm.since:%H:%M:%S} {subject}{alarm.text}"))
     if view.alarms:
-        yield Text("`slots why NAME` says what to do", style="dim")
+        yield Text("`slots why NAME` shows the cause and the fix", style="dim")
     else:
         yield Text("no alarms", style="green")

@@ -30,8 +30,7 @@ if TYPE_CHECKING:
     from slots.state import Diagnosis, Limits, Reading
 
 _RELAYS: Final = (
-    "for a walferry relay's slot, `cdc check`, with the relay's settings, says what to"
-    " do"
+    "if it is a walferry relay's slot, run `cdc check` with the relay's settings"
 )
 LIMIT_S: Final = 10.0
 _INTERRUPTED: Final = 130
@@ -164,7 +163,7 @@ def existing(reading: Reading, name: str) -> Slot:
     slot = reading.slot(name)
     if slot is None:
         there = ", ".join(one.name for one in reading.slots) or "none"
-        hint = f"there are: {there}"
+        hint = f"existing slots: {there}"
         if is_relays(Slot(name=name, slot_type=LOGICAL), relay_slots()):
             hint += f"; {_RELAYS}"
         raise SlotMissing(f"slot {name} does not exist", hint=hint)

@@ -61,7 +61,8 @@ def _watch(
         typer.Option(
             envvar="SLOTS_LISTEN",
             metavar="HOST:PORT",
-            help="Serve a status page, /metrics, /status, /livez and /readyz there.",
+            help="Serve a status page, /metrics, /status, /livez and /readyz at this"
+            " address.",
         ),
     ] = None,
     notify: Annotated[
@@ -77,7 +78,7 @@ def _watch(
     """Monitor slots continuously, with alarms, metrics and a status page."""
     interval_s = read_seconds(interval, "--interval")
     if interval_s < _SHORTEST_INTERVAL_S:
-        raise UsageMistake(f"--interval: at least {_SHORTEST_INTERVAL_S} s")
+        raise UsageMistake(f"--interval: must be at least {_SHORTEST_INTERVAL_S} s")
     webhook = SecretStr(notify) if notify else None
     limits = read_limits(limit)
     watch(target, names, limits, interval_s, once=once, listen=listen, notify=webhook)
@@ -97,7 +98,7 @@ def watch(
     _log_to_stderr()
     names = names or ()
     registry = CollectorRegistry()
-    text = "Which walferry this is"
+    text = "Always 1; the version is the label"
     build = Gauge("walferry_build_info", text, ["version"], registry=registry)
     build.labels(version("walferry")).set(1)
     is_live = sys.stdout.isatty() and not once

@@ -31,9 +31,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 _POOLER: Final = (
-    "this looks like a connection pooler, which blocks a feature that is needed"
-    " here: give the Postgres server's own address in CDC_POSTGRES__DSN (or --dsn);"
-    " a relay can also run through a pooler with CDC_SOURCE=polling"
+    "this looks like a connection pooler, which blocks a feature that is needed here:"
+    " put the Postgres server's direct address in CDC_POSTGRES__DSN (or --dsn); a relay"
+    " can also run through a pooler with CDC_SOURCE=polling"
 )
 _REPLICATION: Final = (
     "ALTER ROLE {role} REPLICATION; (Amazon RDS and Aurora: GRANT rds_replication TO"
@@ -42,15 +42,15 @@ _REPLICATION: Final = (
 _FILES: Final = "check sslmode, sslrootcert, sslcert, sslkey and service in the DSN"
 _TRANSPORT: Final = "check sslmode and sslrootcert in the DSN, and the certificates"
 _CONNECT: Final = (
-    "GRANT CONNECT ON DATABASE ... TO ..., or remove what options in the DSN and"
-    " PGOPTIONS ask for"
+    "GRANT CONNECT ON DATABASE ... TO ..., or remove privileged parameters from the"
+    " DSN's options and PGOPTIONS"
 )
 _OPTIONS: Final = "check options in the DSN, and PGOPTIONS"
 _SOON: Final = "the server is starting, stopping or recovering"
-_PASSED: Final = "it has passed already: try again"
+_PASSED: Final = "the failure was transient: try again"
 _ROLE: Final = (
-    "no host of the DSN is what target_session_attrs asks for; during a failover that"
-    " passes"
+    "no host in the DSN matches target_session_attrs; during a failover this is"
+    " temporary"
 )
 
 # Words of libpq (fe-connect.c, fe-secure-openssl.c) and of pgbouncer, with every quoted

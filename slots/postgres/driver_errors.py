@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 NO_ROOM: Final = "raise max_connections or max_wal_senders, or close connections"
 _LIMIT: Final = "raise that limit, for this role or on the server"
 _NO_PLUGIN: Final = (
-    "install the plugin on the server, or take pgoutput, which every one has"
+    "install the plugin on the server, or use pgoutput, which is built in"
 )
 
 # The first match counts. An invalidated slot has no code of its own: 55000 stands for
@@ -47,7 +47,7 @@ _BY_SQLSTATE: Final[tuple[tuple[str, type[SlotError], str | None], ...]] = (
     ("57014", QueryInterrupted, None),
     ("55P03", QueryInterrupted, None),
     ("40P01", QueryInterrupted, None),
-    ("0A000", ServerRefused, "the server does not do this; compare its version"),
+    ("0A000", ServerRefused, "the server does not support this; check its version"),
     ("", ServerRefused, None),
 )
 _REFUSED_BY_DRIVER: Final = (

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 _NO_DSN: Final = SecretStr("")
 _SCHEMES: Final = ("postgresql://", "postgres://")
-_UNREADABLE: Final = "a DSN that cannot be read"
+_UNREADABLE: Final = "an invalid DSN"
 _DEFAULT_PORT: Final = "5432"
 _ENCODE: Final = (
     "percent-encode a password in a URI (@ is %40, : is %3A, / is %2F, % is %25), or"
@@ -191,7 +191,7 @@ def _unreadable(text: str) -> BadConnectionSettings:
             break
         return BadConnectionSettings(
             f"the DSN has an unknown keyword {name}",
-            hint=f"take {name} out: Postgres' own clients do not know it",
+            hint=f"remove {name}: libpq does not support it",
         )
     return BadConnectionSettings(
         "the DSN is neither a URI (postgresql://user@host:5432/database) nor"
@@ -235,8 +235,8 @@ def _refuse_whole_dsns(parts: Mapping[str, Any]) -> None:
             variable = (option.envvar or b"").decode()
             where = f"the DSN's {name}" if given else f"{variable}, or a service file,"
             raise BadConnectionSettings(
-                f"{where} holds a whole DSN",
-                hint="give that as CDC_POSTGRES__DSN (or --dsn)",
+                f"{where} contains a complete DSN",
+                hint="put that DSN in CDC_POSTGRES__DSN (or --dsn)",
             )
 
 
@@ -245,7 +245,7 @@ def _refuse_reserved(rest: str) -> None:
     authority, _, path = rest.partition("?")[0].partition("/")
     if authority.count("@") > 1 or "@" in path:
         raise BadConnectionSettings(
-            "the DSN seems to hold a password with characters that a URI reserves",
+            "the DSN seems to contain a password with reserved URI characters",
             hint=_ENCODE,
         )
 
@@ -272,7 +272,7 @@ async def current_password(target: Target) -> str | None:
     if not password:
         raise BadConnectionSettings(f"{source} is empty")
     if "\0" in password:
-        raise BadConnectionSettings(f"{source} holds a NUL byte")
+        raise BadConnectionSettings(f"{source} contains a NUL byte")
     return password
 
 

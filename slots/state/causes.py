@@ -37,14 +37,14 @@ _SHORT_S: Final = 1.0
 """Younger transactions are the ordinary traffic, and gone by the time one looks."""
 
 _SHOWN: Final = 3
-_NO_LIMIT: Final = "nothing limits it (max_slot_wal_keep_size is -1)"
+_NO_LIMIT: Final = "there is no limit (max_slot_wal_keep_size is -1)"
 _FOR_STANDBYS: Final = "WaitForStandbyConfirmation"
 """What a walsender waits for that may not send before a standby has the WAL."""
 
 _HEARTBEAT: Final = (
-    "; if only other tables are written to, it has nothing to confirm, and a heartbeat"
-    " lets the slot move: a row that it periodically writes, receives and confirms"
-    " (Debezium: heartbeat.interval.ms with heartbeat.action.query)"
+    "; if only other tables are written to, it has nothing to confirm and needs a"
+    " heartbeat, a periodic write to a captured table (Debezium: heartbeat.interval.ms"
+    " with heartbeat.action.query)"
 )
 _WORTH_A_WORD: Final = 1 * MB
 
@@ -81,23 +81,23 @@ def causes(reading: Reading, slot: Slot, trend: Trend) -> tuple[Cause, ...]:
 def stake(found: Diagnosis) -> str:
     """Say how much WAL is held, what is left, and for how long at the present rate."""
     if found.slot.is_lost:
-        return "nothing is retained any more, and nothing can be saved"
+        return "the slot is invalidated, retains no WAL and cannot be resumed"
     held = f"{show_bytes(found.retained_bytes)} of WAL retained"
     if found.trend.growth_bytes_s is not None:
         held += f", growing by {show_rate(max(0.0, found.trend.growth_bytes_s))}"
     left, seconds = found.budget, found.time_to_loss_s
     if left is None:
         return f"{held}; {_NO_LIMIT}: it can fill the disk; {DISK_HINT}"
-    end = "" if seconds is None else f", used up in {show_seconds(seconds)}"
+    end = "" if seconds is None else f", exhausted in {show_seconds(seconds)}"
     safe = show_bytes(left.safe_bytes)
     if left.source == DISK:
         return f"{held}; {_NO_LIMIT}, and its disk has {safe} left{end}"
     if found.slot.wal_status is WalStatus.UNRESERVED or left.safe_bytes <= 0:
-        used_up = f"{held}; {left.source} is used up"
+        used_up = f"{held}; {left.source} is exhausted"
         if found.slot.safe_wal_bytes is None:
             return used_up  # a limit of the user's, of which the server knows nothing
         return (
-            f"{used_up}: the next checkpoint takes the WAL away; to keep it, where the"
+            f"{used_up}: the next checkpoint removes the WAL; to prevent that, if the"
             f" disk has room: {keep_more(found.retained_bytes or 0)}"
         )
     return f"{held}; {safe} left of {left.source} ({show_share(left.share)} used){end}"
@@ -152,14 +152,14 @@ def _of_lag(reading: Reading, slot: Slot, trend: Trend) -> Iterator[Cause]:
         text, remedy = inactivity(slot, trend)
         if slot.name in (reading.server.synchronized_standby_slots or ()):
             # Without its slot the standby is waited for all the same.
-            text += ", and consumers of failover slots are given nothing meanwhile"
+            text += ", and consumers of failover slots receive nothing meanwhile"
             gone = (
                 f"if it is decommissioned, first {_without(reading, [slot.name])} then"
             )
             remedy = remedy.replace("if it is decommissioned,", gone)
-        text += f"; {show_bytes(lag)} of WAL wait"
+        text += f"; {show_bytes(lag)} of WAL pending"
         if lag and slot.relay_pid is None:
-            remedy += " and with it what waits"
+            remedy += ", which discards the pending changes"
         yield Cause("inactive", lag, text, remedy)
     if not slot.active or not lag:
         return
@@ -181,12 +181,12 @@ def waits_for_standbys(reading: Reading, late: Mapping[str, str]) -> tuple[str, 
     """Say what a slot waits for, and what to do."""
     problems = "; ".join(f"slot {name} {problem}" for name, problem in late.items())
     text = (
-        "its consumer is given nothing before the standbys of"
-        f" synchronized_standby_slots have it: {problems}"
+        "its consumer receives changes only after the standbys in"
+        f" synchronized_standby_slots have them: {problems}"
     )
     remedy = (
-        "start that standby; or do without it, and a failover to it may lose what the"
-        f" consumer has seen: {_without(reading, late)}"
+        "start that standby; or stop waiting for it, at the risk that a failover loses"
+        f" changes that the consumer has seen: {_without(reading, late)}"
     )
     return text, remedy
 
@@ -202,7 +202,7 @@ def _slow_consumer(reading: Reading, slot: Slot, trend: Trend, lag: int) -> Caus
     now = reading.server.at
     text = f"its consumer ({describe_consumer(slot)}) is {show_bytes(lag)} behind"
     if since := reading.unconfirmed_since(slot):
-        text += " and has confirmed nothing that was written since"
+        text += " and has not confirmed any WAL written since"
         text += f" {show_moment(since)} ({show_seconds((now - since).total_seconds())})"
     elif trend.stuck_s:
         text += f" and has confirmed nothing for {show_seconds(trend.stuck_s)}"
@@ -211,10 +211,11 @@ def _slow_consumer(reading: Reading, slot: Slot, trend: Trend, lag: int) -> Caus
         text += f"; it last reported {show_seconds(max(0.0, age_s))} ago"
     if slot.is_walferry:
         remedy = (
-            "see what the relay waits for: `cdc status`, its log, /readyz and /status"
+            "find out what the relay is waiting for: `cdc status`, its log, /readyz and"
+            " /status"
         )
     else:
-        remedy = "look at the consumer: its log, and whether its destination accepts"
+        remedy = "check the consumer's log, and whether its destination accepts"
         remedy += " writes" + _HEARTBEAT * slot.is_logical
     return Cause("consumer", lag, text, remedy)
 
@@ -248,9 +249,10 @@ def _of_gap(reading: Reading, slot: Slot) -> Iterator[Cause]:
         yield Cause(
             "ended_transaction",
             gap,
-            f"{show_bytes(gap)} are kept for a write transaction that has ended",
+            f"{show_bytes(gap)} of WAL is retained for a write transaction that has"
+            " ended",
             "it is released once the consumer confirms past the next running-xacts"
-            " record: seconds with an active one, never without",
+            " record: within seconds if it is connected, otherwise never",
         )
 
 
@@ -272,7 +274,7 @@ def _blocking(reading: Reading, gap: int | None) -> Iterator[Cause]:
             name = sql_literal(gid)
             remedy = f"COMMIT PREPARED {name} or ROLLBACK PREPARED {name} in"
             remedy += f" database {blocker.database}"
-        text = f"write transaction open: {describe_blocker(blocker)}"
+        text = f"open write transaction: {describe_blocker(blocker)}"
         yield Cause(who, gap if number == 0 else None, text, remedy)
 
 
@@ -280,17 +282,18 @@ def _creation(slot: Slot) -> Cause:
     return Cause(
         "creation",
         None,
-        f"it is still being made (by {describe_consumer(slot)}): it waits for every"
-        " write transaction that was open when it began",
-        "end those transactions, or the creation; a prepared one never times out",
+        f"it is still being created (by {describe_consumer(slot)}), which waits for all"
+        " write transactions that were already open",
+        "end those transactions, or cancel the creation; prepared transactions never"
+        " time out",
     )
 
 
 def _lost(slot: Slot) -> Cause:
     text, remedy = loss(slot)
     if slot.inactive_since is not None:
-        text += f"; nobody streams since {show_moment(slot.inactive_since)}"
+        text += f"; inactive since {show_moment(slot.inactive_since)}"
     if slot.catalog_xmin_age:
         text += f"; its catalog_xmin ({show_count(slot.catalog_xmin_age)} transactions)"
-        text += " holds VACUUM back no longer"
+        text += " no longer holds back VACUUM"
     return Cause("lost", None, text, remedy)

@@ -100,7 +100,7 @@ _LOSS_REASONS: Final = {
     "wal_removed": "it needed more WAL than max_slot_wal_keep_size allows",
     "rows_removed": "rows it needed were removed on the primary",
     "wal_level_insufficient": "wal_level on the primary is below logical",
-    "idle_timeout": "nobody used it for idle_replication_slot_timeout",
+    "idle_timeout": "it was inactive for longer than idle_replication_slot_timeout",
 }
 
 
@@ -141,13 +141,13 @@ class Diagnosis:
 
 
 DISK_HINT: Final = (
-    "SLOTS_DISK=50GB (for `cdc run` CDC_ALARMS__DISK), set to the space left for WAL,"
-    " shows how long that lasts"
+    "for a forecast, set the space available for WAL, such as SLOTS_DISK=50GB"
+    " (CDC_ALARMS__DISK for `cdc run`)"
 )
 
 RESNAPSHOT: Final = (
-    "`cdc resnapshot`, with the relay's settings, creates a new slot and publishes what"
-    " the table still has"
+    "`cdc resnapshot`, with the relay's settings, creates a new slot and publishes the"
+    " missing rows that are still in the table"
 )
 """What `cdc run` says of a lost slot, too: there is one remedy."""
 
@@ -222,7 +222,7 @@ def server_health(
     found = list(_judged([(Kind.SLOT_COUNT, share, text, remedy)], limits, was))
     if limits.no_wal_limit and server.max_slot_wal_keep_bytes is None and used:
         text = "max_slot_wal_keep_size is -1: a dead consumer can fill the disk"
-        remedy = f"choose what the disk can spare: {wal_limit(WAL_LIMIT)}"
+        remedy = f"set a limit that fits the disk: {wal_limit(WAL_LIMIT)}"
         if limits.disk is None and server.free_disk_bytes is None:
             remedy += f" or, without a limit, {DISK_HINT}"
         found.append(Finding(Kind.NO_WAL_LIMIT, Level.WARNING, text, remedy))
@@ -236,14 +236,14 @@ def loss(slot: Slot) -> tuple[str, str]:
         reason = "rows_removed" if slot.conflicting else "wal_removed"
     text = (
         f"lost ({reason}: {_LOSS_REASONS.get(reason, 'see the server log')}); its"
-        f" consumer has confirmed {slot.confirmed_flush_lsn or 'nothing'}, what"
-        " followed cannot be streamed"
+        f" consumer had confirmed {slot.confirmed_flush_lsn or 'nothing'}, and later"
+        " changes cannot be streamed"
     )
     remedy = RESNAPSHOT
     if not slot.is_walferry:
         remedy = (
-            f"`slots drop {slot.name}`, recreate it, then copy the data to the"
-            " consumer again"
+            f"`slots drop {slot.name}`, recreate it, then take a new snapshot for the"
+            " consumer"
         )
         if slot.is_logical and slot.plugin in _RELAY_PLUGINS:
             remedy += " (for a walferry relay, `cdc resnapshot` does all of that)"
@@ -261,12 +261,12 @@ def inactivity(slot: Slot, trend: Trend) -> tuple[str, str]:
     elif trend.inactive_s is not None:
         since = f"for {show_seconds(trend.inactive_s)}"
     else:
-        since = "(since when, Postgres tells from 17 on)"
-    text = f"nobody streams from it {since}"
+        since = "(Postgres 17 and later report since when)"
+    text = f"no consumer connected {since}"
     if slot.relay_pid is not None:
-        return text, "its relay is running but not streaming: `cdc status` says why"
+        return text, "its relay is running but not streaming: `cdc status` shows why"
     if slot.is_walferry:
-        remedy = "start its relay (`cdc run`); if it has stopped, `cdc check` says why"
+        remedy = "start its relay (`cdc run`); if it has stopped, `cdc check` shows why"
     elif slot.is_logical:
         remedy = "start its consumer"
     else:
@@ -290,9 +290,10 @@ def _states(found: Diagnosis, limits: Limits) -> Iterator[Finding]:
         yield Finding(
             Kind.UNRESERVED,
             Level.CRITICAL,
-            "beyond max_slot_wal_keep_size: the next checkpoint takes its WAL away",
-            f"at once, where the disk has room: {keep_more(found.retained_bytes or 0)}"
-            " or resume its consumer: it can still catch up until that checkpoint",
+            "exceeds max_slot_wal_keep_size: the next checkpoint removes its WAL",
+            "raise the limit now, if the disk has room:"
+            f" {keep_more(found.retained_bytes or 0)} or resume its consumer: it can"
+            " still catch up until that checkpoint",
         )
     if ahead := found.reading.ahead_bytes(slot):
         yield Finding(
@@ -300,12 +301,12 @@ def _states(found: Diagnosis, limits: Limits) -> Iterator[Finding]:
             Level.CRITICAL,
             f"{show_bytes(ahead)} ahead of the server's WAL: commits up to"
             f" {slot.position} would be skipped silently",
-            "this server lacks the end of the WAL its consumer has read (a failover or"
-            " a restore): "
+            "its consumer has read WAL that this server lost in a failover or restore: "
             + (
-                "`cdc check` names the commands to choose from"
+                "`cdc check` lists the recovery options"
                 if slot.is_walferry
-                else "compare the two, then recreate the slot"
+                else "reconcile the consumer's data with the database, then recreate"
+                " the slot"
             ),
         )
     is_inactive = found.reading.lacks_consumer(slot) and trend.inactive_s is None
@@ -326,23 +327,23 @@ def _states(found: Diagnosis, limits: Limits) -> Iterator[Finding]:
 def _sizes(found: Diagnosis) -> Iterator[_Measured]:
     why = f"`slots why {found.slot.name}`"
     retained, lag = found.retained_bytes, found.lag_bytes
-    remedy = f"see who reads it with {why}"
+    remedy = f"find the cause with {why}"
     yield Kind.RETAINED, retained, f"{show_bytes(retained)} of WAL retained", remedy
     text = f"its consumer has not confirmed {show_bytes(lag)} of WAL"
     yield Kind.LAG, lag, text, remedy
     left, seconds = found.budget, found.time_to_loss_s
     if left is None:
         return
-    more = "make room on it" if left.source == DISK else f"raise {left.source}"
+    more = "free up disk space" if left.source == DISK else f"raise {left.source}"
     if (found.gap_bytes or 0) > (lag or 0):
-        remedy = f"{why} names the transaction that holds the WAL: end it, or {more}"
+        remedy = f"{why} shows the transaction that retains the WAL: end it, or {more}"
     else:
         remedy = f"resume its consumer or {more}"
-        remedy += f" in time; {why} names what holds the WAL"
+        remedy += f" in time; {why} shows what retains the WAL"
     used = f"{show_share(left.share)} of {left.source} used"
     text = f"{used}, {show_bytes(left.safe_bytes)} left"
     yield Kind.BUDGET, left.share, text, remedy
-    text = f"{left.source} is used up in {show_seconds(seconds)}"
+    text = f"{left.source} will be exhausted in {show_seconds(seconds)}"
     text += f" at {show_rate(found.trend.growth_bytes_s)}"
     # A consumer that is away for a moment is shown a time, and is no alarm.
     is_certain = found.trend.is_settled or left.safe_bytes <= 0
@@ -350,14 +351,17 @@ def _sizes(found: Diagnosis) -> Iterator[_Measured]:
 
 
 def _transactions(found: Diagnosis) -> Iterator[_Measured]:
-    remedy = f"`slots why {found.slot.name}` names the transaction; end it"
+    remedy = f"`slots why {found.slot.name}` shows the transaction; end it"
     gap = found.gap_bytes
-    text = f"{show_bytes(gap)} of WAL kept for open write transactions"
+    text = f"{show_bytes(gap)} of WAL retained for open write transactions"
     yield Kind.TRANSACTION_GAP, gap, text, remedy
     if gap or found.slot.is_being_made:
         ages = [one.open_s for one in found.reading.blockers if one.open_s is not None]
         oldest = max(ages, default=None)
-        text = f"waits for a write transaction that is open for {show_seconds(oldest)}"
+        text = (
+            "held back by a write transaction that has been open for"
+            f" {show_seconds(oldest)}"
+        )
         yield Kind.TRANSACTION_AGE, oldest, text, remedy
 
 
@@ -367,13 +371,16 @@ def _consumer(found: Diagnosis) -> Iterator[_Measured]:
         yield Kind.INACTIVE, trend.inactive_s, *inactivity(slot, trend)
     text = "its consumer is connected and behind, and has confirmed nothing for"
     text += f" {show_seconds(trend.stuck_s)}"
-    remedy = f"see who reads it with `slots why {slot.name}`"
+    remedy = f"find the cause with `slots why {slot.name}`"
     yield Kind.NO_PROGRESS, trend.stuck_s, text, remedy
     age = max(slot.xmin_age or 0, slot.catalog_xmin_age or 0)
     rows = "rows" if age == slot.xmin_age else "catalog rows"
-    text = f"VACUUM has to keep {rows} of {show_count(age)} transactions for it"
+    text = (
+        f"prevents VACUUM from removing dead {rows} of the last {show_count(age)}"
+        " transactions"
+    )
     remedy = (
-        f"`slots why {slot.name}` says what it waits for; if its consumer is gone for"
-        f" good, `slots drop {slot.name}`"
+        f"`slots why {slot.name}` shows what holds it back; if its consumer is"
+        f" decommissioned, `slots drop {slot.name}`"
     )
     yield Kind.XMIN_AGE, age or None, text, remedy

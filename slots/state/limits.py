@@ -168,7 +168,9 @@ class Threshold:
         if first is None or second is None or first == second:
             return
         if (first < second) is self.falls:
-            raise ValueError("the warning must come before critical")
+            raise ValueError(
+                "the warning threshold must be reached before the critical one"
+            )
 
     @property
     def is_off(self) -> bool:
@@ -267,7 +269,7 @@ def _read(name: str, text: str, limits: Limits) -> Any:
     if name not in LIMIT_NAMES:
         near = difflib.get_close_matches(name, LIMIT_NAMES, n=1)
         meant = f"did you mean {near[0]}?" if near else ", ".join(LIMIT_NAMES)
-        raise ValueError(f"there is no limit {name!r}: {meant}")
+        raise ValueError(f"unknown threshold {name!r}: {meant}")
     try:
         if name == "no_wal_limit":
             return _switch(text)

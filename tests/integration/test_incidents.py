@@ -189,7 +189,7 @@ async def test_a_slot_at_its_limit_is_saved_and_its_relay_goes_on(
     await write_wal(tight.source, 4)
 
     assert await slots(None, "why", "--sample", "0") == 0
-    assert "the next checkpoint takes the WAL away" in slots.out
+    assert "the next checkpoint removes the WAL" in slots.out
     await type_sql(tight.source, slots.out)
 
     async def is_in_force() -> bool:
@@ -200,7 +200,7 @@ async def test_a_slot_at_its_limit_is_saved_and_its_relay_goes_on(
     await eventually(is_in_force, 10.0)
     await tight.source.execute("CHECKPOINT")
     assert await slots(None, "why", "--sample", "0") == 0
-    assert "nobody streams from it since" in slots.out
+    assert "no consumer connected since" in slots.out
     assert commands(slots.out)[0] == ["run"]
     await flows_again(tight, missed)
 
@@ -219,7 +219,7 @@ async def test_what_a_standby_holds_up_arrives_when_nobody_waits_for_it(
 
             async def is_told() -> bool:
                 status, reason = await relay.get("/readyz")
-                return status == 503 and "the server waits for a standby" in reason
+                return status == 503 and "the server is waiting for a standby" in reason
 
             await eventually(is_told, what="it is not ready, and says why")
             line = await relay.logged(event="standby_awaited")
@@ -263,7 +263,7 @@ async def test_a_transaction_in_another_database_that_holds_wal_is_ended(
         await shop.has(await source.insert_event())
 
         async def is_named() -> bool:
-            return "write transaction open" in await why()
+            return "open write transaction:" in await why()
 
         await eventually(is_named)
         assert "database postgres" in slots.out

@@ -252,8 +252,8 @@ def event_id(message: Message) -> str:
     if text.isdecimal():
         raise UsageError(
             f"a message{where} has the id {text}. Another table, or a restored one, may"
-            " give that number to another event, which would be skipped. If that"
-            " cannot happen, use Inbox(..., id_of=lambda message: 'orders:' +"
-            " message.header('id'))"
+            " reuse that number for another event, which would be skipped as a"
+            " duplicate. If that cannot happen, use Inbox(..., id_of=lambda message:"
+            " 'orders:' + message.header('id'))"
         )
     return text

@@ -200,11 +200,11 @@ class OffsetInbox:
         if last is not None:
             if (offset, own_id) != last[1:]:
                 raise TopicReplaced(
-                    f"{message.place} is event {own_id}, and {self._consumer!r} took"
-                    f" {last.event_id} at offset {last.offset}. Start the consumer"
-                    " again: the record may be from before a rebalance. If this"
-                    " recurs, the topic was recreated or has lost records: to read what"
-                    f" is there now, call forget(connection, {message.topic!r}) first"
+                    f"{message.place} is event {own_id}, but {self._consumer!r} applied"
+                    f" {last.event_id} at offset {last.offset}. Restart the consumer:"
+                    " the record may be from before a rebalance. If this recurs, the"
+                    " topic was recreated or has lost records: to read what is there"
+                    f" now, call forget(connection, {message.topic!r}) first"
                 )
             del self._unproven[place]
             return False
@@ -249,7 +249,7 @@ def _is_repeat(
     last = _Last(*rows[0]) if rows else None
     if last is None or last.epoch != epoch:
         raise PartitionLost(
-            f"{message.place}: another consumer has this partition by now"
+            f"{message.place}: another consumer now owns this partition"
         )
     if last.offset < previous:
         raise UsageError(
@@ -258,8 +258,8 @@ def _is_repeat(
         )
     if last[1:] != (message.offset, own_id):
         raise UsageError(
-            f"{message.place} comes after offset {last.offset} was taken: take the"
-            " records of a partition one after another, and seek only to where"
-            " assign() says"
+            f"{message.place} comes after offset {last.offset} was taken: take a"
+            " partition's records in order, and seek only to the offsets that assign()"
+            " returns"
         )
     return False

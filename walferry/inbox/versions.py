@@ -47,6 +47,6 @@ def expect_version(
     if version <= last:
         return False
     raise VersionMissing(
-        f"version {version} of {aggregate!r} has come, and {consumer!r} has applied"
-        f" {last}: try it again after version {last + 1}, or pass skip_gap=True"
+        f"version {version} of {aggregate!r} arrived, but {consumer!r} has only applied"
+        f" {last}: retry it after version {last + 1}, or pass skip_gap=True"
     )

@@ -89,7 +89,7 @@ async def test_the_page_shows_the_events_and_then_why_they_wait(
         await outbox.insert_event()
 
         silence = f"Kafka at {kafka_proxy.address} has acknowledged nothing for"
-        await shows(f"Events wait:\n{silence}", "What to do", "cdc check")
+        await shows(f"Delivery is delayed:\n{silence}", "What to do", "cdc check")
         await kafka_proxy.restore()
         await shows(flows)
         assert browser.problems == []

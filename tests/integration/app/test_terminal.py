@@ -56,7 +56,7 @@ async def test_a_start_before_init_raises_no_alarm(
         assert await seen.exited() == 3
 
     # That is what the watch over the slot says of one that was lost.
-    assert "what is committed now is not kept" not in seen.text
+    assert "new changes are not retained" not in seen.text
     if broker == "there":
         assert "error" not in seen.text
         assert "-> cdc init" in seen.text

@@ -60,7 +60,9 @@ async def test_an_unknown_setting(outbox: Source) -> None:
 
 
 async def test_an_illegal_constant_topic(outbox: Source) -> None:
-    await refused(outbox, 2, "no legal topic", CDC_OUTBOX__TOPIC="bad topic/!")
+    await refused(
+        outbox, 2, "does not produce a legal topic", CDC_OUTBOX__TOPIC="bad topic/!"
+    )
 
 
 async def test_no_broker_named(outbox: Source) -> None:

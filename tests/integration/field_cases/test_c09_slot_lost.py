@@ -96,7 +96,7 @@ def has_screen(text: str, shop: FileRelay) -> None:
     assert f"last position   {position.end_lsn}, stored 20" in text
     last = position.last_transaction
     assert f"transaction {last.xid}, ends at {last.end_lsn}," in text
-    assert f"may be missing  what committed after {position.end_lsn}" in text
+    assert f"may be missing  events committed after {position.end_lsn}" in text
     assert "WAL since then" in text
     assert "Nothing is published until you choose" in text
     assert "  cdc resnapshot\n" in text

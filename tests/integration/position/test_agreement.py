@@ -82,7 +82,7 @@ async def test_a_slot_that_was_dropped_and_made_again_is_not_taken_for_ours(
     made_at = await shop.slot_at()
     assert made_at > stored
     assert f"stands at {made_at}, beyond {stored}" in stderr
-    assert f"what committed between {stored} and {made_at}" in stderr
+    assert f"events committed between {stored} and {made_at}" in stderr
     assert accepted_gap(stderr) == str(made_at)
     assert "cdc resnapshot" in stderr
 

@@ -97,7 +97,10 @@ async def doubts(there: FileRelay) -> str:
     assert there.position().end_lsn == end_lsn
     assert await there.slot_at() == slot_at
     assert "cdc resnapshot --since TIME (or --all)" in relay.stderr
-    assert "unknown: positions of another history cannot be compared" in relay.stderr
+    assert (
+        "unknown: the server's WAL history differs, so LSNs cannot be compared"
+        in relay.stderr
+    )
     return relay.stderr
 
 

@@ -79,7 +79,7 @@ async def test_limits_that_are_used_up_are_said_with_the_way_to_raise_them(
     assert "max_replication_slots = 11" in full.value.hint
     loads = await stage.finding("plugin.loads", other)
     assert loads.status is Status.WARNING
-    assert "not known" in loads.detail
+    assert "could not check" in loads.detail
 
     user = await stage.stream()
     try:

@@ -131,7 +131,7 @@ async def test_a_position_that_is_not_written_yet_is_refused(shop: FileRelay) ->
 async def test_what_is_no_position_is_refused(shop: FileRelay) -> None:
     err = await refused(shop, "--accept-gap", "yesterday", code=2)
     assert "--accept-gap: " in err
-    assert "the relay's message names the position" in err
+    assert "copy the LSN from the relay's error message" in err
 
 
 async def test_nothing_is_adopted_where_nothing_is_wrong(shop: FileRelay) -> None:

@@ -74,7 +74,7 @@ async def test_rows_that_cannot_be_events_are_parked_with_what_comes_behind_them
         await relay.shows("walferry_parked_events", 3)
         assert (await relay.status())["parked_events"] == 3
         line = await relay.logged(event="alarm_raised", alarm="parked")
-        assert line["remedy"].startswith("`cdc parked` says")
+        assert line["remedy"].startswith("`cdc parked` shows")
         assert await relay.stop() == 0
     assert shop.ids() == [before, last]
     assert (no_id["id"], no_id["topic"], no_id["key"]) == (None, None, "k")

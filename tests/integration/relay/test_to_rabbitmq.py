@@ -241,7 +241,7 @@ async def test_a_row_is_in_a_stream_once(
     code, checked, _ = await cdc("check", settings=settings)
     assert code == 0, checked
     code, _, err = await cdc("init", "--queue", topic, settings=settings)
-    assert (code, "this output has no queues" in err) == (2, True), err
+    assert (code, "this sink has no queues" in err) == (2, True), err
 
     streams = Streams(rabbitmq.url)
     events: list[str] = []

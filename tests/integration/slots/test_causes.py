@@ -41,7 +41,7 @@ async def test_a_consumer_that_confirms_nothing_is_named(
     assert "application sleepy" in cause["text"]
     assert "from 127.0.0.1" in cause["text"]
     assert "pid " in cause["text"]
-    assert "look at the consumer" in cause["remedy"]
+    assert "check the consumer's log" in cause["remedy"]
 
 
 @pytest.mark.parametrize("database", ["postgres", "other"])
@@ -124,8 +124,8 @@ async def test_an_inactive_slot_is_named_with_since_when(
     cause = (await slots.why(stage.target, "orders"))["inactive"]
     assert cause["held_bytes"] >= 8 * MB
     knows = stage.server.version == "18"
-    assert ("nobody streams from it since 2" in cause["text"]) is knows
-    assert ("Postgres tells from 17 on" in cause["text"]) is not knows
+    assert ("no consumer connected since 2" in cause["text"]) is knows
+    assert ("Postgres 17 and later report since when" in cause["text"]) is not knows
     assert "slots drop orders" in cause["remedy"]
 
 
@@ -164,7 +164,7 @@ async def test_a_slot_that_is_still_being_made_names_who_it_waits_for(
 
         await eventually(is_there)
         causes = await slots.why(stage.target, "orders")
-        assert "still being made" in causes["creation"]["text"]
+        assert "still being created" in causes["creation"]["text"]
 
     async with asyncio.TaskGroup() as group:
         group.create_task(looks())

@@ -55,13 +55,16 @@ async def test_list_shows_the_slots_that_are_named_only(
     assert await slots(stage.target, "list", "other", "--sample", "0") == 0
     assert "orders" not in slots.out
     assert await slots(stage.target, "list", "nosuch", "--sample", "0") == 1
-    assert slots.err == "slots: slot nosuch does not exist; there are: orders, other\n"
+    assert (
+        slots.err
+        == "slots: slot nosuch does not exist; existing slots: orders, other\n"
+    )
     monkeypatch.setenv("CDC_SLOT__NAME", "nosuch")
     assert await slots(stage.target, "why", "nosuch") == 1
-    assert "`cdc check`, with the relay's settings, says what to do" in slots.err
+    assert "run `cdc check` with the relay's settings" in slots.err
     monkeypatch.delenv("CDC_SLOT__NAME")
     assert await slots(stage.target, "why", "walferry") == 1
-    assert "`cdc check`, with the relay's settings, says what to do" in slots.err
+    assert "run `cdc check` with the relay's settings" in slots.err
 
 
 async def test_a_server_without_slots_says_so(stage: Stage, slots: Command) -> None:
@@ -88,7 +91,7 @@ async def test_why_says_what_is_at_stake_and_what_to_do(
     assert await slots(stage.target, "why", "orders") == 0
 
     assert "left of max_slot_wal_keep_size" in slots.out
-    assert "nobody streams from it" in slots.out
+    assert "no consumer connected" in slots.out
     assert "-> start its consumer" in slots.out
 
 
@@ -104,7 +107,9 @@ async def test_why_without_a_name_explains_the_slot_that_needs_it_most(
     for name in ("orders", "young"):
         await catalog.drop_slot(stage.admin, name)
     assert await slots(stage.target, "why", "--sample", "0") == 1
-    assert slots.err.startswith("slots: there are no replication slots; for a walferry")
+    assert slots.err.startswith(
+        "slots: there are no replication slots; if it is a walferry"
+    )
 
 
 @pytest.mark.parametrize(
@@ -190,7 +195,7 @@ async def test_without_a_yes_nothing_is_done(stage: Stage, slots: Command) -> No
     ):
         assert await slots(stage.target, *arguments) == 2
         assert "not confirmed" in slots.err
-        assert "--yes does it" in slots.err
+        assert "pass --yes to confirm" in slots.err
 
     (one,) = (await catalog.read(stage.admin)).slots
     assert one.name == "orders"
@@ -207,7 +212,7 @@ async def test_drop_refuses_a_slot_that_is_read_and_force_ends_its_reader(
     assert "--force" in slots.err
 
     assert await slots(stage.target, "drop", "orders", "--yes", "--force") == 0
-    assert "its reader (pid" in slots.err
+    assert "terminate its consumer (pid" in slots.err
     assert await catalog.get_slot(stage.admin, "orders") is None
 
 
@@ -224,13 +229,13 @@ async def test_advance_says_what_is_given_up_and_never_goes_back(
     stage: Stage, slots: Command
 ) -> None:
     assert await slots(stage.target, "advance", "orders", "now") == 2
-    assert re.search(r"\d\.\d+ MB of changes are given up", slots.err)
+    assert re.search(r"\d\.\d+ MB of changes will be skipped", slots.err)
 
     assert await slots(stage.target, "advance", "orders", "now", "--yes") == 0
     position = (await stage.slot("orders")).confirmed_flush_lsn
     assert slots.out == f"slot orders is at {position}\n"
     assert await slots(stage.target, "advance", "orders", "0/1", "--yes") == 2
-    assert "cannot go back" in slots.err
+    assert "cannot be moved backwards" in slots.err
     assert await slots(stage.target, "advance", "orders", "soon", "--yes") == 2
     assert "not an LSN" in slots.err
 
@@ -281,7 +286,7 @@ async def test_create_makes_every_kind_of_slot(stage: Stage, slots: Command) -> 
         assert (await stage.slot("ready")).failover is True
     else:
         assert code == 1
-        assert "Postgres 17 and later" in slots.err
+        assert "Postgres 17 or later" in slots.err
 
 
 async def test_create_of_an_unknown_plugin_names_the_remedy(

@@ -176,7 +176,7 @@ async def test_failover_is_of_17_and_later(stage: Stage) -> None:
         )
 
     if stage.admin.info.server_version < 170000:
-        with pytest.raises(ServerRefused, match="17 and later"):
+        with pytest.raises(ServerRefused, match="17 or later"):
             await making()
         assert await catalog.get_slot(stage.admin, "a") is None
     else:

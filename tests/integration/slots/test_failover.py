@@ -73,7 +73,7 @@ async def test_a_switchover_that_would_lose_slots_is_critical(
 
     await catalog.create_slot(primary.admin, "plain")
     assert await check(slots, primary, "plain", "gone") == 2
-    assert "plain: is no failover slot" in slots.out
+    assert "plain: is not a failover slot" in slots.out
     assert "ALTER_REPLICATION_SLOT plain (FAILOVER true)" in slots.out
     assert "gone: does not exist on the primary" in slots.out
 
@@ -85,7 +85,7 @@ async def test_what_is_not_set_or_not_looked_at_is_a_warning(
 
     assert await check(slots, primary) == 1
     assert "synchronized_standby_slots is empty" in slots.out
-    assert "name each with --standby" in slots.out
+    assert "pass --standby DSN for each" in slots.out
 
 
 async def test_a_standby_that_holds_delivery_up_is_critical(
@@ -112,7 +112,7 @@ async def test_a_name_in_the_way_is_critical(
     await catalog.create_slot(primary.admin, "orders", failover=True)
 
     assert await check(slots, primary, "--standby", standby.dsn()) == 2
-    assert "a slot of the standby's own is in the way" in slots.out
+    assert "a local slot of the same name exists" in slots.out
     async with await connect(target) as connection:
         await catalog.drop_slot(connection, "orders")
 
@@ -138,11 +138,11 @@ async def test_the_wrong_way_round_is_unknown(
     target = Target(dsn=SecretStr(standby.dsn()))
 
     assert await slots(target, "check", "--failover") == 3
-    assert "is a standby; name the primary with --dsn" in slots.out
+    assert "is a standby; pass the primary's address in --dsn" in slots.out
     await catalog.create_slot(primary.admin, "orders", failover=True)
     own = primary.target.dsn.get_secret_value()
     assert await check(slots, primary, "--standby", own) == 2
-    assert "is no standby" in slots.out
+    assert "is not a standby" in slots.out
 
 
 async def test_a_standby_reads_its_own_slots(
@@ -190,4 +190,4 @@ async def test_failover_slots_are_of_17_and_later(
     target = Target(dsn=SecretStr(server.dsn()))
 
     assert await slots(target, "check", "--failover") == 3
-    assert "Postgres 17 and later" in slots.out
+    assert "Postgres 17 or later" in slots.out

@@ -79,8 +79,8 @@ async def test_a_consumer_without_a_heartbeat_is_told_since_when_and_what_helps(
 
         await eventually(is_told, 40.0, what="the age is that of the WAL")
         assert await slots(stage.target, "why") == 0
-        assert "has confirmed nothing that was written since 20" in slots.out
-        assert "a heartbeat lets the slot move" in slots.out
+        assert "has not confirmed any WAL written since 20" in slots.out
+        assert "needs a heartbeat" in slots.out
         assert "heartbeat.action.query" in slots.out
 
         await stage.admin.execute("INSERT INTO public.t VALUES (1)")
@@ -114,7 +114,7 @@ async def test_without_a_limit_the_disk_is_looked_at_and_the_time_is_told(
         await stage.write(1)
         assert await slots(stage.target, "why", "--sample", "0.5s") == 0
         assert "(max_slot_wal_keep_size is -1), and its disk has" in slots.out
-        return " left, used up in " in slots.out
+        return " left, exhausted in " in slots.out
 
     await eventually(is_told)
 
@@ -136,11 +136,14 @@ async def test_from_another_machine_the_size_of_the_disk_is_asked_for(
 
     async with beside(write()):
         assert await slots(guest, "why") == 0
-        assert "it can fill the disk; SLOTS_DISK=50GB" in slots.out
+        assert (
+            "it can fill the disk; for a forecast, set the space available for WAL,"
+            " such as SLOTS_DISK=50GB" in slots.out
+        )
         assert await slots(guest, "list") == 0
         assert "SLOTS_DISK=50GB" in slots.out
 
         monkeypatch.setenv("SLOTS_DISK", "50GB")
         assert await slots(guest, "why") == 0
     assert "left of the disk limit" in slots.out
-    assert "used up in" in slots.out
+    assert "exhausted in" in slots.out

@@ -82,7 +82,7 @@ async def test_text_stays_text_and_commands_can_be_copied(browser: Browser) -> N
 
     async def says_so() -> bool:
         return (await browser.text("h1")).startswith(
-            "No answer:\nthe last one came at "
+            "No response:\nthe last response was at "
         )
 
     await eventually(says_so, what="the page says that nobody answers")

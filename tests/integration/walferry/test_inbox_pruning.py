@@ -178,7 +178,7 @@ async def test_the_command_says_in_one_line_what_is_wrong(
     table = run("prune", "--schema", "other", "--dsn", database.dsn)
     nowhere = run("prune", PGHOST="/nowhere")
 
-    assert nowhere.stderr.endswith("by --dsn or in the variable DATABASE_URL\n")
+    assert nowhere.stderr.endswith("with --dsn or DATABASE_URL\n")
     assert (time.returncode, table.returncode) == (2, 1)
     assert time.stderr == "error: '30' is not a duration: write 12h, 30d or 8w\n"
     assert table.stderr.startswith('error: schema "other" does not exist')

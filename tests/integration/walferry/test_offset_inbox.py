@@ -152,7 +152,7 @@ async def test_a_record_from_before_a_rebalance_costs_a_restart_and_no_history(
     await reader.take(record(7))
     await reader.assign()  # while record 8 waits to be taken
 
-    with pytest.raises(TopicReplaced, match="Start the consumer again: "):
+    with pytest.raises(TopicReplaced, match="Restart the consumer: "):
         await reader.take(record(8))
 
     again = Reader(database)

@@ -35,9 +35,13 @@ async def test_events_are_seen_before_the_commit_in_their_order(
         assert [event.key for event in events] == [*map(str, range(20)), "7"]
         event = await result(assert_emitted(connection, "OrderPlaced", key=7))
         assert event.payload == {"n": 7}
-        with pytest.raises(AssertionError, match="0 events 'OrderPaid' fit, not 1"):
+        with pytest.raises(
+            AssertionError, match="expected 1 matching 'OrderPaid' event, found 0"
+        ):
             await result(assert_emitted(connection, "OrderPaid", key=8))
-        with pytest.raises(AssertionError, match="20 events 'OrderPlaced' fit, not 1"):
+        with pytest.raises(
+            AssertionError, match="expected 1 matching 'OrderPlaced' event, found 20"
+        ):
             await result(assert_emitted(connection, "OrderPlaced"))
 
 

@@ -275,7 +275,7 @@ def test_a_remedy_makes_the_slot_before_it_copies_the_data() -> None:
 
     assert set(remedies) == {"a", "b", "c"}
     for remedy in remedies.values():
-        assert "then copy the data" in remedy
+        assert "then take a new snapshot" in remedy
 
 
 def test_a_relays_slot_has_the_relays_remedy() -> None:
@@ -295,4 +295,4 @@ def test_a_relays_slot_has_the_relays_remedy() -> None:
         assert "`cdc resnapshot`" in alarms.up[0].remedy
         assert "slots" not in alarms.up[0].remedy
     replaced = next(one for one in again.up if one.kind is Kind.REPLACED)
-    assert "`cdc resnapshot` made it; otherwise `cdc check`" in replaced.remedy
+    assert "`cdc resnapshot` recreated it; otherwise `cdc check`" in replaced.remedy

@@ -51,7 +51,7 @@ def test_the_sentence_counts_what_needs_somebody(now: Reading, sentence: str) ->
 def test_before_the_first_look_nothing_is_claimed() -> None:
     shown = page(None)
 
-    assert (shown.sentence, shown.sections) == ("Looking at the slots", [])
+    assert (shown.sentence, shown.sections) == ("Querying the slots", [])
 
 
 def test_slots_that_cannot_be_read_are_not_well() -> None:
@@ -84,16 +84,16 @@ def test_a_slot_shows_what_it_keeps_and_how_long_that_lasts() -> None:
     assert (left.value, left.share) == ("36% used", 0.36)
     assert left.note == "640 MB left of max_slot_wal_keep_size"
     assert (end.value, end.note) == ("in 2 min 40 s", "growing by 4 MB/s")
-    assert shown.sections[0].note.startswith("nobody reads from it for 1 min 30 s")
+    assert shown.sections[0].note.startswith("inactive for 1 min 30 s")
 
 
 def test_wal_that_open_transactions_hold_is_told_apart() -> None:
     shown = page(seen(reading(behind(30 * MB, 10 * MB))))
 
-    kept = figures(shown)["WAL kept"]
+    kept = figures(shown)["WAL retained"]
     assert kept.value == "40 MB"
     assert kept.note.endswith("10 MB for open transactions")
-    assert figures(shown)["Budget used up"].value == "not in sight"
+    assert figures(shown)["Limit reached"].value == "not expected"
 
 
 def test_a_slot_without_a_limit_and_one_beyond_it_say_so() -> None:
@@ -102,8 +102,8 @@ def test_a_slot_without_a_limit_and_one_beyond_it_say_so() -> None:
     full = page(seen(reading(late)))
 
     assert figures(free)["WAL budget"].value == "no limit"
-    assert figures(free)["Budget used up"].value == "unknown"
-    assert figures(full)["Budget used up"].value == "now"
+    assert figures(free)["Limit reached"].value == "unknown"
+    assert figures(full)["Limit reached"].value == "now"
 
 
 def test_a_forecast_of_weeks_is_none() -> None:
@@ -113,7 +113,7 @@ def test_a_forecast_of_weeks_is_none() -> None:
         for number in range(10)
     ]
 
-    assert figures(page(seen(*readings)))["Budget used up"].value == "not in sight"
+    assert figures(page(seen(*readings)))["Limit reached"].value == "not expected"
 
 
 def test_a_lost_slot_has_no_numbers_and_comes_first() -> None:
@@ -150,7 +150,7 @@ def test_a_remedy_is_said_once_for_all_that_it_mends() -> None:
     assert advice.text == (
         "Slot a: its consumer has not confirmed 30 MB of WAL; 30 MB of WAL retained"
     )
-    assert advice.remedies == ["See who reads it with `slots why a`"]
+    assert advice.remedies == ["Find the cause with `slots why a`"]
 
 
 def test_a_curve_has_the_last_minutes_and_keeps_noise_flat() -> None:

@@ -52,20 +52,20 @@ def test_a_type_is_made_of_what_a_topic_may_have() -> None:
 
 
 def test_a_user_that_the_relay_is_not_is_refused() -> None:
-    with pytest.raises(UsageError, match="leave it out"):
+    with pytest.raises(UsageError, match="omit it"):
         header(Message("", "q", b"", {"user_id": "guest"}))
 
 
 @pytest.mark.parametrize(
     ("properties", "problem"),
     [
-        ({"priority": 300}, "priority has to be from 0 to 255, and is"),
-        ({"priority": 1.0}, "priority has to be from 0 to 255, and is"),
-        ({"correlation_id": "x" * 256}, "correlation_id has to be a text"),
-        ({"correlation_id": 4711}, "correlation_id has to be a text"),
-        ({"expiration": "-1000"}, "expiration has to be from 0"),
-        ({"expiration": "4294967296"}, "expiration has to be from 0"),
-        ({"timestamp": 1.5}, "timestamp has to be from 0"),
+        ({"priority": 300}, "priority must be from 0 to 255, not"),
+        ({"priority": 1.0}, "priority must be from 0 to 255, not"),
+        ({"correlation_id": "x" * 256}, "correlation_id must be a string"),
+        ({"correlation_id": 4711}, "correlation_id must be a string"),
+        ({"expiration": "-1000"}, "expiration must be from 0"),
+        ({"expiration": "4294967296"}, "expiration must be from 0"),
+        ({"timestamp": 1.5}, "timestamp must be from 0"),
         ({"headers": {"a": [{"b": 2**63}]}}, "more than 64 bits"),
         ({"headers": {"a" * 256: 1}}, "longer than 255 bytes"),
     ],

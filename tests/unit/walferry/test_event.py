@@ -78,7 +78,7 @@ def test_the_key_of_a_row_that_has_no_id_yet_is_refused_with_the_remedy() -> Non
 def test_names_may_be_members_of_an_enum_and_no_bytes() -> None:
     row = outbox_row(Colour.RED, ID, Colour.RED, None, None, ID)  # type: ignore[arg-type]
     assert row[:5] == (str(ID), "red", str(ID), "red", None)
-    with pytest.raises(UsageError, match=r"the key is b'1', and has to be text"):
+    with pytest.raises(UsageError, match=r"the key is b'1', but must be a string"):
         outbox_row("order", b"1", "OrderPlaced", None, None, None)
 
 

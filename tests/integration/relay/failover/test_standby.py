@@ -53,7 +53,7 @@ async def test_a_standby_that_holds_delivery_up_is_named_in_the_status(
         notice = (await relay.status())["server_notice"]
         assert await relay.get("/readyz") == (
             503,
-            f"the server waits for a standby: {notice}\n",
+            f"the server is waiting for a standby: {notice}\n",
         )
         assert [one for one in relay.log if one.get("event") == "retrying"] == []
 
@@ -86,7 +86,7 @@ async def test_a_copy_on_a_standby_is_shown_as_one_and_not_read(
     assert "a copy from the primary" in slots.out
     code, out, err = await shop.cdc("check", **on_standby)
     assert code == 3, err
-    assert "is copied here from the primary and cannot be read" in out
+    assert "is a synchronized copy from the primary and cannot be read" in out
     assert "target_session_attrs=read-write" in out
 
     position = shop.position()

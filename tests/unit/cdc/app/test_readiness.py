@@ -82,8 +82,8 @@ def test_a_window_full_of_what_waits_is_said_with_the_reason(
 
     status = subject.status()
     assert status["reason"] == (
-        "the window is full (CDC_WINDOW__BYTES), nothing flows: topic 'typo' does not"
-        " exist"
+        "the window is full (CDC_WINDOW__BYTES), so reading is paused: topic 'typo'"
+        " does not exist"
     )
     assert status["window_full_s"] == pytest.approx(5, abs=4)
 

@@ -88,7 +88,7 @@ def test_a_broker_that_does_not_answer_is_the_reason_and_has_a_remedy() -> None:
 
     shown = page(ready=False, reason=silence, troubles=[silence, missing])
 
-    assert (shown.level, shown.sentence) == ("warning", "Events wait")
+    assert (shown.level, shown.sentence) == ("warning", "Delivery is delayed")
     assert shown.reason == silence
     assert [one.text for one in shown.advice] == ["", missing]
     assert CHECK in shown.advice[0].remedies[0]
@@ -107,7 +107,7 @@ def test_an_error_is_said_with_its_remedy() -> None:
     assert (shown.level, shown.reason) == ("warning", "k:9092: refused")
     (advice,) = shown.advice
     assert (advice.remedies, advice.runbook) == (["Start it"], "a#b")
-    assert numbers(shown)["Oldest event that waits"] == "unknown"
+    assert numbers(shown)["Oldest pending event"] == "unknown"
     assert [one.remedies for one in page(**failed).advice] == [[]]
 
 
@@ -134,7 +134,7 @@ def test_an_alarm_of_the_slot_needs_attention_while_events_flow() -> None:
 
     shown = page(view=view, limits=limits)
 
-    assert shown.sentence == "Events are published, and something needs attention"
+    assert shown.sentence == "Events are published, but something needs attention"
     assert (shown.level, shown.sections[1].level) == ("critical", "critical")
     assert "`slots why a`" in shown.advice[0].remedies[0]
 
@@ -176,7 +176,7 @@ def test_events_have_a_rate_a_latency_and_the_oldest_that_waits() -> None:
     assert numbers(page()) == {
         "Events per second": "0",
         "Latency": "-",
-        "Oldest event that waits": "< 1 s",
+        "Oldest pending event": "< 1 s",
     }
 
 
@@ -197,4 +197,4 @@ def test_topics_are_shown_by_name_with_their_latest_event() -> None:
         ["b", "1 event", "just now"],
     ]
     assert [row[0] for row in longer.rows] == sorted(many)[:20]
-    assert longer.note == "the 20 latest; 5 more have had events"
+    assert longer.note == "the 20 most recently active; 5 more are not shown"

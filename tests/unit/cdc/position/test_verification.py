@@ -259,7 +259,7 @@ def test_a_changed_publication_was_last_seen_whole_with_the_newest_sample() -> N
     stored = position(samples=(TransactionSample(1, 1, Lsn(0x900), 1),))
     found = changed(stored, CHANGED)
     assert "since 0/900" in str(found)
-    assert "what committed after 0/900" in "\n".join(screen(found, now_ms=0))
+    assert "events committed after 0/900" in "\n".join(screen(found, now_ms=0))
     verify_publication(stored, publication(), goes_on_at=None)
 
 

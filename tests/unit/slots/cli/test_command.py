@@ -86,7 +86,7 @@ def test_a_misspelt_variable_is_named_with_the_nearest(
     monkeypatch.setenv("SLOTS_LAGG", "1GB")
 
     assert run(["list"]) == 2
-    assert "there is no variable SLOTS_LAGG: did you mean SLOTS_LAG?" in (
+    assert "unknown variable SLOTS_LAGG: did you mean SLOTS_LAG?" in (
         capsys.readouterr().err
     )
 
@@ -114,7 +114,8 @@ def test_a_bug_is_one_line_and_a_traceback_with_debug_only(
     assert run(["list"]) == 1
     err = capsys.readouterr().err
     assert (
-        err == "slots: internal error: RuntimeError; `slots --debug ...` shows where\n"
+        err == "slots: internal error: RuntimeError; `slots --debug ...` shows the"
+        " traceback\n"
     )
     with pytest.raises(RuntimeError):
         run(["--debug", "list"])

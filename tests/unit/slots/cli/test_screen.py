@@ -131,5 +131,5 @@ def test_a_slot_that_holds_nothing_says_so() -> None:
         str(x) for x in render.cause_lines(diagnose(look_at, one, Trend(), LIMITS))
     ]
 
-    assert "  nobody holds anything to speak of" in lines
+    assert "  no significant WAL is retained" in lines
     assert any("GRANT pg_monitor TO ops" in line for line in lines)

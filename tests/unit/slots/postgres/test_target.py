@@ -27,7 +27,7 @@ PASSWORD = "s3cr3t-Ä/@:%"  # noqa: S105 - a test's
         ("service=prod user=u dbname=d", "service prod:5432/d as u"),
         ("postgresql://u@/d", "local socket:5432/d as u"),
         ("hostaddr=10.0.0.1 user=u", "10.0.0.1:5432/u as u"),
-        ("postgresql://u:p@ss@h/d", "a DSN that cannot be read"),
+        ("postgresql://u:p@ss@h/d", "an invalid DSN"),
     ],
 )
 def test_an_address_names_the_target_and_no_secret(

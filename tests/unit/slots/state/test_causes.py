@@ -72,7 +72,7 @@ def test_a_lost_slot_says_why_and_since_when() -> None:
     assert cause.who == "lost"
     assert "wal_removed" in cause.text
     assert "2026-12-01 12:00:00 UTC" in cause.text
-    assert "20M transactions) holds VACUUM back no longer" in cause.text
+    assert "20M transactions) no longer holds back VACUUM" in cause.text
     assert "slots drop a" in cause.remedy
     bare = only(replace(one, inactive_since=None, catalog_xmin_age=None))
     assert "since" not in bare.text
@@ -86,15 +86,15 @@ def test_an_inactive_slot_says_since_when_and_what_waits() -> None:
     assert cause.who == "inactive"
     assert cause.held_bytes == 5 * MB
     assert "since 2026-12-01 11:58:30 UTC (1 min 30 s)" in cause.text
-    assert cause.remedy.endswith("and with it what waits")
+    assert cause.remedy.endswith(", which discards the pending changes")
 
 
 def test_an_inactive_slot_of_an_older_server_says_what_is_not_known() -> None:
     cause = only(idle(slot_type="physical", plugin=None))
 
-    assert "Postgres tells from 17 on" in cause.text
+    assert "Postgres 17 and later report since when" in cause.text
     assert "standby" in cause.remedy
-    assert "what waits" not in cause.remedy
+    assert "pending changes" not in cause.remedy
 
 
 def test_a_standbys_copy_that_nobody_reads_is_no_cause() -> None:
@@ -179,7 +179,7 @@ def test_a_slot_that_failover_slots_wait_for_is_not_just_dropped() -> None:
 
     cause = only(one, reading(one, synchronized_standby_slots=("standby_1", "two")))
 
-    assert "given nothing meanwhile" in cause.text
+    assert "receive nothing meanwhile" in cause.text
     first, _, then = cause.remedy.partition(
         "; then, separately: SELECT pg_reload_conf(); then "
     )
@@ -278,8 +278,8 @@ def test_a_session_that_is_not_to_be_seen_is_a_transaction_id() -> None:
 
 HELD = "100 MB of WAL retained"
 LIMIT = "max_slot_wal_keep_size"
-UNLIMITED = f"nothing limits it ({LIMIT} is -1)"
-SOON = "used up in 15 min"
+UNLIMITED = f"there is no limit ({LIMIT} is -1)"
+SOON = "exhausted in 15 min"
 GROWING = Trend(growth_bytes_s=1.0 * MB, is_settled=True)
 
 
@@ -315,23 +315,22 @@ GROWING = Trend(growth_bytes_s=1.0 * MB, is_settled=True)
             Trend(),
             Limits(),
             (
-                f"{HELD}; {LIMIT} is used up: the next checkpoint takes the WAL away;"
-                " to keep it, where the disk has room:"
-                f" ALTER SYSTEM SET {LIMIT} = '1GB';"
-                " then, separately: SELECT pg_reload_conf();"
+                f"{HELD}; {LIMIT} is exhausted: the next checkpoint removes the WAL; to"
+                f" prevent that, if the disk has room: ALTER SYSTEM SET {LIMIT} ="
+                " '1GB'; then, separately: SELECT pg_reload_conf();"
             ),
         ),
         (
             replace(behind(2 * GB), safe_wal_bytes=None),
             Trend(),
             Limits(disk=1 * GB),
-            "2 GB of WAL retained; the disk limit is used up",
+            "2 GB of WAL retained; the disk limit is exhausted",
         ),
         (
             slot(wal_status=WalStatus.LOST),
             Trend(),
             Limits(),
-            "nothing is retained any more, and nothing can be saved",
+            "the slot is invalidated, retains no WAL and cannot be resumed",
         ),
     ],
 )

@@ -49,7 +49,7 @@ def test_the_consumer_is_not_sent_for_when_a_transaction_holds_the_wal() -> None
     assert "its consumer" in found(behind(900 * MB))[Kind.BUDGET].remedy
     remedy = found(behind(0, 900 * MB))[Kind.BUDGET].remedy
     assert "its consumer" not in remedy
-    assert "the transaction that holds the WAL: end it" in remedy
+    assert "the transaction that retains the WAL: end it" in remedy
 
 
 def test_a_slot_that_keeps_up_is_well() -> None:
@@ -63,7 +63,7 @@ def test_a_slot_that_keeps_up_is_well() -> None:
         ({"wal_status": WalStatus.LOST}, "wal_removed: it needed more WAL"),
         (
             {"wal_status": WalStatus.LOST, "invalidation_reason": "idle_timeout"},
-            "idle_timeout: nobody used it",
+            "idle_timeout: it was inactive",
         ),
         ({"conflicting": True}, "rows_removed: rows it needed"),
         ({"invalidation_reason": "brand_new"}, "brand_new: see the server log"),
@@ -231,7 +231,7 @@ def test_a_consumer_without_progress_is_found() -> None:
         (
             {"catalog_xmin_age": None, "xmin_age": 100_000_000},
             Level.CRITICAL,
-            "keep rows",
+            "dead rows",
         ),
         ({"catalog_xmin_age": None}, None, ""),
     ],
@@ -328,6 +328,6 @@ def test_a_full_disk_is_not_raised() -> None:
     one = replace(behind(100 * MB), safe_wal_bytes=None)
     look = reading(one, free_disk_bytes=0, max_slot_wal_keep_bytes=None)
 
-    assert "make room on it" in found(one, look=look)[Kind.BUDGET].remedy
+    assert "free up disk space" in found(one, look=look)[Kind.BUDGET].remedy
     remedies = [each.remedy for each in server_health(look, Limits())]
     assert not any("SLOTS_DISK" in remedy for remedy in remedies)

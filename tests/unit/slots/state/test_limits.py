@@ -87,10 +87,18 @@ def test_time_to_loss_that_is_off_still_falls() -> None:
     ("name", "text", "said"),
     [
         ("lags", "1GB", "did you mean lag"),
-        ("zzzz", "1GB", "there is no limit 'zzzz': retained, lag"),
+        ("zzzz", "1GB", "unknown threshold 'zzzz': retained, lag"),
         ("lag", "much", "lag: 'much' is not a size"),
-        ("lag", "5GB:1GB", "lag: the warning must come before critical"),
-        ("time_to_loss", "1h:6h", "time_to_loss: the warning must come before"),
+        (
+            "lag",
+            "5GB:1GB",
+            "lag: the warning threshold must be reached before the critical one",
+        ),
+        (
+            "time_to_loss",
+            "1h:6h",
+            "time_to_loss: the warning threshold must be reached before",
+        ),
         ("lag", ":", "lag: write WARNING:CRITICAL, or off"),
         ("disk", "all", "disk: 'all' is not a size"),
         ("no_wal_limit", "maybe", "no_wal_limit: 'maybe' is neither on nor off"),

@@ -43,5 +43,5 @@ def test_running_relay_is_neither_to_be_started_nor_its_slot_dropped():
     slot = idle(relay_pid=7, is_walferry=True)
     (cause,) = causes(reading(slot, wal=BEGIN + MB), slot, Trend())
     assert (
-        cause.remedy == "its relay is running but not streaming: `cdc status` says why"
+        cause.remedy == "its relay is running but not streaming: `cdc status` shows why"
     )
