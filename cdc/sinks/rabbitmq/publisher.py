@@ -97,6 +97,7 @@ class Publisher:
         self._one_at_a_time = asyncio.Lock()
         # Stands still while the broker has an alarm.
         self._clock_s = 0.0
+        self._progress = asyncio.Event()
         self.suspects: list[Message] = []
         self.broken: CdcError | None = None
 
@@ -119,6 +120,17 @@ class Publisher:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def room(self) -> None:
+        """Wait until more events are needed; raise the error that ends the publisher.
+
+        A message takes twice the memory that its event counts for in the window.
+        """
+        while self.broken is None and self._routes.is_busy:
+            self._progress.clear()
+            await self._progress.wait()
+        if self.broken is not None:
+            raise self.broken
 
     def accept(
         self, events: Sequence[Event]
@@ -175,6 +187,7 @@ class Publisher:
         for delivery in self._deliveries:
             delivery.fail(self.broken)
         self._deliveries.clear()
+        self._progress.set()
 
     def _refusals(self, events: Iterator[Event]) -> Iterator[RecordRefused]:
         """Find all others at once: for each alone what is sent would come again."""
@@ -203,6 +216,8 @@ class Publisher:
         if self.broken is not None:
             return
         taken = self._routes.take(self._clock_s)
+        if not self._routes.is_busy:
+            self._progress.set()
         if not taken:
             return
         try:

@@ -96,6 +96,14 @@ class Routes:
         self._found: set[str] = set()
         self._backlog = Backlog(self.held)
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether enough messages are queued to replace all that are in flight.
+
+        Those that wait for a held route do not count: other routes have to flow.
+        """
+        return len(self._queue) >= MOST_SENT
+
     def add(self, messages: Sequence[Message]) -> None:
         """Take messages behind all that came before them."""
         self._queue.extend(messages)

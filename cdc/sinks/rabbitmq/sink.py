@@ -170,9 +170,8 @@ class RabbitmqSink(BrokerSink):
         self.is_leader = False
 
     async def publish(self, batch: EventBatch) -> Awaitable[None]:
-        """Accept a batch; the relay's window bounds what may wait here."""
-        if self._publisher.broken is not None:
-            raise self._publisher.broken
+        """Accept a batch; waits while the broker is behind."""
+        await self._publisher.room()
         delivery, refused = self._publisher.accept(batch.events)
         if refused is not None:
             await asyncio.wait([delivery.done], timeout=ANSWER_GRACE_S)

@@ -10,7 +10,7 @@ from pamqp import commands
 
 from cdc.errors import RecordTooLarge, SinkUnavailable
 from cdc.outbox import batch_of
-from cdc.sinks.rabbitmq import access
+from cdc.sinks.rabbitmq import access, routes
 from tests.integration.sinks.rabbitmq.events import (
     batch,
     event,
@@ -214,3 +214,34 @@ async def test_an_exchange_that_is_deleted_ends_the_session(
         await queues.ask(commands.Exchange.Delete(exchange=topic))
         with pytest.raises(Exception, match=f"exchange {topic} does not exist"):
             await (await sink.publish(batch(1)))
+
+
+async def test_publish_waits_for_a_broker_that_is_behind(
+    rabbitmq: LocalRabbitmq, queues: Queues, topic: str
+) -> None:
+    """Otherwise the relay's whole window would wait here, at twice its size."""
+    await queues.create(topic)
+    many = 2 * routes.MOST_SENT
+    async with sink_to(rabbitmq.url, topic) as sink:
+        await (await sink.publish(batch(0)))
+        await sink.publish(batch(*range(1, many + 1)))
+        last = await sink.publish(batch(many + 1))
+        queued = len(sink._publisher._routes._queue)
+        await last
+
+    assert queued <= routes.MOST_SENT
+    assert await numbers(queues, topic, many + 2) == [*range(many + 2)]
+
+
+async def test_waiting_publish_fails_with_the_connection(
+    rabbitmq: LocalRabbitmq, queues: Queues, topic: str
+) -> None:
+    await queues.create(topic)
+    async with sink_to(rabbitmq.url, topic) as sink:
+        await (await sink.publish(batch(0)))
+        await sink.publish(batch(*range(2 * routes.MOST_SENT)))
+        lost = SinkUnavailable("cut off")
+        asyncio.get_running_loop().call_soon(sink._connection.abort, lost)
+
+        with pytest.raises(SinkUnavailable, match="cut off"):
+            await sink.publish(batch(1))

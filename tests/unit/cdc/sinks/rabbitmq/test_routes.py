@@ -334,3 +334,21 @@ def test_where_a_routing_key_was_refused_each_waits_until_it_may_be_used() -> No
     assert routes.unknown == {"a": ["a"], "b": ["b"]}
     routes.found("b")
     assert marks(routes.take(0.0)) == ["b1"]
+
+
+def test_is_busy_while_a_full_pipeline_of_messages_is_queued() -> None:
+    routes = added(*["a1"] * 2 * module.MOST_SENT, routes=proven("a0"))
+    sent = routes.take(0.0)
+    assert routes.is_busy
+
+    routes.confirmed(sent[-1].tag, 0.0, multiple=True)
+    routes.take(0.0)
+
+    assert not routes.is_busy
+
+
+def test_messages_that_wait_for_their_route_do_not_make_it_busy() -> None:
+    routes = added(*["a1"] * 2 * module.MOST_SENT)
+    routes.take(0.0)
+
+    assert not routes.is_busy
