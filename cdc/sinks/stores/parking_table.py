@@ -28,12 +28,12 @@ _PIECE_BYTES: Final = 16 << 20
 
 # An older document of a key says nothing any more.
 _APPEND: Final = """
-WITH turn AS MATERIALIZED (SELECT pg_catalog.pg_advisory_xact_lock(%s)),
-     given AS (SELECT * FROM unnest(%s::text[], %s::bytea[])
-                 WITH ORDINALITY AS one (key, document, place)),
-     gone AS (DELETE FROM {} older USING given WHERE older.key = given.key)
-INSERT INTO {} (key, document)
-SELECT given.key, given.document FROM turn, given ORDER BY given.place"""
+turn AS MATERIALIZED (SELECT pg_catalog.pg_advisory_xact_lock(%s)),
+given AS (SELECT one.* FROM server, unnest(%s::text[], %s::bytea[])
+            WITH ORDINALITY AS one (key, document, place) WHERE is_same),
+gone AS (DELETE FROM {} older USING given WHERE older.key = given.key),
+added AS (INSERT INTO {} (key, document)
+          SELECT given.key, given.document FROM turn, given ORDER BY given.place)"""
 
 _READ: Final = """
 SELECT number, key, document
@@ -95,7 +95,7 @@ CREATE TABLE IF NOT EXISTS {} (
             if self.before_send is not None:
                 self.before_send()
             with _as_sink():
-                await self._ask(_APPEND, _TURN, [*latest], [*latest.values()])
+                await self._change(_APPEND, _TURN, [*latest], [*latest.values()])
 
     async def make(self) -> list[str]:
         """Make the table if it does not exist, else forget what ended long ago."""
@@ -117,7 +117,7 @@ CREATE TABLE IF NOT EXISTS {} (
         return [(number, key, document) for number, key, document in rows]
 
     async def _try(self) -> None:
-        await self._ask(f"EXPLAIN {_APPEND}", _TURN, [""], [None])
+        await self._plan_change(_APPEND, _TURN, [""], [None])
         await self._ask(_READ, 0, 1, 1)
 
 

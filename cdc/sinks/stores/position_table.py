@@ -15,13 +15,13 @@ from cdc.sinks.stores.source_table import SourceTable
 
 _IDLE_BYTES: Final = 16 * 1024 * 1024
 _READ: Final = "SELECT term, position::text FROM {} WHERE name = %s"
-_WRITE: Final = """
-INSERT INTO {} AS known (name, term, position, stored_at)
-VALUES (%s, %s, %s::pg_catalog.jsonb, pg_catalog.now())
-ON CONFLICT (name) DO UPDATE
-   SET term = excluded.term, position = excluded.position,
-       stored_at = excluded.stored_at
- WHERE known.term <= excluded.term"""
+_WRITE: Final = """written AS (
+    INSERT INTO {} AS known (name, term, position, stored_at)
+    SELECT %s, %s, %s::pg_catalog.jsonb, pg_catalog.now() FROM server WHERE is_same
+        ON CONFLICT (name) DO UPDATE
+       SET term = excluded.term, position = excluded.position,
+           stored_at = excluded.stored_at
+     WHERE known.term <= excluded.term)"""
 
 _log = structlog.get_logger("cdc.sinks")
 
@@ -65,16 +65,16 @@ CREATE TABLE IF NOT EXISTS {} (
         """
         row = kept.name, kept.term, kept.document.decode()
         try:
-            await self._ask(_WRITE, *row)
+            await self._change(_WRITE, *row)
         except RequirementMissing:
             if not self._has_written:
                 raise
             for made in await self.make():
                 _log.warning("position_store_made", what=made)
-            await self._ask(_WRITE, *row)
+            await self._change(_WRITE, *row)
         self._has_written = True
 
     async def _try(self) -> None:
         # Planned, not done: that finds the columns and the key.
-        await self._ask(f"EXPLAIN {_WRITE}", "", 0, "{}")
+        await self._plan_change(_WRITE, "", 0, "{}")
         await self._ask(_READ, "")

@@ -2,7 +2,8 @@
 
 It is made by ``cdc init``, and connected to when there is something to ask. What is
 written there is lost with the database, and a restored backup brings an older state
-along.
+along. So whoever has entered a table writes only to the server process that answered
+first: on another one, a position could pass events whose parking was rolled back.
 """
 
 from __future__ import annotations
@@ -66,6 +67,14 @@ SELECT n.nspname::pg_catalog.text,
   JOIN pg_catalog.pg_namespace n ON n.nspname = wanted.name
   LEFT JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = %s
  ORDER BY has_table DESC, is_usable DESC, wanted.rank"""
+_STARTED: Final = (
+    "(extract(epoch FROM pg_catalog.pg_postmaster_start_time()) * 1000000)::int8"
+)
+# In the statement itself: a pooler hides a failover from our connection.
+_ON_SAME_SERVER: Final = (
+    "WITH server AS (SELECT {started} = %s AS is_same), {changes}"
+    " SELECT is_same FROM server"
+)
 _HAS_ROWS: Final = "SELECT 1 FROM {{}} WHERE {} LIMIT 1"
 
 _NO_TABLE: Final = "42P01"
@@ -109,6 +118,7 @@ class SourceTable:
         self._target = target
         self._schema = schema
         self._connection: Connection | None = None
+        self._started_us: int | None = None
 
     @property
     def _table(self) -> sql.Identifier:
@@ -119,9 +129,11 @@ class SourceTable:
         return f"{self._schema}.{self.name}"
 
     async def __aenter__(self) -> Self:
+        self._started_us = None
         return self
 
     async def __aexit__(self, *exc: object) -> None:
+        self._started_us = None
         await self._disconnect()
 
     async def check(self) -> list[CheckResult]:
@@ -234,6 +246,21 @@ class SourceTable:
         await self._locate()
         return await self._query(query, *given)
 
+    async def _change(self, changes: str, *given: object) -> None:
+        """Run WITH queries that write only if ``server.is_same``; else raise."""
+        if self._started_us is None:
+            await self._query("SELECT")
+        ((is_same,),) = await self._ask(_guarded(changes), self._started_us, *given)
+        if not is_same:
+            raise ServerUnavailable(
+                f"{address(self._target)} was restarted or replaced since table"
+                f" {self._place} was read; nothing is written",
+                hint="the relay reconnects by itself; run a command again",
+            )
+
+    async def _plan_change(self, changes: str, *given: object) -> None:
+        await self._ask(f"EXPLAIN {_guarded(changes)}", 0, *given)
+
     async def _query(
         self, query: str, *given: object, schema: str = ""
     ) -> list[TupleRow]:
@@ -255,6 +282,9 @@ class SourceTable:
             self._connection = await self._connect()
         try:
             async with self._connection.within(_LIMIT_S):
+                if self._started_us is None:
+                    started = f"SELECT {_STARTED}".encode()
+                    ((self._started_us,),) = await self._connection.rows(started)
                 cursor = await self._connection.execute(query.encode(), given)
                 return await cursor.fetchall() if cursor.description else []
         except SlotError as exc:
@@ -295,6 +325,10 @@ class SourceTable:
         connection, self._connection = self._connection, None
         if connection is not None:
             await connection.close()
+
+
+def _guarded(changes: str) -> str:
+    return _ON_SAME_SERVER.format(started=_STARTED, changes=changes)
 
 
 def setup_sql_of(sink: Sink, role: str) -> list[str]:

@@ -20,6 +20,7 @@ from tests.waiting import eventually
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
 
+    from cdc.local import LocalPostgres
     from tests.servers.postgres import Source
 
 pytestmark = pytest.mark.postgres
@@ -95,7 +96,8 @@ async def test_a_reader_misses_nothing_of_those_who_write_at_once(
 ) -> None:
     """Who comes later waits: else its number would be seen before a lower one."""
     other = await connect(database.dsn)
-    statement: Any = parking_table._APPEND.replace("{}", TABLE)
+    changes = parking_table._APPEND.replace("{}", TABLE)
+    statement: Any = f"WITH server (is_same) AS (SELECT true), {changes} SELECT"
     async with other:
         async with other.transaction():
             await other.execute(statement, (parking_table._TURN, ["a"], [b"{}"]))
@@ -122,6 +124,24 @@ async def test_a_relay_without_its_slot_writes_nothing(place: TableParking) -> N
         await place.append([("a", b"{}")])
 
     assert await all_of(place) == []
+
+
+async def test_a_restarted_server_is_written_to_by_the_next_session_only(
+    private_postgres: Callable[..., LocalPostgres],
+    source_of: Callable[..., Awaitable[Source]],
+) -> None:
+    server = private_postgres("18")
+    async with place_in(await source_of("18", server=server)) as place:
+        await place.make()
+        await place.append([("a", b"{}")])
+        await asyncio.to_thread(server.restart, "immediate")
+
+        with pytest.raises(SinkUnavailable, match="restarted or replaced"):
+            await place.append([("a", None), ("b", b"{}")])
+
+    async with place:
+        await place.append([("c", b"{}")])
+        assert await all_of(place) == [("a", b"{}"), ("c", b"{}")]
 
 
 async def test_without_a_table_nothing_is_parked_and_no_connection_is_kept(

@@ -477,10 +477,11 @@ async def test_a_connection_that_was_lost_is_opened_again_by_the_next_call(
             assert same(await store.read("shop"), kept(2))
 
 
-async def test_a_server_that_restarts_between_two_writes_is_met_again(
+async def test_a_restarted_server_is_written_to_by_the_next_session_only(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
+    """It may be a promoted standby that lacks the events which the session parked."""
     server = private_postgres("18")
     database = await source_of("18", server=server)
     async with store_of(database) as store:
@@ -488,14 +489,17 @@ async def test_a_server_that_restarts_between_two_writes_is_met_again(
         await store.write(kept(1))
 
         await asyncio.to_thread(server.restart, "immediate")
-        await store.write(kept(2))
-        assert same(await store.read("shop"), kept(2))
+        for _ in range(2):
+            with pytest.raises(ServerUnavailable, match="restarted or replaced"):
+                await store.write(kept(2))
+            assert same(await store.read("shop"), kept(1))
 
         await asyncio.to_thread(server.stop)
         with pytest.raises(ServerUnavailable):
             await store.write(kept(3))
         assert (await found(store)).status is Status.FAILURE
         await asyncio.to_thread(server.start)
+    async with store:
         await store.write(kept(4))
         assert same(await store.read("shop"), kept(4))
 
