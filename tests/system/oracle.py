@@ -114,10 +114,10 @@ def anomalies(history, records, rows, *, is_final):
 def _absence(history, event, copies):
     if event.number in history.discarded:
         return Exemption.DISCARDED
+    # The log cleaner also goes by records whose events a failover has lost.
     if event.topic in history.compacted_topics and any(
-        other.key == event.key and other.number > event.number
-        for other in history.committed.values()
-        if other.number in copies
+        record.key == event.key and number > event.number
+        for number, (record, *_) in copies.items()
     ):
         return Exemption.COMPACTION
     return None

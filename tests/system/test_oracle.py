@@ -65,6 +65,15 @@ def test_compaction_has_to_leave_the_newest_value():
     assert ("stale", 1) in violations([1, 2, 1], compacted_topics={"orders"})
 
 
+def test_event_lost_in_a_failover_compacts_those_before_it():
+    lost = {"lost_in_failover": {3}, "reported_lost": {3}, "rows": []}
+    state = {"compacted_topics": {"orders"}, **lost}
+
+    assert violations([3], **state) == []
+    assert ("deleted unpublished", 2) in violations([1, record(3, key="x")], **state)
+    assert ("deleted unpublished", 2) in violations([1, 3], **lost)
+
+
 def test_every_exemption_is_a_row_of_the_guarantees():
     page = (ROOT / "docs/guarantees.md").read_text("utf-8")
 
