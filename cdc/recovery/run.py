@@ -162,6 +162,9 @@ class Replay:
         async with AsyncExitStack() as stack:
             if handover is not None:
                 triage.block(await self._parked_elsewhere(snapshot, bounds, outcomes))
+                if survey.disorder:
+                    # Their rows may sort after rows that committed later.
+                    triage.block(filter(handover.has_passed, self._parked(outcomes)))
             if reader is not None:
                 await stack.enter_async_context(reader)
             if reader is not None and handover is not None:
@@ -206,6 +209,10 @@ class Replay:
             async for piece in pieces:
                 yield piece
 
+    def _parked(self, outcomes: Outcomes) -> list[Entry]:
+        parked = self.store.log.events
+        return [one for one in outcomes.entries if one.position in parked]
+
     async def _parked_elsewhere(
         self, snapshot: Snapshot, bounds: Bounds, outcomes: Outcomes
     ) -> list[Entry]:
@@ -214,7 +221,7 @@ class Replay:
         Those among the rows block only the rows after them.
         """
         heads = self.store.log.events
-        parked = [one for one in outcomes.entries if one.position in heads]
+        parked = self._parked(outcomes)
         firsts = {heads[one.position][:2]: one for one in reversed(parked)}
         absent = set(firsts.values())
         if absent:

@@ -17,6 +17,7 @@ from cdc.errors import MappingError, RecordTooLarge
 from cdc.outbox.event import reference_of
 from cdc.outbox.event_position import EventPosition
 from cdc.outcome import Outcome
+from cdc.parking.entry import epoch_of
 from cdc.parking.log import RefusedEvent, refuse
 from cdc.parking.order import Keys, ParkedHead
 from cdc.parking.policy import BEHIND
@@ -59,6 +60,19 @@ class Handover(NamedTuple):
     position: Position
     stream_at: Lsn
 
+    @property
+    def passed(self) -> str:
+        """Sorts after the ``cdc.position`` of all that the stored position covers."""
+        end_lsn = self.position.end_lsn
+        return str(EventPosition(self.position.epoch_at(end_lsn), end_lsn, 0))
+
+    def has_passed(self, entry: Entry) -> bool:
+        """Tell whether the stream has delivered or withheld all before an event."""
+        position = self.position
+        # On another history, nothing says how far the old one was acknowledged.
+        is_known = position.horizon or epoch_of(entry.position) == position.epoch
+        return bool(is_known) and entry.position < self.passed
+
 
 class Triage:
     """Decides which rows go to the sink, one piece at a time, and records the others.
@@ -85,12 +99,7 @@ class Triage:
         self._settings = settings
         self._retries = retries
         self._positions = handover and _free_positions(store, handover)
-        self._passed = ""
-        if handover is not None:
-            end_lsn = handover.position.end_lsn
-            self._passed = str(
-                EventPosition(handover.position.epoch_at(end_lsn), end_lsn, 0)
-            )
+        self._passed = "" if handover is None else handover.passed
         self._blocked = Keys(are_ordered=settings.parks_key)
         self._parked_here = Keys(are_ordered=settings.parks_key)
         self._rejected: dict[str, str] = {}

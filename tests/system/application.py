@@ -99,6 +99,7 @@ class Application:
             async with connection, self._turn:
                 table = self.tables[0]
                 last = await self._insert(connection, table, "orders", "orders-0a")
+                last.opened_with = first.number
                 await connection.execute("COMMIT")
                 self._commit([first, last])
 

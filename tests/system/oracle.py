@@ -40,6 +40,8 @@ class Event:
     id: str = ""
     is_rejectable: bool = False
     has_sequence: bool = True
+    # The first event of its transaction, if others committed while that was open.
+    opened_with: int | None = None
 
 
 class Record(NamedTuple):
@@ -231,7 +233,10 @@ def _inversion(history, late, early):
         return Exemption.LATE_RECOVERY
     if late.run in history.late_recoveries:
         return Exemption.LATE_RECOVERY
-    if late.run and early.run and not event.has_sequence:
+    # Without txid and seq, a row of a slow transaction sorts by when that began. So it
+    # can also precede a parked event, which keeps its streamed headers.
+    opened_with = history.committed[early.number].opened_with or late.number
+    if (late.run or opened_with < late.number) and early.run and not event.has_sequence:
         return Exemption.APPROXIMATE_ORDER
     return None
 

@@ -54,6 +54,20 @@ def test_duplicate_needs_both_an_at_least_once_sink_and_an_interruption():
     assert violations([1, 1, 2], interrupted={1}) == [("duplicated", 1)]
 
 
+@pytest.mark.parametrize("has_sequence", [False, True])
+@pytest.mark.parametrize("opened_with", [None, 1])
+def test_only_a_slow_row_without_seq_may_overtake_a_streamed_event(
+    has_sequence, opened_with
+):
+    facts = {"has_sequence": has_sequence, "opened_with": opened_with}
+    events = {n: Event(n, "orders", "k", {"n": n}, id=str(n), **facts) for n in (2, 3)}
+    history = History(Scenario.parse("sink=kafka").settings, events)
+
+    (found,) = anomalies(history, [record(3, "run"), record(2)], events, is_final=True)
+
+    assert bool(found.exemption) == (not has_sequence and opened_with == 1)
+
+
 def test_event_lost_in_a_failover_has_to_be_reported():
     assert violations([1, 2, 3], lost_in_failover={3}) == [("invented", 3)]
     assert violations([1, 2, 3], lost_in_failover={3}, reported_lost={3}) == []

@@ -8,6 +8,7 @@ import pytest
 
 from tests.relays.process import RelayProcess, cdc, environment
 from tests.relays.to_file import FileRelay
+from tests.servers.postgres import connect
 
 pytestmark = pytest.mark.postgres
 
@@ -120,6 +121,23 @@ async def test_resnapshot_honours_parked_and_discarded_events(shop):
     assert (of_key(shop, "k"), of_key(shop, "d")) == ([first], [free])
     assert await parked(shop) == [bad, blocked, *new]
     assert len(shop.ids()) == len({*shop.ids()})
+
+
+async def test_approximate_order_does_not_overtake_a_parked_event(shop):
+    """The slow transaction has the older time and id, but commits last."""
+    await shop.source.execute("ALTER TABLE outbox DROP txid, DROP seq")
+    await shop.run_once(1)
+    insert = "INSERT INTO outbox VALUES (DEFAULT, 'order', %s, 't') RETURNING id::text"
+    async with await connect(shop.source.dsn) as slow, slow.transaction():
+        await slow.execute(insert, ["other"])
+        (bad,) = await stream(shop, (BAD, "k"), **PARK)
+        late = (await (await slow.execute(insert, ["k"])).fetchone())["id"]
+    await shop.source.drop_slot()
+
+    await run(shop, "resnapshot --yes", **PARK)
+
+    assert of_key(shop, "k") == []
+    assert await parked(shop) == [bad, late]
 
 
 async def test_resnapshot_omits_rewritten_rows_with_derived_ids(shop):
