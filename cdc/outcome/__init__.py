@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from cdc.outcome.outcomes import HeldRows, Outcomes, is_unique
+from cdc.outcome.outcomes import HeldRows, NullIds, Outcomes, is_unique
 from cdc.parking.entry import Entry, Outcome
 from cdc.parking.store import MAX_PARKED, ParkingStore
 
@@ -16,7 +16,15 @@ if TYPE_CHECKING:
     from cdc.position import Position
     from cdc.sinks import Sink
 
-__all__ = ["Entry", "HeldRows", "Outcome", "Outcomes", "is_unique", "load_outcomes"]
+__all__ = [
+    "Entry",
+    "HeldRows",
+    "NullIds",
+    "Outcome",
+    "Outcomes",
+    "is_unique",
+    "load_outcomes",
+]
 
 
 async def load_outcomes(

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from cdc.parking.entry import Outcome, checksum_of, epoch_of
+from cdc.parking.entry import Outcome, checksum_of, epoch_of, including
 from cdc.parking.log import RefusedEvent
 
 if TYPE_CHECKING:
@@ -32,17 +33,34 @@ def is_unique(event_id: str) -> bool:
     return _UNIQUE.fullmatch(event_id) is not None
 
 
+class NullIds(NamedTuple):
+    """The rows without an id that one transaction wrote to one table.
+
+    Attributes:
+        first: the first of their events that is parked or skipped.
+        rows: how many there are, including discarded ones.
+        since: none of them has a lower full transaction id.
+
+    """
+
+    first: Entry
+    rows: int
+    since: int
+
+
 class HeldRows(NamedTuple):
     """The rows of parked and skipped events, which retention must keep.
 
     Attributes:
         ids: an empty one stands for rows without an id.
         since_xid: also every row from this transaction on, if there are too many ids.
+        null_ids: an operator may give these rows an id.
 
     """
 
     ids: tuple[str, ...] = ()
     since_xid: int | None = None
+    null_ids: tuple[NullIds, ...] = ()
 
 
 class Outcomes:
@@ -109,7 +127,17 @@ class Outcomes:
     def held_rows(self) -> HeldRows:
         """Return the rows that the relay has passed without publishing them."""
         ids = {one.event_id for one in self.entries if one.outcome in _HELD}
-        return HeldRows(tuple(sorted(ids)), self._unlisted_since())
+        return HeldRows(tuple(sorted(ids)), self._unlisted_since(), self._null_ids())
+
+    def _null_ids(self) -> tuple[NullIds, ...]:
+        unmapped = [one for one in self.entries if one.table and not one.event_id]
+        rows = Counter((one.table, one.xid) for one in unmapped)
+        found: dict[tuple[str, int], NullIds] = {}
+        for entry in (one for one in unmapped if one.outcome in _HELD):
+            written, span = (entry.table, entry.xid), including(None, entry)
+            since = 0 if self.position is None else span.full(self.position)[0]
+            found.setdefault(written, NullIds(entry, rows[written], since))
+        return tuple(found.values())
 
     def _candidates(self, event_id: str, key: bytes | None) -> list[Entry]:
         if event_id not in self._by_id:

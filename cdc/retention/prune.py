@@ -24,6 +24,7 @@ from cdc.catalog.statements import statement
 from cdc.catalog.tables import TIME_TYPES, read_tables, require_rights
 from cdc.errors import OperatorNeeded, RequirementMissing
 from cdc.position import gaps_of
+from cdc.retention.null_ids import changed_in, may_be_one_of, warning_for
 from cdc.retention.partitions import LOCK_LIMIT_S, drop_partition, may_be_dropped
 from cdc.retention.result import TablePruned
 from cdc.retention.rows import (
@@ -220,6 +221,15 @@ class _TablePruner:
         if zones.ambiguity:
             self._done.warn(f"rows are kept up to 26 hours longer: {zones.ambiguity}")
         ids = [name for name in retention.id_columns if name in table.columns]
+        # A row that changes after this has a transaction id above the horizon.
+        null_ids = self._held.null_ids
+        changed = (
+            await changed_in(self._connection, table, ids[0], null_ids, position)
+            if ids and null_ids
+            else []
+        )
+        if changed:
+            self._done.warn(warning_for(changed[0], table))
         return [
             Rows(
                 partition=partition,
@@ -227,6 +237,7 @@ class _TablePruner:
                 time_type=time_type,
                 zones=zones.possible,
                 held=self._held,
+                was_without_id=may_be_one_of(changed, table),
                 id_column=ids[0] if ids else None,
                 keep_s=retention.keep_s,
                 horizon=horizon,

@@ -118,6 +118,7 @@ class Rows:
         horizon: a full transaction id.
         gaps: of the partition.
         held: rows of parked and skipped events.
+        was_without_id: the condition for such rows that may have been given an id.
         id_column: None if the table has none of the mapped names.
         row_filter: of the publication, as SQL; None when it sends every row.
         limit: rows deleted in one transaction.
@@ -132,6 +133,7 @@ class Rows:
     horizon: int
     gaps: tuple[Gap, ...]
     held: HeldRows
+    was_without_id: sql.Composable
     id_column: str | None
     row_filter: str | None
     limit: int
@@ -182,16 +184,17 @@ class Rows:
         ).format(list(self.held.ids))
 
     def _is_held(self) -> sql.Composable:
-        ids, since_xid = self.held
+        ids, since_xid, _ = self.held
         by_id: sql.Composable = sql.Literal(bool(ids))
         if ids and self.id_column is not None:
             # concat() prints a value as the stream does, and NULL as an empty text.
             by_id = sql.SQL(
                 "pg_catalog.concat({}) IN (SELECT held_id FROM held)"
             ).format(sql.Identifier(self.id_column))
-        if since_xid is None:
-            return sql.SQL("({})").format(by_id)
-        return sql.SQL("({} >= {} OR {})").format(ROW_XID, since_xid, by_id)
+        conditions = [by_id, self.was_without_id]
+        if since_xid is not None:
+            conditions.append(sql.SQL("{} >= {}").format(ROW_XID, since_xid))
+        return sql.SQL("({})").format(sql.SQL(" OR ").join(conditions))
 
     def _is_ours(self) -> sql.Composable:
         """Return the condition for a partition that has not been detached since.

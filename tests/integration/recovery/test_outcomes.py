@@ -1,6 +1,7 @@
 """Retention, resnapshot, replay and parking agree on what became of each event."""
 
 import json
+import re
 import shlex
 import uuid
 
@@ -76,6 +77,37 @@ async def test_skipped_rows_stay_until_they_are_replayed_or_discarded(shop):
     await run(shop, "prune --keep 0s --yes")
     assert of_key(shop, "k") == [good, skipped[0], skipped[2]]
     assert not await rows_of(shop) & {*skipped}
+
+
+@pytest.mark.parametrize("columns", ["txid", "legacy"])
+@pytest.mark.parametrize("policy", [SKIP, PARK])
+async def test_row_without_an_id_stays_after_it_is_given_one(shop, columns, policy):
+    source = shop.source
+    if columns == "legacy":
+        await source.execute("ALTER TABLE outbox DROP txid, DROP seq")
+    await shop.run_once(1)
+    await source.execute("INSERT INTO outbox VALUES (NULL, 'order', 'k', 't')")
+    (other,) = await stream(shop, ("order", "other"), **policy)
+    await shop.run_once(1, **policy)
+    assert "cdc replay --id" not in await run(shop, "prune --keep 0s --yes")
+    assert other not in await rows_of(shop)
+
+    given = str(uuid.uuid4())
+    await source.execute("UPDATE outbox SET id = %s WHERE id IS NULL", given)
+    (later,) = await shop.run_once(1, **policy)
+    await shop.run_once(1, **policy)
+    out = await run(shop, "prune --keep 0s --yes")
+    assert given in await rows_of(shop)
+    assert (later in await rows_of(shop)) == (columns == "legacy")
+
+    (warning,) = [line for line in out.splitlines() if "cdc replay --id" in line]
+    replay, discard = re.findall(r"cdc (.+? --yes)", warning)
+    await run(shop, replay.replace("ID", given))
+    await run(shop, discard)
+    await shop.run_once(1)
+    await run(shop, "prune --keep 0s --yes")
+    assert of_key(shop, "k") == [given]
+    assert not await rows_of(shop) & {given, later}
 
 
 async def test_lost_parking_store_stops_everything_until_the_remedy_is_run(shop):

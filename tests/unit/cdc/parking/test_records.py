@@ -7,7 +7,7 @@ import pytest
 
 from cdc.errors import OperatorNeeded, SinkDenied, SinkUncertain
 from cdc.outbox import Event
-from cdc.outcome import HeldRows, Outcome, Outcomes, load_outcomes
+from cdc.outcome import HeldRows, NullIds, Outcome, Outcomes, load_outcomes
 from cdc.parking.entry import XidRange, including
 from cdc.parking.log import ParkedLog, document_of, event_in, refuse
 from cdc.parking.policy import BEHIND, Refusals
@@ -90,6 +90,21 @@ async def test_unmapped_row_of_another_epoch_does_not_stand_for_a_sound_one():
     assert not Outcomes(stored_position(epoch=1), shop.log).claim(
         plain(1), "public.outbox", 1
     )
+
+
+async def test_rows_without_an_id_are_held_by_transaction_until_discarded():
+    shop, row = Shop(), insert(None, "order", "k", "t", "{}")
+    async with shop.session() as stream:
+        stream.play(*transaction(1000, relation(), row, row))
+        await shop.has_parked(2)
+    first, second = shop.log.entries.values()
+
+    async with ParkingStore(shop.sink, NAME) as store:
+        for entry in (first, second):
+            held = Outcomes(stored_position(), store.log).held_rows()
+            assert held.null_ids == (NullIds(entry, 2, entry.xid),)
+            await store.settle([entry], Outcome.DISCARDED)
+    assert Outcomes(stored_position(), store.log).held_rows() == HeldRows()
 
 
 async def test_parked_events_without_details_hold_rows_by_transaction():

@@ -1,0 +1,88 @@
+"""Keeps rows that were parked or skipped for a NULL id, and have been given one since.
+
+Their recorded id no longer finds them, so they are kept by their transaction: exactly
+with the column ``txid``, otherwise together with all later rows.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
+
+from cdc.catalog.row_transactions import ROW_XID
+from cdc.outbox import TableName
+from cdc.outcome import Outcome
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from cdc.catalog.tables import Table
+    from cdc.outcome import NullIds
+    from cdc.position import Position
+    from slots.postgres import Connection
+
+_NAMES: Final = """
+SELECT n.nspname::text, c.relname::text FROM pg_catalog.pg_class c
+  JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace WHERE c.oid = ANY (%s::oid[])
+"""
+_STILL_NULL: Final = sql.SQL("""
+SELECT xid, pg_catalog.count(*)
+  FROM (SELECT ({writer})::text::int8 AS xid FROM {table}
+         WHERE pg_catalog.concat({id}) = '') AS found
+ WHERE xid = ANY ({xids}::int8[]) GROUP BY xid
+""")
+# Rows that predate the column have 0, and `cdc adopt` gives restored rows 0 or 1.
+_HAS_TXID: Final = sql.SQL("txid > '1'")
+
+
+async def changed_in(
+    connection: Connection,
+    table: Table,
+    id_column: str,
+    held: Sequence[NullIds],
+    position: Position,
+) -> list[NullIds]:
+    """Return the transactions whose rows without an id are no longer all in a table."""
+    oids = [one.table for one in position.covered if one.table != table.oid]
+    # A name that no other table has may be this one's former name.
+    others = {str(TableName(*name)) for name in await connection.rows(_NAMES, [oids])}
+    ours = [one for one in held if one.first.table not in others]
+    writer = sql.SQL("CASE WHEN {} THEN txid::xid ELSE xmin END").format(_HAS_TXID)
+    query = _STILL_NULL.format(
+        writer=writer if _has_txid(table) else sql.SQL("xmin"),
+        table=sql.Identifier(table.schema, table.name),
+        id=sql.Identifier(id_column),
+        xids=[one.first.xid for one in ours],
+    )
+    found: dict[int, int] = dict(await connection.rows(query)) if ours else {}
+    return [one for one in ours if found.get(one.first.xid, 0) < one.rows]
+
+
+def may_be_one_of(changed: Sequence[NullIds], table: Table) -> sql.Composable:
+    """Return the condition for a row that these transactions may have written."""
+    if not changed:
+        return sql.SQL("false")
+    is_later = sql.SQL("{} >= {}").format(ROW_XID, min(one.since for one in changed))
+    if not _has_txid(table):
+        return is_later
+    return sql.SQL(
+        "CASE WHEN {} THEN txid::xid::text::int8 = ANY ({}::int8[]) ELSE {} END"
+    ).format(_HAS_TXID, [one.first.xid for one in changed], is_later)
+
+
+def warning_for(changed: NullIds, table: Table) -> str:
+    """Say which rows stay, and how to release them."""
+    entry = changed.first
+    rows = "the rows of its transaction" if _has_txid(table) else "all later rows"
+    option = " --skipped" if entry.outcome is Outcome.SKIPPED else ""
+    return (
+        f"{table.table_name}: {rows} stay, because event {entry.position} is"
+        f" {entry.outcome} without an id and its row is not recognizable; if it has"
+        " an id now, publish it: cdc replay --id ID --yes; then: cdc parked"
+        f" discard{option} {entry.position} --yes"
+    )
+
+
+def _has_txid(table: Table) -> bool:
+    return "txid" in table.columns and table.columns["txid"].type == "xid8"
