@@ -77,7 +77,7 @@ def report_lines(report: Report) -> list[str]:
         return lines
     lines.append(f"slot {plan.position.slot} starts at {report.begins_at}")
     if report.outage is not None:
-        lines += [f"not recovered: {report.outage.text}", report.outage.remedy]
+        lines += [f"not proven complete: {report.outage.text}", report.outage.remedy]
     return lines
 
 

@@ -93,7 +93,7 @@ SENTENCES: Final[Mapping[str, str]] = {
     "row_not_replayed": "Event {event_id} was not replayed: {reason}",
     "order_approximate": "{reason}",
     "time_zone_unknown": "{reason}",
-    "outage_left": "Not recovered: {window}",
+    "outage_left": "Any rows inserted and deleted in this period are lost: {window}",
     # Alarms
     "alarm_raised": "{where}{detail}",
     "alarm_cleared": "{where}alarm {alarm} cleared",

@@ -175,19 +175,19 @@ class Outage(NamedTuple):
 
     @property
     def text(self) -> str:
-        """Say what is missing."""
+        """Say what may be missing."""
         return (
             "rows that were inserted and deleted again while there was no slot are not"
-            f" published: between {self}"
+            f" published, and it is unknown whether there were any: between {self}"
         )
 
     @property
     def remedy(self) -> str:
         """Say what an operator can do."""
         return (
-            "if rows are deleted that soon, compare with what consumers have; to end"
-            " this alarm, stop the relay for a moment and run: cdc adopt --accept-gap"
-            f" {self.until_lsn}"
+            "if only walferry deletes outbox rows, there were none; otherwise compare"
+            " with what consumers have; to end this alarm, stop the relay for a moment"
+            f" and run: cdc adopt --accept-gap {self.until_lsn}"
         )
 
     def __str__(self) -> str:

@@ -149,7 +149,7 @@ async def test_resnapshot_honours_parked_and_discarded_events(shop):
     assert code == 5, err
     out = await run(shop, err.rpartition(": cdc ")[2].splitlines()[0])
 
-    assert "not recovered" not in out
+    assert "not proven complete" not in out
     assert (of_key(shop, "k"), of_key(shop, "d")) == ([first], [free])
     assert await parked(shop) == [bad, blocked, *new]
     assert len(shop.ids()) == len({*shop.ids()})
@@ -192,7 +192,7 @@ async def test_resnapshot_omits_rewritten_rows_with_derived_ids(shop):
     missed, deleted = [await shop.source.insert_event(key="k") for _ in range(2)]
     await shop.source.execute("DELETE FROM outbox WHERE id = %s", deleted)
 
-    assert "not recovered" in await run(shop, "resnapshot --yes")
+    assert "not proven complete" in await run(shop, "resnapshot --yes")
     assert of_key(shop, "k") == [derived, missed]
 
 
@@ -205,7 +205,7 @@ async def test_loss_warning_without_seq_depends_on_statistics(shop, cleanup):
     await shop.source.execute(cleanup)
     await shop.source.disconnect()
 
-    is_warned = "not recovered" in await run(shop, "resnapshot --yes")
+    is_warned = "not proven complete" in await run(shop, "resnapshot --yes")
     assert is_warned == (shop.position().outage is not None) == (cleanup != "SELECT")
 
 

@@ -271,6 +271,7 @@ def test_an_overlap_shows_what_its_snapshot_shows(
 
 def test_an_outage_names_its_positions_and_times() -> None:
     outage = Outage(Lsn(16), Lsn(32), 0, 60_000)
+    assert "unknown whether there were any" in outage.text
     assert "between 0/10, 1970-01-01 00:00:00 UTC, and 0/20, 1970-01-01" in outage.text
     assert outage.remedy.endswith(": cdc adopt --accept-gap 0/20")
     assert "between an unknown position" in outage._replace(since_lsn=None).text
