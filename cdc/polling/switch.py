@@ -144,6 +144,8 @@ def _succeeding(old: Position, new: Position) -> Position:
         has_parked=old.has_parked,
         held_event=old.held_event,
         held_xid=old.held_xid,
+        switch_epochs=(*old.own_epochs, old.epoch + 1),
+        resnapshots=old.resnapshots,
     )
 
 

@@ -142,6 +142,14 @@ class Unfinished:
     slot_at: Lsn = ZERO
 
 
+class PastResnapshot(NamedTuple):
+    """Its events are newer than all rows of transactions below ``follows``."""
+
+    run_id: str
+    epoch: int
+    follows: int
+
+
 class FailedTransaction(NamedTuple):
     """A transaction that a session has stopped at, and that can be given up."""
 
@@ -245,6 +253,8 @@ class Position:
         poll: the poll that ``end_lsn`` lies in or ends, None with a slot. When polling,
             every LSN of a position is an event number.
         recounts: how often deleted rows have shifted the numbers within a poll.
+        switch_epochs: the latest epochs that only ``cdc switch`` separates.
+        resnapshots: the latest that left unproven or skipped rows behind.
 
     """
 
@@ -281,6 +291,13 @@ class Position:
     held_xid: int = 0
     poll: PollId | None = None
     recounts: int = 0
+    switch_epochs: tuple[int, ...] = ()
+    resnapshots: tuple[PastResnapshot, ...] = ()
+
+    @property
+    def own_epochs(self) -> tuple[int, ...]:
+        """The epochs whose transaction ids are known to be this server's."""
+        return self.switch_epochs if self.epoch in self.switch_epochs else (self.epoch,)
 
     def epoch_at(self, lsn: int) -> int:
         """Return the epoch of a transaction that commits at ``lsn``.

@@ -36,6 +36,7 @@ class Plan:
         lost_from: where the old slot was left, None on another history.
         left_at_ms: when that was, milliseconds since 1970; 0 for a first start, and for
             a resnapshot that is gone on with.
+        tables: the oids of the outbox tables.
 
     """
 
@@ -45,6 +46,7 @@ class Plan:
     read_back_from_ms: int
     lost_from: Lsn | None
     left_at_ms: int
+    tables: tuple[int, ...] = ()
 
     @property
     def command(self) -> str:
@@ -91,7 +93,7 @@ async def plan_resnapshot(state: RelayState, bounds_given: Mapping[str, str]) ->
     """
     # Rows committed between the new slot's beginning and the table's return to its
     # publication would be in neither.
-    await require_tables(state.connection, state.config.source)
+    tables = await require_tables(state.connection, state.config.source)
     known = state.position()
     if known is None:
         if not bounds_given:
@@ -110,6 +112,7 @@ async def plan_resnapshot(state: RelayState, bounds_given: Mapping[str, str]) ->
         _plan(_on_another_history(known, state) if doubt else position, bounds_given),
         lost_from=None if doubt else known.end_lsn,
         left_at_ms=0 if known.unfinished else known.stored_at_ms,
+        tables=tuple(table.oid or 0 for table in tables),
     )
 
 

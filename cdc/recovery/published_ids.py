@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING, Final
 
 from cdc.errors import SinkDenied
 from cdc.outcome import is_unique
-from cdc.position.gaps import NO_END
 from cdc.sinks import RecordReader
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable, Sequence
+    from collections.abc import AsyncGenerator, Callable
 
     from cdc.outbox import Event
-    from cdc.position import Gap
+    from cdc.outcome import Entry
     from cdc.recovery.disk_set import DiskSet, Member
+    from cdc.recovery.newer_values import NewerValues
     from cdc.sinks import PublishedIdReader, Record
     from cdc.source.snapshot import Piece
 
@@ -41,6 +41,9 @@ class PublishedIds:
         run_id: of this run, which an earlier attempt may have used.
         reread: yields all rows again, if their order is exact.
 
+    Attributes:
+        newer: judges the rows of compacted topics.
+
     """
 
     def __init__(
@@ -60,12 +63,13 @@ class PublishedIds:
         self._epoch = epoch
         self._run_id = run_id.encode()
         self._reread = reread
+        self.newer: NewerValues | None = None
         self._is_compacted: dict[str, bool] = {}
 
-    async def has(self, event: Event, xid: int, gaps: Sequence[Gap] = ()) -> bool:
+    async def has(self, event: Event, xid: int, entry: Entry | None = None) -> bool:
         """Tell whether a row that this transaction inserted can be omitted.
 
-        ``gaps`` are those from which it was selected, if any.
+        ``entry`` is its recorded outcome, if it has one.
         """
         topic, known = event.topic, self._known
         marks = self._marks(event, xid)
@@ -83,28 +87,13 @@ class PublishedIds:
         if not self._is_compacted[topic]:
             return is_there
         rank, resent = known.count(("rank", *marks[0])), ("resent", topic, event.key)
-        if 0 < rank <= known.count(("survivor", topic, event.key)) or self._has_newer(
-            event, xid, gaps
-        ):
+        has_survivor = 0 < rank <= known.count(("survivor", topic, event.key))
+        if has_survivor or (self.newer and self.newer.supersede(event, xid, entry)):
             return True
         # Once an older value has been resent, the newer ones have to follow it again.
         if not is_there:
             known.set(resent, 1)
         return not known.count(resent)
-
-    def _has_newer(self, event: Event, xid: int, gaps: Sequence[Gap]) -> bool:
-        """Tell whether the key's last streamed record is from after the row's gap."""
-        # A row in none of them was rewritten, or published: the last one decides.
-        ends = [one.end for one in gaps if one.first <= xid < one.end]
-        end = max(ends or [one.end for one in gaps], default=NO_END)
-        last = self._known.count(("last", event.topic, event.key))
-        return bool(last) and end != NO_END and (last - end) & _XID <= _XID // 2
-
-    def _note_last(self, topic: str, record: Record) -> None:
-        headers = dict(record.headers)
-        xid = headers.get("cdc.xid") or b""
-        if record.position.startswith(f"{self._epoch:04X}-") and xid.isdigit():
-            self._known.set(("last", topic, record.key), int(xid))
 
     async def _learn(self, topic: str) -> None:
         reader, since_ms = self._reader, self._since_ms
@@ -113,8 +102,9 @@ class PublishedIds:
             is_compacted = bool((await reader.retained(topic)).is_compacted)
             async for records in reader.records(topic, since_ms=since_ms):
                 self._known.add(self._mark_of(topic, record) for record in records)
-                for record in records if is_compacted else ():
-                    self._note_last(topic, record)
+                if is_compacted and self.newer is not None:
+                    for record in records:
+                        self.newer.note(topic, record)
         else:
             async for ids in reader.ids(topic, since_ms=since_ms):
                 self._known.add((topic, event_id) for event_id in ids)

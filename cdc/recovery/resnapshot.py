@@ -21,6 +21,7 @@ import structlog
 from cdc.catalog.history import read_server_state
 from cdc.position import (
     Outage,
+    PastResnapshot,
     Position,
     SourceMismatch,
     TransactionSample,
@@ -30,11 +31,13 @@ from cdc.position import (
 )
 from cdc.recovery.completeness import had_no_deletes, tables_in_doubt
 from cdc.recovery.new_slot import create_new_slot, overlap_of, wait_for_transactions
+from cdc.recovery.newer_values import followed_by
 from cdc.recovery.plan import Plan, plan_resnapshot
 from cdc.recovery.run import Replay, offering_to_park
 from cdc.recovery.triage import Handover
 from cdc.relay.leadership import LOCK_WAIT_S
 from cdc.relay.slot_lease import lead
+from cdc.retention import unpublished_in
 from cdc.source.snapshot import open_snapshot
 from slots.catalog import (
     drop_slot,
@@ -59,6 +62,8 @@ _ANSWER_LIMIT_S: Final = 60.0
 _LONGEST_WAIT_S: Final = 3600.0
 _PAUSE_S: Final = 0.2
 _NS_PER_MS: Final = 1_000_000
+_MAX_REMEMBERED: Final = 16
+"""Past resnapshots are part of the position, which is written often."""
 
 _log = structlog.get_logger("cdc.recovery")
 
@@ -161,7 +166,9 @@ class Resnapshot:
             stack.enter_context(offering_to_park(plan.command))
             if run.dry_run:
                 async with open_snapshot(lease.connection, None) as snapshot:
-                    return await _publish(run, plan, snapshot, plan.position.end_lsn)
+                    return await _publish(
+                        run, plan, lease, snapshot, plan.position.end_lsn
+                    )
             return await self._replace_slot(run, plan, lease)
 
     async def _lead(self, stack: AsyncExitStack) -> Lease:
@@ -209,10 +216,11 @@ class Resnapshot:
             await lease.write(replace(position, unfinished=begun))
             async with open_snapshot(lease.connection, name) as snapshot:
                 overlap = None if name else await overlap_of(lease.connection)
-                report = await _publish(run, plan, snapshot, begins_at)
+                report = await _publish(run, plan, lease, snapshot, begins_at)
                 left_out = await snapshot.left_out(
                     self._config.source, self._config.mapping, plan.bounds
                 )
+                past = await _with_this_run(run, plan, lease, snapshot, left_out)
                 doubts = None
                 if _covers_outage(lease, plan, position, left_out):
                     doubts = await tables_in_doubt(
@@ -236,6 +244,7 @@ class Resnapshot:
             horizon=taken.xmin,
             samples=(*position.samples, taken),
             unfinished=None,
+            resnapshots=past,
             doubt="",
             outage=outage,
         )
@@ -316,14 +325,38 @@ class Resnapshot:
 
 
 async def _publish(
-    run: Replay, plan: Plan, snapshot: Snapshot, stream_at: Lsn
+    run: Replay, plan: Plan, lease: Lease, snapshot: Snapshot, stream_at: Lsn
 ) -> Report:
-    began_at, handover = time.monotonic(), Handover(plan.position, stream_at)
+    began_at, gaps = time.monotonic(), None
+    if plan.bounds.horizon is not None:
+        gaps = await unpublished_in(lease.connection, plan.position, plan.tables)
+    handover = Handover(plan.position, stream_at, gaps)
     progress = await run.publish(
         snapshot, plan.bounds, handover, since_ms=plan.read_back_from_ms
     )
     seconds = time.monotonic() - began_at
     return Report(progress=progress, plan=plan, begins_at=None, seconds=seconds)
+
+
+async def _with_this_run(
+    run: Replay,
+    plan: Plan,
+    lease: Lease,
+    snapshot: Snapshot,
+    left_out: Mapping[int, LeftOut],
+) -> tuple[PastResnapshot, ...]:
+    """Return the resnapshots whose records a later replay must not overwrite."""
+    position = plan.position
+    covered = republished(position, left_out, next_xid=snapshot.xmax).covered
+    if not run.store.log.skipped and not any(table.gaps for table in covered):
+        return ()
+    if position.unfinished and position.unfinished.bounds != plan.bounds_given:
+        return position.resnapshots  # the run id is on older rows, too
+    follows = await followed_by(
+        lease.connection, snapshot, run.config, plan.bounds, position
+    )
+    this = PastResnapshot(run.run_id, position.epoch, follows)
+    return (*position.resnapshots, this)[-_MAX_REMEMBERED:]
 
 
 def _covers_outage(

@@ -15,6 +15,7 @@ from cdc.outcome import Outcome, Outcomes
 from cdc.parking.store import ParkingLost, ParkingStore
 from cdc.position import interrupted
 from cdc.recovery.disk_set import DiskSet
+from cdc.recovery.newer_values import NewerValues
 from cdc.recovery.published_ids import PublishedIds
 from cdc.recovery.sender import Sender
 from cdc.recovery.triage import Triage
@@ -172,14 +173,22 @@ class Replay:
                 oldest_ms = min(
                     survey.oldest_ms, snapshot.at_ms if since_ms is None else since_ms
                 )
-                rows.gaps = [*set().union(*(bounds.gaps or {}).values())]
+                known = stack.enter_context(DiskSet())
                 rows.published = PublishedIds(
                     reader,
-                    stack.enter_context(DiskSet()),
+                    known,
                     since_ms=self.read_back_from(oldest_ms),
                     epoch=handover.position.epoch,
                     run_id=self.run_id,
                     reread=None if survey.disorder else lambda: self._reread(bounds),
+                )
+                skipped = self.store.log.skipped if Outcome.SKIPPED in retries else {}
+                rows.published.newer = NewerValues(
+                    known,
+                    handover.position,
+                    gaps=set().union(*(bounds.gaps or handover.gaps or {}).values()),
+                    horizon=bounds.horizon,
+                    skipped=skipped.values(),
                 )
             return await rows.publish_all(self.pieces(snapshot, bounds), survey)
 

@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from cdc.outbox import Event, EventBatch
     from cdc.outcome import Entry
     from cdc.parking.store import ParkingStore
-    from cdc.position import Gap
     from cdc.recovery.disk_set import DiskSet
     from cdc.recovery.published_ids import PublishedIds
     from cdc.recovery.republishing import Progress
@@ -63,7 +62,6 @@ class Sender:
         self._piece: list[Candidate] = []
         self._recovered: list[Entry] = []
         self._present = 0
-        self.gaps: Sequence[Gap] = ()
         self.published: PublishedIds | None = None
 
     async def publish_all(
@@ -99,7 +97,7 @@ class Sender:
                 published
                 and event.topic
                 and not (entry and entry.outcome is Outcome.PARKED)
-                and await published.has(event, xid, () if entry else self.gaps)
+                and await published.has(event, xid, entry)
             ):
                 self._present += 1
                 self._recovered += [entry] if entry else []

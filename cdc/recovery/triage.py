@@ -23,14 +23,14 @@ from cdc.parking.order import Keys, ParkedHead
 from cdc.parking.policy import BEHIND
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator
+    from collections.abc import Collection, Iterable, Iterator, Mapping
 
     from cdc.errors import RecordRefused
     from cdc.outbox import Event
     from cdc.outcome import Entry
     from cdc.parking.policy import ParkingSettings
     from cdc.parking.store import ParkingStore
-    from cdc.position import Position
+    from cdc.position import Gap, Position
     from slots.lsn import Lsn
 
 _XID: Final = (1 << 32) - 1
@@ -55,10 +55,14 @@ class Candidate:
 
 
 class Handover(NamedTuple):
-    """The position of a relay whose lock we hold, and where its stream continues."""
+    """The position of a relay whose lock we hold, and where its stream continues.
+
+    ``gaps`` are those of each partition, if rows are selected by a horizon.
+    """
 
     position: Position
     stream_at: Lsn
+    gaps: Mapping[int, tuple[Gap, ...]] | None = None
 
     @property
     def passed(self) -> str:

@@ -17,6 +17,7 @@ from cdc.position import (
     Latest,
     Outage,
     Overlap,
+    PastResnapshot,
     Position,
     TransactionSample,
     Unfinished,
@@ -282,3 +283,12 @@ def test_newer_version_is_named():
 
     with pytest.raises(ValueError, match="99 was written by a newer walferry"):
         parse(document)
+
+
+def test_only_a_switch_keeps_the_transaction_ids_of_earlier_epochs() -> None:
+    past = (PastResnapshot("run", 1, 700),)
+    switched = position(8, epoch=2, switch_epochs=(1, 2), resnapshots=past)
+
+    assert parse(switched.document()) == switched
+    assert switched.own_epochs == (1, 2)
+    assert position(8, epoch=3, switch_epochs=(1, 2)).own_epochs == (3,)

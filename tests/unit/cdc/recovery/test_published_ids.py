@@ -8,12 +8,14 @@ import pytest
 
 from cdc.errors import RequirementMissing, SinkDenied, SinkUnavailable
 from cdc.outbox import Event
-from cdc.position import Gap
+from cdc.position import Gap, PastResnapshot
 from cdc.position.gaps import NO_END
 from cdc.recovery.disk_set import DiskSet
+from cdc.recovery.newer_values import NewerValues
 from cdc.recovery.published_ids import PublishedIds
 from cdc.sinks import Record, RecordReader, Retained
 from cdc.source.snapshot import Piece
+from tests.unit.cdc.position.positions import position
 
 RANDOM, DERIVED = (
     "1b4e28ba-2fa1-4d3b-a3f5-ef19b5a7633b",
@@ -126,10 +128,30 @@ async def test_record_after_a_gap_supersedes_its_rows(
     known, is_compacted, end, is_newer
 ):
     published = PublishedIds(Topic("9", is_compacted=is_compacted), known)
-    gaps = [Gap(0, end), Gap(20, 30)]
+    published.newer = NewerValues(known, position(8), gaps=[Gap(0, end), Gap(20, 30)])
 
-    assert await published.has(event("1"), 5, gaps) is (is_newer and is_compacted)
-    assert not await published.has(event("2", key=b"other"), 5, gaps)
+    assert await published.has(event("1"), 5) is (is_newer and is_compacted)
+    assert not await published.has(event("2", key=b"other"), 5)
+
+
+@pytest.mark.parametrize(("epoch", "is_newer"), [(0, True), (1, True), (2, False)])
+@pytest.mark.parametrize("headers", [STREAMED, [("cdc.replay", b"run")]])
+def test_transaction_ids_compare_across_a_switch_only(known, headers, epoch, is_newer):
+    past = (PastResnapshot("run", 0, 7),)
+    stored = position(8, epoch=epoch, switch_epochs=(0, 1), resnapshots=past)
+    newer = NewerValues(known, stored, gaps=[Gap(0, 7), Gap(7, 9)])
+    newer.note("t", *Topic("9", headers=headers).held)
+
+    assert [newer.supersede(event("1"), xid) for xid in (6, 7)] == [is_newer, False]
+
+
+def test_resnapshot_omits_only_old_rows_that_are_published_or_superseded(known):
+    newer = NewerValues(known, position(8), gaps=[Gap(2, 4), Gap(8, 9)], horizon=12)
+    newer.note("t", *Topic("9").held)
+
+    omitted = [xid for xid in (3, 5, 8, 11, 12) if newer.supersede(event("1"), xid)]
+    assert omitted == [3, 5, 11]
+    assert not newer.supersede(event("1", key=b"other"), 5)
 
 
 def resident_bytes():

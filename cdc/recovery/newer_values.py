@@ -1,0 +1,125 @@
+"""Whether a compacted topic holds a newer value of a row's key.
+
+Publishing such a row would make a stale value win. The newer event's row may have been
+pruned, so this goes by its record. Without proof, the row is published.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
+
+from cdc.position.gaps import NO_END
+from cdc.source.snapshot_query import selected_rows
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable
+
+    from cdc.outbox import Event
+    from cdc.outcome import Entry
+    from cdc.position import Gap, Position
+    from cdc.recovery.disk_set import DiskSet
+    from cdc.relay.leadership import RelayConfig
+    from cdc.sinks import Record
+    from cdc.source.bounds import Bounds
+    from cdc.source.snapshot import Snapshot
+    from slots.postgres import Connection
+
+_XID: Final = (1 << 32) - 1
+_FIRST_XID: Final = sql.SQL("SELECT pg_catalog.min({xid}) FROM {selected}")
+_FIRST_OVERLAPPING: Final = sql.SQL("""
+SELECT pg_catalog.min({xid}) FROM {table}
+ WHERE seq >= (SELECT pg_catalog.min(seq) FROM {selected})
+""")
+
+
+class NewerValues:
+    """Learns from the records of compacted topics, then judges rows.
+
+    Args:
+        known: scratch space.
+        position: of the relay.
+        gaps: of all tables that are read.
+        horizon: that of a resnapshot; None if rows are selected for being in a gap.
+        skipped: the skipped events that are being retried.
+
+    """
+
+    def __init__(
+        self,
+        known: DiskSet,
+        position: Position,
+        *,
+        gaps: Collection[Gap] = (),
+        horizon: int | None = None,
+        skipped: Iterable[Entry] = (),
+    ) -> None:
+        self._known = known
+        self._gaps = gaps
+        self._horizon = horizon
+        self._epochs = tuple(f"{epoch:04X}-" for epoch in position.own_epochs)
+        self._resnapshots = {
+            one.run_id.encode(): one.follows
+            for one in position.resnapshots
+            if one.epoch in position.own_epochs
+        }
+        self._skipped = {one.position: one.key for one in skipped}
+        self._skipped_keys = set(self._skipped.values())
+        self._newest: dict[tuple[str, bytes | None], str] = {}
+
+    def note(self, topic: str, record: Record) -> None:
+        """Take the next record of a topic."""
+        known, headers, key = self._known, dict(record.headers), record.key
+        if self._horizon is not None:
+            known.set(("exists", topic, key), 1)
+        if follows := self._resnapshots.get(headers.get("cdc.replay") or b""):
+            known.set(("follows", topic, key), follows)
+        xid = headers.get("cdc.xid") or b""
+        if self._gaps and record.position.startswith(self._epochs) and xid.isdigit():
+            known.set(("last", topic, key), int(xid))
+        if record.position and key in self._skipped_keys:
+            self._newest[topic, key] = record.position
+
+    def supersede(self, event: Event, xid: int, entry: Entry | None = None) -> bool:
+        """Tell whether a row, inserted by this transaction, is older than a record."""
+        known, topic, key = self._known, event.topic, event.key
+        if entry is not None and entry.position not in self._skipped:
+            return False
+        if xid < known.count(("follows", topic, key)):
+            return True
+        if entry is not None:
+            return self._newest.get((topic, key), "") > entry.position
+        ends = [one.end for one in self._gaps if one.first <= xid < one.end]
+        if self._horizon is not None and (xid >= self._horizon or not ends):
+            # Below the horizon it was published, and is only read for being updated.
+            return xid < self._horizon and bool(known.count(("exists", topic, key)))
+        # A row in none of them was rewritten, or published: the last one decides.
+        end = max(ends or [one.end for one in self._gaps], default=NO_END)
+        last = known.count(("last", topic, key))
+        return bool(last) and end != NO_END and (last - end) & _XID <= _XID // 2
+
+
+async def followed_by(
+    connection: Connection,
+    snapshot: Snapshot,
+    config: RelayConfig,
+    bounds: Bounds,
+    position: Position,
+) -> int:
+    """Return a transaction id below which all rows are older than the selected ones."""
+    selection = await snapshot.select(config.source, config.mapping, bounds)
+    is_exact = [table.traits.is_sequenced for table in selection.tables] == [True]
+    first = snapshot.xmin
+    for table in selection.tables:
+        query = (_FIRST_OVERLAPPING if is_exact else _FIRST_XID).format(
+            xid=table.traits.inserted_by,
+            table=sql.Identifier(table.name.schema, table.name.name),
+            selected=selected_rows(table, selection),
+        )
+        ((xid,),) = await connection.rows(query)
+        first = first if xid is None else min(first, xid)
+    if is_exact:
+        return first
+    # Transactions below this had ended before any selected one began.
+    return max((one.xmin for one in position.samples if one.xmax <= first), default=0)

@@ -1,0 +1,162 @@
+"""Recovery never leaves an older value last in a compacted topic."""
+
+import shlex
+from dataclasses import dataclass
+
+import pytest
+
+from tests.integration.recovery.test_outcomes import RANDOM, TABLE
+from tests.relays.process import RelayProcess, cdc, environment
+from tests.relays.to_file import accepted_gap
+from tests.servers.postgres import Source, connect
+from tests.waiting import eventually
+
+pytestmark = [pytest.mark.postgres, pytest.mark.kafka]
+
+
+@dataclass
+class Shop:
+    source: Source
+    topics: object
+    topic: str
+    settings: dict[str, str]
+
+    async def run(self, command, code=0):
+        found, out, err = await cdc(*shlex.split(command), settings=self.settings)
+        assert found == code, out + err
+        return out + err
+
+    async def insert(self, key):
+        return await self.source.insert_event(self.topic, key)
+
+    async def stream(self, *keys):
+        """Publish events, and move the horizon past them."""
+        ids = [await self.insert(key) for key in keys]
+        for _ in range(2):
+            async with RelayProcess(self.settings) as relay:
+                await relay.streaming()
+                await self.has(await self.insert("last"))
+                assert await relay.stop() == 0
+        return ids
+
+    async def has(self, last):
+        async def has_arrived():
+            return last in await self.values("last")
+
+        await eventually(has_arrived, what=f"event {last} arrives")
+
+    async def skip(self, *keys):
+        """Lose events with the slot, and accept the gap."""
+        await self.source.drop_slot()
+        ids = [await self.insert(key) for key in keys]
+        await self.run(f"adopt --accept-gap {accepted_gap(await self.run('run', 4))}")
+        await self.stream()
+        return ids
+
+    async def prune(self, event_id):
+        await self.stream()
+        await self.run("prune --keep 0s --yes")
+        query = "SELECT count(*) FROM outbox WHERE id = %s"
+        assert not await self.source.value(query, event_id)
+
+    async def values(self, key):
+        return [
+            dict(record.headers)["id"].decode()
+            for record in await self.topics.read_to_end(self.topic)
+            if record.key == key.encode()
+        ]
+
+
+@pytest.fixture
+async def shop(source_of, kafka, topics, topic):
+    source = await source_of("18")
+    await source.create_outbox(TABLE.format(RANDOM))
+    await topics.create(topic, partitions=1, configs={"cleanup.policy": "compact"})
+    settings = environment(
+        source,
+        CDC_KAFKA__BOOTSTRAP_SERVERS=kafka.bootstrap_servers,
+        CDC_KAFKA__PARKED_TOPIC=f"{topic}.parked",
+        CDC_OUTBOX__TOPIC="{aggregatetype}",
+        CDC_ON_REFUSED="skip",
+    )
+    shop = Shop(source, topics, topic, settings)
+    await shop.stream()
+    return shop
+
+
+@pytest.mark.parametrize("columns", ["txid", "legacy"])
+async def test_gap_does_not_overwrite_a_later_resnapshot(shop, columns):
+    if columns == "legacy":
+        await shop.source.execute("ALTER TABLE outbox DROP txid, DROP seq")
+    await shop.source.drop_slot()
+    before = await shop.insert("older")
+    await shop.run("resnapshot --yes")
+    _, newer = await shop.skip("k", "older")
+    await shop.source.drop_slot()
+    newest = await shop.insert("k")
+    await shop.run("resnapshot --yes")
+    await shop.prune(newest)
+
+    await shop.run("replay --unproven --yes")
+
+    assert await shop.values("k") == [newest]
+    assert await shop.values("older") == [before, newer]
+
+
+async def test_rows_before_since_overwrite_only_what_committed_before_them(shop):
+    await shop.source.drop_slot()
+    await shop.insert("k")
+    insert = "INSERT INTO outbox VALUES (DEFAULT, %s, %s, 't') RETURNING id::text"
+    async with await connect(shop.source.dsn) as slow, slow.transaction():
+        await slow.execute(insert, [shop.topic, "other"])
+        since = await shop.source.value("SELECT now()")
+        newest, first = await shop.insert("k"), await shop.insert("slow")
+        cursor = await slow.execute(insert, [shop.topic, "slow"])
+        last = (await cursor.fetchone())["id"]
+    await shop.run(f"resnapshot --since {since.isoformat()} --yes")
+    await shop.prune(newest)
+
+    await shop.run("replay --unproven --yes")
+
+    assert await shop.values("k") == [newest]
+    assert await shop.values("slow") == [first, last]
+
+
+async def test_gap_does_not_overwrite_what_was_streamed_before_a_switch(shop):
+    await shop.skip("k")
+    (newest,) = await shop.stream("k")
+    await shop.prune(newest)
+    await shop.run("switch polling --yes")
+    shop.settings["CDC_SOURCE"] = "polling"
+
+    await shop.run("replay --unproven --yes")
+
+    assert await shop.values("k") == [newest]
+
+
+async def test_corrected_row_does_not_overwrite_a_later_event(shop):
+    before = await shop.insert("older")
+    _, newer = [await shop.source.insert_event("no topic", k) for k in ("k", "older")]
+    (newest,) = await shop.stream("k")
+    await shop.prune(newest)
+    await shop.source.execute("UPDATE outbox SET aggregatetype = %s", shop.topic)
+    await shop.stream()
+
+    await shop.run("replay --unproven --yes")
+
+    assert await shop.values("k") == [newest]
+    assert await shop.values("older") == [before, newer]
+
+
+async def test_resnapshot_does_not_resend_an_updated_row_that_was_compacted(shop):
+    old, newest = await shop.stream("k", "k")
+    await shop.source.drop_slot()
+    # A new id stands for a record that the log cleaner has removed.
+    update = "UPDATE outbox SET id = gen_random_uuid() WHERE id = %s"
+    await shop.source.execute(update, old)
+    missed = await shop.insert("last")
+
+    await shop.run("resnapshot --yes")
+
+    assert await shop.values("k") == [old, newest]
+    assert (await shop.values("last"))[-1] == missed
