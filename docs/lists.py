@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 ROOT = Path(__file__).parents[1]
 PAGES = sorted((ROOT / "docs").glob("*.md"))
 MARKED = re.compile(r"(?s)(<!-- (\w+): [^\n]* -->\n).*?(<!-- end -->)")
+_PYTHON_TYPE = re.compile(r" <(str|list\[str\])>")
 _SHARED_BY = 4
 
 
@@ -135,7 +136,7 @@ def _options(name: str, command: Any) -> list[tuple[str, ...]]:
     records = [one.get_help_record(context) for one in command.get_params(context)]
     # An escaped | inside code renders differently on GitHub and on the site.
     return [
-        (f"`{option.replace('|', '/')}`", text)
+        (f"`{_PYTHON_TYPE.sub('', option).replace('|', '/')}`", text)
         for option, text in records
         if option != "--help"
     ]
@@ -172,7 +173,7 @@ def _metric(family: Any, labels: Iterable[str]) -> tuple[str, ...]:
 
 
 def _table(head: str, rows: Iterable[Iterable[str]]) -> str:
-    lines = [head.split("|"), ["---"] * len(head.split("|"))]
+    lines = [head.title().split("|"), ["---"] * len(head.split("|"))]
     lines += [[cell.replace("|", r"\|") for cell in row] for row in rows]
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
 

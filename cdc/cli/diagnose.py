@@ -67,7 +67,7 @@ def audit(
         str | None,
         typer.Option(
             metavar="TIME|ID|LSN",
-            help="Only rows since this time, or an age such as 6h.",
+            help="Only rows since this time, age (6h), id or LSN.",
         ),
     ] = None,
     incremental: Annotated[
@@ -96,7 +96,10 @@ def audit(
         ),
     ] = False,
     limit: Annotated[
-        int, typer.Option(min=0, help="Findings to list per kind; all are counted.")
+        int,
+        typer.Option(
+            metavar="N", min=0, help="Findings to list per kind; all are counted."
+        ),
     ] = 1000,
     as_json: Json = False,
 ) -> None:
@@ -142,10 +145,16 @@ def trace(
     ] = None,
     *,
     key: Annotated[
-        str | None, typer.Option(help="Trace the events with this key instead.")
+        str | None,
+        typer.Option(
+            "--key", metavar="KEY", help="Trace the events with this key instead."
+        ),
     ] = None,
     last: Annotated[
-        int, typer.Option(min=1, help="How many of a key's newest events to trace.")
+        int,
+        typer.Option(
+            metavar="N", min=1, help="How many of a key's newest events to trace."
+        ),
     ] = 50,
     inbox: Annotated[
         list[str] | None,
@@ -159,7 +168,10 @@ def trace(
         ),
     ] = None,
     max_records: Annotated[
-        int, typer.Option(min=1, help="Records to read per search of the sink.")
+        int,
+        typer.Option(
+            metavar="N", min=1, help="Records to read per search of the sink."
+        ),
     ] = 200_000,
     timeout: Timeout = "60s",
     as_json: Json = False,

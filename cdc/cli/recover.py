@@ -161,7 +161,10 @@ def replay(
             help="Only rows up to this time or id. A date means 00:00 UTC.",
         ),
     ] = None,
-    key: Annotated[str | None, typer.Option(help="Only rows with this key.")] = None,
+    key: Annotated[
+        str | None,
+        typer.Option("--key", metavar="KEY", help="Only rows with this key."),
+    ] = None,
     ids: Annotated[
         list[str] | None,
         typer.Option("--id", metavar="ID", help="Only this event. Can be repeated."),
@@ -173,7 +176,7 @@ def replay(
         ),
     ] = None,
     table: Annotated[
-        str | None, typer.Option(help="Only rows of this outbox table.")
+        str | None, typer.Option(metavar="NAME", help="Only rows of this outbox table.")
     ] = None,
     unproven: Annotated[
         bool,

@@ -94,9 +94,12 @@ def config(as_json: Json = False) -> None:
 @commands.command(epilog="Example: cdc demo --sink jsonl")
 def demo(
     sink: Annotated[
-        str, typer.Option(help="kafka, rabbitmq (if installed) or jsonl.")
+        str,
+        typer.Option(metavar="NAME", help="kafka, rabbitmq (if installed) or jsonl."),
     ] = "kafka",
-    source: Annotated[str, typer.Option(help="slot or polling.")] = "slot",
+    source: Annotated[
+        str, typer.Option(metavar="NAME", help="slot or polling.")
+    ] = "slot",
     servers: Annotated[
         bool,
         typer.Option(

@@ -71,7 +71,7 @@ class SslSettings(Group):
 
 
 class SaslSettings(Group):
-    """Login to Kafka.
+    """SASL authentication to Kafka.
 
     Used with the security protocols `SASL_PLAINTEXT` and `SASL_SSL`.
     """

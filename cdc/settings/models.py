@@ -215,7 +215,7 @@ class BackoffSettings(Group):
 
 
 class AlarmSettings(Group):
-    """Alarms of the relay's own slot.
+    """Slot alarms.
 
     A threshold is `WARNING:CRITICAL`, one of the two (`1GB`, `:5GB`), or `off`. The
     variables `SLOTS_LAG` and so on set the same for the `slots` command.

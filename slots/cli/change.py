@@ -39,7 +39,9 @@ def _create(
     target: Target,
     name: Name,
     *,
-    plugin: Annotated[str, typer.Option(help="Output plugin.")] = "pgoutput",
+    plugin: Annotated[
+        str, typer.Option(metavar="NAME", help="Output plugin.")
+    ] = "pgoutput",
     physical: Annotated[
         bool,
         typer.Option(
@@ -62,7 +64,7 @@ def _create(
     ] = "60s",
     yes: Yes = False,
 ) -> None:
-    """Create a slot; that waits for open write transactions to end."""
+    """Create a slot, waiting for open write transactions to end."""
     timeout_s = read_seconds(timeout, "--timeout")
     kind = "physical slot" if physical else f"logical slot for {plugin}"
     _confirm(
@@ -128,7 +130,7 @@ def _drop(
     echo(f"slot {name} dropped")
 
 
-@command("advance", example="slots advance orders 16/B374D848   (or: now)")
+@command("advance", example="slots advance orders 16/B374D848")
 def _advance(
     target: Target,
     name: Name,
@@ -171,7 +173,9 @@ def _copy(
     *,
     plugin: Annotated[
         str | None,
-        typer.Option(help="Output plugin of the copy. Default: the original's."),
+        typer.Option(
+            metavar="NAME", help="Output plugin of the copy. Default: the original's."
+        ),
     ] = None,
     yes: Yes = False,
 ) -> None:

@@ -65,6 +65,7 @@ _Dsn = Annotated[
     str,
     typer.Option(
         "--dsn",
+        metavar="DSN",
         envvar=_DSN_VARIABLES,
         show_default=False,
         help="The server, as a URI or key=value pairs. Default: libpq's PG*"
@@ -75,6 +76,7 @@ _PasswordFile = Annotated[
     Path | None,
     typer.Option(
         "--password-file",
+        metavar="FILE",
         envvar="CDC_POSTGRES__PASSWORD_FILE",
         help="File with the password, read for each new connection.",
     ),
@@ -83,6 +85,7 @@ _PasswordCommand = Annotated[
     str | None,
     typer.Option(
         "--password-command",
+        metavar="COMMAND",
         envvar="CDC_POSTGRES__PASSWORD_COMMAND",
         help="Command that prints the password, run for each new connection.",
     ),

@@ -224,7 +224,7 @@ def server_health(
         text = "max_slot_wal_keep_size is -1: a dead consumer can fill the disk"
         remedy = f"set a limit that fits the disk: {wal_limit(WAL_LIMIT)}"
         if limits.disk is None and server.free_disk_bytes is None:
-            remedy += f" or, without a limit, {DISK_HINT}"
+            remedy += f" or keep it unlimited and, {DISK_HINT}"
         found.append(Finding(Kind.NO_WAL_LIMIT, Level.WARNING, text, remedy))
     return tuple(found)
 
