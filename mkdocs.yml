@@ -8,6 +8,7 @@ exclude_docs: |
 theme:
   font: false
   features: [navigation.sections, content.code.copy, search.highlight]
+extra_css: [site.css]
 validation:
   not_found: warn
   anchors: warn
