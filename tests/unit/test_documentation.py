@@ -108,7 +108,7 @@ def test_every_member_of_the_status_is_documented() -> None:
 
     members = {"schema_version", *service.status()}
 
-    assert members == set(listed("metrics.md", "What /status says"))
+    assert members == set(listed("metrics.md", "Status fields"))
 
 
 @pytest.mark.parametrize("guide", GUIDES, ids=names(GUIDES))

@@ -83,7 +83,7 @@ async def test_takeover_and_way_back_lose_nothing_and_keep_keys_in_order(
                 await relay.streaming(60)
                 await confirms(source)
                 assert await relay.stop() == 0
-            await follow("Go back", environment)
+            await follow("Roll back", environment)
             await confirms(source)
         done.set()
     rows = await source.value("SELECT count(*) FROM outbox")
