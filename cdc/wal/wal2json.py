@@ -12,6 +12,7 @@ import json
 import re
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 import orjson
@@ -32,6 +33,7 @@ from cdc.wal.changes import (
     commit_time_us,
     skip,
 )
+from cdc.wal.large_strings import LARGE_BYTES, abridged, unescaped
 from slots.lsn import Lsn
 
 if TYPE_CHECKING:
@@ -143,14 +145,15 @@ class Decoder:
             try:
                 texts = [value if value is None else value.encode() for value in values]
             except AttributeError:
-                pass  # a number, or a boolean
+                pass  # a number, a boolean, or a large string
             else:
                 return _insert_of((layout.relation, texts))
         if any([_loses_digits(value, payload) for value in values]):  # noqa: C419 - a generator costs three times as much
             exactly = _parse_exactly(payload)["columns"]
             values = [column["value"] for column in exactly]
         types = [column.type for column in layout.relation.columns]
-        return _insert_of((layout.relation, list(map(_value, values, types))))
+        cells = list(map(_value, values, types, repeat(payload)))
+        return _insert_of((layout.relation, cells))
 
     def _update(self, message: dict[str, Any], _payload: bytes) -> Skipped:
         columns = message.get("columns", [])
@@ -210,7 +213,7 @@ def _quoted(text: str) -> str:
 
 def _parse(payload: bytes) -> Any:
     try:
-        return orjson.loads(payload)
+        return orjson.loads(abridged(payload))
     except orjson.JSONDecodeError as exc:
         # It refuses a number that is beyond every float; a numeric may be.
         try:
@@ -224,7 +227,7 @@ def _parse(payload: bytes) -> Any:
 def _parse_exactly(payload: bytes) -> Any:
     """Parse with every number left as text whose digits would not come back."""
     try:
-        return _EXACTLY.decode(payload.decode())
+        return _EXACTLY.decode(abridged(payload).decode())
     except RecursionError:
         raise ValueError("nested too deeply") from None
 
@@ -246,22 +249,28 @@ def _loses_digits(value: object, payload: bytes) -> bool:
     return type(value) is float or (value == 0 and b":-0" in payload)
 
 
-def _value(value: object, column_type: ColumnType) -> Value:
+def _value(value: object, column_type: ColumnType, payload: bytes) -> Value:
     """Give the text Postgres prints for a JSON value of wal2json."""
     if isinstance(value, str):
         text = value.encode()
-        if column_type is ColumnType.BYTEA and not text.startswith(_HEX_PREFIX):
-            # The plugin cuts it off bytea (not off a domain over bytea); put it back,
-            # so that both plugins agree.
-            return _HEX_PREFIX + text
-        return text
+        return _prefix(text, column_type) + text
     if value is None:
         return None
     if isinstance(value, bool):
         return b"t" if value else b"f"
     if isinstance(value, int):
         return str(value).encode()
+    if isinstance(value, list) and len(payload) > LARGE_BYTES:
+        start, end = value
+        prefix = _prefix(payload[start : start + 1], column_type)
+        return unescaped(payload, start, end, prefix=prefix)
     return _wrong(f"value is {type(value).__name__}")
+
+
+def _prefix(text: bytes, column_type: ColumnType) -> bytes:
+    """Return what the plugin cuts off a bytea, though not off a domain over bytea."""
+    is_cut = column_type is ColumnType.BYTEA and not text.startswith(b"\\")
+    return _HEX_PREFIX if is_cut else b""
 
 
 def _begin(message: dict[str, Any], _payload: bytes) -> Begin:

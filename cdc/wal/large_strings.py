@@ -1,0 +1,44 @@
+"""Reads JSON whose large strings must not be copied by a parser.
+
+A parser needs a copy of its input, and Python up to four bytes for each character.
+"""
+
+from __future__ import annotations
+
+import io
+import re
+from typing import Final
+
+import orjson
+
+LARGE_BYTES: Final = 1 << 20
+
+# Without the closing quote, too: a search would start again at every escaped one.
+_STRING: Final = re.compile(rb'"((?:[^"\\]++|\\.)*+)"?', re.DOTALL)
+_CHUNK: Final = re.compile(
+    rb"(?:[^\\]{1,256}[\x80-\xbf]{0,3}|\\u[dD][89abAB].{8}|\\u.{4}|\\.?){1,256}",
+    re.DOTALL,
+)
+"""Splits no character, escape or surrogate pair. Larger chunks fragment the heap."""
+
+
+def abridged(text: bytes) -> bytes:
+    """Replace each large string by ``[start,end]``, the offsets of its content."""
+    if len(text) <= LARGE_BYTES:
+        return text
+    parts: list[bytes] = []
+    done = 0
+    for found in _STRING.finditer(text):
+        if found.end(1) - found.start(1) > LARGE_BYTES:
+            parts += text[done : found.start()], b"[%d,%d]" % found.span(1)
+            done = found.end()
+    return b"".join([*parts, text[done:]])
+
+
+def unescaped(text: bytes, start: int, end: int, *, prefix: bytes = b"") -> bytes:
+    """Return the content of a string as UTF-8; raise ValueError if it is invalid."""
+    out = io.BytesIO()
+    out.write(prefix)
+    for chunk in _CHUNK.finditer(text, start, end):
+        out.write(orjson.loads(b'"%b"' % chunk[0]).encode())
+    return out.getvalue()
