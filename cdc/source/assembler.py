@@ -143,10 +143,11 @@ class Assembler:
         mapper_of = known.get
         self._drop_outdated()
         limit, before = self._batch_bytes, self._size_bytes
-        frame: Any = self._unknown or self._next(frames)
+        change: Any = self._unknown or self._next(frames)
         self._unknown = None
-        while frame is not None:
-            change: Any = decode(frame) if isinstance(frame, bytes) else frame
+        while change is not None:
+            # Under one name, so that a large frame is freed once it is decoded.
+            change = decode(change) if isinstance(change, bytes) else change
             mapper = mapper_of(change[0]) if type(change) is Insert else None
             if mapper is None:
                 if isinstance(change, Insert) and change.relation not in known:
@@ -168,7 +169,7 @@ class Assembler:
                 self._size_bytes += event.size_bytes
                 if self._size_bytes >= limit:
                     break
-            frame = next(frames, None) if self._plain is None else self._next(frames)
+            change = next(frames, None) if self._plain is None else self._next(frames)
         # One that was full before may have nothing to send: its newest event stays.
         self.is_full = before < self._size_bytes >= limit
         return None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from itertools import repeat
 from typing import TYPE_CHECKING, Final, Protocol
 
 import structlog
@@ -148,7 +149,7 @@ class ReplicationSource:
                 if is_first:
                     loop.call_at(due_at + TICK_S, self.stream.interrupt)
             if not self.assembler.is_full:
-                self._frames = iter(await self.stream.read())
+                self._frames = _consumed(await self.stream.read())
                 self._relations.look_again()
 
     async def _take(self) -> None:
@@ -159,8 +160,6 @@ class ReplicationSource:
                 begun = assembler.transaction
                 await self._relations.find(relation, begun.xid if begun else 0)
         finally:
-            if assembler.is_full:
-                self._frames = iter(list(self._frames))  # frees those that are taken
             # What is complete before a row that cannot be published is confirmed, too.
             self.stream.received(assembler.position)
 
@@ -190,3 +189,8 @@ class ReplicationSource:
     async def finish(self, *, limit_s: float) -> None:
         """Report the last position to the server and end the stream."""
         await self.stream.finish(limit_s=limit_s)
+
+
+def _consumed(frames: list[Frame]) -> Iterator[Frame]:
+    """Iterate over frames without keeping those that are taken: one may be large."""
+    return map(list.pop, repeat(frames[::-1], len(frames)))
