@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import codecs
 import io
+from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
 import orjson
@@ -12,17 +13,23 @@ import orjson
 from cdc.wal.changes import UNCHANGED
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from cdc.wal.changes import Value
 
-_CHUNK_BYTES: Final = 3 << 16
+_CHUNK_BYTES: Final = 3 << 14
 """A multiple of 3, so that base64 pads only the last chunk."""
 
 
 def dumps(document: object) -> bytes:
-    """Serialize a document, with any bytes in it as :func:`as_json` has them.
+    """Serialize a document; the result is the only copy of its large values."""
+    out = io.BytesIO()
+    out.writelines(dump_chunks(document))
+    return out.getvalue()
 
-    Large values are converted in chunks, so the result is their only copy.
-    """
+
+def dump_chunks(document: object) -> Iterator[bytes]:
+    """Serialize a document in chunks, with any bytes as :func:`as_json` has them."""
     large: list[bytes] = []
 
     def convert(value: bytes) -> Any:
@@ -32,30 +39,28 @@ def dumps(document: object) -> bytes:
         return orjson.Fragment(b"\0")  # never in JSON text
 
     first, *rest = orjson.dumps(document, default=convert).split(b"\0")
-    out = io.BytesIO()
-    out.write(first)
+    yield first
     for value, following in zip(large, rest, strict=True):
-        _write_large(out, value)
-        out.write(following)
-    return out.getvalue()
+        yield from _large_value(value)
+        yield following
 
 
-def _write_large(out: io.BytesIO, value: bytes) -> None:
-    view, start = memoryview(value), out.tell()
+def _large_value(value: bytes) -> Iterator[bytes]:
+    view = memoryview(value)
     chunks: list[Any] = [
         view[at : at + _CHUNK_BYTES] for at in range(0, len(view), _CHUNK_BYTES)
     ]
     try:
-        out.write(b'"')
-        out.writelines(
-            orjson.dumps(text)[1:-1] for text in codecs.iterdecode(chunks, "utf-8")
-        )
-        out.write(b'"')
+        deque(codecs.iterdecode(chunks, "utf-8"), maxlen=0)
     except UnicodeDecodeError:
-        out.truncate(out.seek(start))
-        out.write(b'{"base64":"')
-        out.writelines(map(base64.b64encode, chunks))
-        out.write(b'"}')
+        yield b'{"base64":"'
+        yield from map(base64.b64encode, chunks)
+        yield b'"}'
+    else:
+        yield b'"'
+        for text in codecs.iterdecode(chunks, "utf-8"):
+            yield orjson.dumps(text)[1:-1]
+        yield b'"'
 
 
 def as_json(value: Value | int) -> Any:

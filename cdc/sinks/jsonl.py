@@ -22,23 +22,25 @@ import stat
 import sys
 import threading
 from functools import partial
+from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 
 from cdc.check_result import CheckResult, failure, ok
 from cdc.errors import CdcError, ExitCode, SettingsError, SinkUnavailable, SinkUncertain
 from cdc.outbox import check_topic
-from cdc.outbox.json_values import as_json
+from cdc.outbox.json_values import as_json, dump_chunks
 from cdc.sinks.interface import Naming, Sink
 from cdc.sinks.jsonl_reader import JsonlReadBack
 from cdc.sinks.stores.disk import sync_folder
 from cdc.sinks.stores.parking_file import FileParking
 from cdc.sinks.stores.position_file import NoPositions, SidecarPositions
+from cdc.wal.large_strings import LARGE_BYTES
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Iterator, Sequence
     from typing import Self
 
     from cdc.outbox import Event, EventBatch
@@ -133,9 +135,9 @@ class JsonlSink(Sink):
 
     async def publish(self, batch: EventBatch) -> Delivery:
         """Write a batch; it is durable when this returns."""
-        lines = b"".join([_line(event) for event in batch.events])
+        chunks = _chunks(batch.events)
         # Shielded: a thread cannot be cancelled, so whoever leaves waits for it.
-        self._writing = asyncio.ensure_future(asyncio.to_thread(self._write, lines))
+        self._writing = asyncio.ensure_future(asyncio.to_thread(self._write, chunks))
         try:
             await asyncio.shield(self._writing)
         except OSError as exc:
@@ -153,10 +155,17 @@ class JsonlSink(Sink):
             found = await asyncio.to_thread(_check_path, Path(self._path))
         return [found, *await self.positions.check()]
 
-    def _write(self, lines: bytes) -> None:
+    def _write(self, chunks: Iterator[bytes]) -> None:
         if self._is_torn:
             # Readers of a stream have seen a part already: let them see where it ends.
-            lines = b"\n" + lines
+            self._write_chunk(b"\n")
+        for chunk in chunks:
+            self._write_chunk(chunk)
+        if self._path != STDOUT and self._is_file:
+            os.fdatasync(self._descriptor)
+            self._require_in_place()
+
+    def _write_chunk(self, lines: bytes) -> None:
         view = memoryview(lines)
         try:
             while view:
@@ -166,9 +175,6 @@ class JsonlSink(Sink):
             written = len(lines) - len(view)
             if written:
                 self._is_torn = not self._is_file and lines[written - 1] != ord("\n")
-        if self._path != STDOUT and self._is_file:
-            os.fdatasync(self._descriptor)
-            self._require_in_place()
 
     def _require_in_place(self) -> None:
         """Raise SinkUncertain when the file has another name by now, or none.
@@ -196,18 +202,30 @@ class JsonlSink(Sink):
         return select.PIPE_BUF
 
 
+def _chunks(events: Sequence[Event]) -> Iterator[bytes]:
+    """Yield the lines: those of small events joined, a large one in parts."""
+    for is_large, group in groupby(events, lambda one: one.size_bytes > LARGE_BYTES):
+        if is_large:
+            for event in group:
+                yield from dump_chunks(_members(event, lambda value: value))
+                yield b"\n"
+        else:
+            yield b"".join(map(_line, group))
+
+
 def _line(event: Event) -> bytes:
-    return orjson.dumps(
-        {
-            "id": event.event_id,
-            "topic": event.topic,
-            "key": as_json(event.key),
-            "value": as_json(event.value),
-            "headers": [[name, as_json(value)] for name, value in event.headers],
-            "timestamp_ms": event.timestamp_ms,
-        },
-        option=orjson.OPT_APPEND_NEWLINE,
-    )
+    return orjson.dumps(_members(event, as_json), option=orjson.OPT_APPEND_NEWLINE)
+
+
+def _members(event: Event, convert: Callable[[bytes | None], Any]) -> dict[str, Any]:
+    return {
+        "id": event.event_id,
+        "topic": event.topic,
+        "key": convert(event.key),
+        "value": convert(event.value),
+        "headers": [[name, convert(value)] for name, value in event.headers],
+        "timestamp_ms": event.timestamp_ms,
+    }
 
 
 def _check_path(path: Path) -> CheckResult:

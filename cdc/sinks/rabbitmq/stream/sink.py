@@ -282,6 +282,8 @@ class StreamSink(BrokerSink):
             raise too_large(
                 event.event_id, event.topic, reference_of(event.headers), size, most
             )
+        if refusal := self._refusal(event, size):
+            raise refusal
         message = encode(event, self._settings.content_type)
         if refusal := self._refusal(event, len(message)):
             raise refusal

@@ -9,6 +9,7 @@ import io
 import os
 import sys
 import threading
+from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 import orjson
@@ -310,3 +311,17 @@ async def test_a_cancelled_publish_is_finished_before_the_file_is_closed(
 
     assert publishing.cancelled()
     assert open_until_the_end == [path.stat().st_size]
+
+
+@pytest.mark.parametrize("end", [b"", b"\xff"])
+async def test_large_event_has_the_same_line_as_a_small_one(
+    path: Path, end: bytes
+) -> None:
+    value = 'Zoë "😀"\n'.encode() * 200_000 + end
+    small = event(value, headers=[("a", b"\xff"), ("b", None)])
+    large = small._replace(size_bytes=len(value))
+
+    async with JsonlSink(str(path)) as sink:
+        await sink.publish(batch(small, large, large, small))
+
+    assert [*Counter(path.read_bytes().splitlines(keepends=True)).values()] == [4]
