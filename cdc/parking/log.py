@@ -40,7 +40,7 @@ DETAILED: Final = 10_000
 """A relay keeps the details of this many parked events in memory."""
 
 _LARGE_BYTES: Final = 1 << 20
-_CHECKSUM: Final = re.compile(rb'\],"checksum":\d+(?=,"value":)')
+_BEFORE_VALUE: Final = re.compile(rb'\],(?:"checksum":\d+,"value"|"row"):')
 _SEPARATOR: Final = "#"
 REQUEST: Final = "?"
 """In front of the name of what an operator asks for; a position never has it."""
@@ -362,9 +362,9 @@ def document_of(refused: RefusedEvent) -> bytes:
 
 
 def _without_value(document: bytes) -> Any:
-    """Parse a document; of a large event only what precedes its value."""
-    found = _CHECKSUM.search(document) if len(document) > _LARGE_BYTES else None
-    return orjson.loads(document[: found.end()] + b"}" if found else document)
+    """Parse a document; of a large event only what precedes its value or row."""
+    found = _BEFORE_VALUE.search(document) if len(document) > _LARGE_BYTES else None
+    return orjson.loads(document[: found.end()] + b"null}" if found else document)
 
 
 def headers_in(members: dict[str, Any]) -> list[tuple[str, bytes | None]]:

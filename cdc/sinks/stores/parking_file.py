@@ -9,9 +9,12 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import io
 import os
+import re
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, BinaryIO, Final
 
 import orjson
 
@@ -19,6 +22,7 @@ from cdc.check_result import failure, ok
 from cdc.errors import SinkUnavailable
 from cdc.sinks.interface import ParkedRecords
 from cdc.sinks.stores.disk import DiskWork, let_in, sync_folder
+from cdc.wal.large_strings import abridged
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence
@@ -28,6 +32,8 @@ if TYPE_CHECKING:
 SUFFIX: Final = ".parked"
 _NAME: Final = "jsonl.parked"
 _READ_BYTES: Final = 1 << 20
+_HEAD: Final = re.compile(rb'\{"key":("(?:[^"\\]|\\.)*"),"parked":')
+_TAIL: Final = b"}\n"
 
 
 class FileParking(DiskWork):
@@ -46,23 +52,19 @@ class FileParking(DiskWork):
 
     async def read(self, start: int = 0) -> AsyncIterator[ParkedRecords]:
         """Yield all that is there, in pieces; see :class:`cdc.sinks.ParkingPlace`."""
-        while lines := await self._in_thread(lambda at=start: self._lines(at)):  # type: ignore[misc]
-            start += sum(map(len, lines))
-            records = [found for found in map(_record, lines) if found is not None]
-            yield ParkedRecords(records, start)
+        while (piece := await self._in_thread(partial(self._next, start))).next > start:
+            start = piece.next
+            yield piece
 
     async def append(self, records: Sequence[tuple[str, bytes | None]]) -> None:
         """Append keys and documents in order; durable when this returns."""
-        lines = b"".join(
-            orjson.dumps(
-                {"key": key, "parked": document and orjson.Fragment(document)},
-                option=orjson.OPT_APPEND_NEWLINE,
-            )
-            for key, document in records
-        )
+        parts: list[bytes] = []
+        for key, document in records:
+            head = b'{"key":%b,"parked":' % orjson.dumps(key)
+            parts += head, document or b"null", _TAIL
         if self.before_send is not None:
             self.before_send()
-        await self._in_thread(lambda: self._append(lines))
+        await self._in_thread(lambda: self._append(parts))
 
     async def check(self) -> list[CheckResult]:
         """Test whether the file could be written."""
@@ -81,20 +83,24 @@ class FileParking(DiskWork):
         """Nothing has to be there before the first event."""
         return []
 
-    def _lines(self, start: int) -> list[bytes]:
-        """Return the next whole lines."""
+    def _next(self, start: int) -> ParkedRecords:
+        """Return the records of the next whole lines."""
+        records, end = [], start
         try:
             with self._path.open("rb") as file:
                 file.seek(start)
-                lines = file.readlines(_READ_BYTES)
-        except FileNotFoundError:
-            return []
+                while end < start + _READ_BYTES:
+                    line = file.readline(_READ_BYTES)
+                    is_short = line.endswith(b"\n")
+                    records.append(_record(line) if is_short else _long(line, file))
+                    end = file.tell()
+        except (FileNotFoundError, EOFError):
+            pass  # a line without an end is being written, or was never durable
         except OSError as exc:
             raise self._named(exc, "read") from exc
-        # One without an end is being written, or was never durable.
-        return [line for line in lines if line.endswith(b"\n")]
+        return ParkedRecords([*filter(None, records)], end)
 
-    def _append(self, lines: bytes) -> None:
+    def _append(self, parts: list[bytes]) -> None:
         try:
             is_new = not self._path.exists()
             flags = os.O_RDWR | os.O_CREAT | os.O_APPEND
@@ -107,10 +113,9 @@ class FileParking(DiskWork):
                 if size and os.pread(descriptor, 1, size - 1) != b"\n":
                     # A crash has left a part of a line; what it was to say was never
                     # durable. It becomes a line that says nothing.
-                    lines = b"\n" + lines
-                view = memoryview(lines)
-                while view:
-                    view = view[os.write(descriptor, view) :]
+                    parts = [b"\n", *parts]
+                with open(descriptor, "ab", closefd=False) as file:
+                    file.writelines(parts)
                 os.fsync(descriptor)
             finally:
                 os.close(descriptor)
@@ -138,3 +143,22 @@ def _record(line: bytes) -> tuple[str, bytes | None] | None:
     except (orjson.JSONDecodeError, KeyError, TypeError):
         return None
     return key, None if document is None else orjson.dumps(document)
+
+
+def _long(part: bytes, file: BinaryIO) -> tuple[str, bytes | None] | None:
+    """Read on to the end of a line, and copy its document once; raise EOFError."""
+    head, out = _HEAD.match(part), io.BytesIO()
+    out.write(part[head.end() if head else 0 :])
+    while not part.endswith(b"\n"):
+        if not (part := file.readline(_READ_BYTES)):
+            raise EOFError
+        out.write(part)
+    if head is None:
+        return _record(out.getvalue())
+    out.truncate(out.tell() - len(_TAIL))
+    document = out.getvalue()
+    try:
+        is_gone = orjson.loads(abridged(document)) is None
+        return orjson.loads(head[1]), None if is_gone else document
+    except orjson.JSONDecodeError:
+        return None

@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from cdc.errors import CdcError, SinkDenied, SinkUnavailable, SinkUncertain
 from cdc.sinks.interface import ParkedRecords
+from cdc.sinks.stores import large_documents
 from cdc.sinks.stores.source_table import SourceTable
+from cdc.wal.large_strings import LARGE_BYTES
 from slots.errors import PermissionDenied, ServerUnavailable, SlotError
 
 if TYPE_CHECKING:
@@ -36,7 +39,8 @@ added AS (INSERT INTO {} (key, document)
           SELECT given.key, given.document FROM turn, given ORDER BY given.place)"""
 
 _READ: Final = """
-SELECT number, key, document
+SELECT number, key, pg_catalog.octet_length(document) > %s AS is_large,
+       CASE WHEN pg_catalog.octet_length(document) <= %s THEN document END
   FROM (SELECT *, pg_catalog.sum(pg_catalog.octet_length(document)) OVER
                   (ORDER BY number ROWS UNBOUNDED PRECEDING EXCLUDE CURRENT ROW)
                   AS bytes_before
@@ -78,9 +82,9 @@ CREATE TABLE IF NOT EXISTS {} (
 
     async def read(self, start: int = 0) -> AsyncIterator[ParkedRecords]:
         """Yield all that is there, in pieces; nothing where there is no table."""
-        while found := await self._next(start):
-            start = found[-1][0] + 1
-            yield ParkedRecords([(key, document) for _, key, document in found], start)
+        while (piece := await self._next(start)).next > start:
+            start = piece.next
+            yield piece
 
     async def append(self, records: Sequence[tuple[str, bytes | None]]) -> None:
         """Append keys and documents in order; durable when this returns.
@@ -95,7 +99,10 @@ CREATE TABLE IF NOT EXISTS {} (
             if self.before_send is not None:
                 self.before_send()
             with _as_sink():
-                await self._change(_APPEND, _TURN, [*latest], [*latest.values()])
+                if any(len(one or b"") > LARGE_BYTES for one in latest.values()):
+                    await self._transact(partial(large_documents.write, latest, _TURN))
+                else:
+                    await self._change(_APPEND, _TURN, [*latest], [*latest.values()])
 
     async def make(self) -> list[str]:
         """Make the table if it does not exist, else forget what ended long ago."""
@@ -106,19 +113,30 @@ CREATE TABLE IF NOT EXISTS {} (
                     await self._ask(_FORGET)
                 return made
 
-    async def _next(self, start: int) -> list[tuple[int, str, bytes | None]]:
+    async def _next(self, start: int) -> ParkedRecords:
+        records: list[tuple[str, bytes | None]] = []
         async with self._turn:
             with _as_sink():
                 if not start and not await self._find():
                     # Most relays never park anything, and need no connection for it.
                     await self._disconnect()
-                    return []
-                rows = await self._ask(_READ, start, _AT_ONCE, _PIECE_BYTES)
-        return [(number, key, document) for number, key, document in rows]
+                    return ParkedRecords(records, start)
+                limits = LARGE_BYTES, LARGE_BYTES, start, _AT_ONCE, _PIECE_BYTES
+                for number, key, is_large, document in await self._ask(_READ, *limits):
+                    start = number + 1
+                    if not is_large:
+                        records.append((key, document))
+                    elif large := await self._large(number):
+                        records.append((key, large))
+        return ParkedRecords(records, start)
+
+    async def _large(self, number: int) -> bytes:
+        """Return a large document; empty if a later record has replaced it."""
+        return await self._run(partial(large_documents.read, number, self._table))
 
     async def _try(self) -> None:
         await self._plan_change(_APPEND, _TURN, [""], [None])
-        await self._ask(_READ, 0, 1, 1)
+        await self._ask(_READ, 1, 1, 0, 1, 1)
 
 
 @contextmanager

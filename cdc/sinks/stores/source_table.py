@@ -8,7 +8,7 @@ first: on another one, a position could pass events whose parking was rolled bac
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import TYPE_CHECKING, ClassVar, Final, TypeVar
 
 from psycopg import sql
 
@@ -18,7 +18,7 @@ from slots.errors import PermissionDenied, ServerUnavailable, SlotError
 from slots.postgres import address, connect
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Awaitable, Callable, Sequence
     from typing import Self
 
     from psycopg.rows import TupleRow
@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from cdc.check_result import CheckResult
     from cdc.sinks.interface import Sink
     from slots.postgres import Connection, Target
+
+Answer = TypeVar("Answer")
 
 _LIMIT_S: Final = 10.0
 _SETTINGS: Final = {
@@ -251,6 +253,25 @@ class SourceTable:
         if self._started_us is None:
             await self._query("SELECT")
         ((is_same,),) = await self._ask(_guarded(changes), self._started_us, *given)
+        self._require_same_server(is_same=is_same)
+
+    async def _transact(
+        self, write: Callable[[sql.Identifier, Connection], Awaitable[None]]
+    ) -> None:
+        """Like :meth:`_change`, for a write that takes several statements."""
+
+        async def guarded(connection: Connection) -> bool:
+            async with connection.transaction():
+                ((started_us,),) = await connection.rows(f"SELECT {_STARTED}".encode())
+                if started_us != self._started_us:
+                    return False
+                await write(self._table, connection)
+                return True
+
+        await self._locate()
+        self._require_same_server(is_same=await self._run(guarded))
+
+    def _require_same_server(self, *, is_same: bool) -> None:
         if not is_same:
             raise ServerUnavailable(
                 f"{address(self._target)} was restarted or replaced since table"
@@ -264,20 +285,30 @@ class SourceTable:
     async def _query(
         self, query: str, *given: object, schema: str = ""
     ) -> list[TupleRow]:
-        """Ask over our connection, and once more over a new one when it was lost."""
         # A % in the table's name is not a parameter.
         table = sql.Identifier(schema or self._schema, self.name).as_string(None)
         query = query.replace("{}", table.replace("%", "%%"))
+
+        async def fetch(connection: Connection) -> list[TupleRow]:
+            cursor = await connection.execute(query.encode(), given)
+            return await cursor.fetchall() if cursor.description else []
+
+        return await self._run(fetch)
+
+    async def _run(self, work: Callable[[Connection], Awaitable[Answer]]) -> Answer:
+        """Use our connection, and once more a new one when it was lost."""
         is_old = self._connection is not None and not self._connection.closed
         try:
-            return await self._ask_once(query, given)
+            return await self._run_once(work)
         except ServerUnavailable as exc:
             await self._disconnect()
             if not is_old or exc.sqlstate in (_CANCELED, _READ_ONLY):
                 raise
-        return await self._ask_once(query, given)
+        return await self._run_once(work)
 
-    async def _ask_once(self, query: str, given: tuple[object, ...]) -> list[TupleRow]:
+    async def _run_once(
+        self, work: Callable[[Connection], Awaitable[Answer]]
+    ) -> Answer:
         if self._connection is None or self._connection.closed:
             self._connection = await self._connect()
         try:
@@ -285,8 +316,7 @@ class SourceTable:
                 if self._started_us is None:
                     started = f"SELECT {_STARTED}".encode()
                     ((self._started_us,),) = await self._connection.rows(started)
-                cursor = await self._connection.execute(query.encode(), given)
-                return await cursor.fetchall() if cursor.description else []
+                return await work(self._connection)
         except SlotError as exc:
             raise self._explained(exc) from exc.__cause__
 

@@ -126,7 +126,9 @@ async def test_a_relay_without_its_slot_writes_nothing(place: TableParking) -> N
     assert await all_of(place) == []
 
 
+@pytest.mark.parametrize("size", [2, 2_000_000])
 async def test_a_restarted_server_is_written_to_by_the_next_session_only(
+    size: int,
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
@@ -137,7 +139,7 @@ async def test_a_restarted_server_is_written_to_by_the_next_session_only(
         await asyncio.to_thread(server.restart, "immediate")
 
         with pytest.raises(SinkUnavailable, match="restarted or replaced"):
-            await place.append([("a", None), ("b", b"{}")])
+            await place.append([("a", None), ("b", bytes(size))])
 
     async with place:
         await place.append([("c", b"{}")])
@@ -192,3 +194,18 @@ async def test_a_server_that_is_away_is_an_error_that_the_relay_tries_again(
     async with place_in(database, port="1") as place:
         with pytest.raises(SinkUnavailable):
             await all_of(place)
+
+
+@pytest.mark.parametrize("may_be_pooled", [False, True])
+async def test_large_documents_replace_and_are_replaced_in_order(
+    database: Source, place: TableParking, *, may_be_pooled: bool
+) -> None:
+    large = bytes(range(251)) * 10_000
+    await place.append([("a", b"1"), ("b's %s", b"2"), ("c", large)])
+    records = [("b's %s", large), ("é", b""), ("c", None), ("d", large[1:])]
+
+    target = Target(dsn=SecretStr(database.dsn), may_be_pooled=may_be_pooled)
+    async with TableParking(target) as other:
+        await other.append(records)
+
+        assert await all_of(other) == [("a", b"1"), *records]

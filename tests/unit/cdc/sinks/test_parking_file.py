@@ -100,3 +100,29 @@ async def test_a_file_that_cannot_be_used_is_named_with_a_remedy(
     monkeypatch.setattr(os, "access", lambda *_: False)
     assert (await place.check())[0].status is Status.FAILURE
     assert await place.make() == []
+
+
+LARGE = orjson.dumps({"value": 'Zoë "}}' * 300_000})
+
+
+async def test_large_documents_are_read_among_small_ones(events: Path) -> None:
+    records = [("a", b"{}"), ('"b"', LARGE), ("c", None), ("d", LARGE)]
+    place = FileParking(str(events))
+
+    await place.append(records)
+
+    assert await all_of(place) == records
+
+
+@pytest.mark.parametrize("missing", [2, 3, 4, 5, 1000])
+async def test_large_line_that_a_crash_has_cut_off_is_no_record(
+    events: Path, missing: int
+) -> None:
+    place, file = FileParking(str(events)), events.with_name("events.jsonl.parked")
+    await place.append([("a", LARGE)])
+    os.truncate(file, file.stat().st_size - missing)
+
+    assert await all_of(place) == []
+    await place.append([("b", b"{}")])
+
+    assert await all_of(place) == [("b", b"{}")]
