@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from cdc.cli.allocator import return_large_blocks
 from cdc.cli.init import init
 from cdc.cli.output import as_text, print_finding, print_json
 from cdc.cli.startup import (
@@ -75,6 +76,7 @@ def run() -> None:
     for text in warnings:
         structlog.get_logger().warning("settings_warning", reason=text)
     look_for_cycles_rarely()
+    return_large_blocks()
     raise typer.Exit(int(run_to_end(run_relay(settings))))
 
 
