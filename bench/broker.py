@@ -19,12 +19,26 @@ _ANSWER_DEADLINE_S: Final = 60.0
 _AT_ONCE: Final = 100
 """Topics made by one request."""
 
+STOCK_JVM: Final = (
+    "-server",
+    "-XX:+UseG1GC",
+    "-XX:MaxGCPauseMillis=20",
+    "-XX:InitiatingHeapOccupancyPercent=35",
+    "-XX:+ExplicitGCInvokesConcurrent",
+)
+"""From Kafka's bin/kafka-run-class.sh, for brokers and Connect workers alike."""
+
+_HEAP: Final = ("-Xms1G", "-Xmx1G")
+"""From bin/kafka-server-start.sh. With the launcher's small heap the broker pauses for
+20 ms every two seconds under load, and that would be every relay's p99."""
+
 
 class Broker:
     """A Kafka of its own, as an async context manager."""
 
     def __init__(self) -> None:
         self._server = LocalKafka()
+        self._server.jvm_options = (*_HEAP, *STOCK_JVM)
         self._admin: AIOKafkaAdminClient | None = None
 
     async def __aenter__(self) -> Self:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from psycopg.conninfo import conninfo_to_dict
 
+from bench.broker import STOCK_JVM
 from bench.process import Command
 from bench.recvlogical import PUBLICATION
 from cdc.local import PortLease
@@ -28,11 +29,7 @@ CONNECT: Final = "4.3.1"
 _JVM: Final = (
     "-Xms256M",
     "-Xmx2G",
-    "-server",
-    "-XX:+UseG1GC",
-    "-XX:MaxGCPauseMillis=20",
-    "-XX:InitiatingHeapOccupancyPercent=35",
-    "-XX:+ExplicitGCInvokesConcurrent",
+    *STOCK_JVM,
     "-Djava.awt.headless=true",
     "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
 )

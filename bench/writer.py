@@ -28,6 +28,8 @@ def write(
     """Commit on schedule, at once when late; return what OUTPUT gets."""
     notes = array("q")
     with psycopg.connect(dsn, autocommit=True) as connection:
+        # Planning each insert again would take a tenth of a core from the relay.
+        connection.execute("SET plan_cache_mode = force_generic_plan")
         begin = time.perf_counter()
         for number in range(commits):
             ahead = begin + number / per_second - time.perf_counter()

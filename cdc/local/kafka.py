@@ -62,7 +62,12 @@ class LocalKafka:
         provider: where Java and the jars come from (``kafka_jars``).
         progress: called with what is being fetched and started.
 
+    Attributes:
+        jvm_options: heap and collector; small and quick to start by default.
+
     """
+
+    jvm_options: Sequence[str] = _JVM
 
     def __init__(
         self,
@@ -153,7 +158,7 @@ class LocalKafka:
         folder = self.folder / "jvm"
         folder.mkdir(exist_ok=True)
         return [
-            *_JVM,
+            *self.jvm_options,
             *_LOGGING,
             f"-Djava.io.tmpdir={folder}",
             f"-Dorg.xerial.snappy.tempdir={folder}",
