@@ -17,7 +17,7 @@ from cdc.app.operator_report import screen
 from cdc.app.progress import Progress, RecentProgress
 from cdc.app.sources import source_of
 from cdc.app.status_page import relay_page
-from cdc.app.wiring import relay_name, relay_of, retention_of, sink_of
+from cdc.app.wiring import relay_of, retention_of, sink_of
 from cdc.audit.heartbeat import send_heartbeats
 from cdc.errors import ExitCode, FirstStart
 from cdc.metrics import RelayMetrics
@@ -294,7 +294,7 @@ class Service:
         is_ready, reason = self.ready()
         session = self._session
         return {
-            "name": relay_name(self._settings),
+            "name": self._config.name,
             "source": self._settings.source,
             "slot": self._settings.slot.name,
             "plugin": self._config.source.plugin,

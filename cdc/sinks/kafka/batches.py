@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import structlog
 from aiokafka.record.memory_records import MemoryRecords
+from aiokafka.structs import TopicPartition
 
 from cdc.errors import RecordRefused
 from cdc.outbox.event import reference_of, without_detected_headers
@@ -40,6 +41,7 @@ class RecordBatch(Records):
         compression: the encoder's number for it, 0 for none.
 
     Attributes:
+        place: topic and partition.
         first_id: id of the first event, for messages.
         first_ms: timestamp of the first event.
         size_bytes: before compression; known when the batch is closed.
@@ -62,6 +64,7 @@ class RecordBatch(Records):
         super().__init__(limit_bytes, compression)
         self.topic = topic
         self.partition = partition
+        self.place = tuple.__new__(TopicPartition, (topic, partition))
         self.is_compressed = bool(compression)
         self.first_id = ""
         self.first_ms = 0

@@ -119,11 +119,17 @@ async def send_batches(connection: Any, topics: Topics, limit_s: float) -> Any:
         connection.close(reason=CloseReason.CONNECTION_BROKEN)
         where = f"{connection.host}:{connection.port}"
         raise KafkaConnectionError(f"Connection at {where} broken: {exc}") from exc
-    response = asyncio.get_running_loop().create_future()
+    loop = asyncio.get_running_loop()
+    response = loop.create_future()
     connection._requests.append((number, _PENDING[version], response))  # noqa: SLF001
+    timer = loop.call_later(limit_s, _time_out, connection, response)
     try:
-        async with asyncio.timeout(limit_s):
-            return await response
-    except TimeoutError as exc:
+        return await response
+    finally:
+        timer.cancel()
+
+
+def _time_out(connection: Any, response: asyncio.Future[Any]) -> None:
+    if not response.done():
+        response.set_exception(RequestTimedOutError())
         connection.close(reason=CloseReason.CONNECTION_TIMEOUT)
-        raise RequestTimedOutError from exc

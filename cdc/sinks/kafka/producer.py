@@ -13,12 +13,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict, deque
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from aiokafka import errors as kafka_errors
 from aiokafka.errors import KafkaError, NodeNotReadyError, NoError, for_code
 from aiokafka.protocol.transaction import InitProducerIdRequest
-from aiokafka.structs import TopicPartition
 
 from cdc.errors import SinkUncertain
 from cdc.sinks.kafka.batches import RecordBatch, now_ms
@@ -29,7 +29,11 @@ from cdc.sinks.kafka.refusals import THROTTLED, AppendUnproven, named
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
+    from aiokafka.structs import TopicPartition
+
     from cdc.settings.kafka import KafkaSettings
+
+    Answered = Callable[[RecordBatch, int | Exception], None]
 
 SEQUENCE_NUMBERS: Final = 1 << 31
 """So many there are; then they begin again at 0."""
@@ -80,7 +84,7 @@ class Producer(KafkaClient):
         super()._prepare()
         self._codec = codec_of(self.settings)
         self._queues: dict[TopicPartition, deque[RecordBatch]] = {}
-        self._answers: dict[RecordBatch, asyncio.Future[int]] = {}
+        self._answers: dict[RecordBatch, Answered] = {}
         self._next_sequence: defaultdict[TopicPartition, int] = defaultdict(int)
         # Partitions with a batch on its way, or about to be sent again.
         self._muted: set[TopicPartition] = set()
@@ -133,8 +137,8 @@ class Producer(KafkaClient):
             topic, partition, limit_bytes=limit_bytes, compression=self._codec
         )
 
-    async def submit(self, batch: RecordBatch) -> asyncio.Future[int]:
-        """Queue a record batch; return what will be the offset of its first record.
+    async def submit(self, batch: RecordBatch, answered: Answered) -> None:
+        """Queue a record batch; ``answered`` gets its first offset, or why it failed.
 
         One batch of a partition may wait behind the one on its way. The batch's
         ``delivery_timeout_s`` run from now on. Raises SinkUncertain when there is no
@@ -143,7 +147,7 @@ class Producer(KafkaClient):
         loop = asyncio.get_running_loop()
         limit_s = self.settings.delivery_timeout_s
         batch.deadline = loop.time() + limit_s
-        place = TopicPartition(batch.topic, batch.partition)
+        place = batch.place
         try:
             while place in self._queues and not self.is_stopped:
                 async with asyncio.timeout_at(batch.deadline):
@@ -160,9 +164,8 @@ class Producer(KafkaClient):
         batch.close(self.producer_id, self.epoch, sequence)
         self._next_sequence[place] = (sequence + batch.count) % SEQUENCE_NUMBERS
         self._queues.setdefault(place, deque()).append(batch)
-        self._answers[batch] = answer = loop.create_future()
+        self._answers[batch] = answered
         self._dispatch_soon()
-        return answer
 
     async def append(
         self,
@@ -191,12 +194,11 @@ class Producer(KafkaClient):
             if batch.encode(batch.count, time_ms, key, value, []) is None:
                 break
             batch.count += 1
+        answer: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         try:
-            answer = await self.submit(batch)
-            # Whoever leaves does not see how it ends.
-            answer.add_done_callback(_retrieve)
+            await self.submit(batch, partial(_resolve, answer))
             async with asyncio.timeout_at(batch.deadline):
-                await asyncio.shield(answer)
+                await answer
         except BaseException as exc:
             self.halt()
             if isinstance(exc, TimeoutError):
@@ -237,13 +239,13 @@ class Producer(KafkaClient):
 
     def _fail(self, batches: Iterable[RecordBatch], error: Exception) -> None:
         for batch in batches:
-            answer = self._answers.pop(batch, None)
-            if answer is not None and not answer.done():
-                answer.set_exception(error)
+            if answered := self._answers.pop(batch, None):
+                # Not from here: whoever learns of a failure fails further batches.
+                asyncio.get_running_loop().call_soon(answered, batch, error)
 
     def _dispatch_soon(self) -> None:
         """Send what is queued, together with what is queued in the same moment."""
-        if not self._is_dispatch_due:
+        if self._queues and not self._is_dispatch_due:
             self._is_dispatch_due = True
             asyncio.get_running_loop().call_soon(self._dispatch)
 
@@ -307,7 +309,7 @@ class Producer(KafkaClient):
             for batch in batches:
                 self._judge(batch, exc)
         else:
-            by_place = {(batch.topic, batch.partition): batch for batch in batches}
+            by_place = {batch.place: batch for batch in batches}
             for topic, partitions in answer.topics:
                 for found in partitions:
                     self._take_answer(by_place[topic, found[0]], found)
@@ -332,7 +334,7 @@ class Producer(KafkaClient):
     def _take_answer(self, batch: RecordBatch, found: tuple[Any, ...]) -> None:
         """Take what a broker says of one partition."""
         _, code, offset, *_ = found
-        place = TopicPartition(batch.topic, batch.partition)
+        place = batch.place
         log_end = self.log_ends.get(place)
         if code not in _ACKNOWLEDGED:
             error = _explained(found, batch)
@@ -349,9 +351,8 @@ class Producer(KafkaClient):
             self.log_ends[place] = offset + batch.count
         self._muted.discard(place)
         self.error_messages.pop(place, None)
-        answer = self._answers.pop(batch, None)
-        if answer is not None and not answer.done():
-            answer.set_result(offset)
+        if answered := self._answers.pop(batch, None):
+            answered(batch, offset)
 
     def _judge(self, batch: RecordBatch, error: Exception) -> None:
         """Send a batch again after a pause, or fail it and stop."""
@@ -365,7 +366,7 @@ class Producer(KafkaClient):
         if getattr(error, "errno", 0) in THROTTLED:
             pause_s = _THROTTLED_PAUSES_S[: batch.tries + 1][-1]
         batch.tries += 1
-        place = TopicPartition(batch.topic, batch.partition)
+        place = batch.place
         self.error_messages[place] = error
         self._queues.setdefault(place, deque()).appendleft(batch)
         asyncio.get_running_loop().call_later(pause_s, self._unmute, place)
@@ -387,10 +388,15 @@ def producer_for_checks(settings: KafkaSettings, client_id: str) -> Producer:
     return producer
 
 
-def _retrieve(future: asyncio.Future[Any]) -> None:
-    """Look at a failure that nobody may be waiting for, or the loop complains of it."""
-    if not future.cancelled():
-        future.exception()
+def _resolve(
+    future: asyncio.Future[int], _batch: RecordBatch, answer: int | Exception
+) -> None:
+    if future.done():
+        return  # whoever waited has left
+    if isinstance(answer, Exception):
+        future.set_exception(answer)
+    else:
+        future.set_result(answer)
 
 
 def _may_pass(error: Exception, tries: int) -> bool:

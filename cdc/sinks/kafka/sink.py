@@ -66,7 +66,7 @@ from cdc.sinks.kafka.topics import (
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
-    from typing import Any, Self
+    from typing import Self
 
     from cdc.check_result import CheckResult
     from cdc.outbox import Event
@@ -296,16 +296,8 @@ class KafkaSink(Sink):
     async def _publish(
         self, groups: dict[str, list[Event]], delivery: KafkaDelivery
     ) -> None:
-        others = [topic for topic in groups if topic not in self._held]
-        try:
-            await self._topics.find(
-                [topic for topic in others if self._topics.known(topic) is None]
-            )
-        except IllegalTopic as exc:
-            exc.event_position = reference_of(groups[exc.name][0].headers)
-            raise
-        known_topics = filter(None, map(self._topics.known, others))
-        await self._cover(list(known_topics), limit_s=_SOON_S)
+        if not all(map(self._usable, groups)):
+            await self._prepare(groups)
         for topic, events in groups.items():
             if self._broken is not None:
                 # While this waited: nobody would fail what is held from now on.
@@ -317,6 +309,19 @@ class KafkaSink(Sink):
                 self._hold(topic, events, delivery)
             else:
                 await self._send(known, events, delivery)
+
+    async def _prepare(self, groups: dict[str, list[Event]]) -> None:
+        """Look up and fence the topics that are new to this session."""
+        others = [topic for topic in groups if topic not in self._held]
+        try:
+            await self._topics.find(
+                [topic for topic in others if self._topics.known(topic) is None]
+            )
+        except IllegalTopic as exc:
+            exc.event_position = reference_of(groups[exc.name][0].headers)
+            raise
+        known_topics = filter(None, map(self._topics.known, others))
+        await self._cover(list(known_topics), limit_s=_SOON_S)
 
     async def _cover(self, topics: Sequence[Topic], *, limit_s: float) -> None:
         """Have topics covered, if events are to be appended once."""
@@ -395,27 +400,24 @@ class KafkaSink(Sink):
 
     async def _submit(self, producer: Producer, batch: RecordBatch) -> None:
         batch.outcome = asyncio.get_running_loop().create_future()
-        answer = await producer.submit(batch)
+        await producer.submit(batch, self._answered)
         self._unanswered[batch.outcome] = batch
         self._not_queued -= batch.count
         if self._deadline is None:
             self._watch(batch.deadline)
-        answer.add_done_callback(lambda done: self._answered(batch, done))
 
-    def _answered(self, batch: RecordBatch, answer: asyncio.Future[Any]) -> None:
-        error = None if answer.cancelled() else answer.exception()
+    def _answered(self, batch: RecordBatch, answer: int | Exception) -> None:
         outcome = batch.outcome
         if outcome.done():
             # The sink has been broken or left; this is the producer's last word.
             return
         self._unanswered.pop(outcome, None)
-        if error is None and not answer.cancelled():
-            self._acknowledged(batch, answer.result())
+        if isinstance(answer, int):
+            self._acknowledged(batch, answer)
             return
-        cause = error or asyncio.CancelledError()
-        verdict = self._learned.verdict(batch, cause, now_ms())
-        if verdict is not cause:
-            verdict.__cause__ = cause
+        verdict = self._learned.verdict(batch, answer, now_ms())
+        if verdict is not answer:
+            verdict.__cause__ = answer
         if isinstance(verdict, RecordTooLarge):
             limit = batch.max_message_bytes
             verdict.hint = larger_records(verdict, self._settings, limit)
