@@ -148,6 +148,7 @@ class Pump:
             if batch.position is not None:
                 self._window.offer(batch.position)
                 self._acknowledged(self._window.position, self._window.last, None)
+            del batch  # while its events are in the CPU's cache, for the next to reuse
 
     async def _hand_over(self, batch: EventBatch) -> None:
         """Wait for room, then give a batch to the sink."""
