@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from statistics import median
 from typing import TYPE_CHECKING, Final
 
@@ -14,7 +15,7 @@ from bench.laps import Course, arrived, laps, panels, peak_mib, ratio
 from bench.picture import bars
 from bench.recvlogical import RecvLogical
 from bench.source import Source
-from bench.steady import Load
+from bench.steady import Load, steady
 from bench.table import Table
 from bench.walferry import Walferry
 from cdc.errors import RequirementMissing
@@ -52,8 +53,9 @@ async def headline(session: Session) -> None:
             report.left_out(f"Debezium: {exc} -> {exc.hint}")
         async with Source("18", session.broker.address) as source:
             report.version("Postgres 18", source.release)
-            await _catch_up(session, source, [*relays, RecvLogical()])
+            # In this order, because many small requests are what warms up a broker.
             await _latency(session, source, relays)
+            await _catch_up(session, source, [*relays, RecvLogical()])
 
 
 async def _catch_up(
@@ -76,7 +78,7 @@ async def _catch_up(
 
     typical, alone = Events.about(count, _TYPICAL_ROWS), everyone[:1]
     # The broker is a JVM too, and whoever ran first would pay for its warm-up.
-    await measure("warming up Kafka", Events.about(count // 2, 1_000), alone, 1)
+    await measure("warming up Kafka", Events.about(count, 1_000), alone, 2)
     compared: dict[str, Results] = {}
     with report.table(table):
         for rows in TRANSACTIONS:
@@ -143,6 +145,9 @@ async def _latency(
         f"Each relay is warmed up with {load.burst:,} events and {seconds:g} s of this"
         f" load, then measured for {seconds:g} s."
     )
+    report.say("warming up Kafka with this load")
+    longer = replace(load, seconds=4 * seconds)
+    await steady(relays[0], source, session.broker, longer)
     title = f"Latency at {_COMMITS_PER_S:,} commits/s"
     with report.table(Table(title=title, head=latency.HEAD, notes=[note])) as table:
         times = await latency.steady_laps(session, source, relays, load)
