@@ -37,7 +37,7 @@ async def test_only_the_next_version_is_applied(billing: Source, library: str) -
         await expect(2)
     applied = [await expect(version) for version in (1, 2, 1, 2, 3)]
     assert applied == [True, True, False, False, True]
-    with pytest.raises(VersionMissing, match="version 5 of '7' has come"):
+    with pytest.raises(VersionMissing, match="version 5 of '7' arrived"):
         await expect(5)
     assert await expect(5, skip_gap=True)
     assert not await expect(4)

@@ -22,7 +22,7 @@ def quiet(_text: str) -> None:
 def test_an_unknown_postgres_version_is_answered_with_the_known_ones() -> None:
     with pytest.raises(RequirementMissing, match="Postgres 9") as caught:
         LocalPostgres("9")
-    assert caught.value.hint == "take 14, 15, 16, 17, 18, 19"
+    assert caught.value.hint == "use one of 14, 15, 16, 17, 18, 19"
 
 
 def test_npm_is_named_where_it_is_missing(
