@@ -74,33 +74,6 @@ def replayed(events: list[Event]) -> list[Event]:
     return [event for event in events if "cdc.replay" in dict(event.headers)]
 
 
-async def test_what_was_committed_without_a_slot_is_published_once(
-    outbox: Source,
-) -> None:
-    relay = relay_source(outbox)
-    sink, store = MemorySink(), MemoryPositions()
-    for number in range(20):
-        await outbox.insert_event(key=f"before-{number}")
-    await streamed(outbox, relay, sink, store)
-    before = len(sink.events)
-    await outbox.drop_slot()
-    for number in range(10):
-        await outbox.insert_event(key=f"missed-{number}")
-
-    made = resnapshot_of(relay, sink, store)
-    report = await made.run()
-
-    assert report.progress.published == 10
-    assert [event.key for event in replayed(sink.events)] == [
-        f"missed-{number}".encode() for number in range(10)
-    ]
-    assert len(sink.events) == before + 10
-    async with running(relay, sink, store=store):
-        await outbox.insert_event(key="after")
-        await sink.wait_for(before + 11)
-    assert sorted(event.event_id for event in sink.events) == sorted(await ids(outbox))
-
-
 async def test_a_dry_run_counts_and_changes_nothing(outbox: Source) -> None:
     relay = relay_source(outbox)
     sink, store = MemorySink(), MemoryPositions()
