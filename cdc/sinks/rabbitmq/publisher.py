@@ -25,7 +25,6 @@ from cdc.sinks.rabbitmq.delivery import BatchDelivery, count
 from cdc.sinks.rabbitmq.destination import described, destination
 from cdc.sinks.rabbitmq.message import CHANNEL, body_size, too_large
 from cdc.sinks.rabbitmq.routes import FIRST_PAUSE_S, LONGEST_PAUSE_S, ROUTE_OF, Routes
-from cdc.wal.large_strings import LARGE_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -213,7 +212,7 @@ class Publisher:
         )
 
     def _send(self) -> None:
-        """Send all that may be sent now, in one write unless that copies too much."""
+        """Send all that may be sent now, in one write."""
         if self.broken is not None:
             return
         taken = self._routes.take(self._clock_s)
@@ -226,10 +225,7 @@ class Publisher:
         except CdcError as exc:
             self._end(exc)
             return
-        frames = [*map(_FRAMES_OF, taken)]
-        has_large = max(map(len, frames)) > LARGE_BYTES
-        for data in frames if has_large else [b"".join(frames)]:
-            self._connection.write(data)
+        self._connection.write(b"".join([message.frames for message in taken]))
 
     def _end(self, error: CdcError) -> None:
         """Fail, and have the broker take nothing of what is still on its way."""
