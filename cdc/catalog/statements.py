@@ -48,9 +48,7 @@ def table_statements(config: SourceConfig) -> list[str]:
     return [
         _create_schema(table.schema) + create_table(table)
         if fits_default_columns(config)
-        else comment(
-            f"{table} has to exist already: it is not the default outbox table"
-        )
+        else comment(f"{table} must already exist: it is not the default outbox table")
         for table in config.tables
     ]
 

@@ -375,7 +375,7 @@ async def require_rights(
             )
         if has_policies:
             raise PermissionDenied(
-                f"row security of {table} hides rows from role {role}",
+                f"row-level security on {table} hides rows from role {role}",
                 hint=statement("ALTER ROLE {} BYPASSRLS", grantee),
             )
 

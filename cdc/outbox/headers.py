@@ -62,7 +62,9 @@ def _exact_pairs(column: bytes) -> list[tuple[str, bytes | None]]:
             raise ValueError("not a JSON object")
         pairs, offset = _members(text, _skip_blank(text, start + 1))
         if offset != len(text):
-            raise ValueError(f"text behind the object at character {offset + 1}")
+            raise ValueError(
+                f"trailing text after the object at character {offset + 1}"
+            )
     except (IndexError, StopIteration, RecursionError) as exc:
         raise ValueError("not a JSON object") from exc
     return pairs

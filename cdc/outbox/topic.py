@@ -189,7 +189,7 @@ class RowTemplate:
         topic = self.topics.get(key)
         if topic is None:
             if None in row:
-                raise MappingError("a column that its topic is made of is NULL")
+                raise MappingError("a column in its topic template is NULL")
             if self._no_finished and FINISHED.encode() in row:
                 raise MappingError(self._no_finished)
             topic = self._filled(values)
@@ -213,5 +213,5 @@ class RowTemplate:
 def sent(value: Value) -> bytes | None:
     """Return a value; raise MappingError when an insert came without it."""
     if value is UNCHANGED:
-        raise MappingError("an inserted row came without one of its values")
+        raise MappingError("an inserted row is missing one of its values")
     return value

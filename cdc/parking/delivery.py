@@ -231,7 +231,7 @@ class Parking:
         if store.place is None or not position or self._settings.policy != "stop":
             return ""
         first = f"{store.denial.hint} and then " if store.denial else ""
-        return f"to go on without this event: {first}cdc parked park {position}"
+        return f"to continue without this event: {first}cdc parked park {position}"
 
     def refusals(self, start: Lsn, position: Position) -> Refusals:
         """Return the filter for a stream that begins at ``start``.

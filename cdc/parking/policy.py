@@ -131,7 +131,7 @@ class Refusals:
             return None
         return (
             f"event {event.event_id} is too large for topic {event.topic}: {size} bytes"
-            f" of payload, {limit} were too much before"
+            f" of payload, and {limit} were already rejected"
         )
 
     @property

@@ -53,7 +53,7 @@ async def adopt(
     if accept_gap is not None:
         raise SettingsError(
             "--accept-gap moves a slot, and this relay polls",
-            hint="leave it out: cdc adopt",
+            hint="omit it: cdc adopt",
         )
     async with locked(config, positions) as (connection, lock):
         try:

@@ -50,7 +50,7 @@ def rows_changed(poll: Poll, found: int) -> PollMismatch:
         f"a poll counted {poll.events} events, but the outbox now has {found} of them:"
         " rows were deleted before they were acknowledged, or a table was removed from"
         " CDC_OUTBOX__TABLES",
-        hint="leave deleting to the relay (CDC_RETENTION__KEEP_S); to continue without"
+        hint="let the relay delete rows (CDC_RETENTION__KEEP_S); to continue without"
         " the deleted rows: cdc adopt",
     )
 

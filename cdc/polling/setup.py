@@ -80,7 +80,9 @@ class PollingSetup:
             oldest, _ = await state.verify(is_leader=False)
             await state.verify_counts(oldest)
         if stored is None:
-            return ok(name, f"{relay} has no position yet: a first start")
+            return ok(
+                name, f"{relay} has no stored position yet: this is its first start"
+            )
         if stored.failed is not None and stored.end_lsn <= stored.failed.commit_lsn:
             return failure(
                 name,

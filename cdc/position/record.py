@@ -185,7 +185,7 @@ class Outage(NamedTuple):
     def text(self) -> str:
         """Say what may be missing."""
         return (
-            "rows that were inserted and deleted again while there was no slot are not"
+            "rows that were both inserted and deleted while there was no slot are not"
             f" published, and it is unknown whether there were any: between {self}"
         )
 
@@ -193,9 +193,9 @@ class Outage(NamedTuple):
     def remedy(self) -> str:
         """Say what an operator can do."""
         return (
-            "if only walferry deletes outbox rows, there were none; otherwise compare"
-            " with what consumers have; to end this alarm, stop the relay for a moment"
-            f" and run: cdc adopt --accept-gap {self.until_lsn}"
+            "if only walferry deletes outbox rows, there were none; otherwise reconcile"
+            " your consumers; to clear this alarm, stop the relay briefly and run: cdc"
+            f" adopt --accept-gap {self.until_lsn}"
         )
 
     def __str__(self) -> str:

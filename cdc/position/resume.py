@@ -178,8 +178,8 @@ class ResumeFilter:
             return False
         raise self._mismatch(
             f"the slot sends events of transaction {begun.xid} at {begun.commit_lsn},"
-            " below the stored position, that this relay has never had: the server's"
-            " history is not the one it left"
+            " below the stored position, that this relay has never seen: the server's"
+            " WAL history has diverged"
         )
 
     def commit(self, commit: Commit) -> None:
@@ -209,8 +209,8 @@ class ResumeFilter:
                 return
             raise self._mismatch(
                 f"transaction {last.xid}, the last one delivered, does not end at"
-                f" {last.end_lsn} on this server: its history is not the one this"
-                " relay left (a restored volume, or a backup)"
+                f" {last.end_lsn} on this server: its WAL history has diverged (a"
+                " restored volume, or a backup)"
             )
         self._open(lsn)
 

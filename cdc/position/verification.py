@@ -160,16 +160,18 @@ class SourceMismatch(OperatorNeeded):
             accepted = self.goes_on_at or self.position.end_lsn
             has_slot = self.goes_on_at is not None
             return {
-                "cdc resnapshot": "publish what the table has and the broker may lack"
-                " (--dry-run counts)" + has_slot * "; what only the slot has is lost",
-                f"cdc adopt --accept-gap {accepted}": "keep the slot and skip"
-                " what it lacks; `cdc replay --unproven` publishes that later"
+                "cdc resnapshot": "publish the missing events from the table (--dry-run"
+                " counts them)"
+                + has_slot
+                * "; events whose rows were deleted are lost",
+                f"cdc adopt --accept-gap {accepted}": "keep the slot and skip the gap;"
+                " `cdc replay --unproven` can publish it later"
                 if has_slot
                 else "create a new slot and skip all undelivered events",
             }
         return {
-            "cdc resnapshot --since TIME (or --all)": "on another history: publish rows"
-            " from that time on, and resume in a new epoch",
+            "cdc resnapshot --since TIME (or --all)": "publish rows from that time on,"
+            " and resume in a new epoch",
             "cdc adopt": "accept this server as it is, and resume in a new epoch",
             "CDC_NAME=...": "give this relay its own name, if it is a different one",
         }
@@ -208,7 +210,7 @@ def verify_publication(
     if not changed:
         return
     since = whole_until(position)
-    how = f"changed in the publication, or taken out and put back, since {since}"
+    how = f"changed in the publication, or removed and added again, since {since}"
     if all(part.startswith(STORAGE) for part in changed):
         how = f"rewritten since {since}, as SET UNLOGGED and SET LOGGED do"
     elif any(part.startswith(NAME) for part in changed):
@@ -275,7 +277,7 @@ def _verify_cluster(position: Position, server: ServerState) -> None:
             server,
             MismatchCause.CLUSTER,
             f"relay {position.name} left cluster {position.system_id} at"
-            f" {position.end_lsn}; this server is of cluster {server.system_id}",
+            f" {position.end_lsn}; this server belongs to cluster {server.system_id}",
         )
     if server.database != position.database:
         raise _mismatch(
@@ -295,19 +297,19 @@ def _verify_history(position: Position, server: ServerState) -> None:
             return
         cause = MismatchCause.BEHIND
         message = (
-            f"the server's WAL ends at {server.wal_position}, before {end_lsn} where"
-            " this relay is: it was restored, or lost what was committed last"
+            f"the server's WAL ends at {server.wal_position}, before {end_lsn} (the"
+            " relay's position): it was restored, or lost its latest commits"
         )
     elif switch is None:
         message = (
-            f"the server is on timeline {server.timeline}, which does not come from"
-            f" timeline {position.timeline} where this relay is: the old primary, or a"
-            " restored backup"
+            f"the server is on timeline {server.timeline}, which does not descend from"
+            f" the relay's timeline {position.timeline}: the old primary, or a restored"
+            " backup"
         )
     elif lost := _published_after(switch, position, server):
         message = (
             f"timeline {position.timeline} was left at {switch}, before the last event"
-            f" delivered ({lost}): the promoted server never had what consumers have"
+            f" delivered ({lost}): the promoted server lacks events that consumers have"
             " seen"
         )
     else:
@@ -335,8 +337,7 @@ def _verify_slot(position: Position, server: ServerState) -> None:
                 f" (a standby without it was promoted, to timeline {server.timeline})"
             )
         raise SlotGone(
-            f"slot {name} does not exist any more{promoted}; this relay left it at"
-            f" {left_at}",
+            f"slot {name} no longer exists{promoted}; this relay left it at {left_at}",
             cause=MismatchCause.DROPPED,
             position=position,
             wal_bytes=wal_bytes,
@@ -361,6 +362,6 @@ def _verify_slot(position: Position, server: ServerState) -> None:
             position,
             server,
             MismatchCause.MOVED,
-            f"slot {name} stands at {at}, beyond {left_at} where this relay"
-            " left it: it was advanced, recreated, or read by another program",
+            f"slot {name} is at {at}, ahead of the relay's position {left_at}: it was"
+            " advanced, recreated, or read by another program",
         )

@@ -180,10 +180,12 @@ def _given_up(known: Position, found: SourceMismatch | None, begins: Lsn) -> lis
     """Say what will not be published."""
     lines = []
     if found is not None and found.cause is MismatchCause.PUBLICATION:
-        lines = [f"what the publication left out since {whole_until(known)} is skipped"]
+        lines = [
+            f"rows that the publication omitted since {whole_until(known)} are skipped"
+        ]
     if begins > known.end_lsn or not lines:
         window = f"after {known.end_lsn} and before {begins}"
-        lines.append(f"what committed {window} is skipped")
+        lines.append(f"events committed {window} are skipped")
     return lines
 
 
@@ -241,13 +243,13 @@ async def _move_slot(lease: Lease, known: Position, lsn: Lsn) -> tuple[Lsn, str]
             failover=has_failover_slots(connection),
             timeout_s=_SLOT_TIMEOUT_S,
         )
-        return begins, f"new slot {source.slot} created, it begins at {begins}"
+        return begins, f"new slot {source.slot} created at {begins}"
     if lsn < server.slot_at:
-        _expect(lsn, server.slot_at, f"slot {source.slot} stands")
+        _expect(lsn, server.slot_at, f"slot {source.slot} is")
     if lsn > server.wal_position:
         raise OperatorNeeded(
             f"{lsn} is beyond the end of the WAL, {server.wal_position}",
-            hint="name a position that has been written",
+            hint="use an LSN that the server has reached",
         )
     begins = max(server.slot_at, await advance_slot(connection, source.slot, lsn))
     return begins, f"slot {source.slot} resumes at {begins}"

@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from slots.postgres import Connection
 
 PROVES_ITSELF: Final = (
-    "start the relay: its stream shows whether this is the history it left, or it says"
-    " what to do"
+    "start the relay: it verifies the WAL history from the stream, and reports any"
+    " mismatch"
 )
 """The remedy where a slot is there, and only the history is not certain."""
 
@@ -83,7 +83,7 @@ async def find_mismatch(connection: Connection, position: Position) -> str:
         why = f"its next transaction is {next_xid}, and {highest} has been seen before"
     elif tracks == "on" and position.last_transaction is not None:
         why = await _other_commit(connection, position.last_transaction)
-    return why and f"this server's history is another one: {why}"
+    return why and f"this server's WAL history has diverged: {why}"
 
 
 async def _other_commit(connection: Connection, last: LastTransaction) -> str:
@@ -99,7 +99,10 @@ async def _other_commit(connection: Connection, last: LastTransaction) -> str:
         return f"it does not know transaction {last.xid}, the last one delivered"
     if row in (None, (None,), (last.committed_at_us,)):
         return ""  # None: too old to be remembered
-    return f"transaction {last.xid}, the last one delivered, is another one on it"
+    return (
+        f"transaction {last.xid}, the last one delivered, is a different transaction on"
+        " this server"
+    )
 
 
 async def check_horizon(
@@ -132,15 +135,15 @@ async def check_horizon(
         )
     if younger:
         return position, (
-            f"{younger} rows of transactions that had ended when this relay last"
-            " looked were written later: this server's history is another one (a"
-            " restored volume or backup)"
+            f"{younger} rows of transactions that had ended at this relay's last check"
+            " were written later: this server's WAL history has diverged (a restored"
+            " volume or backup)"
         )
     if undated:
         return position, (
-            f"whether this is the history that the last event was delivered from cannot"
-            f" be told: the server was restarted or replaced since, and {undated}"
-            " rows do not tell when they were written"
+            "cannot verify that this server's WAL history contains the last delivered"
+            f" event: the server was restarted or replaced since, and {undated} rows"
+            " have no usable timestamp"
         )
     return position, ""
 

@@ -51,7 +51,7 @@ async def wait_for_transactions(lease: Lease, *, timeout_s: float) -> None:
         await drop_slot(connection, trial)
     except SlotNotReady as exc:
         open_ones = (await read(connection)).blockers
-        blockers = "; ".join(map(describe_blocker, open_ones)) or "they ended just now"
+        blockers = "; ".join(map(describe_blocker, open_ones)) or "they have just ended"
         raise SlotNotReady(
             f"slot {source.slot} is not dropped yet: a new one has to wait for open"
             f" write transactions, and {timeout_s:g} s were not enough",

@@ -121,8 +121,8 @@ class ParkedEvents:
             async with await connect(self._config.target) as connection:
                 if await lock_holder(connection, self._config.name) is None:
                     return result | {
-                        "waits": "for a relay: none runs,"
-                        " and the next one to start does it"
+                        "waits": "for a relay: none is running, and the next one to"
+                        " start will carry it out"
                     }
             return result | await self._answer(requests, wait_s)
 

@@ -98,9 +98,9 @@ async def plan_resnapshot(state: RelayState, bounds_given: Mapping[str, str]) ->
     if known is None:
         if not bounds_given:
             raise RequirementMissing(
-                f"no position is stored for relay {state.config.name}: what is missing"
-                " is not known",
-                hint="bound it yourself: cdc resnapshot --since TIME, or --all",
+                f"no position is stored for relay {state.config.name}: the missing"
+                " range is unknown",
+                hint="choose the range: cdc resnapshot --since TIME, or --all",
             )
         return _plan(state.first_position(), bounds_given)
     if known.unfinished is not None:
@@ -119,8 +119,8 @@ async def plan_resnapshot(state: RelayState, bounds_given: Mapping[str, str]) ->
 def _unbounded(known: Position, doubt: str) -> SourceMismatch:
     found = SourceMismatch(doubt, cause=MismatchCause.DOUBT, position=known)
     found.hint = (
-        "choose the rows to read: cdc resnapshot --since TIME, or --all; with the"
-        " time of the backup, or of the failover, less a margin"
+        "choose the rows to read: cdc resnapshot --since TIME, or --all; use a time"
+        " shortly before the backup or failover"
     )
     return found
 

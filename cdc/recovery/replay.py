@@ -171,7 +171,8 @@ def horizon_since(position: Position | None, lsn: Lsn, command: str) -> int:
     horizon = None if position is None else horizon_at(position, lsn)
     if horizon is None:
         raise SettingsError(
-            f"--since {lsn}: no sample of transactions is as old as that",
+            f"--since {lsn}: the LSN is older than the relay's oldest transaction"
+            " sample",
             hint=f"give a time: {command} --since 2026-01-31T12:00:00Z",
         )
     return horizon

@@ -182,7 +182,7 @@ class Resnapshot:
             )
         except SlotBusy as exc:
             if is_automatic:
-                exc.hint = "it is left to that one"
+                exc.hint = "that relay will recover the slot"
             raise
 
     async def _plan(self, lease: Lease) -> Plan:
@@ -318,7 +318,7 @@ class Resnapshot:
             if time.monotonic() >= deadline:
                 raise SlotBusy(
                     f"slot {name} is in use by pid {slot.active_pid}",
-                    hint=f"stop who streams from it, then: {plan.command}",
+                    hint=f"stop its consumer, then: {plan.command}",
                 )
             await asyncio.sleep(_PAUSE_S)
         return None

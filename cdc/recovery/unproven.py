@@ -111,8 +111,8 @@ async def _verified(lease: Lease) -> Position:
     known = lease.position()
     if known is None:
         raise RequirementMissing(
-            f"no position is stored for relay {lease.config.name}: which rows it"
-            " publishes is not known",
+            f"no position is stored for relay {lease.config.name}: its unproven rows"
+            " are unknown",
             hint="start the relay once; with JSON lines on stdout nothing is stored:"
             " delete such rows yourself",
         )

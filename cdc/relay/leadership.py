@@ -43,8 +43,8 @@ ANSWER_LIMIT_S: Final = 30.0
 """For the catalog and for the start of a stream, on a loaded server too."""
 
 STOP_ALL: Final = (
-    "stop every relay of this name, also those that stand by (on Kubernetes: kubectl"
-    " scale --replicas=0 deployment/walferry), run this again, then start them again"
+    "stop every relay of this name, including standbys (on Kubernetes: kubectl scale"
+    " --replicas=0 deployment/walferry), run this again, then start them again"
 )
 
 _LOOK_S: Final = 1.0
@@ -169,7 +169,8 @@ async def acquire(
     if not await take(wait_s):
         holder = await lock_holder(connection, name)
         raise SlotBusy(
-            f"relay {name} runs already: {holder or 'it has just ended'}", hint=STOP_ALL
+            f"relay {name} is already running: {holder or 'it has just ended'}",
+            hint=STOP_ALL,
         )
 
 

@@ -141,7 +141,7 @@ async def confirm_lock(replication: Connection) -> None:
     try:
         await replication.run("SELECT 1", limit_s=_ANSWER_LIMIT_S)
     except SlotError as exc:
-        raise ServerUnavailable(f"the lock of this relay is lost: {exc}") from exc
+        raise ServerUnavailable(f"this relay has lost its leader lock: {exc}") from exc
 
 
 def key_of(name: str) -> int:

@@ -64,7 +64,7 @@ class Session(Attempt):
         begun = self._assembler.transaction
         if begun is not None:
             return f"transaction {begun.xid} that commits at {begun.commit_lsn}"
-        return f"what follows {self._relay.confirmed}"
+        return f"the WAL after {self._relay.confirmed}"
 
     @property
     def certain(self) -> Position | None:
@@ -202,7 +202,7 @@ class Session(Attempt):
         is_decodable = isinstance(exc, MappingError | RecordRefused)
         if not is_decodable and (relay.unacknowledged or self._assembler.transactions):
             # The slot has to be moved past it, and past what is before it.
-            exc.hint = f"{exc.hint}; what comes before it is not acknowledged yet"
+            exc.hint = f"{exc.hint}; earlier events are not acknowledged yet"
             return
         adopt = (
             f"to skip the transaction that commits at {commit_lsn}, with all of its"

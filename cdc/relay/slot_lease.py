@@ -105,8 +105,8 @@ class RelayState:
         if waits:
             raise ServerUnavailable(
                 f"the server is a standby: it {waits}",
-                hint="the relay waits; to reach the primary, name every host in the"
-                " DSN and target_session_attrs=read-write",
+                hint="the relay waits; to reach the primary, list every host in the"
+                " DSN, with target_session_attrs=read-write",
             )
         return position and on_own_timeline(position, self.server)
 
@@ -306,9 +306,8 @@ def slot_in_use(slot: Slot) -> SlotBusy:
     """Return the error for a slot that somebody else streams from."""
     return SlotBusy(
         f"slot {slot.name} is in use by {describe_consumer(slot)}",
-        hint="it is left alone, and this relay takes over when it is free; for both to"
-        f" run, set CDC_SLOT__NAME={second_slot(slot.name)} here, then `cdc init`"
-        " and `cdc run`",
+        hint="this relay takes over once it is free; to run both, set"
+        f" CDC_SLOT__NAME={second_slot(slot.name)} here, then `cdc init` and `cdc run`",
     )
 
 

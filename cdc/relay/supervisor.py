@@ -358,7 +358,7 @@ class Supervisor:
 
 
 class ForcedStop(CdcError):
-    """Stopped at once by a second signal."""
+    """Stopped immediately by a second signal."""
 
     kind = "forced"
     section = "stopped-with-events-unacknowledged"

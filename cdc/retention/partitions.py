@@ -84,7 +84,7 @@ async def _drop(connection: Connection, rows: Rows) -> str | None:
         )
         # The snapshot is taken after the lock: nothing can be added any more.
         if await _has_unpublished(connection, rows):
-            return "a row came in that is not certainly published"
+            return "it has a new row that may not be published"
         await connection.run(sql.SQL("DROP TABLE {}").format(table))
     return None
 

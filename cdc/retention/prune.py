@@ -140,7 +140,7 @@ async def require_same_server(connection: Connection, position: Position) -> Non
     """
     if await server_started(connection) != position.server_started_us:
         raise ServerUnavailable(
-            "this is another server than the relay streams from; nothing is deleted"
+            "this is not the server that the relay streams from; nothing is deleted"
         )
 
 
@@ -197,8 +197,8 @@ class _TablePruner:
         ((next_xid, tracks_commits),) = await self._connection.rows(_SERVER)
         if horizon > next_xid:
             raise OperatorNeeded(
-                f"horizon {horizon} lies ahead of the server's transactions: it is of"
-                " another history; nothing is deleted",
+                f"horizon {horizon} is ahead of the server's transactions: it belongs"
+                " to another history; nothing is deleted",
                 hint="cdc check",
             )
         (table,) = await read_tables(
@@ -345,8 +345,8 @@ class _TablePruner:
         role = sql.Identifier(partition.role)
         grant = statement("GRANT UPDATE ON {} TO {}", partition.table_name, role)
         self._done.warn(
-            f"{partition.table_name}: rows are locked, others wait with them; {grant}"
-            " skips them"
+            f"{partition.table_name}: locked rows block pruning; {grant} lets it skip"
+            " them"
         )
 
 

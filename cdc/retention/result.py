@@ -71,7 +71,7 @@ class TablePruned:
             facts.append(f"{', '.join(self.dropped)} {would}dropped")
         if self.unacknowledged:
             facts.append(
-                f"{self.unacknowledged} rows are old enough and not certainly"
+                f"{self.unacknowledged} rows are old enough, but not known to be"
                 " acknowledged; they stay"
             )
         if self.unproven:

@@ -102,8 +102,8 @@ class Naming(NamedTuple):
 
 
 NO_TASKS: Final = (
-    "it is a prebuilt AMQP message, such as a Celery task: tasks need a"
-    " table of their own, and a relay with CDC_SINK=rabbitmq"
+    "it is a prebuilt AMQP message, such as a Celery task: tasks need their own table"
+    " and a relay with CDC_SINK=rabbitmq"
 )
 """Published as an ordinary event, a task would be lost: no worker would read it."""
 

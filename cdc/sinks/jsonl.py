@@ -57,7 +57,7 @@ _FULL: Final = (errno.ENOSPC, errno.EDQUOT, errno.EIO)
 
 
 class OutputClosed(CdcError):
-    """Nobody reads our output any more."""
+    """The output pipe was closed by its reader."""
 
     kind = "output_closed"
     section = "stopped-with-events-unacknowledged"

@@ -296,8 +296,8 @@ class Assembler:
             )
         if change.end_lsn <= change.commit_lsn:
             raise DecodeError(
-                f"transaction {begun.xid} ends at {change.end_lsn},"
-                f" not behind its commit at {change.commit_lsn}"
+                f"transaction {begun.xid} ends at {change.end_lsn}, not after its"
+                f" commit at {change.commit_lsn}"
             )
         if self._filter is not None:
             self._filter.commit(change)

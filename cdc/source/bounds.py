@@ -165,4 +165,6 @@ def _time(text: str) -> datetime:
 
 def _neither(text: str, what: str) -> SettingsError:
     shown = text if len(text) <= _SHOWN else text[:_SHOWN] + "..."
-    return SettingsError(f"{shown!r} looks like {what} and is none", hint=_HINT)
+    return SettingsError(
+        f"{shown!r} looks like {what}, but is not a valid one", hint=_HINT
+    )

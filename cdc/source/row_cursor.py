@@ -78,7 +78,7 @@ async def _fetch(
         pgconn.send_query(b"FETCH FORWARD %d FROM %b" % (count, _CURSOR))
         pgconn.set_single_row_mode()
         if pgconn.flush():
-            raise ServerUnavailable("the connection does not take a short query")
+            raise ServerUnavailable("the connection did not accept the query")
         while True:
             if pgconn.is_busy():
                 await _filled(pgconn)
@@ -115,7 +115,7 @@ async def _readable(descriptor: int) -> None:
             await ready.wait()
     except TimeoutError as exc:
         raise ServerUnavailable(
-            f"the server has said nothing for {SCAN_LIMIT_S:g} s"
+            f"no response from the server for {SCAN_LIMIT_S:g} s"
         ) from exc
     finally:
         loop.remove_reader(descriptor)

@@ -240,7 +240,7 @@ class Snapshot:
         names = ", ".join(str(table.name) for table in tables)
         raise SettingsError(
             f"{end} is not in {names}",
-            hint="give the id of a row that is there, or a time (2026-01-31T12:00:00Z)",
+            hint="give the id of an existing row, or a time (2026-01-31T12:00:00Z)",
         )
 
     async def _rank(self, table: OutboxTable, event: EventId) -> TupleRow | None:
@@ -277,7 +277,7 @@ class Snapshot:
             if key is None or not _is_of_data(exc):
                 raise
             raise SettingsError(
-                f"key {key!r} is none of {table.name}: {exc}",
+                f"key {key!r} is not a valid key of {table.name}: {exc}",
                 hint="write it as Postgres prints it",
             ) from exc
 

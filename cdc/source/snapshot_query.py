@@ -354,7 +354,7 @@ def _of_key(table: OutboxTable, key: str) -> sql.Composed:
     if table.key_column is None:
         raise SettingsError(
             f"{table.name} has no key column to compare with {key!r}",
-            hint="map one with CDC_OUTBOX__COLUMNS__KEY, or leave the key out",
+            hint="map one with CDC_OUTBOX__COLUMNS__KEY, or omit --key",
         )
     if "\0" in key:
         raise SettingsError("a key cannot have a NUL character")
@@ -400,9 +400,9 @@ def _side_of_time(
         tests.append(test.format(sql.Identifier(column), compare, local, kind))
     if not tests:
         raise RequirementMissing(
-            f"{table.name} does not tell when a row was written: it has no column"
+            f"{table.name} does not record when a row was written: it has no column"
             f" {selection.time_column} with a time, and track_commit_timestamp is off",
-            hint="bound it by an event's id or an LSN; for the next time: ALTER SYSTEM"
+            hint="use an event id or an LSN as the bound; for the future: ALTER SYSTEM"
             " SET track_commit_timestamp = on, and a restart of Postgres",
         )
     return sql.SQL("COALESCE({}, true)").format(_list(tests))

@@ -97,8 +97,8 @@ consumer of an invalidated slot only gets 57P01, as after pg_terminate_backend."
 
 _REMEDIES: Final = {
     # The publication is looked up as it was when the row was written.
-    "42704": "recreate the publication, or set CDC_SLOT__PUBLICATION; if it exists by"
-    " now, rows were written while it did not: cdc resnapshot --yes",
+    "42704": "recreate the publication, or set CDC_SLOT__PUBLICATION; if it exists"
+    " again, rows were written while it did not: cdc resnapshot --yes",
     "42501": "run `cdc check`: a privilege or output_plugin_libraries is missing",
     "0A000": "run `cdc check`: publications with different column lists, or a plugin"
     " that lacks a feature",
@@ -289,7 +289,7 @@ class ReplicationStream:
             why = "this connection is not read because the sink is stalled"
             limit_s = self._shutdown_patience_s if is_stopping else DEAF_S
         else:
-            why = "nothing comes on this connection"
+            why = "no data arrives on this connection"
             limit_s = DEAF_S
             seconds = min(seconds, self._silent_s(time.monotonic()))
         if seconds > limit_s:
@@ -346,7 +346,9 @@ class ReplicationStream:
         except CdcError as exc:
             self.failure = exc
         except Exception as exc:  # noqa: BLE001 - a bug, or no memory: it must not hang
-            self.failure = StreamLost(f"the replication stream broke off: {exc!r}")
+            self.failure = StreamLost(
+                f"the replication stream was interrupted: {exc!r}"
+            )
         finally:
             self._watch(is_reading=False)
             self._arrived.set()
@@ -528,7 +530,7 @@ class ReplicationStream:
 
 def without_standby(slot: str) -> str:
     """Say what to do about a standby that the server waits for."""
-    return f"start that standby; `slots why {slot}` prints how to do without it"
+    return f"start that standby; `slots why {slot}` shows how to stop waiting for it"
 
 
 def _literal(text: str) -> sql.SQL:
@@ -552,4 +554,4 @@ def server_error(result: PGresult) -> CdcError:
         return RequirementMissing(
             f"the server cannot continue the stream: {shown}", hint=_REMEDIES[sqlstate]
         )
-    return DecodingFailed(f"the server cannot decode what comes next: {shown}")
+    return DecodingFailed(f"the server cannot decode the next change: {shown}")

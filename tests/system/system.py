@@ -139,7 +139,9 @@ class System(contextlib.AsyncExitStack):
         """Without a usable time column a restart can look like a restored backup."""
         is_undated = self.settings["table"] == "local_time"
         return (
-            is_undated and self.database.was_restarted and "cannot be told" in message
+            is_undated
+            and self.database.was_restarted
+            and "cannot verify that" in message
         )
 
     async def init(self, *, upgrade):

@@ -114,7 +114,7 @@ async def check_exactly_once(
             seen = "a later start fences earlier ones: each event is appended once"
             return ok(name, seen)
         found = "this cluster accepts records of an earlier producer"
-        remedy = "CDC_KAFKA__DELIVERY=at_least_once, which is what it can do"
+        remedy = "CDC_KAFKA__DELIVERY=at_least_once, which this cluster supports"
     found += ": the latest events may be duplicated after a crash"
     return (failure if settings.require_exactly_once else warning)(name, found, remedy)
 
@@ -221,14 +221,14 @@ def _judged(
     if "compact" in configs.get(CLEANUP, ""):
         yield warning(
             "kafka.cleanup_policy",
-            f"topic {topic} is compacted: of the events of a key only the last stays",
-            f"set {CLEANUP}=delete, unless that is wanted",
+            f"topic {topic} is compacted: only the last event of each key is retained",
+            f"set {CLEANUP}=delete, unless that is intended",
         )
     if configs.get(_TIMESTAMP_TYPE) == "LogAppendTime":
         yield warning(
             "kafka.timestamps",
-            f"topic {topic} replaces commit times by the time of arrival",
-            f"set {_TIMESTAMP_TYPE}=CreateTime, unless that is wanted",
+            f"topic {topic} replaces commit times with the broker's append time",
+            f"set {_TIMESTAMP_TYPE}=CreateTime, unless that is intended",
         )
     elif 0 <= int(configs.get(_OLDEST, -1)) < _DAY_MS:
         yield warning(
@@ -257,9 +257,9 @@ def _durability(
     ):
         yield warning(
             name,
-            f"topic {topic} has {replicas} replicas and {IN_SYNC}"
-            f"={configs.get(IN_SYNC)}: with one broker Kafka can lose events that it"
-            " has acknowledged",
+            f"topic {topic} has {replicas} replicas and"
+            f" {IN_SYNC}={configs.get(IN_SYNC)}: if one broker fails, Kafka can lose"
+            " events that it has acknowledged",
             f"three replicas, and {IN_SYNC}=2",
         )
 
@@ -273,7 +273,9 @@ def _size(topic: str, limit: int, settings: KafkaSettings) -> CheckResult:
             f" {settings.max_request_bytes}: a record between the two stops the relay",
             f"raise {MAX_MESSAGE_BYTES} of the topic, or keep payloads below it",
         )
-    return ok(name, f"topic {topic} accepts {limit} bytes, as many as we send")
+    return ok(
+        name, f"topic {topic} accepts {limit} bytes, enough for the largest request"
+    )
 
 
 def _retention(topic: str, retention_ms: int) -> CheckResult:

@@ -179,8 +179,8 @@ class KafkaClient:
         if not told or not told.isdisjoint(given):
             return None
         return (
-            f"the brokers send clients to {', '.join(sorted(told))}, see their"
-            " advertised.listeners; check that this can be reached from here"
+            f"the brokers advertise {', '.join(sorted(told))} (advertised.listeners);"
+            " check that this host can reach them"
         )
 
     async def track(self, topics: Collection[str]) -> None:
@@ -188,7 +188,9 @@ class KafkaClient:
         try:
             await self.connections.describe(topics)
         except (KafkaError, OSError) as exc:
-            raise SinkUnavailable(f"{self._where}: no metadata in time") from exc
+            raise SinkUnavailable(
+                f"{self._where}: the metadata request timed out"
+            ) from exc
 
     def replicas(self, setting: int = 0) -> int:
         """Return how many replicas a new topic gets; 0 is as many as are sensible."""
@@ -463,7 +465,7 @@ class KafkaClient:
                     last = exc
                 _raise_if_denied(topic, exc)
         raise SinkUnavailable(
-            f"topic {topic} on {self._where}: nothing came for {limit_s:g} s:"
+            f"topic {topic} on {self._where}: no data received for {limit_s:g} s:"
             f" {_reason(last)}",
             hint=self._elsewhere(),
         ) from last
@@ -508,7 +510,7 @@ def _only(answer: Any) -> Sequence[Any]:
     for _topic, partitions in answer.topics:
         for _partition, *said in partitions:
             return tuple(said)
-    raise KafkaError("an answer without the partition that was asked about")
+    raise KafkaError("the response lacks the requested partition")
 
 
 def _raise_for(code: int, topic: str) -> None:
@@ -522,7 +524,7 @@ def _raise_if_denied(topic: str, exc: Exception) -> None:
     if isinstance(exc, TopicAuthorizationFailedError):
         raise SinkDenied(
             f"topic {topic}: this user may not read it, or it does not exist",
-            hint="allow Describe and Read on the topic to this user",
+            hint="grant this user Describe and Read on the topic",
         ) from exc
     error = named(exc, f"topic {topic}")
     if isinstance(error, SinkDenied | RequirementMissing):

@@ -96,8 +96,7 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
             if isinstance(exc, KafkaConnectionError | ConnectionResetError):
                 error.hint = (
                     "it accepts connections and closes them at once:"
-                    " CDC_KAFKA__SECURITY_PROTOCOL has to be the protocol of this"
-                    " listener"
+                    " CDC_KAFKA__SECURITY_PROTOCOL must match this listener"
                 )
             raise error from exc
         if metadata.brokers:
@@ -105,7 +104,7 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
         if self._sasl_oauth_token_provider:
             # A rejection has no error code (RFC 7628, 3.2.2), so the library misses it.
             raise named(AuthenticationFailedError("the token is refused"), where)
-        raise SinkUnavailable(f"{where}: it answers, but names no broker")
+        raise SinkUnavailable(f"{where}: its metadata lists no broker")
 
     async def close(self) -> None:
         """Close all connections, including those that are still being opened."""

@@ -111,7 +111,7 @@ class ExactlyOnce:
                 hint="check that the topic __transaction_state exists and has enough"
                 " in-sync replicas (one broker needs"
                 " transaction.state.log.replication.factor=1);"
-                " CDC_KAFKA__DELIVERY=at_least_once does without it",
+                " CDC_KAFKA__DELIVERY=at_least_once does not need it",
             ) from exc
         except TransactionalIdAuthorizationFailed as exc:
             settings = self._producer.settings
@@ -120,15 +120,16 @@ class ExactlyOnce:
             # What may pass has been tried again: this cluster has no transactions.
             raise SinkDenied(
                 f"the cluster gives no producer id for a transactional id: {exc!r}",
-                hint="CDC_KAFKA__DELIVERY=at_least_once, if it cannot",
+                hint="CDC_KAFKA__DELIVERY=at_least_once, if it does not support"
+                " transactions",
             ) from exc
         self._producer.take_identity(fence.producer_id, fence.epoch)
         has_published = bool(offsets.producer_ids)
         if not offsets.add_producer(fence.producer_id) and has_published:
             _log.warning(
                 "start_at_least_once",
-                reason="Kafka has forgotten this relay's transactional id: what an"
-                " earlier start has sent may still arrive",
+                reason="Kafka has forgotten this relay's transactional id: requests"
+                " from an earlier run may still arrive",
                 remedy="none needed; transactional.id.expiration.ms of the brokers is"
                 " how long a relay may be stopped",
             )
@@ -168,7 +169,9 @@ class ExactlyOnce:
             self._touch_at = min(self._touch_at, time.monotonic() + _SOON_S)
             return dict.fromkeys(wanted, "is not fenced yet: Kafka has not answered")
         except _NOT_IMPLEMENTED as exc:
-            raise FenceUnsupported(f"the cluster has no transactions: {exc!r}") from exc
+            raise FenceUnsupported(
+                f"the cluster does not support transactions: {exc!r}"
+            ) from exc
         except (KafkaError, OSError) as exc:
             raise named(exc, "exactly-once delivery") from exc
         unread = {

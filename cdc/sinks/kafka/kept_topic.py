@@ -147,7 +147,7 @@ class KeptTopic:
         except SinkDenied as exc:
             raise SinkDenied(
                 f"topic {topic}: this user may not write to it",
-                hint="allow Write on the topic to this user",
+                hint="grant this user Write on the topic",
             ) from exc
         seen = "is compacted" if policy else "can be read and written"
         return ok(
@@ -162,12 +162,12 @@ class KeptTopic:
         topic, name, kept = self._topic, self.check_name, self.contents
         partitions = await client.partitions(topic)
         if not partitions:
-            absent = f"topic {topic}, which keeps {kept}, does not exist"
+            absent = f"topic {topic}, which stores {kept}, does not exist"
             return failure(name, absent, "cdc init"), ""
         if len(partitions) > 1:
             several = (
-                f"topic {topic} keeps {kept} and has {len(partitions)}"
-                " partitions; they need the order of one"
+                f"topic {topic} stores {kept} and has {len(partitions)} partitions; it"
+                " must have exactly one"
             )
             remedy = f"set {self.setting} to another name, then: cdc init"
             return failure(name, several, remedy), ""
@@ -177,7 +177,7 @@ class KeptTopic:
         if policy in ("", "compact"):
             return None, policy
         deleted = (
-            f"topic {topic} keeps {kept} and has {CLEANUP}={policy}:"
+            f"topic {topic} stores {kept} and has {CLEANUP}={policy}:"
             f" {kept.removeprefix('the ')} would be deleted"
         )
         return failure(name, deleted, self.with_config(f"{CLEANUP}=compact")), policy
@@ -190,7 +190,7 @@ class KeptTopic:
         """Raise RequirementMissing unless the topic exists."""
         if not await producer.partitions(self._topic):
             raise RequirementMissing(
-                f"topic {self._topic}, which keeps {self.contents}, does not exist on"
+                f"topic {self._topic}, which stores {self.contents}, does not exist on"
                 f" Kafka at {self._settings.bootstrap_servers}",
                 hint=f"run `cdc init`, or name the right one in {self.setting}",
             )

@@ -67,8 +67,8 @@ class Superseded(SinkUncertain):
     """A later start of this relay publishes to the same cluster."""
 
     hint = (
-        "none needed if it is this relay's standby; two relays of one name need"
-        " different ones (CDC_NAME)"
+        "none needed if it is this relay's standby; otherwise give each relay its own"
+        " CDC_NAME"
     )
 
 
@@ -215,7 +215,7 @@ class LearnedLimits:
             return RecordRefused(
                 f"event {batch.first_id} is refused by {batch.where}: even the"
                 " time of publishing is too far from the broker's clock",
-                hint="set the clocks of this machine and of the brokers right, or raise"
+                hint="synchronize the clocks of this host and the brokers, or raise"
                 " message.timestamp.before.max.ms and message.timestamp.after.max.ms of"
                 " the topic",
             )

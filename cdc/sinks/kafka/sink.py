@@ -250,7 +250,9 @@ class KafkaSink(Sink):
         """Name the Kafka settings to look at."""
         match error:
             case SinkUnavailable():
-                return "check CDC_KAFKA__BOOTSTRAP_SERVERS and that the broker runs"
+                return (
+                    "check CDC_KAFKA__BOOTSTRAP_SERVERS and that the broker is running"
+                )
             case SinkDenied():
                 return "check the SASL and TLS settings of the broker, and its ACLs"
             case RecordTooLarge():
@@ -394,7 +396,7 @@ class KafkaSink(Sink):
                 self._producer.fail_queued()
                 raise SinkUncertain(
                     f"{waiting.where}: the topic was recreated with fewer partitions"
-                    f" ({topic.partitions}) while events were on their way",
+                    f" ({topic.partitions}) while events were in flight",
                     hint="none needed: they are sent again, in order",
                 )
 

@@ -45,7 +45,7 @@ _REQUIRE_PAUSE_S: Final = 0.2
 _PRODUCER_EXPIRATION: Final = "producer.id.expiration.ms"
 _PRODUCER_EXPIRATION_MS: Final = 86_400_000
 """Kafka's default, for where we may not know it."""
-_AS_ADMIN: Final = "an administrator of the cluster runs that command"
+_AS_ADMIN: Final = "have a cluster administrator run that command"
 _WITHOUT_PARTITIONS: Final = (
     UnknownTopicOrPartitionError,
     # It is being made at this moment.
@@ -87,7 +87,7 @@ class IllegalTopic(RecordRefused):
     def __init__(self, name: str, wrong: str) -> None:
         super().__init__(
             f"topic {name[:260]!r} is not legal: {wrong}",
-            hint="change CDC_OUTBOX__TOPIC or the column it is made of",
+            hint="change CDC_OUTBOX__TOPIC or the column that it uses",
         )
         self.name = name
 
@@ -245,7 +245,7 @@ class TopicDirectory:
     def _judge(self, name: str, error: Any, topic: tuple[Any, ...]) -> bool | None:
         """Note the reason why a topic cannot be used; None when it is not there."""
         if error is InvalidTopicError:
-            raise IllegalTopic(name, "the broker says so")
+            raise IllegalTopic(name, "reported by the broker")
         had_reason = name in self.reasons
         self._clear(name)
         if error is TopicAuthorizationFailedError:

@@ -190,7 +190,7 @@ class Broker:
         remedy = self.grant(is_for_any=True)
         if NO_TOPIC in str(exc):
             remedy = self.grant_topics(parts_of(exchange, self.exchange)[0])
-        return f"is refused: {exc}; allow it by `{remedy}`"
+        return f"is refused: {exc}; allow it with `{remedy}`"
 
     async def require_rights(
         self, connection: Connection, exchange: str, routing_key: str | None = None
@@ -233,7 +233,7 @@ class Broker:
                 await self.ask_once(connection, declare)
             except ChannelClosed as exc:
                 raise self.refusal(exc) from exc
-            return [f"exchange {self.exchange}"]
+            return [f"exchange {self.exchange} created"]
         finally:
             await connection.close()
         return []

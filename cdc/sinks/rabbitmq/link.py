@@ -23,7 +23,7 @@ HEARTBEAT_S: Final = 10
 """The broker drops a silent connection after two to three of them, and only then lets
 another relay publish."""
 
-CONNECTION_GONE: Final = "check CDC_RABBITMQ__URL and that the broker runs"
+CONNECTION_GONE: Final = "check CDC_RABBITMQ__URL and that the broker is running"
 _NO_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
 _READ_BYTES: Final = 1 << 16
 _NOBODY: Final = (None, ())
@@ -71,7 +71,7 @@ class Link:
 
     async def close(self) -> None:
         """Disconnect."""
-        self.abort(self.gone("closed by us"))
+        self.abort(self.gone("closed by the relay"))
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def abort(self, reason: CdcError) -> None:
@@ -222,10 +222,10 @@ def _unreachable(where: str, exc: Exception) -> CdcError:
     reason = str(exc) or "no answer"
     if isinstance(exc, ssl.SSLCertVerificationError):
         reason = f"its certificate is not trusted: {exc.verify_message}"
-        hint = "name the file with its authority in CDC_RABBITMQ__CAFILE"
+        hint = "set its certificate authority in CDC_RABBITMQ__CAFILE"
     elif isinstance(exc, ssl.SSLError) and exc.reason in _NO_TLS:
         reason = "it does not speak TLS there"
-        hint = "write amqp:// in CDC_RABBITMQ__URL, or the port for TLS, mostly 5671"
+        hint = "write amqp:// in CDC_RABBITMQ__URL, or use the TLS port, usually 5671"
     elif isinstance(exc, ssl.SSLError):
         # An old server says no more than that the handshake has failed.
         reason = f"TLS: {(exc.reason or str(exc)).lower().replace('_', ' ')}"

@@ -171,7 +171,8 @@ class MessageEncoder:
         except ValueError as exc:
             raise RecordRefused(
                 f"event {event.event_id}: its header {FINISHED} is invalid: {exc}",
-                hint="correct what writes such rows; docs/rabbitmq.md has the format",
+                hint="correct the code that writes such rows; docs/rabbitmq.md has the"
+                " format",
                 event_position=position,
             ) from None
         if found.virtual_host not in (None, self._virtual_host):

@@ -96,5 +96,5 @@ def losses(queue: QueueSettings, version: int) -> list[str]:
         found.append(f"it drops its oldest events when it is full ({limits[0]})")
     tries = given.get(MANY_TRIES, 20 if version >= _SINCE_LIMITED else -1)
     if given.get(_TYPE) == "quorum" and tries >= 0:
-        found.append(f"it drops events that have come back {tries} times")
+        found.append(f"it drops events after {tries} redeliveries")
     return found

@@ -47,7 +47,7 @@ async def make_queue(broker: Broker, name: str) -> list[str]:
                 arguments=safe_arguments(connection.version),
             )
             await broker.ask_once(connection, declare)
-            made = [f"queue {name}"]
+            made = [f"queue {name} created"]
         bind = request(
             commands.Queue.Bind, queue=name, exchange=broker.exchange, routing_key="#"
         )
@@ -90,7 +90,7 @@ async def check_queue(broker: Broker, name: str) -> CheckResult:
             f"cdc init --queue {shell_command(f'{name}-safe')}; then move its"
             " consumers there",
         )
-    return ok(_NAME, f"queue {name} drops nothing by its own settings")
+    return ok(_NAME, f"queue {name} has no arguments that drop events")
 
 
 def _require_valid(name: str) -> None:

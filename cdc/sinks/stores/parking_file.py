@@ -70,7 +70,7 @@ class FileParking(DiskWork):
         """Test whether the file could be written."""
         target = self._path if self._path.exists() else self._path.parent
         if os.access(target, os.W_OK):
-            return [ok(_NAME, f"{self._path} takes events that cannot be delivered")]
+            return [ok(_NAME, f"{self._path} stores events that cannot be delivered")]
         return [
             failure(
                 _NAME,
@@ -127,7 +127,7 @@ class FileParking(DiskWork):
     def _named(self, exc: OSError, verb: str) -> SinkUnavailable:
         hint = "check its permissions and its disk"
         if exc.errno in (errno.ENOENT, errno.ENOTDIR):
-            hint = "create its folder, or set CDC_JSONL__PATH"
+            hint = "create its directory, or set CDC_JSONL__PATH"
         return SinkUnavailable(
             f"{self._path}, for events that cannot be delivered, cannot be {verb}:"
             f" {exc.strerror}",

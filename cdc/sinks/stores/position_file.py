@@ -107,7 +107,7 @@ class SidecarPositions(DiskWork):
             failure(
                 _NAME,
                 f"{self._path}, which stores the position, cannot be replaced: its"
-                " folder may not be written to",
+                " directory is not writable",
                 "allow this user to write there, or set CDC_JSONL__PATH",
             )
         ]
@@ -240,7 +240,7 @@ def _is_entry(entry: object) -> bool:
 
 def _unreadable(path: Path) -> OperatorNeeded:
     return OperatorNeeded(
-        f"{path} stores the position and holds something else",
+        f"{path} should store the position, but has other content",
         hint="restore it; to rely on the slot alone, which may skip events if it"
         " was moved, move the file away",
     )
@@ -254,5 +254,5 @@ def _not_written(path: Path, exc: OSError) -> CdcError:
         )
     return SinkUnavailable(
         f"{path}, which stores the position, cannot be written: {exc.strerror}",
-        hint="free space on its disk, or allow this user to write to its folder",
+        hint="free space on its disk, or allow this user to write to its directory",
     )

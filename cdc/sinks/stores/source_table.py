@@ -46,7 +46,7 @@ _GRANT: Final = (
 _COMPARE: Final = "compare it with what `cdc init --print` shows"
 _MAKER: Final = "run `cdc init` as an administrator, or as the owner of the schema"
 _LOCKED: Final = "see who holds the lock: pg_locks, pg_blocking_pids(pid)"
-_STANDBY: Final = "address the primary; during a failover that passes"
+_STANDBY: Final = "connect to the primary; during a failover this is temporary"
 _FIND: Final = """
 SELECT pg_catalog.has_schema_privilege(n.oid, 'USAGE')
        AND (SELECT pg_catalog.bool_and(
@@ -154,7 +154,7 @@ class SourceTable:
             return [failure(self.check_name, seen, exc.hint or _COMPARE)]
         finally:
             await self._disconnect()
-        return [ok(self.check_name, f"table {self._place} keeps {self.contents}")]
+        return [ok(self.check_name, f"table {self._place} stores {self.contents}")]
 
     async def make(self) -> list[str]:
         """Make the table if it does not exist; say what was made."""
@@ -165,7 +165,7 @@ class SourceTable:
         except PermissionDenied as exc:
             exc.hint = _MAKER
             raise
-        return [f"table {self._place}"]
+        return [f"table {self._place} created"]
 
     def setup_sql(self, role: str) -> list[str]:
         """Return the statements that create the table and let a role use it."""
@@ -212,8 +212,7 @@ class SourceTable:
             if exc.sqlstate == _NO_SCHEMA:
                 schema = sql.Identifier(self._schema).as_string(None)
                 raise RequirementMissing(
-                    f"schema {self._schema}, which is to have table {self.name}, does"
-                    " not exist",
+                    f"schema {self._schema} for table {self.name} does not exist",
                     hint=f"CREATE SCHEMA {schema};",
                 ) from exc
             if exc.sqlstate != _DUPLICATE:
@@ -230,7 +229,10 @@ class SourceTable:
         if not is_kept:
             return "is unlogged: a crash empties it", f"{alter} SET LOGGED;"
         if is_hidden:
-            return "hides rows from us", f"{alter} DISABLE ROW LEVEL SECURITY;"
+            return (
+                "hides rows from the relay's role",
+                f"{alter} DISABLE ROW LEVEL SECURITY;",
+            )
         return None
 
     def _grant(self, user: str = "", schema: str = "") -> str:
@@ -347,7 +349,7 @@ class SourceTable:
 
     def _missing(self) -> RequirementMissing:
         return RequirementMissing(
-            f"table {self._place}, which keeps {self.contents}, does not exist",
+            f"table {self._place}, which stores {self.contents}, does not exist",
             hint="cdc init",
         )
 

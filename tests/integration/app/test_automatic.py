@@ -110,7 +110,9 @@ async def test_a_resnapshot_that_loses_its_lock_ends_at_once(
     )
     async with asyncio.TaskGroup() as group:
         group.create_task(cut_lock())
-        with pytest.raises(ServerUnavailable, match="the lock of this relay is lost"):
+        with pytest.raises(
+            ServerUnavailable, match="this relay has lost its leader lock"
+        ):
             await made.run()
 
     (kept,) = store.kept.values()

@@ -167,7 +167,7 @@ async def test_audit_says_when_it_cannot_judge(shop):
     await deliver(shop)
     text = shop.sidecar.read_text()
     shop.sidecar.write_text(text.replace(shop.position().system_id, "1"))
-    assert "this server is of cluster" in await refusal()
+    assert "this server belongs to cluster" in await refusal()
 
 
 CUSTOM_SINK = """

@@ -92,7 +92,7 @@ async def test_a_missing_topic_is_made_by_the_first_run_with_a_warning(
     code, line = await check(settings)
     assert code == 3
     assert line.startswith("failure")
-    assert f"topic {state_topic}, which keeps the positions, does not exist" in line
+    assert f"topic {state_topic}, which stores the positions, does not exist" in line
     assert line.endswith("-> cdc init")
 
     async with RelayProcess(settings) as relay:

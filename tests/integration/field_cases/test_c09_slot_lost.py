@@ -185,7 +185,7 @@ async def test_c09_a_slot_dropped_meanwhile_is_a_loss_and_no_first_start(
     stderr = await shop.refuses("slot_lost")
 
     has_screen(stderr, shop)
-    assert f"slot {source.slot} does not exist any more" in stderr
+    assert f"slot {source.slot} no longer exists" in stderr
     assert await source.slot_row() is None
 
     code, _out, err = await shop.cdc("init", "--yes")

@@ -81,7 +81,7 @@ async def test_a_slot_that_was_dropped_and_made_again_is_not_taken_for_ours(
 
     made_at = await shop.slot_at()
     assert made_at > stored
-    assert f"stands at {made_at}, beyond {stored}" in stderr
+    assert f"is at {made_at}, ahead of the relay's position {stored}" in stderr
     assert f"events committed between {stored} and {made_at}" in stderr
     assert accepted_gap(stderr) == str(made_at)
     assert "cdc resnapshot" in stderr
@@ -94,7 +94,7 @@ async def test_a_slot_that_somebody_advanced_is_noticed(shop: FileRelay) -> None
 
     stderr = await shop.refuses()
 
-    assert f"beyond {stored}" in stderr
+    assert f"ahead of the relay's position {stored}" in stderr
     assert accepted_gap(stderr) == str(await shop.slot_at())
 
 
@@ -105,5 +105,5 @@ async def test_a_slot_that_somebody_read_from_is_noticed(shop: FileRelay) -> Non
 
     stderr = await shop.refuses()
 
-    assert f"beyond {stored}" in stderr
+    assert f"ahead of the relay's position {stored}" in stderr
     assert "read by another program" in stderr

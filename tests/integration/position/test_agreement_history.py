@@ -132,7 +132,7 @@ async def test_a_volume_that_was_put_back_and_hardly_used_publishes_nothing(
         await there.source.insert_event(key="anew")
         stored = there.position().end_lsn
         stderr = await there.refuses()
-        assert f"before {stored} where this relay is: it was restored" in stderr
+        assert f"before {stored} (the relay's position): it was restored" in stderr
 
 
 async def test_events_in_the_place_of_foreign_wal_are_not_ours(shop: FileRelay) -> None:
@@ -154,7 +154,7 @@ async def test_events_in_the_place_of_foreign_wal_are_not_ours(shop: FileRelay) 
 
     async with put_back(copy, shop) as there:
         await written_past(there, there.position().end_lsn)
-        assert "that this relay has never had" in await doubts(there)
+        assert "that this relay has never seen" in await doubts(there)
 
 
 async def test_a_volume_put_back_that_has_had_no_event_since_loses_none(
@@ -184,9 +184,9 @@ async def test_a_restored_backup_has_lost_what_this_relay_knows(
     async with put_back(backup, shop) as there:
         stored = there.position().end_lsn
         stderr = await there.refuses()
-        assert f"before {stored} where this relay is: it was restored" in stderr
+        assert f"before {stored} (the relay's position): it was restored" in stderr
         await written_past(there, stored)
-        assert "does not exist any more" in await there.refuses("slot_lost")
+        assert "no longer exists" in await there.refuses("slot_lost")
         assert await there.source.slot_row() is None
 
 
@@ -206,7 +206,7 @@ async def test_a_gap_is_not_accepted_on_a_restored_backup(shop: FileRelay) -> No
             "adopt", "--yes", "--accept-gap", str(stored.end_lsn)
         )
         assert code == OPERATOR, err
-        assert "history is another one" in err
+        assert "history has diverged" in err
         assert await there.source.slot_row() is None
         assert there.position() == stored
 

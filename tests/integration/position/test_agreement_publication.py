@@ -73,12 +73,12 @@ async def execute(source: Source, *statements: str) -> None:
 async def gap_accepted(shop: FileRelay) -> None:
     """It is refused, and then taken with the position that the relay names."""
     stderr = await shop.refuses()
-    assert "changed in the publication, or taken out and put back" in stderr
+    assert "changed in the publication, or removed and added again" in stderr
     code, out, err = await shop.cdc(
         "adopt", "--yes", "--accept-gap", accepted_gap(stderr)
     )
     assert code == 0, err
-    assert "what the publication left out since " in out
+    assert "rows that the publication omitted since " in out
 
 
 @pytest.mark.parametrize(
@@ -157,7 +157,7 @@ async def test_behind_a_gap_the_slot_keeps_what_only_it_has(on_18: FileRelay) ->
     deleted = await shop.source.insert_event(key="inserted and deleted again")
     await shop.source.execute("DELETE FROM outbox WHERE id::text = %s", deleted)
     screen = await shop.refuses()
-    assert "what only the slot has is lost" in screen
+    assert "events whose rows were deleted are lost" in screen
 
     code, _out, err = await shop.cdc(
         "adopt", "--yes", "--accept-gap", accepted_gap(screen)
@@ -168,7 +168,7 @@ async def test_behind_a_gap_the_slot_keeps_what_only_it_has(on_18: FileRelay) ->
         await relay.streaming()
         await shop.has(deleted)
         assert await relay.stop() == 0
-    assert "`cdc replay --unproven` publishes that later" in screen
+    assert "`cdc replay --unproven` can publish it later" in screen
     code, out, err = await shop.cdc("replay", "--yes", "--unproven")
     assert code == 0, err
     assert out.startswith("1 rows published")
@@ -236,11 +236,11 @@ async def test_nothing_is_published_behind_a_gap_under_a_running_relay(
 
     if leave is not DROPPED:
         assert code == 4
-        assert "changed in the publication, or taken out and put back" in relay.stderr
+        assert "changed in the publication, or removed and added again" in relay.stderr
     assert code in (3, 4)
     assert shop.ids() in ([first], [first, before])
     # Nobody has decided: it says so again.
-    assert "taken out and put back" in await shop.refuses()
+    assert "removed and added again" in await shop.refuses()
 
 
 async def test_a_gap_that_lies_inside_one_transaction_is_noticed_too(
@@ -282,7 +282,7 @@ async def test_a_gap_with_no_event_behind_it_is_noticed_by_a_running_relay(
 
         assert await relay.exited() == 4
 
-    assert "taken out and put back" in relay.stderr
+    assert "removed and added again" in relay.stderr
 
 
 async def test_what_was_committed_outside_the_publication_is_brought_back(
@@ -311,7 +311,7 @@ async def test_what_was_committed_outside_the_publication_is_brought_back(
         assert put_back in err
 
     await execute(on_18.source, INSERT, put_back, INSERT)
-    assert "taken out and put back" in await on_18.refuses()
+    assert "removed and added again" in await on_18.refuses()
     code, _out, err = await on_18.cdc("resnapshot", "--yes")
     assert code == 0, err
 
@@ -393,7 +393,7 @@ async def test_a_start_in_the_middle_of_a_gap_does_not_hide_it(
             assert await relay.exited() == 3
     await execute(shop.source, INSERT, *come_back)
 
-    assert "taken out and put back" in await shop.refuses()
+    assert "removed and added again" in await shop.refuses()
 
 
 HARMLESS = {

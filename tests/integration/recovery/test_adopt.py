@@ -74,7 +74,7 @@ async def test_a_slot_that_was_moved_goes_on_where_it_is(shop: FileRelay) -> Non
     out = await adopted(shop, "--accept-gap", gap)
 
     assert f"slot {shop.source.slot} resumes at {gap}" in out
-    assert f"after {stored.end_lsn} and before {gap} is skipped" in out
+    assert f"after {stored.end_lsn} and before {gap} are skipped" in out
     now = shop.position()
     assert (now.end_lsn, now.epoch) == (Lsn.parse(gap), 0)
     assert now.term == stored.term + 1
@@ -96,7 +96,7 @@ async def test_a_slot_that_is_gone_is_made_anew(shop: FileRelay) -> None:
     out = await adopted(shop, "--accept-gap", gap)
 
     begins = await shop.slot_at()
-    assert f"new slot {shop.source.slot} created, it begins at {begins}" in out
+    assert f"new slot {shop.source.slot} created at {begins}" in out
     row = await shop.source.slot_row()
     assert row is not None
     assert row["plugin"] == shop.source.plugin
@@ -169,7 +169,10 @@ async def test_a_running_relay_is_left_alone(shop: FileRelay) -> None:
         code, out, err = await shop.cdc("adopt", "--yes", "--accept-gap", str(before))
 
         assert (code, out) == (6, ""), err
-        assert f"relay shop runs already: pid {row['active_pid']} (walferry shop" in err
+        assert (
+            f"relay shop is already running: pid {row['active_pid']} (walferry shop"
+            in err
+        )
         await shop.has(await shop.source.insert_event())
         assert await relay.stop() == 0
 

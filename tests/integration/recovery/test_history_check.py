@@ -114,7 +114,7 @@ async def test_a_row_younger_than_the_last_look_is_of_another_history(
     await case.passed(at_ms=now_ms() - 60_000)
     _position, doubt = await case.judged()
     assert "1 rows" in doubt
-    assert "history is another one" in doubt
+    assert "history has diverged" in doubt
 
 
 async def test_a_server_that_was_put_back_within_a_moment_is_noticed(
@@ -126,7 +126,7 @@ async def test_a_server_that_was_put_back_within_a_moment_is_noticed(
     await case.source.execute(INSERT)
     await case.passed(at_ms=started_ms - 1)
     _position, doubt = await case.judged(started_us=round(started_ms * 1000))
-    assert "history is another one" in doubt
+    assert "history has diverged" in doubt
 
 
 @pytest.mark.parametrize(
@@ -146,7 +146,7 @@ async def test_a_row_that_tells_no_moment_proves_nothing(
     await case.source.execute(INSERT)
     await case.passed(at_ms=now_ms())
     _position, doubt = await case.judged()
-    assert "1 rows do not tell when they were written" in doubt
+    assert "1 rows have no usable timestamp" in doubt
 
     # The server process that the relay was on cannot have another history.
     assert await case.judged(started_us=THIS_PROCESS) == (case.position, "")
@@ -177,7 +177,7 @@ async def test_a_number_is_no_proof_of_a_row(
     await case.source.execute("UPDATE outbox SET id = '7'")
     last_transaction = LastTransaction(Lsn(200), row["xid"], 0, "7")
     await case.passed(at_ms=now_ms(), last_transaction=last_transaction)
-    assert "cannot be told" in (await case.judged())[1]
+    assert "cannot verify that" in (await case.judged())[1]
 
 
 async def test_without_an_older_row_nothing_can_be_left_out(

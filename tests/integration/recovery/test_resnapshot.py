@@ -114,7 +114,7 @@ async def test_it_refuses_while_a_relay_streams(
     relay = relay_source(outbox)
     sink, store = MemorySink(), MemoryPositions()
     async with running(relay, sink, store=store):
-        with pytest.raises(SlotBusy, match="runs already: pid"):
+        with pytest.raises(SlotBusy, match="is already running: pid"):
             await resnapshot_of(relay, sink, store).run()
     assert await outbox.slot_row() is not None
 
@@ -367,11 +367,11 @@ async def test_a_gap_in_the_publication_while_rows_are_published_is_noticed(
     await outbox.drop_slot()
     await outbox.insert_event(key="missed")
 
-    with pytest.raises(SourceMismatch, match="taken out and put back"):
+    with pytest.raises(SourceMismatch, match="removed and added again"):
         await resnapshot_of(relay, sink, store).run()
 
     # The relay says so again, and the next resnapshot brings it back.
-    with pytest.raises(SourceMismatch, match="taken out and put back"):
+    with pytest.raises(SourceMismatch, match="removed and added again"):
         async with running(relay, sink, store=store):
             pass
     await resnapshot_of(relay, sink, store).run()

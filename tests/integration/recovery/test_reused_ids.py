@@ -113,7 +113,7 @@ async def test_no_row_of_another_history_passes_for_published(
         before = shop.events()
         async with shop.process(CDC_ON_SLOT_LOSS="resnapshot") as relay:
             line = await relay.logged(event="giving_up")
-            assert "history is another one" in line["reason"]
+            assert "history has diverged" in line["reason"]
             assert "cdc resnapshot --since TIME" in line["remedy"]
             assert shop.events() == before
 

@@ -90,7 +90,7 @@ async def test_rows_that_cannot_be_events_are_parked_with_what_comes_behind_them
     code, out, err = await shop.cdc(
         "parked", "discard", no_id["position"], "--yes", **PARK
     )
-    assert (code, "none runs" in out) == (0, True), err
+    assert (code, "none is running" in out) == (0, True), err
     async with shop.process(CDC_OUTBOX__TOPIC="orders", CDC_ON_REFUSED="park") as relay:
         await relay.streaming()
         await shop.has(behind)
@@ -121,7 +121,7 @@ async def test_the_printed_command_lets_the_one_event_go_that_the_relay_stops_at
     # Whoever has no log at hand asks for a check.
     assert "relay shop stopped at the transaction" in (await shop.cdc("check"))[1]
 
-    command = line["remedy"].partition("to go on without this event: ")[2]
+    command = line["remedy"].partition("to continue without this event: ")[2]
     program, *arguments = shlex.split(command.partition(";")[0])
     assert program == "cdc"
     code, _out, err = await shop.cdc(*arguments)

@@ -132,7 +132,7 @@ async def test_the_printed_command_parks_the_one_event_that_the_broker_refuses(
         assert await relay.exited(40.0) == 5
     line = next(one for one in relay.log if one.get("event") == "giving_up")
 
-    command = line["remedy"].partition("to go on without this event: ")[2]
+    command = line["remedy"].partition("to continue without this event: ")[2]
     arguments = shlex.split(command.partition(";")[0])[1:]
     code, _out, err = await cdc(*arguments, settings=settings)
     assert code == 0, err

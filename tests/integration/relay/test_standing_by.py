@@ -167,8 +167,8 @@ async def test_a_command_that_needs_the_lead_says_that_standbys_have_to_stop_too
             await standby.standing_by()
             code, _out, err = await shop.cdc("resnapshot", "--yes")
             assert code == SLOT_WAIT
-            assert "relay shop runs already: pid" in err
-            assert "also those that stand by" in err
+            assert "relay shop is already running: pid" in err
+            assert "including standbys" in err
             assert "kubectl scale --replicas=0 deployment/walferry" in err
             assert await standby.stop() == 0
         assert await leader.stop() == 0

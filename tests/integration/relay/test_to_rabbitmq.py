@@ -288,9 +288,14 @@ async def test_an_event_that_is_too_large_waits_with_its_key_until_it_may_be_sen
     )
     code, made, err = await cdc("init", "--queue", topic, settings=settings)
     assert code == 0, err
-    assert {"table public.walferry_parked", f"queue {topic}"} <= {*made.splitlines()}
+    assert {"table public.walferry_parked created", f"queue {topic} created"} <= {
+        *made.splitlines()
+    }
     code, checked, _ = await cdc("check", "--queue", topic, settings=settings)
-    assert (code, f"queue {topic} drops nothing" in checked) == (0, True), checked
+    assert (code, f"queue {topic} has no arguments that drop events" in checked) == (
+        0,
+        True,
+    ), checked
     before = await source.insert_event(key="k")
     large = await source.insert_event(key="k", payload="x" * 20_000)
     behind = await source.insert_event(key="k")

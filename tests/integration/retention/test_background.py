@@ -116,7 +116,7 @@ async def test_nothing_goes_on_another_server_than_the_relay_streams_from(
         async with pruning(source, HOUR, lambda: position):
             await eventually(lambda: len(logs) > 0, what="a round")
 
-    assert "another server than the relay streams from" in logs[0]["reason"]
+    assert "not the server that the relay streams from" in logs[0]["reason"]
     assert await count(source) == 3
 
 

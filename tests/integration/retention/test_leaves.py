@@ -43,7 +43,7 @@ async def test_a_role_without_rights_is_given_one_statement_after_the_other(
         for words, statement in (
             ("may not use schema public", "GRANT USAGE ON SCHEMA"),
             ("may not delete rows of public.outbox", "GRANT SELECT, DELETE ON"),
-            ("row security of public.outbox", "ALTER ROLE"),
+            ("row-level security on public.outbox", "ALTER ROLE"),
         ):
             with pytest.raises(PermissionDenied, match=re.escape(words)) as told:
                 await pruned(plain, position, dsn=dsn)

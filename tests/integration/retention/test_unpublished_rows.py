@@ -398,7 +398,7 @@ async def test_a_replay_that_has_lost_its_place_stores_nothing(shop: FileRelay) 
                 " WHERE locktype = 'advisory' AND granted"
             )
 
-    with pytest.raises(ServerUnavailable, match="the lock of this relay is lost"):
+    with pytest.raises(ServerUnavailable, match="this relay has lost its leader lock"):
         await replay(relay, sink, ReplayRequest(unproven=True), lose_lock)
 
     assert len(sink.events) == 11

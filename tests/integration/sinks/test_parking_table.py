@@ -161,7 +161,7 @@ async def test_without_a_table_nothing_is_parked_and_no_connection_is_kept(
         (one,) = await place.check()
         assert (one.status, one.remedy) == (Status.FAILURE, "cdc init")
 
-        assert await place.make() == [f"table {TABLE}"]
+        assert await place.make() == [f"table {TABLE} created"]
 
         assert (await place.check())[0].status is Status.OK
         assert await all_of(place) == []

@@ -278,7 +278,7 @@ async def test_a_table_that_is_dropped_under_a_running_relay_is_made_again(
 
 async def test_the_table_is_made_once_and_left_alone_then(database: Source) -> None:
     async with store_of(database) as store:
-        assert await store.make() == [f"table {TABLE}"]
+        assert await store.make() == [f"table {TABLE} created"]
         await store.write(kept(1))
 
         assert await store.make() == []
@@ -434,7 +434,7 @@ async def test_a_schema_that_is_not_there_is_named_with_its_statement(
 
         await database.execute(missing.value.hint)
 
-        assert await store.make() == ['table no "where".walferry_position']
+        assert await store.make() == ['table no "where".walferry_position created']
         await store.write(kept(1))
         assert same(await store.read("shop"), kept(1))
 

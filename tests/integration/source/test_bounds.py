@@ -285,7 +285,9 @@ async def test_a_key_is_compared_as_its_type_does(plain: Source) -> None:
     assert keys(await replayed(relay_source(plain), Bounds(key="a"))) == ["a", "a"]
     assert keys(await replayed(relay_source(plain), Bounds(key="a' OR 'a"))) == []
     assert keys(await replayed(by_number, Bounds(key=" 07"))) == ["7"]
-    with pytest.raises(SettingsError, match=r"key 'x' is none of public.outbox"):
+    with pytest.raises(
+        SettingsError, match=r"key 'x' is not a valid key of public.outbox"
+    ):
         await replayed(by_number, Bounds(key="x"))
     with pytest.raises(SettingsError, match="NUL"):
         await replayed(relay_source(plain), Bounds(key="a\0"))

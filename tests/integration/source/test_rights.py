@@ -54,7 +54,7 @@ async def test_a_role_without_rights_is_given_one_statement_after_the_other(
         for words, statement in (
             ("may not use schema my Schema", "GRANT USAGE ON SCHEMA"),
             ('may not read column id of "my Schema".outbox', "GRANT SELECT ON"),
-            ('row security of "my Schema".outbox', "ALTER ROLE"),
+            ('row-level security on "my Schema".outbox', "ALTER ROLE"),
         ):
             with pytest.raises(PermissionDenied, match=re.escape(words)) as told:
                 await replayed(relay)

@@ -187,7 +187,7 @@ class StreamSink(BrokerSink):
             raise self._refused(exc) from exc
         finally:
             await connection.close()
-        return [f"stream {self._stream}"]
+        return [f"stream {self._stream} created"]
 
     async def _exists(self, connection: StreamConnection) -> bool:
         """Look for the stream: creating it fails if it exists with other arguments."""

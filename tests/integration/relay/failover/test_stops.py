@@ -33,7 +33,7 @@ async def test_a_promoted_standby_without_the_slot_stops_the_relay(
 
     stderr = await shop.refuses("slot_lost")
 
-    assert f"slot {pair.source.slot} does not exist any more" in stderr
+    assert f"slot {pair.source.slot} no longer exists" in stderr
     assert "(a standby without it was promoted, to timeline 2)" in stderr
     assert accepted_gap(stderr) == str(left_at)
     assert "cdc resnapshot" in stderr
@@ -139,7 +139,7 @@ async def test_the_old_primary_that_comes_back_is_refused(
     await pair.source.insert_event(key="split brain")
 
     stderr = await shop.refuses()
-    assert "on timeline 1, which does not come from timeline 2" in stderr
+    assert "on timeline 1, which does not descend from the relay's timeline 2" in stderr
     assert "the old primary" in stderr
 
     async with shop.process() as relay:

@@ -106,7 +106,7 @@ async def test_where_the_brokers_send_their_clients_is_named(
             await store.read("shop")
 
     for told in (broker.remedy, unavailable.value.hint):
-        assert f"127.0.0.1:{kafka_proxy_port}, see their advertised.listeners" in told
+        assert f"127.0.0.1:{kafka_proxy_port} (advertised.listeners)" in told
 
 
 async def test_nobody_there_is_one_failure_that_names_the_address() -> None:

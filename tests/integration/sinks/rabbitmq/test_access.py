@@ -45,7 +45,7 @@ async def test_a_missing_exchange_is_named_and_made(
     with pytest.raises(RequirementMissing, match=f"exchange {topic} does not") as no:
         await sink.__aenter__()
     assert no.value.hint == "cdc init"
-    assert await sink.make() == [f"exchange {topic}"]
+    assert await sink.make() == [f"exchange {topic} created"]
     assert await sink.make() == []
 
     async with sink:
@@ -209,7 +209,7 @@ async def test_a_broker_that_asks_for_a_certificate_gets_the_one_of_the_settings
     assert "CDC_RABBITMQ__CERTFILE" in refused.value.hint
     shown: Any = {"certfile": own.ca_file, "keyfile": tmp_path / "client.key"}
     sink = sink_to(url, topic, cafile=certificate.ca_file, **shown)
-    assert await sink.make() == [f"exchange {topic}"]
+    assert await sink.make() == [f"exchange {topic} created"]
     with pytest.raises(SinkDenied, match=r"CDC_RABBITMQ__CERTFILE, .* cannot be"):
         await sink_to(url, topic, certfile=tmp_path / "none").make()
 

@@ -25,7 +25,7 @@ async def test_a_queue_is_made_once_and_gets_every_event(
 ) -> None:
     sink = sink_to(rabbitmq.url, topic)
 
-    assert await sink.make_queue(topic) == [f"queue {topic}"]
+    assert await sink.make_queue(topic) == [f"queue {topic} created"]
     assert await sink.make_queue(topic) == []
 
     async with sink:
@@ -42,7 +42,7 @@ async def test_a_queue_is_made_once_and_gets_every_event(
         ({"x-max-length-bytes": 5, "x-overflow": "drop-head"}, "drops its oldest"),
         ({"x-message-ttl": 60_000}, "drops events after 60000 ms"),
         ({"x-expires": 60_000}, "when nobody has used it for 60000 ms"),
-        ({"x-queue-type": "quorum", "x-delivery-limit": 3}, "come back 3 times"),
+        ({"x-queue-type": "quorum", "x-delivery-limit": 3}, "after 3 redeliveries"),
     ],
 )
 async def test_a_queue_that_may_lose_events_is_found(
@@ -105,5 +105,5 @@ async def test_who_may_not_make_a_queue_is_told_the_command_that_lets_them(
     for command in (found.remedy, refused.value.hint):
         await asyncio.to_thread(control, *shlex.split(command)[1:])
 
-    assert await sink.make_queue("q-1") == ["queue q-1"]
+    assert await sink.make_queue("q-1") == ["queue q-1 created"]
     assert (await sink.check_queue("q-1")).status is Status.OK

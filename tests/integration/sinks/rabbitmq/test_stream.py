@@ -51,7 +51,9 @@ async def publish_one_by_one(sink: StreamSink, numbers: range) -> None:
 @pytest.fixture
 async def streams(rabbitmq: LocalRabbitmq, topic: str) -> Streams:
     """A stream called ``topic``, and what reads it."""
-    assert await stream_to(rabbitmq.stream_url, topic).make() == [f"stream {topic}"]
+    assert await stream_to(rabbitmq.stream_url, topic).make() == [
+        f"stream {topic} created"
+    ]
     return Streams(rabbitmq.url)
 
 
@@ -129,7 +131,7 @@ async def test_a_missing_stream_is_named_and_made(
         await sink.__aenter__()
     assert no.value.hint == "cdc init"
     assert (await sink.check(()))[1].status is Status.FAILURE
-    assert await sink.make() == [f"stream {topic}"]
+    assert await sink.make() == [f"stream {topic} created"]
     assert await sink.make() == []
 
     assert {one.status for one in await sink.check(())} == {Status.OK}

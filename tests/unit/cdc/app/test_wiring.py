@@ -193,8 +193,8 @@ def test_the_source_is_what_the_settings_say(load: Load) -> None:
 @pytest.mark.parametrize(
     ("settings", "reason"),
     [
-        ({"CDC_SINK": "kafka"}, "a table of their own, and a relay with CDC_SINK="),
-        ({"CDC_SINK": "rabbitmq", "CDC_RABBITMQ__STREAM": "true"}, "a table of their"),
+        ({"CDC_SINK": "kafka"}, "their own table and a relay with CDC_SINK="),
+        ({"CDC_SINK": "rabbitmq", "CDC_RABBITMQ__STREAM": "true"}, "their own table"),
         ({"CDC_SINK": "rabbitmq"}, ""),
         (
             {"CDC_SINK": "rabbitmq", "CDC_OUTBOX__COLUMNS__HEADERS": ""},

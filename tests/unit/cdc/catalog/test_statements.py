@@ -62,7 +62,7 @@ def test_wal2json_needs_no_publication() -> None:
 def test_a_table_of_other_columns_is_not_made_up() -> None:
     first, second, *_ = init_statements(wanted(groups=(("event_id",),)))
 
-    assert first.startswith("-- public.outbox has to exist")
+    assert first.startswith("-- public.outbox must already exist")
     assert second.startswith("-- ")
 
 

@@ -65,7 +65,7 @@ def test_members_come_in_order_as_they_stand(
     ],
 )
 def test_anything_but_an_object_is_refused(column: str) -> None:
-    with pytest.raises(ValueError, match=r"JSON|missing|behind|Expecting"):
+    with pytest.raises(ValueError, match=r"JSON|missing|trailing|Expecting"):
         header_pairs(column.encode())
 
 
@@ -73,7 +73,7 @@ def test_anything_but_an_object_is_refused(column: str) -> None:
     ("column", "words"),
     [
         ("[]", "not a JSON object"),
-        ('{"a":1} x', "behind the object at character 9"),
+        ('{"a":1} x', "after the object at character 9"),
         ("{1: 2}", "name is missing at character 2"),
         ('{"a" 1}', "':' is missing at character 6"),
         ('{"a":1 "b":2}', "',' is missing at character 8"),

@@ -155,8 +155,8 @@ def test_null_is_no_key_and_a_null_value() -> None:
         ({"aggregateid": None, "payload": None}, "neither key nor payload"),
         ({"aggregatetype": None}, "is NULL"),
         ({"aggregatetype": b"bad topic/!"}, "not legal"),
-        ({"payload": UNCHANGED}, "without one of its values"),
-        ({"aggregatetype": UNCHANGED}, "without one of its values"),
+        ({"payload": UNCHANGED}, "is missing one of its values"),
+        ({"aggregatetype": UNCHANGED}, "is missing one of its values"),
     ],
 )
 def test_a_row_that_cannot_be_an_event_is_named(

@@ -114,7 +114,7 @@ def test_a_value_that_was_not_sent_stays_one() -> None:
     }
     refused = row_refused(**values, payload=UNCHANGED)
 
-    with pytest.raises(MappingError, match="without one of its values"):
+    with pytest.raises(MappingError, match="is missing one of its values"):
         event_in(document_of(refused), PLAIN, now_ms=NOW_MS)
 
 

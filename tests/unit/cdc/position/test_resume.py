@@ -124,7 +124,7 @@ def test_events_between_anchor_and_stored_position_are_a_mismatch() -> None:
     )
     passes(resume_filter, last_transaction)
     passes(resume_filter, Transaction(120, 8, has_rows=False))
-    with pytest.raises(SourceMismatch, match="has never had"):
+    with pytest.raises(SourceMismatch, match="has never seen"):
         passes(resume_filter, Transaction(140, 9, has_rows=True))
 
 
@@ -150,7 +150,7 @@ def test_what_an_operator_has_given_up_is_dropped_and_no_mismatch() -> None:
     )
     passes(resume_filter, last_transaction)
     assert not passes(resume_filter, Transaction(140, 8, has_rows=True))
-    with pytest.raises(SourceMismatch, match="has never had"):
+    with pytest.raises(SourceMismatch, match="has never seen"):
         passes(resume_filter, Transaction(150, 9, has_rows=True))
 
 

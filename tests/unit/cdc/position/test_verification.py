@@ -104,7 +104,7 @@ def test_a_server_as_it_was_left_is_agreed_with() -> None:
 @pytest.mark.parametrize(
     ("changes", "cause", "words"),
     [
-        ({"slot": None}, MismatchCause.DROPPED, "does not exist any more"),
+        ({"slot": None}, MismatchCause.DROPPED, "no longer exists"),
         (
             {"slot": slot(1000, wal_status=WalStatus.LOST)},
             MismatchCause.INVALIDATED,
@@ -120,14 +120,14 @@ def test_a_server_as_it_was_left_is_agreed_with() -> None:
             r"\(idle_timeout\)",
         ),
         ({"slot": slot(1001)}, MismatchCause.MOVED, "recreated"),
-        ({"system_id": "2"}, MismatchCause.CLUSTER, "of cluster 2"),
+        ({"system_id": "2"}, MismatchCause.CLUSTER, "belongs to cluster 2"),
         ({"database": "other"}, MismatchCause.DATABASE, "not other"),
         ({"wal_position": Lsn(999)}, MismatchCause.BEHIND, "WAL ends at 0/3E7"),
-        ({"timeline": 2}, MismatchCause.TIMELINE, "does not come from"),
+        ({"timeline": 2}, MismatchCause.TIMELINE, "does not descend from"),
         (
             {"timeline": 2, "switches": {1: Lsn(899)}},
             MismatchCause.TIMELINE,
-            "never had what consumers have seen",
+            "lacks events that consumers have seen",
         ),
         (
             {"publication": CHANGED},

@@ -90,7 +90,7 @@ async def test_a_file_that_cannot_be_used_is_named_with_a_remedy(
 ) -> None:
     with pytest.raises(SinkUnavailable, match=r"x\.parked.*written") as error:
         await FileParking(str(events / "x")).append([("a", b"{}")])
-    assert "create its folder" in error.value.hint
+    assert "create its directory" in error.value.hint
     place = FileParking(str(events))
     events.with_name("events.jsonl.parked").mkdir()
     with pytest.raises(SinkUnavailable, match="cannot be read"):

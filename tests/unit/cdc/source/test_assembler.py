@@ -142,7 +142,7 @@ async def test_an_event_where_our_history_had_none_ends_it() -> None:
     played = Played(filter_at(2500, start=500, last_transaction=1000))
     await played.play(*transaction(1000, relation(), event(1)))
 
-    with pytest.raises(SourceMismatch, match="never had"):
+    with pytest.raises(SourceMismatch, match="never seen"):
         await played.play(*transaction(2000, event(2)))
 
     assert played.events() == []
@@ -448,7 +448,7 @@ def test_any_order_of_messages_is_a_transaction_or_refused(kinds: list[str]) -> 
         ([transaction(5)[0], transaction(6)[1]], "was to commit at 0/5"),
         (
             [transaction(5)[0], messages.commit(commit_lsn=5, end_lsn=5)],
-            "not behind its commit",
+            "not after its commit",
         ),
     ],
 )

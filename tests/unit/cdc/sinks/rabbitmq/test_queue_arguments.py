@@ -87,7 +87,7 @@ def test_the_queues_that_we_make_lose_nothing(version: int) -> None:
         ),
         (
             QueueSettings(arguments={"x-queue-type": "quorum"}),
-            "it drops events that have come back 20 times",
+            "it drops events after 20 redeliveries",
         ),
     ],
 )
