@@ -43,6 +43,7 @@ class NewerValues:
         gaps: of all tables that are read.
         horizon: that of a resnapshot; None if rows are selected for being in a gap.
         skipped: the skipped events that are being retried.
+        pending_from: events from this ``cdc.position`` on are left to the source.
 
     """
 
@@ -54,6 +55,7 @@ class NewerValues:
         gaps: Collection[Gap] = (),
         horizon: int | None = None,
         skipped: Iterable[Entry] = (),
+        pending_from: str = "",
     ) -> None:
         self._known = known
         self._gaps = gaps
@@ -64,6 +66,8 @@ class NewerValues:
             for one in position.resnapshots
             if one.epoch in position.own_epochs
         }
+        # A transaction that was given up is not pending, although it may lie ahead.
+        self._pending_from = "" if position.skipped else pending_from
         self._skipped = {one.position: one.key for one in skipped}
         self._skipped_keys = set(self._skipped.values())
         self._newest: dict[tuple[str, bytes | None], str] = {}
@@ -78,6 +82,8 @@ class NewerValues:
         xid = headers.get("cdc.xid") or b""
         if self._gaps and record.position.startswith(self._epochs) and xid.isdigit():
             known.set(("last", topic, key), int(xid))
+        if "" < self._pending_from <= record.position:
+            known.set(("pending", topic, key), 1)
         if record.position and key in self._skipped_keys:
             self._newest[topic, key] = record.position
 
@@ -90,7 +96,12 @@ class NewerValues:
             return True
         if entry is not None:
             return self._newest.get((topic, key), "") > entry.position
-        ends = [one.end for one in self._gaps if one.first <= xid < one.end]
+        gaps = [one for one in self._gaps if one.first <= xid < one.end]
+        # Rows from before their table was covered may have committed at any position.
+        was_passed = bool(gaps) and all(one.first for one in gaps)
+        if was_passed and known.count(("pending", topic, key)):
+            return True
+        ends = [one.end for one in gaps]
         if self._horizon is not None and (xid >= self._horizon or not ends):
             # Below the horizon it was published, and is only read for being updated.
             return xid < self._horizon and bool(known.count(("exists", topic, key)))

@@ -189,6 +189,7 @@ class Replay:
                     gaps=set().union(*(bounds.gaps or handover.gaps or {}).values()),
                     horizon=bounds.horizon,
                     skipped=skipped.values(),
+                    pending_from=handover.passed if bounds.gaps else "",
                 )
             return await rows.publish_all(self.pieces(snapshot, bounds), survey)
 
@@ -209,7 +210,8 @@ class Replay:
             return await stored_position(positions, self.config.name)
 
     async def _reread(self, bounds: Bounds) -> AsyncGenerator[Piece, None]:
-        bounds = replace(bounds, gaps=None)  # a key's newest row may follow its gap
+        # A key's newest row may follow its gap, or be published but not yet confirmed.
+        bounds = replace(bounds, gaps=None, polled=None)
         async with (
             await connect(self.config.target) as connection,
             open_snapshot(connection, None) as snapshot,

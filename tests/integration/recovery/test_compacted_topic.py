@@ -59,6 +59,11 @@ class Shop:
         query = "SELECT count(*) FROM outbox WHERE id = %s"
         assert not await self.source.value(query, event_id)
 
+    async def lose_record_of(self, event_id):
+        """With a new id, a row looks as if the log cleaner had removed its record."""
+        update = "UPDATE outbox SET id = gen_random_uuid() WHERE id = %s"
+        await self.source.execute(update, event_id)
+
     async def values(self, key):
         return [
             dict(record.headers)["id"].decode()
@@ -151,12 +156,33 @@ async def test_corrected_row_does_not_overwrite_a_later_event(shop):
 async def test_resnapshot_does_not_resend_an_updated_row_that_was_compacted(shop):
     old, newest = await shop.stream("k", "k")
     await shop.source.drop_slot()
-    # A new id stands for a record that the log cleaner has removed.
-    update = "UPDATE outbox SET id = gen_random_uuid() WHERE id = %s"
-    await shop.source.execute(update, old)
+    await shop.lose_record_of(old)
     missed = await shop.insert("last")
 
     await shop.run("resnapshot --yes")
 
     assert await shop.values("k") == [old, newest]
     assert (await shop.values("last"))[-1] == missed
+
+
+@pytest.mark.parametrize("source", ["polling", "slot without seq"])
+async def test_lost_parking_store_does_not_overwrite_unconfirmed_events(shop, source):
+    shop.settings |= {"CDC_ON_REFUSED": "park", "CDC_KAFKA__CREATE_TOPICS": "false"}
+    if source == "polling":
+        await shop.run("switch polling --yes")
+        shop.settings["CDC_SOURCE"] = "polling"
+    else:
+        await shop.source.execute("ALTER TABLE outbox DROP txid, DROP seq")
+    await shop.source.insert_event("no topic", "parked")
+    (old,) = await shop.stream("k")
+    async with RelayProcess(shop.settings) as relay:
+        await relay.streaming()
+        await shop.source.insert_event(f"{shop.topic}.missing")  # holds the position
+        newest = await shop.insert("k")
+        await shop.has(await shop.insert("last"))
+    await shop.lose_record_of(old)
+    shop.settings["CDC_KAFKA__PARKED_TOPIC"] += ".new"
+
+    await shop.run("replay --unproven --yes")
+
+    assert await shop.values("k") == [old, newest]

@@ -8,6 +8,7 @@ import pytest
 
 from cdc.errors import RequirementMissing, SinkDenied, SinkUnavailable
 from cdc.outbox import Event
+from cdc.outbox.event_position import EventPosition
 from cdc.position import Gap, PastResnapshot
 from cdc.position.gaps import NO_END
 from cdc.recovery.disk_set import DiskSet
@@ -143,6 +144,16 @@ def test_transaction_ids_compare_across_a_switch_only(known, headers, epoch, is_
     newer.note("t", *Topic("9", headers=headers).held)
 
     assert [newer.supersede(event("1"), xid) for xid in (6, 7)] == [is_newer, False]
+
+
+@pytest.mark.parametrize(("lsn", "omitted"), [(8, [15]), (9, [])])
+def test_unconfirmed_record_supersedes_rows_that_were_passed(known, lsn, omitted):
+    pending_from = str(EventPosition(0, lsn, 0))
+    gaps = [Gap(0, 9), Gap(10, NO_END)]
+    newer = NewerValues(known, position(lsn), gaps=gaps, pending_from=pending_from)
+    newer.note("t", *Topic("9").held)
+
+    assert [xid for xid in (5, 15) if newer.supersede(event("1"), xid)] == omitted
 
 
 def test_resnapshot_omits_only_old_rows_that_are_published_or_superseded(known):
