@@ -66,7 +66,7 @@ async def test_a_role_that_may_not_lock_leaves_what_is_locked_and_is_told(
             await other.execute("SELECT FROM outbox LIMIT 1 FOR UPDATE")
             done = await pruned(outbox, position, dsn=dsn)
             assert (done.deleted, await count(outbox)) == (0, 3)
-            grant = re.search("GRANT .*(?= skips)", done.warnings[0])
+            grant = re.search("GRANT .*(?= lets it skip)", done.warnings[0])
             assert grant is not None
             await outbox.execute(grant[0])
 
