@@ -5,8 +5,14 @@ import subprocess
 from contextlib import closing
 
 import pytest
+from pydantic import SecretStr
 
+from cdc.sinks import StoredPosition
+from cdc.sinks.stores.position_table import TablePositions
+from slots.errors import ServerUnavailable
+from slots.postgres import Target
 from tests.integration.polling.relays import initialized, insert
+from tests.servers.pgbouncer import pgbouncer
 from tests.servers.postgres_copies import promote, standby_of
 
 pytestmark = pytest.mark.postgres
@@ -58,6 +64,24 @@ async def test_failover_stops_only_if_published_events_were_lost(
 
     assert relay.ids() == ids
     assert relay.positions_increase()
+
+
+async def test_pooler_does_not_hide_a_new_server_from_the_position_table(
+    private_postgres, source_of
+):
+    server = private_postgres("18")
+    source = await source_of("18", server=server)
+    async with (
+        pgbouncer(source.dsn) as dsn,
+        TablePositions(Target(dsn=SecretStr(dsn), may_be_pooled=True)) as store,
+    ):
+        await store.make()
+        await store.write(StoredPosition("shop", 1, b"1"))
+        await asyncio.to_thread(server.restart, "immediate")
+
+        with pytest.raises(ServerUnavailable, match="restarted or replaced"):
+            await store.write(StoredPosition("shop", 1, b"2"))
+        assert (await store.read("shop")).document == b"1"
 
 
 async def test_restored_dump_publishes_exactly_the_unpublished_rows(
