@@ -99,15 +99,11 @@ class ReplicationSetup:
     def statements(self, role: str) -> list[str]:
         """Return the SQL for the privilege, the publication and the slot."""
         *statements, slot = replication_statements(self._config.source)
-        creation = [
-            "-- On Postgres 17 and later, add `failover => true` for a failover slot.",
-            slot,
-        ]
         if self._config.first_snapshot:
-            creation = ["-- The first `cdc run` creates the slot, with its snapshot."]
+            slot = "-- The first `cdc run` creates the slot, with its snapshot."
         return [
             *statements,
-            *creation,
+            slot,
             "-- The slot requires wal_level = logical, which takes a restart to set.",
             ensure_replication(role),
         ]

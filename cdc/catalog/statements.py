@@ -126,9 +126,13 @@ def set_publication(publication: str, option: str) -> str:
 
 
 def create_slot(slot: str, plugin: str) -> str:
-    """Return the statement for the slot."""
-    return statement(
-        "SELECT pg_catalog.pg_create_logical_replication_slot({}, {});", slot, plugin
+    """Return the statement for the slot: a failover slot on Postgres 17 and later."""
+    create = statement(
+        "PERFORM pg_catalog.pg_create_logical_replication_slot({}, {}", slot, plugin
+    )
+    return _block(
+        "BEGIN IF pg_catalog.current_setting('server_version_num')::int >= 170000"
+        f" THEN {create}, failover => true); ELSE {create}); END IF; END"
     )
 
 
@@ -168,6 +172,10 @@ def ensure_replication(role: str) -> str:
         {grant_replication(role, has_rds_role=False)}
     END IF;
 END"""
+    return _block(body)
+
+
+def _block(body: str) -> str:
     return f"DO {sql_literal(body)};" if "$" in body else f"DO $$ {body} $$;"
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -128,6 +129,7 @@ class Stage:
         async with await psycopg.AsyncConnection.connect(
             dsn or self.source.dsn, autocommit=True
         ) as connection:
-            for statement in statements.replace("then, separately:", "").split(";"):
+            text = statements.replace("then, separately:", "")
+            for statement in re.findall(r"(?s)(?:\$\$.*?\$\$|[^;])+", text):
                 if statement.strip():
                     await connection.execute(statement.encode())

@@ -54,6 +54,12 @@ async def test_the_statements_shown_are_enough_by_themselves(
 
     assert await stage.unmet(wanted) == []
     assert await init(stage.target, wanted) == []
+    # Servers before 17 have no such column, and no failover slots.
+    assert await stage.source.value(
+        "SELECT to_jsonb(s) ->> 'failover' IS DISTINCT FROM 'false'"
+        " FROM pg_replication_slots s WHERE slot_name = %s",
+        wanted.slot,
+    )
 
 
 async def test_a_table_that_exists_is_left_as_it_is(stage: Stage) -> None:

@@ -40,9 +40,8 @@ def test_the_publication_is_made_before_the_slot_and_names_are_quoted() -> None:
         ' "We.ird ""Sch"""."Out,box*"'
         " WITH (publish = 'insert', publish_via_partition_root = true);"
     )
-    assert slot == (
-        "SELECT pg_catalog.pg_create_logical_replication_slot('o''slot', 'pgoutput');"
-    )
+    create = "pg_catalog.pg_create_logical_replication_slot('o''slot', 'pgoutput'"
+    assert f"{create}, failover => true); ELSE PERFORM {create});" in slot
 
 
 def test_the_table_made_has_the_columns_that_it_is_said_to_have() -> None:

@@ -194,7 +194,6 @@ def test_init_print_shows_the_sql_and_asks_no_server(folder: Path) -> None:
     assert 'CREATE TABLE IF NOT EXISTS "app"."Out,box"' in create
     assert publication.startswith('CREATE PUBLICATION "orders"')
     assert "'walferry', 'pgoutput'" in slot
-    assert "add `failover => true`" in slot
 
 
 def test_check_says_it_on_stdout_alone_when_nobody_is_there(folder: Path) -> None:
