@@ -379,6 +379,8 @@ def without_transactional_id(settings: KafkaSettings, name: str) -> SinkDenied:
 
 def grant(settings: KafkaSettings, topic: str, *rights: str) -> str:
     """Return the command that gives us rights on a topic."""
+    if settings.delivery == "exactly_once" and "Write" in rights:
+        rights = (*dict.fromkeys((*rights, "Read")),)  # for the read-back
     return _allow(settings, rights, "--topic", topic)
 
 

@@ -163,6 +163,8 @@ async def test_a_topic_that_all_events_go_to_is_checked_before_anything_is_read(
     assert findings["kafka.topic"].status is Status.FAILURE
     assert "lacks Write" in findings["kafka.topic"].detail
     assert findings["kafka.topic"].remedy.startswith("kafka-acls.sh")
+    # Without it, the remedy would leave the topic with at-least-once delivery.
+    assert "--operation Read" in findings["kafka.topic"].remedy
 
 
 async def test_the_reason_is_told_at_any_moment_while_rights_are_asked_for_again(
