@@ -115,11 +115,13 @@ async def read_status(
         problems += [Problem(one.text, one.remedy) for one in alarms]
     async with reporting("the sink", problems, limit_s), remedies_of(sink):
         await _read_stored(sink, status)
+    obstacles: list[Problem] = []
     if status.parked is not None and status.state not in (*_LEADING, UNKNOWN):
-        async with reporting("Postgres or the sink", problems, limit_s):
+        async with reporting("Postgres or the sink", obstacles, limit_s):
             await probe.check_start(sink.positions)
     # The same error may come from a heartbeat and from our own query.
-    found = [*_process_problems(status), *problems]
+    processes = _process_problems(status, can_start=not obstacles)
+    found = [*processes, *problems, *obstacles]
     status.problems = list({one.reason: one for one in found}.values())
     return status
 
@@ -152,7 +154,7 @@ async def _read_stored(sink: Sink, status: RelayStatus) -> None:
         status.problems.append(Problem(reason, "list them with `cdc parked`"))
 
 
-def _process_problems(status: RelayStatus) -> Iterator[Problem]:
+def _process_problems(status: RelayStatus, *, can_start: bool) -> Iterator[Problem]:
     if status.processes is None:
         return
     is_healthy = True
@@ -167,10 +169,10 @@ def _process_problems(status: RelayStatus) -> Iterator[Problem]:
             continue
         is_healthy = False
     if is_healthy and status.state != State.STREAMING:
-        yield _not_streaming(status)
+        yield _not_streaming(status, can_start=can_start)
 
 
-def _not_streaming(status: RelayStatus) -> Problem:
+def _not_streaming(status: RelayStatus, *, can_start: bool) -> Problem:
     if status.holder:
         return Problem(
             f"{status.holder} holds the leader lock but is not streaming",
@@ -183,4 +185,6 @@ def _not_streaming(status: RelayStatus) -> Problem:
         return Problem(
             "no relay is running", "fix the cause of the last stop, then `cdc run`"
         )
+    if not can_start:
+        return Problem("no relay is running", "fix the problems below, then `cdc run`")
     return Problem("no relay is running", "start it with `cdc run`")

@@ -53,6 +53,7 @@ async def test_lost_slot_is_named_although_no_relay_saw_it(shop):
     status = await ask(shop, "status", code=UNHEALTHY)
 
     assert "cdc resnapshot" in status["problems"][-1]["remedy"]
+    assert "start it with" not in str(status["problems"])
 
 
 async def test_relay_that_waits_for_its_broker_is_not_reported_as_stopped(shop):
