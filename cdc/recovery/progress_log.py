@@ -20,13 +20,17 @@ class ProgressLog:
 
     def __init__(self) -> None:
         self._logged_at = time.monotonic()
+        self._counts: tuple[int, int] | None = None
 
     def __call__(self, progress: Progress) -> None:
         """Log it, unless that was done just now."""
         now = time.monotonic()
         if now - self._logged_at < _EVERY_S and progress.rows < progress.total:
             return
-        self._logged_at = now
+        counts = progress.rows, progress.published
+        if now - self._logged_at < _EVERY_S and counts == self._counts:
+            return
+        self._logged_at, self._counts = now, counts
         _log.info(
             "resnapshot",
             rows=progress.rows,
