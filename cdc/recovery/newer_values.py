@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Final
 from psycopg import sql
 
 from cdc.position.gaps import NO_END
-from cdc.source.snapshot_query import selected_rows
+from cdc.source.snapshot_query import in_a_gap, selected_rows
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
+    from collections.abc import Collection, Iterable, Mapping
 
     from cdc.outbox import Event
     from cdc.outcome import Entry
@@ -32,6 +32,9 @@ _FIRST_OVERLAPPING: Final = sql.SQL("""
 SELECT pg_catalog.min({xid}) FROM {table}
  WHERE seq >= (SELECT pg_catalog.min(seq) FROM {selected})
 """)
+_HAS_UPDATED: Final = sql.SQL(
+    "SELECT EXISTS (SELECT FROM {selected} AND {lacks_txid} AND {in_a_gap})"
+)
 
 
 class NewerValues:
@@ -68,6 +71,8 @@ class NewerValues:
         }
         # A transaction that was given up is not pending, although it may lie ahead.
         self._pending_from = "" if position.skipped else pending_from
+        # Nor is one that the publication omitted: accepting that gap moves no slot.
+        self._passed_below = (position.horizon or 0) if position.given_up else NO_END
         self._skipped = {one.position: one.key for one in skipped}
         self._skipped_keys = set(self._skipped.values())
         self._newest: dict[tuple[str, bytes | None], str] = {}
@@ -99,7 +104,8 @@ class NewerValues:
         gaps = [one for one in self._gaps if one.first <= xid < one.end]
         # Rows from before their table was covered may have committed at any position.
         was_passed = bool(gaps) and all(one.first for one in gaps)
-        if was_passed and known.count(("pending", topic, key)):
+        has_pending = known.count(("pending", topic, key))
+        if was_passed and xid < self._passed_below and has_pending:
             return True
         ends = [one.end for one in gaps]
         if self._horizon is not None and (xid >= self._horizon or not ends):
@@ -117,16 +123,30 @@ async def followed_by(
     config: RelayConfig,
     bounds: Bounds,
     position: Position,
+    *,
+    gaps: Mapping[int, tuple[Gap, ...]],
 ) -> int:
-    """Return a transaction id below which all rows are older than the selected ones."""
+    """Return a transaction id below which all rows are older than the selected ones.
+
+    It is 0 if one of them may be an old row that an UPDATE has given a new ``xmin``.
+    """
     selection = await snapshot.select(config.source, config.mapping, bounds)
     is_exact = [table.traits.is_sequenced for table in selection.tables] == [True]
     first = snapshot.xmin
     for table in selection.tables:
+        selected = selected_rows(table, selection)
+        query = _HAS_UPDATED.format(
+            selected=selected,
+            lacks_txid=sql.SQL("txid = '0'" if table.traits.is_sequenced else "true"),
+            in_a_gap=in_a_gap(table, gaps),
+        )
+        ((has_updated,),) = await connection.rows(query)
+        if has_updated:
+            return 0
         query = (_FIRST_OVERLAPPING if is_exact else _FIRST_XID).format(
             xid=table.traits.inserted_by,
             table=sql.Identifier(table.name.schema, table.name.name),
-            selected=selected_rows(table, selection),
+            selected=selected,
         )
         ((xid,),) = await connection.rows(query)
         first = first if xid is None else min(first, xid)

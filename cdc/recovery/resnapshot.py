@@ -352,8 +352,9 @@ async def _with_this_run(
         return ()
     if position.unfinished and position.unfinished.bounds != plan.bounds_given:
         return position.resnapshots  # the run id is on older rows, too
+    gaps = await unpublished_in(lease.connection, position, plan.tables)
     follows = await followed_by(
-        lease.connection, snapshot, run.config, plan.bounds, position
+        lease.connection, snapshot, run.config, plan.bounds, position, gaps=gaps
     )
     this = PastResnapshot(run.run_id, position.epoch, follows)
     return (*position.resnapshots, this)[-_MAX_REMEMBERED:]

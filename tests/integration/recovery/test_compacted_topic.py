@@ -108,6 +108,18 @@ async def test_gap_does_not_overwrite_a_later_resnapshot(shop, columns):
     assert await shop.values("older") == [before, newer]
 
 
+async def test_updated_row_without_txid_does_not_hide_a_newer_one(shop):
+    await shop.source.execute("ALTER TABLE outbox DROP txid, DROP seq")
+    old, newest = await shop.skip("k", "k")
+    await shop.source.drop_slot()
+    await shop.source.execute("UPDATE outbox SET type = type WHERE id = %s", old)
+    await shop.run("resnapshot --yes")
+
+    await shop.run("replay --unproven --yes")
+
+    assert await shop.values("k") == [old, newest]
+
+
 async def test_rows_before_since_overwrite_only_what_committed_before_them(shop):
     await shop.source.drop_slot()
     await shop.insert("k")
@@ -184,5 +196,25 @@ async def test_lost_parking_store_does_not_overwrite_unconfirmed_events(shop, so
     shop.settings["CDC_KAFKA__PARKED_TOPIC"] += ".new"
 
     await shop.run("replay --unproven --yes")
+
+    assert await shop.values("k") == [old, newest]
+
+
+async def test_unconfirmed_event_does_not_hide_a_row_outside_the_publication(shop):
+    shop.settings["CDC_KAFKA__CREATE_TOPICS"] = "false"
+    async with RelayProcess(shop.settings) as relay:
+        await relay.streaming()
+        await shop.source.insert_event(f"{shop.topic}.missing")  # holds the position
+        old = await shop.insert("k")
+        await shop.has(await shop.insert("last"))
+    alter = f"ALTER PUBLICATION {shop.source.publication}"
+    await shop.source.execute(f"{alter} DROP TABLE outbox")
+    newest = await shop.insert("k")
+    await shop.source.execute(f"{alter} ADD TABLE outbox")
+    await shop.topics.create(f"{shop.topic}.missing")
+    await shop.run(f"adopt --accept-gap {accepted_gap(await shop.run('run', 4))}")
+
+    await shop.run("replay --unproven --yes")
+    await shop.stream()
 
     assert await shop.values("k") == [old, newest]
