@@ -222,7 +222,7 @@ class Undelivered(CdcError):
     kind = "undelivered"
     section = "stopped-with-events-unacknowledged"
     exit_code = ExitCode.UNACKNOWLEDGED
-    hint = "nothing is lost: the slot still holds them, the next start sends them again"
+    hint = "nothing is lost: Postgres retains them, and the next start resends them"
 
 
 class SlotWaitExpired(CdcError):

@@ -372,7 +372,7 @@ class Relay:
             return SinkUncertain(f"the position was not stored within {grace_s:g} s")
         return Undelivered(
             f"stopped with {self.unacknowledged} events unacknowledged after"
-            f" {grace_s:g} s; the slot stays at {self._window.position}"
+            f" {grace_s:g} s; the position stays at {self._window.position}"
         )
 
     async def _carried(self) -> Exception | None:
