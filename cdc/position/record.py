@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from datetime import UTC, datetime
 from functools import cache
 from typing import Any, Final, NamedTuple, get_args, get_origin, get_type_hints
@@ -133,6 +133,7 @@ class Unfinished:
         began_at_ms: nothing was published under this run before.
         slot_at: where the slot begins that it has made; 0 while it has made none. A
             slot that stands there is ours to drop and make again.
+        had_other_bounds: an earlier attempt had, so the run id is on other rows, too.
 
     """
 
@@ -140,6 +141,12 @@ class Unfinished:
     bounds: Mapping[str, str]
     began_at_ms: int
     slot_at: Lsn = ZERO
+    had_other_bounds: bool = False
+
+    def resumed(self, bounds: Mapping[str, str]) -> Unfinished:
+        """Return the record of the next attempt, which has these bounds."""
+        had_others = self.had_other_bounds or bounds != self.bounds
+        return replace(self, bounds=bounds, had_other_bounds=had_others)
 
 
 class PastResnapshot(NamedTuple):

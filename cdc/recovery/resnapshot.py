@@ -281,9 +281,11 @@ class Resnapshot:
         """Return the position of a resnapshot under way, and what it says of that."""
         known, request = plan.position, self._request
         begun = known.unfinished or Unfinished(
-            run_id=run_id, bounds={}, began_at_ms=time.time_ns() // _NS_PER_MS
+            run_id=run_id,
+            bounds=plan.bounds_given,
+            began_at_ms=time.time_ns() // _NS_PER_MS,
         )
-        begun = replace(begun, bounds=plan.bounds_given)
+        begun = begun.resumed(plan.bounds_given)
         answered = dict.fromkeys((*known.recovered, request.answers))
         outage = known.outage
         if outage is None and plan.left_at_ms:
@@ -350,7 +352,8 @@ async def _with_this_run(
     covered = republished(position, left_out, next_xid=snapshot.xmax).covered
     if not run.store.log.skipped and not any(table.gaps for table in covered):
         return ()
-    if position.unfinished and position.unfinished.bounds != plan.bounds_given:
+    unfinished = position.unfinished
+    if unfinished and unfinished.resumed(plan.bounds_given).had_other_bounds:
         return position.resnapshots  # the run id is on older rows, too
     gaps = await unpublished_in(lease.connection, position, plan.tables)
     follows = await followed_by(

@@ -292,3 +292,11 @@ def test_only_a_switch_keeps_the_transaction_ids_of_earlier_epochs() -> None:
     assert parse(switched.document()) == switched
     assert switched.own_epochs == (1, 2)
     assert position(8, epoch=3, switch_epochs=(1, 2)).own_epochs == (3,)
+
+
+def test_resumed_resnapshot_remembers_that_its_bounds_have_changed():
+    first = Unfinished(run_id="run", bounds={"all": ""}, began_at_ms=1)
+    second = parse(position(8, unfinished=first.resumed({})).document()).unfinished
+
+    assert not first.resumed({"all": ""}).had_other_bounds
+    assert second.resumed({}).had_other_bounds
