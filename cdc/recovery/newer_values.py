@@ -27,6 +27,9 @@ if TYPE_CHECKING:
     from slots.postgres import Connection
 
 _XID: Final = (1 << 32) - 1
+_UNKNOWN: Final = 1
+"""For a record without a comparable transaction id; no real one is below 3."""
+
 _FIRST_XID: Final = sql.SQL("SELECT pg_catalog.min({xid}) FROM {selected}")
 _FIRST_OVERLAPPING: Final = sql.SQL("""
 SELECT pg_catalog.min({xid}) FROM {table}
@@ -80,13 +83,14 @@ class NewerValues:
     def note(self, topic: str, record: Record) -> None:
         """Take the next record of a topic."""
         known, headers, key = self._known, dict(record.headers), record.key
-        if self._horizon is not None:
-            known.set(("exists", topic, key), 1)
         if follows := self._resnapshots.get(headers.get("cdc.replay") or b""):
             known.set(("follows", topic, key), follows)
         xid = headers.get("cdc.xid") or b""
-        if self._gaps and record.position.startswith(self._epochs) and xid.isdigit():
+        is_streamed = record.position.startswith(self._epochs) and xid.isdigit()
+        if self._gaps and is_streamed:
             known.set(("last", topic, key), int(xid))
+        if self._horizon is not None:
+            known.set(("exists", topic, key), int(xid) if is_streamed else _UNKNOWN)
         if "" < self._pending_from <= record.position:
             known.set(("pending", topic, key), 1)
         if record.position and key in self._skipped_keys:
@@ -110,11 +114,17 @@ class NewerValues:
         ends = [one.end for one in gaps]
         if self._horizon is not None and (xid >= self._horizon or not ends):
             # Below the horizon it was published, and is only read for being updated.
-            return xid < self._horizon and bool(known.count(("exists", topic, key)))
+            # If its key's record is older, it is a new row with a copied txid instead.
+            newest = known.count(("exists", topic, key))
+            return xid < self._horizon and (newest == _UNKNOWN or _reaches(newest, xid))
         # A row in none of them was rewritten, or published: the last one decides.
         end = max(ends or [one.end for one in self._gaps], default=NO_END)
-        last = known.count(("last", topic, key))
-        return bool(last) and end != NO_END and (last - end) & _XID <= _XID // 2
+        return end != NO_END and _reaches(known.count(("last", topic, key)), end)
+
+
+def _reaches(record_xid: int, xid: int) -> bool:
+    """Tell whether a record, 0 for none, is from this transaction or a later one."""
+    return bool(record_xid) and (record_xid - xid) & _XID <= _XID // 2
 
 
 async def followed_by(

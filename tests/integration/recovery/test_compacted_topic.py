@@ -218,3 +218,20 @@ async def test_unconfirmed_event_does_not_hide_a_row_outside_the_publication(sho
     await shop.stream()
 
     assert await shop.values("k") == [old, newest]
+
+
+async def test_resnapshot_publishes_a_row_with_a_copied_txid(shop):
+    (old,) = await shop.stream("k")
+    staged = await shop.source.value("SELECT pg_current_xact_id()::text")
+    await shop.prune(*await shop.stream("other"))
+    await shop.source.drop_slot()
+    newest = await shop.source.value(
+        "INSERT INTO outbox (aggregatetype, aggregateid, type, txid)"
+        " VALUES (%s, 'k', 't', %s::xid8) RETURNING id::text",
+        shop.topic,
+        staged,
+    )
+
+    await shop.run("resnapshot --yes")
+
+    assert await shop.values("k") == [old, newest]

@@ -161,7 +161,7 @@ def test_resnapshot_omits_only_old_rows_that_are_published_or_superseded(known):
     newer.note("t", *Topic("9").held)
 
     omitted = [xid for xid in (3, 5, 8, 11, 12) if newer.supersede(event("1"), xid)]
-    assert omitted == [3, 5, 11]
+    assert omitted == [3, 5]
     assert not newer.supersede(event("1", key=b"other"), 5)
 
 
