@@ -116,12 +116,17 @@ class Retention:
 
 
 def judge(
-    row: Row, rows: Sequence[Row], copies: Sequence[Copy], retention: Retention
+    row: Row,
+    rows: Sequence[Row],
+    copies: Sequence[Copy],
+    retention: Retention,
+    own_since: str = "",
 ) -> tuple[Verdict, Sequence[Copy]]:
     """Return a row's verdict, apart from order, and the records that it rests on.
 
     ``rows`` and ``copies`` are all those with its id. Unless that is a UUID, they may
-    belong to another table or relay.
+    belong to another table or relay. Before the position ``own_since`` they may be from
+    another history, too: a lossy failover reissues transaction ids along with numbers.
     """
     if len(copies) == 1 and copies[0][:3] == row[:3]:
         return Verdict.VERIFIED, copies
@@ -134,7 +139,8 @@ def judge(
         and all(one[:3] != other[:3] for other in rows)
     ]
     bare = [one for one in strays if one[1:3] == (row.content, NO_HEADERS)]
-    if altered := [one for one in strays if one.xid == row.xid and one not in bare]:
+    own = [one for one in strays if is_unique or (one.position or "") >= own_since]
+    if altered := [one for one in own if one.xid == row.xid and one not in bare]:
         return Verdict.DIFFERENT, altered
     if matches or bare:
         streamed = [one for one in matches + bare if one.position]

@@ -23,6 +23,7 @@ from cdc.audit.compare import (
 from cdc.audit.files import replay_command
 from cdc.audit.report import Finding
 from cdc.audit.rows import RowReader
+from cdc.outbox.event_position import transaction_of
 from cdc.position import read_back_from_ms
 from cdc.source.snapshot import open_snapshot
 from slots.postgres import connect
@@ -71,6 +72,7 @@ class Reconciliation:
         self._topics: dict[int, str] = {}
         self._retention = {-1: Retention()}  # -1 is the topic of unmappable rows
         self._suspect_topics: set[int] = set()
+        self._own_since = ""
         # Timestamps from a column say nothing about when a record was stored.
         self._trusts_timestamps = not config.mapping.columns.timestamp
 
@@ -79,6 +81,8 @@ class Reconciliation:
     ) -> None:
         """Audit the rows inside the bounds."""
         ledger = self._ledger
+        if outcomes.position:
+            self._own_since = transaction_of(min(outcomes.position.own_epochs), 0)
         await self._read_rows(outcomes, bounds)
         starts = self._starts(outcomes, bounds)
         await self._read_records(reader, starts)
@@ -163,7 +167,7 @@ class Reconciliation:
                 await asyncio.sleep(0)  # lets Ctrl-C through
             for row in rows:
                 retention = self._retention[row.topic]
-                verdict, evidence = judge(row, rows, copies, retention)
+                verdict, evidence = judge(row, rows, copies, retention, self._own_since)
                 counts[Verdict.VERIFIED] -= 1
                 first = ledger.may_be_reordered(row.stream) and first_copy(
                     row, evidence

@@ -12,7 +12,8 @@ import pytest
 from tests.system.scenario import SETTINGS, Scenario
 from tests.system.steps import STEPS
 
-SCENARIOS = [Scenario.draw(seed) for seed in (*range(12), 17, 19, 27, 28, 33, 45, 302)]
+SEEDS = (*range(12), 17, 19, 27, 28, 33, 45, 302, 50198)
+SCENARIOS = [Scenario.draw(seed) for seed in SEEDS]
 
 
 @pytest.mark.faults

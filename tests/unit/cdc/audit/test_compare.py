@@ -40,6 +40,18 @@ def test_verdict(row, copies, verdict):
     assert judge(row, [row], copies, Retention())[0] == verdict
 
 
+@pytest.mark.parametrize(
+    ("row", "own_since", "verdict"),
+    [(SERIAL, "B", "verified"), (SERIAL, "A", "different"), (ROW, "B", "different")],
+)
+def test_lost_event_with_a_reissued_id_and_transaction_is_another_event(
+    row, own_since, verdict
+):
+    copies = [COPY._replace(content=11), COPY._replace(position="C")]
+
+    assert judge(row, [row], copies, Retention(), own_since)[0] == verdict
+
+
 def test_record_of_another_table_with_the_same_id_hides_no_loss():
     other = SERIAL._replace(content=11, table=1)
     assert judge(other, [SERIAL, other], [COPY], Retention())[0] == "missing"
