@@ -69,7 +69,7 @@ async def test_tables_are_created_where_the_role_may(database, topic, setup, sch
     created = await store(database, topic)
 
     assert created == [
-        f"table {schema.format(topic)}.walferry_{name}"
+        f"table {schema.format(topic)}.walferry_{name} created"
         for name in ("position", "parked")
     ]
     assert await stored(database, topic) == (STORED, PARKED)
