@@ -16,6 +16,7 @@ from contextlib import ExitStack, chdir
 from pathlib import Path
 
 import psycopg
+from psycopg.conninfo import make_conninfo
 
 from cdc.local import LocalKafka, LocalPostgres, LocalRabbitmq
 from tests.servers.kafka import Topics
@@ -29,6 +30,22 @@ INSERT = (
 IS_CONFIRMED = (
     "SELECT confirmed_flush_lsn > %s FROM pg_replication_slots WHERE slot_name = %s"
 )
+ILLEGAL = "order" * 52  # too long for a topic, and for a routing key
+POLLING = {
+    "CDC_NAME": "polled",
+    "CDC_SOURCE": "polling",
+    "CDC_SINK": "jsonl",
+    "CDC_JSONL__PATH": "polled.jsonl",
+}
+CHUNKING = {
+    "CDC_NAME": "chunked",
+    "CDC_SLOT__NAME": "chunked",
+    "CDC_SINK": "kafka",
+    "CDC_KAFKA__MAX_REQUEST_BYTES": "16384",
+    "CDC_KAFKA__STATE_TOPIC": "chunked.positions",
+    "CDC_KAFKA__PARKED_TOPIC": "chunked.parked",
+}
+LARGE = json.dumps(list(range(4000)))
 CUSTOM_SINK = """
 import asyncio
 class Sink:
@@ -54,7 +71,7 @@ def relay(sink, env, *, parks):
     queue = ["--queue", "orders"] if sink == "rabbitmq" else []
     python("-m", "cdc.cli", "init", "--yes", *queue, env=env)
     with psycopg.connect(env["CDC_POSTGRES__DSN"]) as database:
-        for row in [("order", "1"), *[("order eu", "2"), ("order", "2")] * parks]:
+        for row in [("order", "1"), *[(ILLEGAL, "2"), ("order", "2")] * parks]:
             database.execute(INSERT, row)
         (lsn,) = database.execute("SELECT pg_current_wal_insert_lsn()").fetchone()
         database.commit()
@@ -78,8 +95,8 @@ def relay(sink, env, *, parks):
     return json.loads(python("-m", "cdc.cli", "parked", "list", "--json", env=env))
 
 
-async def compacted(servers):
-    async with Topics(servers, "walferry.") as topics:
+async def compacted(servers, prefix="walferry."):
+    async with Topics(servers, prefix) as topics:
         return {
             name: {
                 one.key.decode(): one.value and one.value.decode()
@@ -87,6 +104,64 @@ async def compacted(servers):
             }
             for name in await topics.names()
         }
+
+
+def run_until(env, is_done):
+    with subprocess.Popen([sys.executable, "-m", "cdc.cli", "run"], env=env) as run:
+        try:
+            asyncio.run(eventually(is_done, 120, what="the relay has finished"))
+        finally:
+            run.terminate()
+
+
+def listed(env, *options):
+    command = ("-m", "cdc.cli", "parked", "list", "--json", *options)
+    return json.loads(python(*command, env=env))
+
+
+def polling_relay(env):
+    """Let a polling relay publish, skip and discard; then audit incrementally."""
+    env = env | POLLING | {"CDC_ON_REFUSED": "skip"}
+    python("-m", "cdc.cli", "init", "--yes", env=env)
+    with psycopg.connect(env["CDC_POSTGRES__DSN"]) as database:
+        for row in [("order", "1"), ("order eu", "2"), ("order us", "3")]:
+            database.execute(INSERT, row)
+    run_until(env, lambda: len(listed(env, "--skipped")) == 2)
+    first = listed(env, "--skipped")[0]["position"]
+    python("-m", "cdc.cli", "parked", "discard", "--skipped", first, "--yes", env=env)
+    run_until(env, lambda: len(listed(env, "--skipped")) == 1)
+    python("-m", "cdc.cli", "audit", "--state", "polled.audit", env=env)
+    return {
+        "skipped": listed(env, "--skipped"),
+        "discarded": first,
+        "files": files("polled.*"),
+    }
+
+
+def chunking_relay(env):
+    """Park an event that is larger than a Kafka record may be."""
+    env = env | CHUNKING | {"CDC_ON_REFUSED": "park"}
+    python("-m", "cdc.cli", "init", "--yes", env=env)
+    with psycopg.connect(env["CDC_POSTGRES__DSN"]) as database:
+        database.execute(INSERT.replace("""'["café"]'""", "%s"), ["order", "4", LARGE])
+    run_until(env, lambda: listed(env))
+    return {
+        "parked": listed(env),
+        "topics": asyncio.run(
+            compacted(env["CDC_KAFKA__BOOTSTRAP_SERVERS"], "chunked.")
+        ),
+    }
+
+
+def files(pattern):
+    return {one.name: one.read_text("utf-8") for one in sorted(Path().glob(pattern))}
+
+
+def dump(dsn):
+    text = subprocess.check_output(
+        ["pg_dump", "--inserts", "--no-owner", dsn], text=True
+    )
+    return re.sub(r"(?m)^((--|\\|SET |SELECT pg_catalog.set_config).*)?\n", "", text)
 
 
 def capture(checkout, folder, stack):
@@ -110,23 +185,22 @@ def capture(checkout, folder, stack):
         "parked": parked,
         "topics": asyncio.run(compacted(kafka.bootstrap_servers)),
     }
-    stored["files"] = {
-        one.name: one.read_text("utf-8") for one in sorted(Path().glob("events.*"))
-    }
+    stored["files"] = files("events.*")
     if is_complete:
         env["CDC_RABBITMQ__URL"] = stack.enter_context(LocalRabbitmq()).url
         parked["rabbitmq"] = relay("rabbitmq", env, parks=True)
         stored["stream"] = json.loads(
             python(HERE / "library.py", postgres.dsn(), env=env)
         )
-    dump = subprocess.check_output(
-        ["pg_dump", "--inserts", "--no-owner", postgres.dsn()], text=True
-    )
     folder.mkdir(exist_ok=True)
-    (folder / "database.sql").write_text(
-        re.sub(r"(?m)^((--|\\|SET |SELECT pg_catalog.set_config).*)?\n", "", dump),
-        "utf-8",
-    )
+    (folder / "database.sql").write_text(dump(postgres.dsn()), "utf-8")
+    if "CDC_SOURCE" in python("-m", "cdc.cli", "config", env=env):
+        with psycopg.connect(postgres.dsn(), autocommit=True) as admin:
+            admin.execute("CREATE DATABASE polled")
+        env["CDC_POSTGRES__DSN"] = make_conninfo(postgres.dsn(), dbname="polled")
+        stored["polling"] = polling_relay(env)
+        (folder / "polling.sql").write_text(dump(env["CDC_POSTGRES__DSN"]), "utf-8")
+        stored["chunked"] = chunking_relay(env)
     (folder / "stored.json").write_text(json.dumps(stored, indent=1) + "\n")
     (folder / "surface.txt").write_text(python(HERE / "surface.py", env=env))
 

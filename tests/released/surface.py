@@ -15,6 +15,8 @@ from cdc.settings import Settings
 
 MODULES = (
     *("cdc.check_result", "cdc.errors", "cdc.finding", "cdc.outbox", "cdc.sinks"),
+    *("cdc.debezium", "cdc.local", "cdc.settings", "cdc.testing.contract"),
+    *("walferry.alembic", "walferry.asgi"),
     *("cdc.testing", "walferry", "walferry.celery", "walferry.dramatiq"),
     *("walferry.inbox", "walferry.inbox.offsets", "walferry.sqlalchemy"),
     "walferry.testing",

@@ -9,12 +9,15 @@ from aiokafka import AIOKafkaProducer
 
 from cdc.app.row_checks import RowChecks
 from cdc.app.wiring import mapping_of, sink_of
+from cdc.audit.files import audited_horizon
 from cdc.outbox.event_position import EventPosition
 from cdc.parking.log import ParkedLog, event_in
+from cdc.parking.store import ParkingStore
 from cdc.position import parse
 from cdc.settings.loading import validated
 from cdc.sinks.rabbitmq.finished import finished_message
 from tests.relays.process import RelayProcess
+from tests.released.capture import LARGE, POLLING
 from tests.released.library import PARTITION, record, stream_numbering
 from walferry import Inbox, emit
 from walferry.inbox.offsets import OffsetInbox
@@ -27,6 +30,7 @@ STORED = {
     for file in sorted(FOLDER.glob("*/stored.json"))
 }
 COMPLETE = [name for name in STORED if "stream" in STORED[name]]
+WITH_POLLING = [name for name in STORED if "polling" in STORED[name]]
 SINKS = ["jsonl", "kafka", "rabbitmq"]
 
 
@@ -46,12 +50,19 @@ async def settings(sink, stored, project, topics, topic, kafka):
         "CDC_NAME": sink,
         "CDC_SINK": sink,
         "CDC_OUTBOX__TOPIC": "orders",
+        "CDC_RABBITMQ__ROUTING_KEY": "orders",
         "CDC_RABBITMQ__URL": "amqp://127.0.0.1:1",  # only its tables are read
         "CDC_KAFKA__BOOTSTRAP_SERVERS": kafka.bootstrap_servers,
         "CDC_KAFKA__STATE_TOPIC": f"{topic}.walferry.positions",
         "CDC_KAFKA__PARKED_TOPIC": f"{topic}.walferry.parked",
     }
-    for name, records in stored["topics"].items() if sink == "kafka" else ():
+    if sink == "kafka":
+        await restore_topics(stored["topics"], topics, topic, kafka)
+    return validated(project.settings)
+
+
+async def restore_topics(stored, topics, topic, kafka):
+    for name, records in stored.items():
         await topics.create(f"{topic}.{name}", partitions=1)
         await topics.configure(f"{topic}.{name}", cleanup_policy="compact")
         async with AIOKafkaProducer(
@@ -61,7 +72,6 @@ async def settings(sink, stored, project, topics, topic, kafka):
                 await writer.send_and_wait(
                     f"{topic}.{name}", value and value.encode(), key.encode()
                 )
-    return validated(project.settings)
 
 
 def assert_kept(old, new):
@@ -155,3 +165,93 @@ async def test_task_row_is_still_a_message(settings):
 @pytest.mark.parametrize("release", COMPLETE)
 async def test_stream_numbering_is_unchanged(release):
     assert await stream_numbering() == STORED[release]["stream"]
+
+
+@pytest.fixture
+async def polled(release, project, tmp_path):
+    """Restore the tables and files of a release's polling relay."""
+    await project.sql((FOLDER / release / "polling.sql").read_text("utf-8"))
+    for name, text in STORED[release]["polling"]["files"].items():
+        (tmp_path / name).write_text(text, "utf-8")
+    project.settings |= POLLING
+    return STORED[release]["polling"]
+
+
+@pytest.mark.usefixtures("polled")
+@pytest.mark.parametrize("release", WITH_POLLING)
+async def test_polling_position_keeps_every_field(project):
+    async with sink_of(validated(project.settings)).positions as positions:
+        found = await positions.read("polled")
+
+    old = json.loads(found.document)
+    assert old["version"] == 2
+    assert_kept(old, json.loads(parse(found.document).document()))
+
+
+@pytest.mark.parametrize("release", WITH_POLLING)
+async def test_skip_and_discard_records_are_intact(polled, project):
+    listed = json.loads(await project.cdc("parked", "list", "--skipped", "--json"))
+    sink = sink_of(validated(project.settings))
+    async with ParkingStore(sink, "polled") as store:
+        settled = store.log.settled
+
+    for old, new in zip(polled["skipped"], listed, strict=True):
+        assert_kept(old, new)
+    assert [*settled] == [polled["discarded"]]
+    assert settled[polled["discarded"]].outcome == "discarded"
+
+
+@pytest.mark.parametrize("release", WITH_POLLING)
+async def test_audit_state_still_bounds_an_incremental_audit(polled, tmp_path):
+    files = polled["files"]
+    stored = json.loads(files["polled.jsonl.position"])["polled"]["position"]
+    position = parse(json.dumps(stored).encode())
+
+    horizon = audited_horizon(tmp_path / "polled.audit", position)
+
+    assert horizon == json.loads(files["polled.audit"])["horizon"]
+
+
+@pytest.mark.usefixtures("polled")
+@pytest.mark.parametrize("release", WITH_POLLING)
+async def test_poll_table_and_order_columns_are_continued(project, tmp_path):
+    project.settings |= {"CDC_NAME": "next", "CDC_JSONL__PATH": "next.jsonl"}
+    query = "SELECT * FROM walferry_poll WHERE name = 'polled'"
+    with psycopg.connect(project.source.dsn) as connection:
+        before = connection.execute(query).fetchall()
+    await project.cdc("init", "--yes")
+    await project.sql("DELETE FROM outbox")
+    with psycopg.connect(project.source.dsn) as connection:
+        emit(connection, "order", "1", "Placed", ["café"])
+
+    async with RelayProcess(project.settings) as relay:
+        await relay.shows("walferry_events_published_total", 1)
+
+    with psycopg.connect(project.source.dsn) as connection:
+        assert connection.execute("SELECT seq FROM outbox").fetchall() == [(4,)]
+        assert connection.execute(query).fetchall() == before != []
+    assert len((tmp_path / "next.jsonl").read_bytes().splitlines()) == 1
+
+
+@pytest.mark.parametrize("release", WITH_POLLING)
+async def test_chunked_parked_event_is_intact(release, project, topics, topic, kafka):
+    chunked = STORED[release]["chunked"]
+    await restore_topics(chunked["topics"], topics, topic, kafka)
+    project.settings |= {
+        "CDC_NAME": "chunked",
+        "CDC_SINK": "kafka",
+        "CDC_KAFKA__BOOTSTRAP_SERVERS": kafka.bootstrap_servers,
+        "CDC_KAFKA__STATE_TOPIC": f"{topic}.chunked.positions",
+        "CDC_KAFKA__PARKED_TOPIC": f"{topic}.chunked.parked",
+    }
+    settings = validated(project.settings)
+
+    async with sink_of(settings).parking as place:
+        documents = {
+            key: value async for piece in place.read() for key, value in piece.records
+        }
+
+    (old,) = chunked["parked"]
+    document = documents[f"chunked#{old['position']}"]
+    event = event_in(document, mapping_of(settings), now_ms=0)
+    assert (event.event_id, event.value.decode()) == (old["id"], LARGE)
