@@ -2,7 +2,7 @@
 # .venv (`make clean` first, where there is one).
 PYTHON ?= python3
 BIN := .venv/bin
-INPUTS := pyproject.toml constraints.txt hatch_build.py $(wildcard cdc/outbox/_*.[ch] cdc/source/_*.c cdc/sinks/*/_*.c)
+INPUTS := pyproject.toml constraints.txt hatch_build.py $(wildcard cdc/outbox/_*.[ch] cdc/sources/*/_*.c cdc/sinks/*/_*.c)
 # Tests wait for servers more than for a processor: several at a time, each worker with
 # servers of its own. ARGS="-n 0" runs them one after another, for --pdb and -s.
 WORKERS := -p xdist -n 3 --dist worksteal

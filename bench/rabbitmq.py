@@ -20,7 +20,7 @@ from bench.rabbitmq_relays import relays
 from bench.race import RaceFailed
 from bench.table import Table, around
 from cdc.local import LocalRabbitmq
-from cdc.settings.rabbitmq import RabbitmqSettings
+from cdc.sinks.rabbitmq.settings import RabbitmqSettings
 from cdc.sinks.rabbitmq.sink import RabbitmqSink
 from cdc.testing import MemoryPositions
 

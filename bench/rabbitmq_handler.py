@@ -17,7 +17,7 @@ import uvloop
 from pydantic import SecretStr
 
 from cdc.outbox import Event, batch_of
-from cdc.settings.rabbitmq import RabbitmqSettings
+from cdc.sinks.rabbitmq.settings import RabbitmqSettings
 from cdc.sinks.rabbitmq.sink import RabbitmqSink
 from cdc.testing import MemoryPositions
 

@@ -17,7 +17,7 @@ from bench.source import Source
 from bench.table import Table
 from bench.walferry import cdc
 from cdc.errors import RequirementMissing
-from cdc.settings.rabbitmq_address import parse_url
+from cdc.sinks.rabbitmq.address import parse_url
 from cdc.sinks.rabbitmq.connection import connect
 
 if TYPE_CHECKING:

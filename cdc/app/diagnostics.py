@@ -5,8 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from cdc.app.sources import source_of
-from cdc.app.wiring import relay_of, sink_of
 from cdc.audit.compare import Verdict
 from cdc.audit.files import audited_horizon, save_state
 from cdc.audit.ledger import open_ledger
@@ -15,22 +13,24 @@ from cdc.audit.report import Report
 from cdc.audit.status import read_status
 from cdc.audit.trace import Trace
 from cdc.errors import OperatorNeeded, RequirementMissing
-from cdc.outcome import load_outcomes
+from cdc.parking.load import load_outcomes
 from cdc.recovery.replay import horizon_since
 from cdc.sinks import remedies_of
-from cdc.source.bounds import Bounds
+from cdc.sources.registry import source_of
+from cdc.table.snapshot.bounds import Bounds
+from cdc.wiring import relay_of, sink_of
 from slots.lsn import Lsn
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from cdc.audit.probe import SourceProbe
     from cdc.audit.status import RelayStatus
     from cdc.audit.trace import TraceRequest
     from cdc.position import Position
+    from cdc.relay.source_probe import SourceProbe
     from cdc.settings import Settings
-    from cdc.source.bounds import Since
+    from cdc.table.snapshot.bounds import Since
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

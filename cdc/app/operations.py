@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from cdc.app.sources import source_of
-from cdc.app.wiring import relay_of, retention_of, sink_of
 from cdc.errors import OperatorNeeded, RequirementMissing
-from cdc.outcome import load_outcomes
+from cdc.parking.load import load_outcomes
 from cdc.parking.log import DETAILED
-from cdc.recovery.history_check import PROVES_ITSELF
 from cdc.retention import prune
 from cdc.retention.prune import require_same_server
+from cdc.sources.registry import source_of
+from cdc.sources.slot.history_check import PROVES_ITSELF
+from cdc.wiring import relay_of, retention_of, sink_of
 from slots.postgres import connect
 
 if TYPE_CHECKING:

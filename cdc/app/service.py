@@ -11,29 +11,29 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from cdc.app.automatic_resnapshot import automatic_request
 from cdc.app.logs import is_console
-from cdc.app.operator_report import screen
 from cdc.app.progress import Progress, RecentProgress
-from cdc.app.sources import source_of
 from cdc.app.status_page import relay_page
-from cdc.app.wiring import relay_of, retention_of, sink_of
 from cdc.audit.heartbeat import send_heartbeats
 from cdc.errors import ExitCode, FirstStart
 from cdc.metrics import RelayMetrics
 from cdc.outbox import IS_COMPILED
-from cdc.outcome import Outcomes
 from cdc.parking.delivery import Parking
+from cdc.parking.outcomes import Outcomes
 from cdc.position import SourceMismatch
 from cdc.recovery.progress_log import ProgressLog
-from cdc.recovery.resnapshot import Resnapshot
 from cdc.relay.monitoring import Monitoring, SourceWatch
 from cdc.relay.retry import RetryPolicy
 from cdc.relay.supervisor import Supervisor
 from cdc.relay_states import OPERATOR, State
 from cdc.retention import Pruning
 from cdc.settings.redacted import secrets_of
-from cdc.source.stream import without_standby
+from cdc.sources.registry import source_of
+from cdc.sources.slot.automatic_resnapshot import automatic_request
+from cdc.sources.slot.operator_report import screen
+from cdc.sources.slot.resnapshot import Resnapshot
+from cdc.sources.slot.stream import without_standby
+from cdc.wiring import relay_of, retention_of, sink_of
 from slots.endpoint import Endpoint
 from slots.notify import AlarmLog, Webhook
 from slots.postgres import address

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from cdc.app.console import show_fine
-from cdc.app.operator_report import facts
 from cdc.relay_states import OPERATOR, State
+from cdc.sources.slot.operator_report import facts
 from slots.errors import runbook
 from slots.page import (
     Advice,

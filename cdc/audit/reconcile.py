@@ -25,7 +25,7 @@ from cdc.audit.report import Finding
 from cdc.audit.rows import RowReader
 from cdc.outbox.event_position import transaction_of
 from cdc.position import read_back_from_ms
-from cdc.source.snapshot import open_snapshot
+from cdc.table.snapshot.reader import open_snapshot
 from slots.postgres import connect
 
 if TYPE_CHECKING:
@@ -34,10 +34,10 @@ if TYPE_CHECKING:
     from cdc.audit.compare import Copy, Row
     from cdc.audit.ledger import Ledger
     from cdc.audit.report import Report
-    from cdc.outcome import Outcomes
+    from cdc.parking.outcomes import Outcomes
     from cdc.relay.leadership import RelayConfig
     from cdc.sinks import RecordReader
-    from cdc.source.bounds import Bounds
+    from cdc.table.snapshot.bounds import Bounds
 
 _PROGRESS_IDS: Final = 10_000
 _LISTED_COPIES: Final = 10

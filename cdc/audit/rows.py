@@ -8,20 +8,20 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from psycopg import sql
 
 from cdc.audit.compare import Verdict
-from cdc.catalog.row_transactions import COMMIT_TIME, ROW_XID
 from cdc.errors import MappingError
-from cdc.outcome import Outcome
+from cdc.parking.entry import Outcome
 from cdc.retention import unpublished_in
-from cdc.source.row_cursor import pieces
-from cdc.source.snapshot_query import in_a_gap, selected_rows
+from cdc.table.catalog.row_transactions import COMMIT_TIME, ROW_XID
+from cdc.table.snapshot.query import in_a_gap, selected_rows
+from cdc.table.snapshot.row_cursor import pieces
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
     from cdc.outbox import Event, EventMapping, RowMapper
-    from cdc.outcome import Outcomes
-    from cdc.source.row_cursor import Values
-    from cdc.source.snapshot_query import OutboxTable, Selection
+    from cdc.parking.outcomes import Outcomes
+    from cdc.table.snapshot.query import OutboxTable, Selection
+    from cdc.table.snapshot.row_cursor import Values
     from slots.postgres import Connection
 
 _ALL: Final = sql.SQL("")

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from cdc.audit.report import SCHEMA_VERSION
 from cdc.audit.status import UNKNOWN
 from cdc.outbox.json_values import as_json
-from cdc.outcome import Outcome
+from cdc.parking.entry import Outcome
 from cdc.relay_states import State
 from slots.state.limits import show_bytes, show_seconds
 from slots.text import shell_command

@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from cdc.audit.heartbeat import INTERVAL_S, STALE_S, read_heartbeats
-from cdc.audit.probe import Lag
 from cdc.audit.problems import Problem, reporting
 from cdc.parking.store import ParkingStore
 from cdc.relay.leadership import stored_position
 from cdc.relay.lock import lock_holder
+from cdc.relay.source_probe import Lag
 from cdc.relay_states import State
 from cdc.sinks import remedies_of
 from slots.postgres import connect
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from cdc.audit.heartbeat import Heartbeat
-    from cdc.audit.probe import SourceProbe
     from cdc.position import Position
     from cdc.position.record import LastStop
     from cdc.relay.leadership import RelayConfig
     from cdc.relay.lock import LockHolder
+    from cdc.relay.source_probe import SourceProbe
     from cdc.sinks import Sink
     from slots.postgres import Connection
     from slots.state import Limits

@@ -17,14 +17,16 @@ from cdc.audit.problems import Problem, reporting
 from cdc.audit.report import MEANINGS
 from cdc.audit.rows import RowReader
 from cdc.audit.search import Search, Start
-from cdc.catalog.row_transactions import ROW_XID
 from cdc.errors import SettingsError
 from cdc.outbox.times import time_text
-from cdc.outcome import Outcome, Outcomes, is_unique, load_outcomes
+from cdc.parking.entry import Outcome
+from cdc.parking.load import load_outcomes
 from cdc.parking.log import ParkedLog
+from cdc.parking.outcomes import Outcomes, is_unique
 from cdc.sinks import remedies_of
-from cdc.source.bounds import Bounds
-from cdc.source.snapshot import open_snapshot
+from cdc.table.catalog.row_transactions import ROW_XID
+from cdc.table.snapshot.bounds import Bounds
+from cdc.table.snapshot.reader import open_snapshot
 from slots.errors import ServerRefused
 from slots.postgres import connect
 
@@ -32,12 +34,12 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from cdc.audit.inboxes import ConsumerState
-    from cdc.audit.probe import SourceProbe
     from cdc.audit.rows import TableRow
     from cdc.audit.search import Scan
     from cdc.relay.leadership import RelayConfig
+    from cdc.relay.source_probe import SourceProbe
     from cdc.sinks import Record, RecordReader, Sink
-    from cdc.source.snapshot_query import OutboxTable
+    from cdc.table.snapshot.query import OutboxTable
     from slots.postgres import Connection, Target
 
 NOT_FOUND: Final = "not_found"

@@ -14,8 +14,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from cdc.debezium import Translation
     from cdc.settings.loading import Given
+    from cdc.setup.debezium import Translation
 
 
 def import_connector(
@@ -28,7 +28,7 @@ def import_connector(
     err: bool,
 ) -> dict[str, Any]:
     """Print what becomes of each of a connector's options; return the settings."""
-    from cdc.debezium import ConverterUnknown, Unsupported, translate
+    from cdc.setup.debezium import ConverterUnknown, Unsupported, translate
     from slots.settings_files import BadSettingsFile, read_text
 
     try:
@@ -63,9 +63,9 @@ async def _with_catalog(
     translate: Callable[..., Translation], given: Given
 ) -> Translation:
     """Translate once to find the server, and again with its tables and their types."""
-    from cdc.app.wiring import target_of
-    from cdc.debezium import read_catalog
     from cdc.settings.loading import DSN, validated
+    from cdc.setup.debezium import read_catalog
+    from cdc.wiring import target_of
     from slots.postgres import connect
 
     target = target_of(validated(translate().settings | given.values))

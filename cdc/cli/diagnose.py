@@ -22,7 +22,7 @@ from slots.program import echo
 
 if TYPE_CHECKING:
     from cdc.audit.report import Report
-    from cdc.source.bounds import Since
+    from cdc.table.snapshot.bounds import Since
 
 commands = typer.Typer()
 
@@ -108,8 +108,8 @@ def audit(
     Compares the outbox with the sink's contents. Read-only; the relay may keep running.
     """
     from cdc.app.diagnostics import AuditRequest, audit_outbox
-    from cdc.app.wiring import relay_name
     from cdc.audit.files import require_writable
+    from cdc.wiring import relay_name
 
     prints_metrics = metrics == _STDOUT
     if prints_metrics and as_json:
@@ -255,7 +255,7 @@ def _since(text: str | None) -> Since | None:
     import re
     from datetime import UTC, datetime, timedelta
 
-    from cdc.source.bounds import Since, parse_since
+    from cdc.table.snapshot.bounds import Since, parse_since
 
     if text is None:
         return None

@@ -125,8 +125,8 @@ def init(
 
 
 def _from_table(name: str, given: Given, *, may_ask: bool) -> dict[str, Any]:
-    from cdc.app.existing_table import find_table, settings_for
     from cdc.settings.loading import validated
+    from cdc.setup.existing_table import find_table, settings_for
 
     settings = validated(given.values)
     table = run_to_end(find_table(settings, name))
@@ -138,9 +138,9 @@ def _from_table(name: str, given: Given, *, may_ask: bool) -> dict[str, Any]:
 def _print_sql(
     settings: Settings, new: dict[str, Any], *, upgrade: bool, only_upgrade: bool
 ) -> None:
-    from cdc.app.setup import init_statements, upgrade_outbox
-    from cdc.catalog.statements import comment
     from cdc.settings.writing import as_toml
+    from cdc.setup.init import init_statements, upgrade_outbox
+    from cdc.table.catalog.statements import comment
 
     statements = [comment(line) for line in as_toml(new).splitlines() if line]
     if upgrade:
@@ -156,8 +156,8 @@ def _save(
     settings: Settings, given: Given, new: dict[str, Any], *, upgrade: bool, yes: bool
 ) -> None:
     """Show what is about to happen, get it confirmed, and save any new settings."""
-    from cdc.app.wiring import target_of
     from cdc.settings.writing import add_to_file, as_toml
+    from cdc.wiring import target_of
     from slots.postgres import address
 
     what = (
@@ -176,8 +176,8 @@ def _save(
 
 
 def _create(settings: Settings, queues: Sequence[str], *, upgrade: bool) -> None:
-    from cdc.app.setup import make_source, upgrade_outbox
-    from cdc.app.wiring import sink_of
+    from cdc.setup.init import make_source, upgrade_outbox
+    from cdc.wiring import sink_of
 
     if upgrade:
         echo(*run_to_end(upgrade_outbox(settings, print_only=False)))
@@ -191,7 +191,7 @@ def _create(settings: Settings, queues: Sequence[str], *, upgrade: bool) -> None
 
 
 def _point_to_outboxes(settings: Settings, given: Given) -> None:
-    from cdc.app.existing_table import TABLES, init_command, probable_outboxes
+    from cdc.setup.existing_table import TABLES, init_command, probable_outboxes
 
     if TABLES not in given.values:
         with suppress(SlotError):  # reported by the steps that follow
@@ -204,8 +204,8 @@ def _point_to_outboxes(settings: Settings, given: Given) -> None:
 
 def _preview(settings: Settings) -> None:
     """Show the newest row as a record, and whatever is wrong with the sampled rows."""
-    from cdc.app.row_checks import RowChecks
     from cdc.check_result import Status
+    from cdc.setup.row_checks import RowChecks
 
     checks = RowChecks(settings)
     try:

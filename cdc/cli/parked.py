@@ -88,8 +88,8 @@ def parked(
 
     CDC_ON_REFUSED says when events are parked.
     """
-    from cdc.app.wiring import relay_of, sink_of
     from cdc.recovery.parked import ParkedEvents
+    from cdc.wiring import relay_of, sink_of
 
     names = events or []
     if action is not Action.LIST and bool(names) == every:

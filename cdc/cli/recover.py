@@ -66,8 +66,8 @@ def adopt(
 
     Skipped events are not published.
     """
-    from cdc.app.sources import source_of
-    from cdc.app.wiring import relay_name, relay_of, sink_of
+    from cdc.sources.registry import source_of
+    from cdc.wiring import relay_name, relay_of, sink_of
 
     settings = settings_in_force()
     lsn = None if accept_gap is None else _lsn(accept_gap)
@@ -111,10 +111,10 @@ def resnapshot(
     as_json: Json = False,
 ) -> None:
     """Replace a lost slot, and publish the rows that may be missing."""
-    from cdc.app.automatic_resnapshot import report_lines
-    from cdc.app.sources import source_of
-    from cdc.app.wiring import relay_name, relay_of, sink_of
-    from cdc.recovery.resnapshot import ResnapshotRequest
+    from cdc.sources.registry import source_of
+    from cdc.sources.slot.automatic_resnapshot import report_lines
+    from cdc.sources.slot.resnapshot import ResnapshotRequest
+    from cdc.wiring import relay_name, relay_of, sink_of
 
     if since is not None and every:
         raise SettingsError("--since and --all cannot be combined")
@@ -195,10 +195,10 @@ def replay(
 
     The records have the header cdc.replay.
     """
-    from cdc.app.sources import source_of
-    from cdc.app.wiring import relay_of, sink_of
     from cdc.recovery.replay import ReplayRequest
     from cdc.recovery.replay import replay as publish_again
+    from cdc.sources.registry import source_of
+    from cdc.wiring import relay_of, sink_of
 
     if ids_from is not None:
         ids = [*(ids or ()), *_read_ids(ids_from)]
@@ -237,8 +237,8 @@ def replay(
 def _replay_lines(
     request: ReplayRequest, run_id: str, progress: Progress
 ) -> Iterator[str]:
-    from cdc.app.automatic_resnapshot import withheld_lines
-    from cdc.source.bounds import is_date
+    from cdc.sources.slot.automatic_resnapshot import withheld_lines
+    from cdc.table.snapshot.bounds import is_date
 
     verb = "would be published" if request.dry_run else "published"
     yield f"{progress.published} rows {verb}, {progress.size_bytes} bytes"
@@ -310,7 +310,7 @@ def prune(
 
 
 def _age(text: str) -> float:
-    from cdc.settings.values import parse_age
+    from cdc.setting_types import parse_age
 
     try:
         seconds = parse_age(text)

@@ -40,8 +40,8 @@ def check(
     as_json: Json = False,
 ) -> None:
     """Check everything that `cdc run` needs, and print a fix for each problem."""
-    from cdc.app.checks import check_all
     from cdc.check_result import Status
+    from cdc.setup.check import check_all
 
     settings = settings_in_force()
     set_up_logs_of(settings, only_errors=True)

@@ -49,7 +49,7 @@ def settings_in_force(warn: Callable[[str], None] = print_warning) -> Settings:
 def set_up_logs_of(settings: Settings, *, only_errors: bool = False) -> None:
     """Set up the log; only errors for commands whose answer is on stdout."""
     from cdc.app.logs import set_up_logs
-    from cdc.app.wiring import relay_name
+    from cdc.wiring import relay_name
 
     quiet = only_errors and not debugging["on"]
     set_up_logs(settings, name=relay_name(settings), only_errors=quiet)

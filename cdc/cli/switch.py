@@ -33,8 +33,8 @@ def switch(
     yes: Yes = False,
 ) -> None:
     """Switch a relay between a replication slot and polling."""
-    from cdc.app.sources import switch_source
-    from cdc.app.wiring import relay_name
+    from cdc.sources.registry import switch_source
+    from cdc.wiring import relay_name
 
     settings = settings_in_force()
     name = relay_name(settings)

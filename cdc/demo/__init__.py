@@ -19,8 +19,6 @@ from rich.console import Console
 from cdc.app.diagnostics import AuditRequest, audit_outbox
 from cdc.app.logs import set_up_logs
 from cdc.app.service import Service
-from cdc.app.setup import make_source
-from cdc.app.wiring import sink_of
 from cdc.demo.picture import Picture
 from cdc.demo.reader import (
     Received,
@@ -35,6 +33,8 @@ from cdc.errors import ExitCode
 from cdc.metrics import RelayMetrics
 from cdc.outbox import IS_COMPILED
 from cdc.settings import Settings
+from cdc.setup.init import make_source
+from cdc.wiring import sink_of
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine

@@ -12,7 +12,7 @@ from aiokafka.admin import AIOKafkaAdminClient, NewTopic
 from pamqp import commands
 from pamqp.header import ContentHeader
 
-from cdc.settings.rabbitmq_address import parse_url
+from cdc.sinks.rabbitmq.address import parse_url
 from cdc.sinks.rabbitmq.connection import connect
 
 if TYPE_CHECKING:

@@ -1,6 +1,6 @@
 /* Plain transactions, from a plugin's messages to events, in one go.
  *
- * _rows.pyi has the promise. What is taken here becomes what cdc/source/assembler.py and
+ * _rows.pyi has the promise. What is taken here becomes what cdc/relay/assembler.py and
  * RowMapper.event would make of it; whatever is out of the ordinary is handed back
  * untouched, so that every error and every exception to a rule is Python's business.
  *

@@ -74,7 +74,7 @@ class Publisher(Protocol):
 
 
 class Batches(Protocol):
-    """What parking needs of a source; see :class:`cdc.source.interface.LiveSource`."""
+    """What parking needs of a source; see :class:`cdc.relay.source.LiveSource`."""
 
     @property
     def confirmed(self) -> Lsn:

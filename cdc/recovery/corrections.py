@@ -9,13 +9,13 @@ from psycopg import sql
 
 from cdc.errors import MappingError
 from cdc.outbox.json_values import from_json
-from cdc.outcome import is_unique
 from cdc.parking.entry import epoch_of, parked_entry
 from cdc.parking.log import document_of, headers_in, refuse_row
-from cdc.source.bounds import Bounds
-from cdc.source.row_cursor import pieces
-from cdc.source.snapshot import open_snapshot
-from cdc.source.snapshot_query import selected_rows
+from cdc.parking.outcomes import is_unique
+from cdc.table.snapshot.bounds import Bounds
+from cdc.table.snapshot.query import selected_rows
+from cdc.table.snapshot.reader import open_snapshot
+from cdc.table.snapshot.row_cursor import pieces
 from slots.postgres import connect
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from cdc.outbox import RowMapper
     from cdc.relay.leadership import RelayConfig
-    from cdc.source.row_cursor import Values
+    from cdc.table.snapshot.row_cursor import Values
 
 
 async def corrections_of(

@@ -11,19 +11,19 @@ from typing import TYPE_CHECKING, Final
 from psycopg import sql
 
 from cdc.position.gaps import NO_END
-from cdc.source.snapshot_query import in_a_gap, selected_rows
+from cdc.table.snapshot.query import in_a_gap, selected_rows
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
 
     from cdc.outbox import Event
-    from cdc.outcome import Entry
+    from cdc.parking.entry import Entry
     from cdc.position import Gap, Position
     from cdc.recovery.disk_set import DiskSet
     from cdc.relay.leadership import RelayConfig
     from cdc.sinks import Record
-    from cdc.source.bounds import Bounds
-    from cdc.source.snapshot import Snapshot
+    from cdc.table.snapshot.bounds import Bounds
+    from cdc.table.snapshot.reader import Snapshot
     from slots.postgres import Connection
 
 _XID: Final = (1 << 32) - 1

@@ -15,10 +15,10 @@ import orjson
 
 from cdc.errors import ColumnMissing, RequirementMissing, SettingsError
 from cdc.outbox.event_position import EventPosition
-from cdc.outcome import Outcome, Outcomes
 from cdc.parking.delivery import LOOK_S
-from cdc.parking.entry import VERSION
+from cdc.parking.entry import VERSION, Outcome
 from cdc.parking.log import CORRECTION, REQUEST
+from cdc.parking.outcomes import Outcomes
 from cdc.parking.store import ParkingStore, required_parking_place
 from cdc.recovery.corrections import corrections_of
 from cdc.relay.leadership import stored_position
@@ -29,7 +29,7 @@ from slots.postgres import connect
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Collection
 
-    from cdc.outcome import Entry
+    from cdc.parking.entry import Entry
     from cdc.relay.leadership import RelayConfig
     from cdc.sinks import Sink
 

@@ -11,18 +11,18 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Final
 
 from cdc.errors import SinkDenied
-from cdc.outcome import is_unique
+from cdc.parking.outcomes import is_unique
 from cdc.sinks import RecordReader
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable
 
     from cdc.outbox import Event
-    from cdc.outcome import Entry
+    from cdc.parking.entry import Entry
     from cdc.recovery.disk_set import DiskSet, Member
     from cdc.recovery.newer_values import NewerValues
     from cdc.sinks import PublishedIdReader, Record
-    from cdc.source.snapshot import Piece
+    from cdc.table.snapshot.reader import Piece
 
 _LONG_ID: Final = 26
 """The length of a ULID. Shorter ids may be counters."""

@@ -13,13 +13,12 @@ from uuid import UUID
 import structlog
 
 from cdc.errors import SettingsError
-from cdc.outcome import Outcome
+from cdc.parking.entry import Outcome
 from cdc.position import horizon_at
 from cdc.recovery.run import Replay, offering_to_park
-from cdc.recovery.unproven import replay_unproven
 from cdc.relay.leadership import stored_position
-from cdc.source.bounds import Bounds, parse_range
-from cdc.source.snapshot import open_snapshot
+from cdc.table.snapshot.bounds import Bounds, parse_range
+from cdc.table.snapshot.reader import open_snapshot
 from slots.lsn import Lsn
 from slots.postgres import connect
 
@@ -30,7 +29,7 @@ if TYPE_CHECKING:
     from cdc.recovery.republishing import Progress
     from cdc.relay.leadership import RelayConfig
     from cdc.sinks import Sink
-    from cdc.source.snapshot import Snapshot
+    from cdc.table.snapshot.reader import Snapshot
 
 _log = structlog.get_logger("cdc.recovery")
 
@@ -92,7 +91,7 @@ async def replay(
     sink: Sink,
     request: ReplayRequest,
     on_progress: Callable[[Progress], None],
-    unproven: Callable[[Replay], Awaitable[Progress]] = replay_unproven,
+    unproven: Callable[[Replay], Awaitable[Progress]],
 ) -> tuple[str, Progress]:
     """Publish rows again; return the run's id, which the events carry, and the counts.
 

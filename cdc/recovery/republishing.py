@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from cdc.parking.delivery import Publisher
     from cdc.position import LastTransaction
     from cdc.position.window import SentBatch
-    from cdc.source.snapshot import Piece
+    from cdc.table.snapshot.reader import Piece
     from slots.lsn import Lsn
 
 
@@ -73,7 +73,7 @@ class Progress:
 class Republisher:
     """Publishes a snapshot's events that the sink does not hold yet.
 
-    It is the source of its own pump: see :class:`cdc.source.interface.Source`. Its
+    It is the source of its own pump: see :class:`cdc.relay.source.Source`. Its
     events have no position.
 
     Args:

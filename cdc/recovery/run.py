@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from cdc.errors import ColumnMissing, MappingError, RecordRefused
-from cdc.outcome import Outcome, Outcomes
+from cdc.parking.entry import Outcome
+from cdc.parking.outcomes import Outcomes
 from cdc.parking.store import ParkingLost, ParkingStore
 from cdc.position import interrupted
 from cdc.recovery.disk_set import DiskSet
@@ -21,7 +22,7 @@ from cdc.recovery.sender import Sender
 from cdc.recovery.triage import Triage
 from cdc.relay.leadership import stored_position
 from cdc.sinks import remedies_of
-from cdc.source.snapshot import open_snapshot
+from cdc.table.snapshot.reader import open_snapshot
 from slots.postgres import connect
 
 if TYPE_CHECKING:
@@ -29,14 +30,14 @@ if TYPE_CHECKING:
     from types import TracebackType
     from typing import Self
 
-    from cdc.outcome import Entry
+    from cdc.parking.entry import Entry
     from cdc.position import Position
     from cdc.recovery.republishing import Progress
     from cdc.recovery.triage import Handover
     from cdc.relay.leadership import RelayConfig
     from cdc.sinks import Sink
-    from cdc.source.bounds import Bounds
-    from cdc.source.snapshot import Piece, Snapshot, Survey
+    from cdc.table.snapshot.bounds import Bounds
+    from cdc.table.snapshot.reader import Piece, Snapshot, Survey
 
 SKEW_MS: Final = 300_000
 """The clocks of the server, the relay and the brokers may differ by this much."""

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Protocol
 
 from cdc.errors import RecordRefused, SinkDenied
 from cdc.outbox import batch_of
-from cdc.outcome import Outcome, Outcomes
 from cdc.parking.delivery import completed
+from cdc.parking.entry import Outcome
 from cdc.recovery.republishing import Republisher
 from cdc.recovery.triage import Candidate, Triage
 
@@ -16,14 +16,15 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Sequence
 
     from cdc.outbox import Event, EventBatch
-    from cdc.outcome import Entry
+    from cdc.parking.entry import Entry
+    from cdc.parking.outcomes import Outcomes
     from cdc.parking.store import ParkingStore
     from cdc.recovery.disk_set import DiskSet
     from cdc.recovery.published_ids import PublishedIds
     from cdc.recovery.republishing import Progress
     from cdc.relay.leadership import RelayConfig
     from cdc.sinks import Delivery, Sink
-    from cdc.source.snapshot import Piece, Survey
+    from cdc.table.snapshot.reader import Piece, Survey
 
 
 class Run(Protocol):

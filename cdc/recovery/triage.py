@@ -16,8 +16,7 @@ import structlog
 from cdc.errors import MappingError, RecordTooLarge
 from cdc.outbox.event import reference_of
 from cdc.outbox.event_position import EventPosition
-from cdc.outcome import Outcome
-from cdc.parking.entry import epoch_of
+from cdc.parking.entry import Outcome, epoch_of
 from cdc.parking.log import RefusedEvent, refuse
 from cdc.parking.order import Keys, ParkedHead
 from cdc.parking.policy import BEHIND
@@ -27,7 +26,7 @@ if TYPE_CHECKING:
 
     from cdc.errors import RecordRefused
     from cdc.outbox import Event
-    from cdc.outcome import Entry
+    from cdc.parking.entry import Entry
     from cdc.parking.policy import ParkingSettings
     from cdc.parking.store import ParkingStore
     from cdc.position import Gap, Position

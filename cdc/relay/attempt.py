@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from cdc.position import Position
     from cdc.relay.checkpoint import Checkpointer
     from cdc.relay.leadership import RelayConfig
+    from cdc.relay.source import LiveSource
     from cdc.sinks import Sink
-    from cdc.source.interface import LiveSource
 
 _STOP_WRITE_S: Final = 1.0
 """Recording a stop must not delay it much when the store is unavailable."""

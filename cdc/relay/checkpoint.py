@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from cdc.metrics import RelayMetrics
     from cdc.position import LastTransaction, Position, TransactionSample
     from cdc.position.window import SentBatch
+    from cdc.relay.source import LiveSource
     from cdc.sinks import PositionStore, WriteInterval
-    from cdc.source.interface import LiveSource
     from slots.lsn import Lsn
 
 _XIDS: Final = 1 << 32

@@ -27,10 +27,10 @@ from slots.errors import SlotBusy
 from slots.state import Threshold
 
 if TYPE_CHECKING:
-    from cdc.catalog.source_config import SourceConfig
     from cdc.outbox import EventMapping
     from cdc.parking.policy import Policy
     from cdc.sinks import PositionStore
+    from cdc.table.catalog.source_config import SourceConfig
     from slots.postgres import Connection, Target
 
 TakeLock: TypeAlias = Callable[[float], Awaitable[bool]]

@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from cdc.parking.delivery import Parking, Publisher
     from cdc.position import LastTransaction, Position
     from cdc.relay.checkpoint import Checkpointer
+    from cdc.relay.source import LiveSource, Source
     from cdc.sinks import Delivery, Sink
-    from cdc.source.interface import LiveSource, Source
     from slots.lsn import Lsn
 
 Answer = TypeVar("Answer")

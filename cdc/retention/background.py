@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from typing import NoReturn
 
     from cdc.outbox import TableName
-    from cdc.outcome import Outcomes
+    from cdc.parking.outcomes import Outcomes
     from cdc.retention.prune import Retention
     from cdc.retention.result import TablePruned
     from slots.postgres import Target

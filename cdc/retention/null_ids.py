@@ -10,16 +10,16 @@ from typing import TYPE_CHECKING, Final
 
 from psycopg import sql
 
-from cdc.catalog.row_transactions import ROW_XID
 from cdc.outbox import TableName
-from cdc.outcome import Outcome
+from cdc.parking.entry import Outcome
+from cdc.table.catalog.row_transactions import ROW_XID
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from cdc.catalog.tables import Table
-    from cdc.outcome import NullIds
+    from cdc.parking.outcomes import NullIds
     from cdc.position import Position
+    from cdc.table.catalog.tables import Table
     from slots.postgres import Connection
 
 _NAMES: Final = """

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Final
 from psycopg import errors as pg_errors
 from psycopg import sql
 
-from cdc.catalog.statements import statement
 from cdc.retention.rows import HAS_UNPUBLISHED
-from cdc.retention.time_zones import ANY_ZONE
+from cdc.table.catalog.statements import statement
+from cdc.table.catalog.time_zones import ANY_ZONE
 from slots.errors import QueryInterrupted, ServerRefused
 
 if TYPE_CHECKING:

@@ -17,11 +17,6 @@ from typing import TYPE_CHECKING, Final
 from psycopg import errors as pg_errors
 from psycopg import sql
 
-from cdc.catalog.history import server_started
-from cdc.catalog.partitions import read_partitions
-from cdc.catalog.row_transactions import SNAPSHOT_XMAX
-from cdc.catalog.statements import statement
-from cdc.catalog.tables import TIME_TYPES, read_tables, require_rights
 from cdc.errors import OperatorNeeded, RequirementMissing
 from cdc.position import gaps_of
 from cdc.retention.null_ids import changed_in, may_be_one_of, warning_for
@@ -34,7 +29,12 @@ from cdc.retention.rows import (
     DELETE_OLDEST,
     Rows,
 )
-from cdc.retention.time_zones import read_zones
+from cdc.table.catalog.history import server_started
+from cdc.table.catalog.partitions import read_partitions
+from cdc.table.catalog.row_transactions import SNAPSHOT_XMAX
+from cdc.table.catalog.statements import statement
+from cdc.table.catalog.tables import TIME_TYPES, read_tables, require_rights
+from cdc.table.catalog.time_zones import read_zones
 from slots.errors import QueryInterrupted, ServerUnavailable
 from slots.postgres import statement_limit
 
@@ -42,10 +42,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
     from typing import Any
 
-    from cdc.catalog.tables import Table
     from cdc.outbox import TableName
-    from cdc.outcome import HeldRows
+    from cdc.parking.outcomes import HeldRows
     from cdc.position import Gap, Position
+    from cdc.table.catalog.tables import Table
     from slots.postgres import Connection
 
 PAUSES: Final = 9

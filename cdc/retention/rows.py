@@ -1,8 +1,9 @@
 """The SQL that deletes a table's rows which are old and certainly published.
 
 Certainly published is what is older than the horizon and in no gap
-(:mod:`cdc.position.gaps`), and neither parked nor skipped (:mod:`cdc.outcome`). What
-the publication leaves out never is: others may be in charge of it.
+(:mod:`cdc.position.gaps`), and neither parked nor skipped
+(:mod:`cdc.parking.outcomes`). What the publication leaves out never is: others may be
+in charge of it.
 """
 
 from __future__ import annotations
@@ -13,15 +14,15 @@ from typing import TYPE_CHECKING, Final
 
 from psycopg import sql
 
-from cdc.catalog.row_transactions import COMMIT_TIME, ROW_XID, is_in_a_gap
-from cdc.retention.time_zones import earliest_local
+from cdc.table.catalog.row_transactions import COMMIT_TIME, ROW_XID, is_in_a_gap
+from cdc.table.catalog.time_zones import earliest_local
 
 if TYPE_CHECKING:
     from typing import Any
 
-    from cdc.catalog.partitions import Partition
-    from cdc.outcome import HeldRows
+    from cdc.parking.outcomes import HeldRows
     from cdc.position import Gap
+    from cdc.table.catalog.partitions import Partition
 
 # Whatever these are given stands in the text: a name may have a % in it, which the
 # driver would take for the beginning of a parameter.

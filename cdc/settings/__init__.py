@@ -1,7 +1,7 @@
 """Settings: environment over ``.env`` over ``cdc.toml`` over defaults."""
 
+from cdc.setting_types import column_names
 from cdc.settings.loading import load_settings
 from cdc.settings.models import Settings
-from cdc.settings.values import column_names
 
 __all__ = ["Settings", "column_names", "load_settings"]

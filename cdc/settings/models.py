@@ -27,10 +27,7 @@ from pydantic_settings import (
 
 from cdc.outbox import DEFAULT_TOPIC
 from cdc.outbox.connect_json import compact_schema
-from cdc.settings.kafka import KafkaSettings
-from cdc.settings.polling import PollingSettings
-from cdc.settings.rabbitmq import RabbitmqSettings
-from cdc.settings.values import (
+from cdc.setting_types import (
     UNSET,
     Age,
     Bytes,
@@ -48,6 +45,10 @@ from cdc.settings.values import (
     Topic,
     check_topic_template,
 )
+from cdc.settings.polling import PollingSettings
+from cdc.sinks.jsonl.settings import JsonlSettings
+from cdc.sinks.kafka.settings import KafkaSettings
+from cdc.sinks.rabbitmq.settings import RabbitmqSettings
 from slots.settings_files import PREFIX
 from slots.state import LIMIT_NAMES, Limits
 
@@ -185,14 +186,6 @@ class RecordSettings(Group):
     @classmethod
     def _is_schema(cls, text: str) -> str:
         return text and compact_schema(text)
-
-
-class JsonlSettings(Group):
-    """The JSON lines sink."""
-
-    path: Annotated[str, Field(min_length=1)] = Field(
-        "-", description="the file to write to; `-` is standard output"
-    )
 
 
 class WindowSettings(Group):

@@ -12,7 +12,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from pydantic import BaseModel, SecretStr
 
 from cdc.settings.models import setting_name
-from cdc.settings.rabbitmq_address import parse_url
+from cdc.sinks.rabbitmq.address import parse_url
 from slots.errors import BadConnectionSettings
 from slots.postgres.target import parse, secrets
 from slots.postgres.urls import libpq_form

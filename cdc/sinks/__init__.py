@@ -75,7 +75,7 @@ __all__ = [
 
 BUILT_IN: Final = {
     "kafka": "cdc.sinks.kafka.sink",
-    "jsonl": "cdc.sinks.jsonl",
+    "jsonl": "cdc.sinks.jsonl.sink",
     "rabbitmq": "cdc.sinks.rabbitmq.sink",
 }
 """What ``CDC_SINK`` may name, and the module of that sink. Its ``from_settings`` makes

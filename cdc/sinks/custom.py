@@ -21,8 +21,7 @@ if TYPE_CHECKING:
 
     from cdc.check_result import CheckResult
     from cdc.outbox import EventBatch
-    from cdc.settings import Settings
-    from cdc.sinks.interface import Delivery
+    from cdc.sinks.interface import Delivery, OutboxNaming
     from slots.postgres import Target
 
 _HINT: Final = (
@@ -33,11 +32,11 @@ _REQUIRED: Final = ("__aenter__", "__aexit__", "publish", "troubles", "check")
 _COMPLETED: Final = ("parking", "published_ids", "has_queues")
 
 
-def naming(settings: Settings) -> Naming:
+def naming(factory: str, outbox: OutboxNaming) -> Naming:
     """Return the naming of a custom sink, without calling its factory."""
-    with _loading(settings.sink):
-        rule = getattr(_factory(settings.sink), "naming_rule", any_name)
-    return Naming(settings.outbox.topic, rule)
+    with _loading(factory):
+        rule = getattr(_factory(factory), "naming_rule", any_name)
+    return Naming(outbox.topic, rule)
 
 
 def _factory(name: str) -> Any:

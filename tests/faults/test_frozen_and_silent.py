@@ -1,7 +1,7 @@
 """Nothing has died, but somebody does not answer: a frozen relay, a line that swallows.
 
 The silence of a server with nothing to say is in
-``tests/integration/source/test_stream.py``.
+``tests/integration/sources/slot/test_stream.py``.
 """
 
 from __future__ import annotations

@@ -10,8 +10,8 @@ import pytest
 from pydantic import SecretStr
 
 from cdc.errors import StreamLost
-from cdc.source import stream as source_stream
-from cdc.source.stream import ReplicationStream
+from cdc.sources.slot import stream as source_stream
+from cdc.sources.slot.stream import ReplicationStream
 from cdc.testing import FaultScript, MemorySink
 from cdc.wal import frames, pgoutput
 from slots.lsn import ZERO
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
 
     from cdc.local import LocalPostgres
-    from cdc.relay.session import Session
+    from cdc.sources.slot.session import Session
     from tests.servers.postgres import Source
 
 pytestmark = [pytest.mark.postgres, pytest.mark.faults]

@@ -13,7 +13,7 @@ from aiokafka.record.memory_records import MemoryRecords
 from cdc.errors import MappingError
 from cdc.outbox import headers
 from cdc.sinks.kafka import encoding
-from cdc.source.copy_data import python_drain
+from cdc.sources.slot.copy_data import python_drain
 from tests.fuzz.inputs import JSONB, NOW_MS, TEXT, Inputs
 from tests.unit.cdc.outbox.plain_parts import (
     BEGUN,
@@ -170,7 +170,7 @@ def test_compressed_batches_hold_the_same_records(compression):
 
 def drained_in_c(received, room):
     """Drain a stand-in for libpq, and check that each buffer is freed once."""
-    from cdc.source._copy_data import drain  # noqa: PLC0415 - it is optional
+    from cdc.sources.slot._copy_data import drain  # noqa: PLC0415 - it is optional
 
     rest, buffers, frames = iter(received), {}, []
     pointer = ctypes.c_void_p

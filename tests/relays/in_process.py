@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any, cast
 
 from pydantic import SecretStr
 
-from cdc.catalog.source_config import SourceConfig
 from cdc.metrics import RelayMetrics
 from cdc.outbox import DEFAULT_TOPIC, Columns, EventMapping, TableName, Template
 from cdc.relay.leadership import RelayConfig
-from cdc.relay.session import Session
 from cdc.relay_states import State
+from cdc.sources.slot.session import Session
+from cdc.table.catalog.source_config import SourceConfig
 from cdc.testing import MemoryPositions
 from slots.postgres import Target
 from tests.waiting import eventually

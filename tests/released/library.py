@@ -7,11 +7,15 @@ import sys
 import psycopg
 from aiokafka import ConsumerRecord, TopicPartition
 
-from cdc.app.wiring import sink_of
 from cdc.settings import Settings
 from cdc.sinks.rabbitmq.stream.message import publishing_id_of
 from walferry import Inbox
 from walferry.inbox.offsets import OffsetInbox
+
+try:
+    from cdc.wiring import sink_of
+except ImportError:  # releases before 0.3.0
+    from cdc.app.wiring import sink_of
 
 PARTITION = TopicPartition("orders", 0)
 POSITIONS = ("0000-00000000016B3748-00000002", "0003-00ABCDEF016B3748-00010000")

@@ -39,8 +39,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from cdc.check_result import CheckResult
-    from cdc.settings.kafka import KafkaSettings
     from cdc.sinks.kafka.producer import Producer
+    from cdc.sinks.kafka.settings import KafkaSettings
     from cdc.sinks.kafka.topics import Topic
 
 _DAY_MS: Final = 86_400_000

@@ -58,8 +58,8 @@ if TYPE_CHECKING:
     )
     from typing import Self
 
-    from cdc.settings.kafka import KafkaSettings
     from cdc.sinks.kafka.fetched import Batch
+    from cdc.sinks.kafka.settings import KafkaSettings
 
 Answer = TypeVar("Answer")
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from typing import Self
 
     from cdc.check_result import CheckResult
-    from cdc.settings.kafka import KafkaSettings
+    from cdc.sinks.kafka.settings import KafkaSettings
 
 PARTITION: Final = 0
 CONFIGS: Final = {

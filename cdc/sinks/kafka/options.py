@@ -13,15 +13,15 @@ from aiokafka.codec import has_gzip, has_lz4, has_snappy, has_zstd
 from aiokafka.errors import AuthenticationFailedError
 
 from cdc.errors import SettingsError
-from cdc.settings.kafka import oauth_extensions
 from cdc.sinks.kafka.refusals import COMPRESSION_REMEDY
+from cdc.sinks.kafka.settings import oauth_extensions
 from slots.postgres.target import is_loopback
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from cdc.settings.kafka import KafkaSettings
+    from cdc.sinks.kafka.settings import KafkaSettings
 
 _CODECS: Final = {
     "none": (0, lambda: True),

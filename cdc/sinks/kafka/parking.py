@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence
     from typing import Self
 
-    from cdc.settings.kafka import KafkaSettings
     from cdc.sinks.kafka.producer import Producer
+    from cdc.sinks.kafka.settings import KafkaSettings
 
 _LEGACY_LIMIT: Final = "100000000"
 """``max.message.bytes`` of a topic that a release without chunks has created."""

@@ -33,8 +33,8 @@ from cdc.sinks.stores.newest_parked import newest_parked
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from cdc.settings.kafka import KafkaSettings
     from cdc.sinks.kafka.producer import Producer
+    from cdc.sinks.kafka.settings import KafkaSettings
 
 _TERM_DIGITS: Final = 10
 _SEPARATOR: Final = b"#"

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from aiokafka.structs import TopicPartition
 
-    from cdc.settings.kafka import KafkaSettings
+    from cdc.sinks.kafka.settings import KafkaSettings
 
     Answered = Callable[[RecordBatch, int | Exception], None]
 

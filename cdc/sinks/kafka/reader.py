@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, AsyncIterator
     from typing import Self
 
-    from cdc.settings.kafka import KafkaSettings
+    from cdc.sinks.kafka.settings import KafkaSettings
 
 _GROUPS_LIMIT_S: Final = 10.0
 

@@ -21,8 +21,8 @@ from cdc.errors import (
 from slots.text import shell_command
 
 if TYPE_CHECKING:
-    from cdc.settings.kafka import KafkaSettings
     from cdc.sinks.kafka.batches import RecordBatch
+    from cdc.sinks.kafka.settings import KafkaSettings
 
 TOO_LARGE: Final = (
     kafka_errors.MessageSizeTooLargeError,

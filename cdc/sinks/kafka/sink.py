@@ -70,10 +70,10 @@ if TYPE_CHECKING:
 
     from cdc.check_result import CheckResult
     from cdc.outbox import Event
-    from cdc.settings import Settings
-    from cdc.settings.kafka import KafkaSettings
     from cdc.sinks import ParkingPlace, PublishedIdReader
+    from cdc.sinks.interface import OutboxNaming
     from cdc.sinks.kafka.batches import RecordBatch
+    from cdc.sinks.kafka.settings import KafkaSettings
     from cdc.sinks.kafka.topics import Topic
     from slots.postgres import Target
 
@@ -123,9 +123,9 @@ def from_settings(
     return KafkaSink(settings, f"walferry-{relay}", constant_topics)
 
 
-def naming(settings: Settings) -> Naming:
+def naming(_settings: KafkaSettings, outbox: OutboxNaming) -> Naming:
     """Return how a row's topic is named."""
-    return Naming(settings.outbox.topic, check_topic, NO_TASKS)
+    return Naming(outbox.topic, check_topic, NO_TASKS)
 
 
 class KafkaSink(Sink):

@@ -32,8 +32,8 @@ from slots.text import shell_command
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
 
-    from cdc.settings.kafka import KafkaSettings
     from cdc.sinks.kafka.client import KafkaClient
+    from cdc.sinks.kafka.settings import KafkaSettings
 
 MAX_MESSAGE_BYTES: Final = "max.message.bytes"
 RETENTION: Final = "retention.ms"

@@ -22,14 +22,14 @@ from cdc.errors import (
     SinkUnavailable,
     SinkUncertain,
 )
-from cdc.settings.rabbitmq_address import PORTS, STREAM_PORTS, parse_url
+from cdc.sinks.rabbitmq.address import PORTS, STREAM_PORTS, parse_url
 from cdc.sinks.rabbitmq.connection import ChannelClosed, connect, request
 from cdc.sinks.rabbitmq.destination import parts_of
 
 if TYPE_CHECKING:
-    from cdc.settings.rabbitmq import RabbitmqSettings
-    from cdc.settings.rabbitmq_address import Address
+    from cdc.sinks.rabbitmq.address import Address
     from cdc.sinks.rabbitmq.connection import Connection
+    from cdc.sinks.rabbitmq.settings import RabbitmqSettings
 
 DENIED: Final = 403
 NOT_FOUND: Final = 404

@@ -9,11 +9,11 @@ import structlog
 from cdc.errors import RecordTooLarge
 from cdc.outbox.event import without_detected_headers
 from cdc.outbox.headers import FINISHED
-from cdc.settings.rabbitmq_names import check_routing_key
 from cdc.sinks.interface import Naming, Sink
 from cdc.sinks.rabbitmq.access import Broker
 from cdc.sinks.rabbitmq.destination import check_destination
 from cdc.sinks.rabbitmq.message import RAISE_LIMIT
+from cdc.sinks.rabbitmq.names import check_routing_key
 from cdc.sinks.rabbitmq.scope import OrderScopes
 from cdc.sinks.stores.source_table import setup_sql_of
 
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
     from cdc.errors import CdcError, RecordRefused
     from cdc.outbox import Event
-    from cdc.settings.rabbitmq import RabbitmqSettings
     from cdc.sinks.interface import ParkingPlace, PositionStore, Taken
+    from cdc.sinks.rabbitmq.settings import RabbitmqSettings
 
 _Encoded = TypeVar("_Encoded")
 _log = structlog.get_logger("cdc.sinks.rabbitmq")

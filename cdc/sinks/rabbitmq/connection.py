@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     import ssl
     from collections.abc import Callable
 
-    from cdc.settings.rabbitmq_address import Address
+    from cdc.sinks.rabbitmq.address import Address
 
 CLOSE_LIMIT_S: Final = 1.0
 _FRAME_MAX: Final = 131_072

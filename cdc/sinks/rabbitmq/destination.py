@@ -9,7 +9,7 @@ from __future__ import annotations
 from urllib.parse import unquote
 
 from cdc.outbox.topic import SEPARATOR, escaped
-from cdc.settings.rabbitmq_names import check_exchange, check_routing_key
+from cdc.sinks.rabbitmq.names import check_exchange, check_routing_key
 
 
 def destination(exchange: str, routing_key: str, own: str) -> str:

@@ -15,7 +15,7 @@ from operator import getitem
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from cdc.outbox.headers import FINISHED
-from cdc.settings.rabbitmq_names import MAX_SHORT, check_exchange
+from cdc.sinks.rabbitmq.names import MAX_SHORT, check_exchange
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

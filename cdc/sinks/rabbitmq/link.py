@@ -14,7 +14,7 @@ from cdc.errors import CdcError, SinkDenied, SinkUnavailable
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from cdc.settings.rabbitmq_address import Address
+    from cdc.sinks.rabbitmq.address import Address
 
 LIMIT_S: Final = 10.0
 """For connecting to a node, and for each answer."""

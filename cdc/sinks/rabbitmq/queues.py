@@ -8,9 +8,9 @@ from pamqp import commands
 
 from cdc.check_result import failure, ok, warning
 from cdc.errors import CdcError, RequirementMissing, SettingsError
-from cdc.settings.rabbitmq_names import check_exchange
 from cdc.sinks.rabbitmq.access import DENIED, NOT_FOUND, OTHER
 from cdc.sinks.rabbitmq.connection import ChannelClosed, request
+from cdc.sinks.rabbitmq.names import check_exchange
 from cdc.sinks.rabbitmq.queue_arguments import QueueSettings, losses, safe_arguments
 from slots.text import shell_command
 

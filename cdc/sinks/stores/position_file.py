@@ -27,7 +27,7 @@ from cdc.errors import (
     SinkUnavailable,
 )
 from cdc.sinks import PositionStore, StoredPosition, WriteInterval
-from cdc.sinks.jsonl_reader import newest_position
+from cdc.sinks.jsonl.reader import newest_position
 from cdc.sinks.stores.disk import DiskWork, let_in, sync_folder
 from cdc.sinks.stores.newest_parked import newest_parked
 from cdc.sinks.stores.parking_file import FileParking

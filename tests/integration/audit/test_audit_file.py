@@ -172,7 +172,7 @@ async def test_audit_says_when_it_cannot_judge(shop):
 
 CUSTOM_SINK = """
 from cdc.sinks import Sink
-from cdc.sinks.jsonl_reader import JsonlReadBack
+from cdc.sinks.jsonl.reader import JsonlReadBack
 
 class Forgetful(Sink):
     record_reader = JsonlReadBack("no such file")

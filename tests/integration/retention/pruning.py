@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from pydantic import SecretStr
 
 from cdc.outbox import TableName
-from cdc.outcome import HeldRows
+from cdc.parking.outcomes import HeldRows
 from cdc.position import Covered, Gap, Latest, Position
 from cdc.retention import Retention, prune
 from slots.lsn import ZERO

@@ -11,8 +11,8 @@ import pytest
 from pydantic import SecretStr
 from structlog.testing import capture_logs
 
-from cdc.outcome import Outcomes
 from cdc.parking.log import ParkedLog
+from cdc.parking.outcomes import Outcomes
 from cdc.retention import Pruning, Retention
 from cdc.testing import FaultScript, MemorySink
 from slots.postgres import Target

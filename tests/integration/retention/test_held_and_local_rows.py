@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from cdc.errors import SettingsError
-from cdc.outcome import HeldRows
-from cdc.source.bounds import Bounds, Since
+from cdc.parking.outcomes import HeldRows
+from cdc.table.snapshot.bounds import Bounds, Since
 from tests.integration.retention.pruning import (
     HOUR,
     INSERT,
@@ -15,7 +15,7 @@ from tests.integration.retention.pruning import (
     next_xid,
     pruned,
 )
-from tests.integration.source.snapshots import replayed
+from tests.integration.table.snapshot.snapshots import replayed
 from tests.relays.in_process import relay_source
 
 pytestmark = pytest.mark.postgres

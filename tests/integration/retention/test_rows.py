@@ -11,7 +11,7 @@ from pydantic import SecretStr
 
 from cdc.errors import OperatorNeeded, RequirementMissing
 from cdc.outbox import TableName
-from cdc.outcome import HeldRows
+from cdc.parking.outcomes import HeldRows
 from cdc.position import Gap, Latest
 from cdc.retention import Retention, prune
 from slots.postgres import Target

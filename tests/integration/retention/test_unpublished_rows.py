@@ -14,7 +14,8 @@ import pytest
 
 from cdc.position import parse
 from cdc.recovery.replay import ReplayRequest, replay
-from cdc.relay.slot_lease import inspect, prepare
+from cdc.sources.slot.lease import inspect, prepare
+from cdc.sources.slot.replay import replay_unproven
 from cdc.testing import MemoryPositions, MemorySink
 from slots.errors import ServerUnavailable
 from tests.relays.in_process import relay_source, running
@@ -399,7 +400,9 @@ async def test_a_replay_that_has_lost_its_place_stores_nothing(shop: FileRelay) 
             )
 
     with pytest.raises(ServerUnavailable, match="this relay has lost its leader lock"):
-        await replay(relay, sink, ReplayRequest(unproven=True), lose_lock)
+        await replay(
+            relay, sink, ReplayRequest(unproven=True), lose_lock, replay_unproven
+        )
 
     assert len(sink.events) == 11
     assert store.kept == kept

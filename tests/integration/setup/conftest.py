@@ -5,7 +5,7 @@ import json
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from tests.integration.preflight.stage import PASSWORD
+from tests.integration.table.requirements.stage import PASSWORD
 from tests.relays.process import cdc, environment
 
 

@@ -7,11 +7,11 @@ from dataclasses import replace
 
 import pytest
 
-from cdc.app.wiring import relay_of
-from cdc.catalog.tables import read_tables
 from cdc.settings.loading import validated
-from cdc.source.sample import read_sample
-from cdc.source.snapshot_query import outbox_table
+from cdc.table.catalog.tables import read_tables
+from cdc.table.snapshot.query import outbox_table
+from cdc.table.snapshot.sample import read_sample
+from cdc.wiring import relay_of
 from slots.postgres import connect
 from tests.relays.process import RelayProcess
 from tests.released.capture import CUSTOM_SINK

@@ -7,15 +7,15 @@ import psycopg
 import pytest
 from aiokafka import AIOKafkaProducer
 
-from cdc.app.row_checks import RowChecks
-from cdc.app.wiring import mapping_of, sink_of
 from cdc.audit.files import audited_horizon
 from cdc.outbox.event_position import EventPosition
 from cdc.parking.log import ParkedLog, event_in
 from cdc.parking.store import ParkingStore
 from cdc.position import parse
 from cdc.settings.loading import validated
+from cdc.setup.row_checks import RowChecks
 from cdc.sinks.rabbitmq.finished import finished_message
+from cdc.wiring import mapping_of, sink_of
 from tests.relays.process import RelayProcess
 from tests.released.capture import LARGE, POLLING
 from tests.released.library import PARTITION, record, stream_numbering

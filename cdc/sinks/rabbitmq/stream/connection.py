@@ -29,7 +29,7 @@ from cdc.sinks.rabbitmq.stream.frames import (
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from cdc.settings.rabbitmq_address import Address
+    from cdc.sinks.rabbitmq.address import Address
 
 _NO_LIMIT: Final = 1 << 26
 _ANSWER: Final = struct.Struct(">IH")

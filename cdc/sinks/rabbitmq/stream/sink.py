@@ -49,8 +49,8 @@ if TYPE_CHECKING:
 
     from cdc.check_result import CheckResult
     from cdc.outbox import Event, EventBatch
-    from cdc.settings.rabbitmq import RabbitmqSettings
     from cdc.sinks import ParkingPlace, PositionStore
+    from cdc.sinks.rabbitmq.settings import RabbitmqSettings
 
 TICK_S: Final = 0.5
 ANSWER_GRACE_S: Final = 2.0

@@ -14,8 +14,8 @@ from pydantic import SecretStr
 
 from cdc.check_result import Status
 from cdc.errors import CdcError, SinkDenied, SinkUnavailable
-from cdc.settings.kafka import SaslSettings
 from cdc.sinks.kafka.client import KafkaClient
+from cdc.sinks.kafka.settings import SaslSettings
 from cdc.sinks.kafka.sink import KafkaSink
 from tests.integration.sinks.kafka.events import batch, entered, event, options
 from tests.servers.certificates import make_certificate

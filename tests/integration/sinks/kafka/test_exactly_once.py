@@ -33,8 +33,8 @@ from tests.waiting import eventually
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
 
-    from cdc.settings.kafka import KafkaSettings
     from cdc.sinks.kafka.published_offsets import PublishedOffsets
+    from cdc.sinks.kafka.settings import KafkaSettings
     from tests.servers.kafka_security import SharedKafka
     from tests.servers.proxy import Proxy
 

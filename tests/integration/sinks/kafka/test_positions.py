@@ -18,8 +18,8 @@ from aiokafka import AIOKafkaProducer
 from cdc.check_result import Status
 from cdc.errors import RequirementMissing, SinkUnavailable, SinkUncertain
 from cdc.position import Position
-from cdc.settings.kafka import KafkaSettings
 from cdc.sinks import StoredPosition
+from cdc.sinks.kafka.settings import KafkaSettings
 from slots.lsn import Lsn
 from tests.integration.sinks.kafka.events import options, positions_in
 from tests.servers.proxy import Direction

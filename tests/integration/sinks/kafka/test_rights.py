@@ -17,7 +17,7 @@ from tests.servers.kafka import run_as_printed
 
 if TYPE_CHECKING:
     from cdc.local import LocalKafka
-    from cdc.settings.kafka import KafkaSettings
+    from cdc.sinks.kafka.settings import KafkaSettings
     from tests.servers.kafka import Topics
     from tests.servers.kafka_security import KafkaSecurity
 

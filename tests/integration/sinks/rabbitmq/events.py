@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from pydantic import SecretStr
 
 from cdc.outbox import Event, EventBatch, batch_of
-from cdc.settings.rabbitmq import RabbitmqSettings
+from cdc.sinks.rabbitmq.settings import RabbitmqSettings
 from cdc.sinks.rabbitmq.sink import RabbitmqSink
 from cdc.testing import MemoryPositions
 

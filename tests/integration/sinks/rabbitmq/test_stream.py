@@ -19,7 +19,7 @@ from cdc.errors import (
     SinkUncertain,
 )
 from cdc.outbox import batch_of
-from cdc.settings.rabbitmq import RabbitmqSettings
+from cdc.sinks.rabbitmq.settings import RabbitmqSettings
 from cdc.sinks.rabbitmq.stream.sink import StreamSink
 from cdc.testing import MemoryPositions
 from tests.integration.sinks.rabbitmq.events import batch, event, numbers_of

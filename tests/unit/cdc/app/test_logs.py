@@ -11,9 +11,9 @@ import structlog
 from pydantic import SecretStr
 
 from cdc.app.logs import secrets_of, set_up_logs
-from cdc.settings.kafka import SaslSettings
 from cdc.settings.models import LogSettings, Settings
-from cdc.settings.rabbitmq import RabbitmqSettings
+from cdc.sinks.kafka.settings import SaslSettings
+from cdc.sinks.rabbitmq.settings import RabbitmqSettings
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from cdc.app.progress import Sample
-from cdc.app.slot_watch import own_slot
 from cdc.app.status_page import SENTENCES, relay_page
 from cdc.position import MismatchCause, SlotGone, SourceMismatch
 from cdc.relay_states import OPERATOR, State
 from cdc.sinks import Taken
+from cdc.sources.slot.watch import own_slot
 from slots.alarms import Alarms
 from slots.errors import ServerUnavailable
 from slots.state import History, Limits, WalStatus

@@ -14,8 +14,8 @@ import pytest
 
 from cdc.errors import CdcError
 from cdc.outbox import DEFAULT_TOPIC, Columns, EventMapping, Template, row
-from cdc.source.assembler import Assembler
-from cdc.source.relations import RelationCache
+from cdc.relay.assembler import Assembler
+from cdc.sources.slot.relations import RelationCache
 from cdc.wal import pgoutput, wal2json
 from cdc.wal.frames import Keepalive
 from slots.lsn import Lsn
@@ -32,7 +32,7 @@ from tests.unit.cdc.wal import messages
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from cdc.source.assembler import Decoder
+    from cdc.relay.assembler import Decoder
     from cdc.wal.changes import Relation
     from cdc.wal.frames import Frame
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from cdc.outbox import TableName, Template
-from cdc.source.assembler import Assembler
+from cdc.relay.assembler import Assembler
 from tests.unit.cdc.outbox.plain_parts import (
     NAMES,
     PLAIN,

@@ -7,9 +7,10 @@ import pytest
 
 from cdc.errors import OperatorNeeded, SinkDenied, SinkUncertain
 from cdc.outbox import Event
-from cdc.outcome import HeldRows, NullIds, Outcome, Outcomes, load_outcomes
-from cdc.parking.entry import XidRange, including
+from cdc.parking.entry import Outcome, XidRange, including
+from cdc.parking.load import load_outcomes
 from cdc.parking.log import ParkedLog, document_of, event_in, refuse
+from cdc.parking.outcomes import HeldRows, NullIds, Outcomes
 from cdc.parking.policy import BEHIND, Refusals
 from cdc.parking.store import ParkingLost, ParkingStore
 from cdc.position import Covered, Gap, Latest, TransactionSample, gaps_of

@@ -22,7 +22,7 @@ from cdc.wal.changes import Begin
 from slots.lsn import Lsn
 from tests.unit.cdc.position.positions import PARTS, SYSTEM, position
 from tests.unit.cdc.relay.parts import event, relation, transaction
-from tests.unit.cdc.source.test_assembler import Played
+from tests.unit.cdc.relay.test_assembler import Played
 
 SWITCH = Lsn(2000)
 PROMOTED = ServerState(

@@ -15,7 +15,7 @@ from cdc.recovery.disk_set import DiskSet
 from cdc.recovery.newer_values import NewerValues
 from cdc.recovery.published_ids import PublishedIds
 from cdc.sinks import Record, RecordReader, Retained
-from cdc.source.snapshot import Piece
+from cdc.table.snapshot.reader import Piece
 from tests.unit.cdc.position.positions import position
 
 RANDOM, DERIVED = (

@@ -5,15 +5,15 @@ from __future__ import annotations
 import struct
 from typing import TYPE_CHECKING, Any, cast
 
-from cdc.catalog.source_config import SourceInfo
 from cdc.metrics import RelayMetrics
 from cdc.outbox import DEFAULT_TOPIC, Columns, EventMapping, TableName, Template
 from cdc.position import Position
+from cdc.relay.assembler import BATCH_BYTES, Assembler
+from cdc.relay.batching import ReplicationSource
 from cdc.relay.checkpoint import Checkpointer
 from cdc.relay.pump import Relay
-from cdc.source.assembler import BATCH_BYTES, Assembler
-from cdc.source.batching import ReplicationSource
-from cdc.source.relations import RelationCache
+from cdc.sources.slot.relations import RelationCache
+from cdc.table.catalog.source_config import SourceInfo
 from cdc.testing import MemoryPositions, ScriptedStream
 from cdc.wal import pgoutput
 from cdc.wal.frames import Keepalive, WalData

@@ -13,6 +13,7 @@ from cdc.outbox import EventBatch, check_topic
 from cdc.settings import Settings
 from cdc.sinks import AsksBeforeSending, Sink, Taken, remedies_of
 from cdc.sinks.custom import OwnSink, naming
+from cdc.sinks.interface import OutboxNaming
 from cdc.sinks.stores.position_table import TablePositions
 from cdc.testing import MemoryPositions, MemorySink
 from slots.postgres import Target
@@ -184,13 +185,18 @@ def test_naming_rule_is_read_from_the_factory(made_of):
     with pytest.raises(SettingsError, match="has a naming_rule") as raised:
         made_of(Own())
     settings = Settings(sink="sink_of_a_test:factory")
-    assert naming(settings).rule("a:b") is None
+    assert (
+        naming(settings.sink, OutboxNaming("t", has_headers_column=False)).rule("a:b")
+        is None
+    )
 
     remedy = raised.value.hint.rpartition(": ")[2]
     exec(remedy, {**vars(sys.modules["sink_of_a_test"]), "Own": Own})  # noqa: S102
 
     assert OwnSink(settings.sink, SOURCE)
-    assert "are allowed" in naming(settings).rule("a:b")
+    assert "are allowed" in naming(
+        settings.sink, OutboxNaming("t", has_headers_column=False)
+    ).rule("a:b")
 
 
 async def test_helper_with_the_name_of_a_hook_is_not_called(made_of):

@@ -13,7 +13,7 @@ from cdc.wal.frames import Keepalive
 from tests.data.capture import CAPTURES, captured, captured_frames
 
 if TYPE_CHECKING:
-    from cdc.source.assembler import Decoder
+    from cdc.relay.assembler import Decoder
     from cdc.wal.changes import Change, Value
 
 LEAVES = {"parted_old": "parted", "parted_rest": "parted"}

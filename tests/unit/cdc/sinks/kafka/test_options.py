@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-    from cdc.settings.kafka import KafkaSettings
+    from cdc.sinks.kafka.settings import KafkaSettings
 
 SECRET = "s3cr3t-Ä/@:%"  # noqa: S105 - of nobody
 

@@ -14,9 +14,9 @@ from cdc.errors import (
     SinkUnavailable,
     SinkUncertain,
 )
-from cdc.settings.kafka import KafkaSettings
 from cdc.sinks.kafka.batches import RecordBatch
 from cdc.sinks.kafka.refusals import LearnedLimits, larger_records, named
+from cdc.sinks.kafka.settings import KafkaSettings
 
 if TYPE_CHECKING:
     from cdc.errors import CdcError

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from cdc.settings.rabbitmq_address import parse_url
+from cdc.sinks.rabbitmq.address import parse_url
 
 
 def test_a_url_has_user_password_nodes_and_virtual_host() -> None:

@@ -7,7 +7,6 @@ import pytest
 from cdc.errors import MappingError
 from cdc.outbox import TableName, Template
 from cdc.outbox.topic import RowTemplate, any_name
-from cdc.settings.rabbitmq import RabbitmqSettings
 from cdc.sinks.rabbitmq.broker_sink import naming_of
 from cdc.sinks.rabbitmq.destination import (
     described,
@@ -15,6 +14,7 @@ from cdc.sinks.rabbitmq.destination import (
     named_exchange,
     parts_of,
 )
+from cdc.sinks.rabbitmq.settings import RabbitmqSettings
 
 
 @pytest.mark.parametrize(

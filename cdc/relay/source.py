@@ -1,0 +1,110 @@
+"""What a source of events has to do, be it a stream, a snapshot or something new."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from cdc.errors import (
+    CdcError,
+)
+from slots.lsn import Lsn
+
+if TYPE_CHECKING:
+    from cdc.wal.frames import Frame
+
+from typing import TYPE_CHECKING, Protocol
+
+if TYPE_CHECKING:
+    import asyncio
+
+    from cdc.errors import CdcError
+    from cdc.outbox import EventBatch
+    from cdc.wal.frames import Frame
+    from slots.lsn import Lsn
+
+
+class Source(Protocol):
+    """Gives events in batches, and lets go of those that are acknowledged."""
+
+    async def next_batch(self, *, linger_s: float) -> EventBatch | None:
+        """Wait for the next batch; None when there are no more.
+
+        A batch without events has a position only.
+
+        Args:
+            linger_s: how long it may grow; it ends earlier when it is full, and by
+                :meth:`interrupt`.
+
+        """
+        ...
+
+    def interrupt(self) -> None:
+        """Make a waiting :meth:`next_batch` return what there is, be it nothing."""
+        ...
+
+    def acknowledge(self, position: Lsn) -> None:
+        """Let go of everything before a position: it is delivered and stored."""
+        ...
+
+
+class LiveSource(Source, Protocol):
+    """A source that follows new commits, for as long as the relay holds its lock."""
+
+    ended: asyncio.Event
+    """Set once no more events can be read."""
+
+    @property
+    def confirmed(self) -> Lsn:
+        """The highest position that was acknowledged."""
+        ...
+
+    @property
+    def failure(self) -> CdcError | None:
+        """Why no more events can be read; None while they can."""
+        ...
+
+    async def next_batch(self, *, linger_s: float) -> EventBatch:
+        """Wait for the next batch; there always is one, or an error."""
+        ...
+
+    def check_held(self) -> None:
+        """Raise StreamLost if another relay may have taken over; never waits."""
+        ...
+
+    async def finish(self, *, limit_s: float) -> None:
+        """Report the last position to the server and stop reading."""
+        ...
+
+
+class FrameStream(Protocol):
+    """Delivers the messages of an output plugin; see ``ReplicationStream``."""
+
+    ended: asyncio.Event
+    failure: CdcError | None
+
+    @property
+    def confirmed(self) -> Lsn:
+        """The highest position that was confirmed."""
+
+    async def read(self) -> list[Frame]:
+        """Wait for messages and take them all; after the last, raise the failure."""
+
+    def interrupt(self) -> None:
+        """Make a waiting :meth:`read` return."""
+
+    def received(self, position: Lsn) -> None:
+        """Note the end of a transaction that was read."""
+
+    def confirm(self, position: Lsn) -> None:
+        """Let the server forget what lies before a position."""
+
+    def check_held(self) -> None:
+        """See :class:`LiveSource`."""
+
+    async def finish(self, *, limit_s: float) -> None:
+        """See :class:`LiveSource`."""
+
+
+TICK_S: Final = 0.001
+"""uvloop counts whole milliseconds, and may wake up just before it is due."""

@@ -1,0 +1,302 @@
+"""Types of settings that check their text.
+
+A check raises ValueError with a message that fits behind the setting's name, and never
+quotes a value that could be a secret.
+"""
+
+from __future__ import annotations
+
+import csv
+import re
+from typing import (
+    TYPE_CHECKING,
+    Annotated,
+    Any,
+    Final,
+    TypeAlias,
+    get_args,
+    get_origin,
+)
+
+import orjson
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    SecretStr,
+    ValidationInfo,
+    field_validator,
+)
+
+from cdc.outbox import Template, check_topic, parse_tables
+from cdc.outbox.headers import is_reserved
+from slots.state.limits import parse_bytes, parse_seconds
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+_HAS_UNIT: Final = re.compile(r"\s*\d.*[A-Za-z]\s*")
+_SLOT_NAME: Final = re.compile(r"[a-z0-9_]{1,63}")
+SINK_NAMES: Final = ("kafka", "jsonl", "rabbitmq")
+_FACTORY: Final = re.compile(r"[A-Za-z_][\w.]*:[A-Za-z_]\w*")
+_BROKER: Final = re.compile(r"(\[[^\s/@\]]+\]|[^\s/@:]*)(:\d{1,5})?|[0-9A-Fa-f:.]+")
+_NAME_FIELDS: Final = frozenset({"database", "slot"})
+_SHORT: Final = 255
+"""Bytes of a name in AMQP."""
+
+_HEADERS: Final = (
+    'must be a JSON object of strings, such as {"eventType": "{event_type}"}, or a'
+    " table [record.headers] in cdc.toml"
+)
+
+
+def column_names(text: str) -> tuple[str, ...]:
+    """Return the alternatives of a column setting; empty text is none."""
+    try:
+        rows = list(csv.reader([text], skipinitialspace=True, strict=True))
+    except csv.Error:
+        raise ValueError(
+            'must be comma-separated column names, quoted where needed: "a,b",c'
+        ) from None
+    names = tuple(name.strip() for name in rows[0]) if rows else ()
+    if names == ("",):
+        return ()
+    if "" in names:
+        raise ValueError("a name between two commas is missing")
+    return names
+
+
+def _some_column(text: str) -> None:
+    if not column_names(text):
+        raise ValueError("must not be empty")
+
+
+def _slot_name(text: str) -> None:
+    if not _SLOT_NAME.fullmatch(text):
+        raise ValueError("must be 1 to 63 of a-z, 0-9 and _, as Postgres requires")
+
+
+def _sink(text: str) -> None:
+    if text not in SINK_NAMES and not _FACTORY.fullmatch(text):
+        raise ValueError(f"must be {', '.join(SINK_NAMES)} or module:factory")
+
+
+def _factory(text: str) -> None:
+    if not _FACTORY.fullmatch(text):
+        raise ValueError("must be module:callable")
+
+
+def _brokers(text: str) -> None:
+    if not all(_BROKER.fullmatch(one.strip()) for one in text.split(",")):
+        raise ValueError(
+            "must be host:port, comma-separated, without scheme, user and password (set"
+            " those in CDC_KAFKA__SECURITY_PROTOCOL and CDC_KAFKA__SASL__...)"
+        )
+
+
+def _login(value: str | SecretStr) -> None:
+    text = value if isinstance(value, str) else value.get_secret_value()
+    if text.endswith(("\n", "\r")):
+        raise ValueError(
+            "ends with a line break, as secrets written with `echo` do: write"
+            " it with `printf %s`"
+        )
+
+
+def _short_text(text: str) -> None:
+    if len(text.encode()) > _SHORT:
+        raise ValueError(f"must have at most {_SHORT} bytes")
+
+
+def _relay_name(text: str) -> None:
+    if not text or not text.isprintable():
+        raise ValueError(
+            "must be a string that is not empty and has no invisible characters"
+        )
+    if not set(Template.parse(text).columns) <= _NAME_FIELDS:
+        raise ValueError("may only have the placeholders {database} and {slot}")
+
+
+def _template(text: str) -> None:
+    if not Template.parse(text).text:
+        raise ValueError("must not be empty")
+
+
+def check_topic_template(text: str) -> None:
+    """Raise ValueError unless a template can give a name that Kafka accepts."""
+    template = Template.parse(text)
+    # What stands between the columns has to be legal by itself.
+    wrong = check_topic(
+        template.literals if template.is_constant else "x" + template.literals
+    )
+    if wrong is not None:
+        raise ValueError(f"{text!r} does not produce a legal topic name: {wrong}")
+
+
+def _topic_name(text: str) -> None:
+    wrong = check_topic(text)
+    if wrong is not None:
+        raise ValueError(f"{text!r} is not a legal topic: {wrong}")
+
+
+def _listen(text: str) -> None:
+    # The endpoint brings the metrics library along: only who listens needs it.
+    from slots.endpoint import parse_listen  # noqa: PLC0415
+    from slots.errors import BadListenAddress  # noqa: PLC0415
+
+    try:
+        parse_listen(text)
+    except BadListenAddress as exc:
+        raise ValueError(f"{exc}; write host:port, 127.0.0.1:8080 or [::1]:8080") from (
+            None
+        )
+
+
+def _json_object(value: Any) -> Any:
+    """Read JSON, as the environment has it; a table of a TOML file is one already."""
+    if isinstance(value, str):
+        try:
+            value = orjson.loads(value)
+        except orjson.JSONDecodeError:
+            raise ValueError(_HEADERS) from None
+    if not isinstance(value, dict):
+        raise ValueError(_HEADERS)  # noqa: TRY004 - pydantic takes ValueError
+    return value
+
+
+def _headers(value: dict[str, Any]) -> None:
+    for name, template in value.items():
+        if not isinstance(template, str):
+            raise ValueError(f"header {name!r} must be a string")  # noqa: TRY004 - as above
+        Template.parse(template)
+        if is_reserved(name):
+            raise ValueError(f"header {name!r} is reserved by walferry")
+
+
+def _unset(value: Any) -> Any:
+    return None if value == "" else value
+
+
+def checked(check: Callable[[Any], object]) -> AfterValidator:
+    """Return a validator that checks a value and does not change it."""
+
+    def validate(value: Any) -> Any:
+        check(value)
+        return value
+
+    return AfterValidator(validate)
+
+
+def _with_unit(parse: Callable[[str], float], wanted: str) -> BeforeValidator:
+    """Return a validator that reads ``7d``; a plain number is in the name's unit."""
+
+    def read(value: Any) -> Any:
+        if not isinstance(value, str) or not _HAS_UNIT.fullmatch(value):
+            return value
+        try:
+            return parse(value)
+        except ValueError:  # its text quotes the value
+            raise ValueError(f"must be {wanted}") from None
+
+    return BeforeValidator(read)
+
+
+def parse_age(text: str) -> float:
+    """Return the seconds for which rows are kept; raise ValueError if ambiguous."""
+    return parse_seconds(_no_months(text))
+
+
+def _no_months(value: Any) -> Any:
+    if isinstance(value, str) and re.fullmatch(r"\s*[\d.]+\s*M\s*", value):
+        raise ValueError(
+            "M could mean months or minutes: write days (90d) or minutes (3min)"
+        )
+    return value
+
+
+def _joined(value: Any) -> Any:
+    """Turn a list, in TOML or as JSON text, into comma-separated text."""
+    items = value
+    if isinstance(value, str) and re.match(r'\s*\[\s*"', value):
+        try:
+            items = orjson.loads(value)
+        except orjson.JSONDecodeError:
+            raise ValueError("must be separated by commas, without brackets") from None
+    if isinstance(items, list) and all(isinstance(one, str) for one in items):
+        return ",".join(items)
+    return value
+
+
+def _choice(value: Any, choices: Iterable[str]) -> Any:
+    """Return the choice that a value spells in any case, else the value itself."""
+    text = {True: "on", False: "off"}[value] if isinstance(value, bool) else str(value)
+    spellings = {one.lower().replace("-", "_"): one for one in choices}
+    return spellings.get(text.strip().lower().replace("-", "_"), value)
+
+
+def _alternatives(annotation: Any) -> Iterator[Any]:
+    """Yield the types and literal values that a field accepts."""
+    arguments = get_args(annotation)
+    if get_origin(annotation) is Annotated:
+        arguments = arguments[:1]
+    if not arguments:
+        yield annotation
+    for argument in arguments:
+        yield from _alternatives(argument)
+
+
+_LIST: Final = BeforeValidator(_joined)
+
+UNSET: Final = BeforeValidator(_unset)
+"""Takes empty text for no value, as ``${NAME:-}`` in a compose file gives it."""
+
+_TIME: Final = _with_unit(
+    parse_seconds, "a number of seconds, or a time like 90s, 5min or 7d"
+)
+_SIZE: Final = _with_unit(
+    parse_bytes, "a number of bytes, or a size like 256kB or 32MB"
+)
+PositiveSeconds: TypeAlias = Annotated[float, Field(gt=0, allow_inf_nan=False), _TIME]
+Age: TypeAlias = Annotated[PositiveSeconds, BeforeValidator(_no_months)]
+Seconds: TypeAlias = Annotated[float, Field(ge=0, allow_inf_nan=False), _TIME]
+Bytes: TypeAlias = Annotated[int, Field(gt=0), _SIZE]
+RelayName: TypeAlias = Annotated[str, checked(_relay_name)]
+SlotName: TypeAlias = Annotated[str, checked(_slot_name)]
+Columns: TypeAlias = Annotated[str, _LIST, checked(column_names)]
+RequiredColumns: TypeAlias = Annotated[str, _LIST, checked(_some_column)]
+Tables: TypeAlias = Annotated[str, _LIST, checked(parse_tables)]
+Topic: TypeAlias = Annotated[str, checked(_template)]
+TopicName: TypeAlias = Annotated[str, checked(_topic_name)]
+Headers: TypeAlias = Annotated[
+    dict[str, Any], BeforeValidator(_json_object), checked(_headers)
+]
+Factory: TypeAlias = Annotated[str, checked(_factory)]
+Brokers: TypeAlias = Annotated[str, _LIST, checked(_brokers)]
+SinkName: TypeAlias = Annotated[
+    str, BeforeValidator(lambda name: _choice(name, SINK_NAMES)), checked(_sink)
+]
+UserName: TypeAlias = Annotated[str, checked(_login)]
+Password: TypeAlias = Annotated[SecretStr, checked(_login)]
+ShortText: TypeAlias = Annotated[str, checked(_short_text)]
+Listen: TypeAlias = Annotated[str, checked(_listen)]
+
+
+class Group(BaseModel):
+    """A group of settings; an unknown name in it is an error."""
+
+    model_config = ConfigDict(frozen=True, extra="forbid", hide_input_in_errors=True)
+
+    @field_validator("*", mode="before")
+    @classmethod
+    def _as_typed(cls, value: Any, field: ValidationInfo) -> Any:
+        """Accept choices in any case; never take a boolean for 1 or 0."""
+        accepted = list(
+            _alternatives(cls.model_fields[field.field_name or ""].annotation)
+        )
+        if isinstance(value, bool) and (int in accepted or float in accepted):
+            raise ValueError("must be a number, not true or false")
+        if isinstance(value, str) and bool in accepted:
+            return value.strip()
+        return _choice(value, [one for one in accepted if isinstance(one, str)])

@@ -1,0 +1,1 @@
+"""``cdc check`` and ``cdc init``. Start at ``check`` and ``init``."""

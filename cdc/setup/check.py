@@ -1,0 +1,110 @@
+"""``cdc check``, for any source and any sink."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from cdc.check_result import Status, failure, warning
+from cdc.errors import CdcError, MappingError, RecordRefused
+from cdc.parking.store import ParkingStore, required_parking_place
+from cdc.relay.leadership import stored_position
+from cdc.setup.init import with_queues
+from cdc.setup.row_checks import RowChecks
+from cdc.sinks import BUILT_IN
+from cdc.sources.registry import setup_of
+from cdc.table.requirements.check import check
+from cdc.wiring import constant_topics, relay_of, sink_of
+from slots.errors import SlotError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from cdc.check_result import CheckResult
+    from cdc.position import Position
+    from cdc.settings import Settings
+    from cdc.sinks import Sink
+
+_MAX_TOPICS: Final = 20
+_REJECTIONS: Final = {MappingError.kind, RecordRefused.kind}
+
+
+async def check_all(
+    settings: Settings, queues: Sequence[str] = ()
+) -> list[CheckResult]:
+    """Check every requirement of a run, and these RabbitMQ queues."""
+    config, sink, source = relay_of(settings), sink_of(settings), setup_of(settings)
+    if queues:
+        with_queues(sink)
+    results = await check(config.target, config.source, source.check)
+    is_connected = _passed(one for one in results if one.name == "postgres.connection")
+    of_sink = await sink.check(constant_topics(settings))
+    position = None
+    if is_well := _passed(of_sink):
+        if config.on_refused == "park":
+            of_sink += await required_parking_place(sink).check()
+        of_sink += [await sink.check_queue(name) for name in queues]
+        with suppress(CdcError, SlotError):  # reported by check_position
+            async with sink.positions:
+                position = await stored_position(sink.positions, config.name)
+    results = await source.check_position(
+        results + of_sink, sink.positions if is_well else None
+    )
+    if is_connected:
+        results += await _check_rows(settings, sink, position, with_topics=is_well)
+    if position is not None and config.on_refused == "stop":
+        results += await _check_last_stop(position, sink)
+    return list(dict.fromkeys(results))
+
+
+def _passed(results: Iterable[CheckResult]) -> bool:
+    return all(one.status is not Status.FAILURE for one in results)
+
+
+async def _check_rows(
+    settings: Settings, sink: Sink, position: Position | None, *, with_topics: bool
+) -> list[CheckResult]:
+    rows = RowChecks(settings, position, sink.max_event_bytes)
+    try:
+        results = await rows.run()
+    except SlotError as exc:
+        return [warning("outbox.sample", f"no rows were checked: {exc}", "try again")]
+    topics = rows.pending_topics()[:_MAX_TOPICS]
+    # A custom sink is promised constant topics only.
+    if (
+        with_topics
+        and topics
+        and settings.sink in BUILT_IN
+        and not constant_topics(settings)
+    ):
+        results += await sink.check(topics)
+    return results
+
+
+async def _check_last_stop(position: Position, sink: Sink) -> list[CheckResult]:
+    """Report a stop at a rejected event, which the next start would repeat."""
+    stop = position.last_stop
+    if stop is None or stop.term != position.term or stop.kind not in _REJECTIONS:
+        return []
+    name, detail = "relay.last_stop", f"relay {position.name} stopped: {stop.reason}"
+    if any(event in stop.remedy for event in await _to_be_parked(sink, position.name)):
+        return [warning(name, detail, "the next `cdc run` parks that event")]
+    return [
+        failure(
+            name,
+            detail,
+            f"if that is fixed, the next start clears this; otherwise: {stop.remedy}",
+        )
+    ]
+
+
+async def _to_be_parked(sink: Sink, relay: str) -> list[str]:
+    """Return the positions that an operator has named in ``cdc parked park``."""
+    try:
+        async with ParkingStore(sink, relay, detailed=0) as store:
+            requests = store.log.requests.values()
+    except (CdcError, SlotError):
+        return []
+    return [
+        event for one in requests if one["ask"] == "park" for event in one["events"]
+    ]

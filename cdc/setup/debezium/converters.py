@@ -1,0 +1,119 @@
+"""Key, value and header converters, which decide the bytes of a record."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from cdc.errors import SettingsError
+
+if TYPE_CHECKING:
+    from cdc.setup.debezium.report import Report
+
+FORMATS: Final = {
+    "string": "raw",
+    "json": "json",
+    "json_schema": "json_schema",
+    "bytes": "raw",
+}
+_JSON: Final = "org.apache.kafka.connect.json.JsonConverter"
+_STRING: Final = "org.apache.kafka.connect.storage.StringConverter"
+_SIMPLE: Final = "org.apache.kafka.connect.storage.SimpleHeaderConverter"
+_KINDS: Final = {
+    _STRING: "string",
+    "org.apache.kafka.connect.converters.ByteArrayConverter": "bytes",
+    "io.debezium.converters.BinaryDataConverter": "bytes",
+    "io.debezium.converters.ByteArrayConverter": "bytes",
+    "io.debezium.converters.ByteBufferConverter": "bytes",
+}
+
+
+class ConverterUnknown(SettingsError):
+    """The connector inherits a converter from its worker.
+
+    Attributes:
+        side: ``key`` or ``value``.
+        choices: what the user may answer.
+
+    """
+
+    choices = tuple(FORMATS)
+
+    def __init__(self, side: str) -> None:
+        super().__init__(
+            f"the connector inherits {side}.converter from its Kafka Connect worker",
+            hint=f"pass the worker's file with --worker FILE, or --{side}-converter"
+            " with one of: string (StringConverter), json (JsonConverter with"
+            " schemas.enable=false), json_schema (JsonConverter's default), bytes",
+        )
+        self.side = side
+
+
+def is_class(value: str, java_class: str) -> bool:
+    """Tell whether a value names a class; Connect also accepts its simple name."""
+    return value in (java_class, java_class.rpartition(".")[2])
+
+
+def converter_of(
+    report: Report, side: str, worker: dict[str, str], answer: str | None
+) -> str:
+    """Translate the converter of keys or values; return its name in FORMATS."""
+    option = _inherit(report, f"{side}.converter", worker)
+    setting = f"CDC_RECORD__{side.upper()}_FORMAT"
+    name = report.get(option)
+    if option not in report.options:
+        chosen = (answer or "").lower().replace("-", "_")
+        kind = chosen if chosen in FORMATS else _kind_of(answer or "")
+        if not kind:
+            raise ConverterUnknown(side)
+    elif is_class(name, _JSON):
+        schemas = f"{option}.schemas.enable"
+        kind = "json_schema" if report.flag(schemas, default=True) else "json"
+        report.translate(schemas, **{setting: kind})
+    elif not (kind := _kind_of(name)):
+        report.reject(
+            option, "only the string, JSON and binary converters are supported"
+        )
+    report.translate(option, **{setting: FORMATS.get(kind, "raw")})
+    _translate_properties(report, option)
+    return kind
+
+
+def check_header_converter(report: Report, worker: dict[str, str]) -> None:
+    """Reject a converter that does not write headers as plain text."""
+    option = _inherit(report, "header.converter", worker)
+    name = report.get(option, _SIMPLE)
+    if is_class(name, _SIMPLE) or is_class(name, _STRING):
+        report.omit(option, "headers are plain text")
+    else:
+        report.reject(option, "walferry writes headers as plain text")
+    _translate_properties(report, option)
+
+
+def _kind_of(name: str) -> str:
+    return next((kind for one, kind in _KINDS.items() if is_class(name, one)), "")
+
+
+def _inherit(report: Report, option: str, worker: dict[str, str]) -> str:
+    """Return the option in force. A converter's properties come from its own file."""
+    if option in report.options:
+        return option
+    for ignored in report.undecided(f"{option}."):
+        report.omit(ignored, f"Connect ignores it unless the connector sets {option}")
+    if option not in worker:
+        return option
+    report.options |= {
+        f"worker {name}": value
+        for name, value in worker.items()
+        if name.startswith(option)
+    }
+    return f"worker {option}"
+
+
+def _translate_properties(report: Report, converter: str) -> None:
+    for option in report.undecided(f"{converter}."):
+        if option.endswith("encoding") and (
+            report.get(option).upper() not in ("UTF8", "UTF-8")
+        ):
+            report.reject(option, "walferry writes UTF-8")
+        else:
+            report.omit(option, "it does not affect outbox records")

@@ -1,0 +1,141 @@
+"""How a connector reaches Postgres and Kafka. Secrets are never carried over."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+from cdc.setup.debezium.files import items
+from cdc.setup.debezium.report import PLACEHOLDER
+
+if TYPE_CHECKING:
+    from cdc.setup.debezium.report import Report
+
+_LIBPQ: Final = {"database.hostname": "host"} | {
+    f"database.{name}": name
+    for name in ("port", "dbname", "user", "sslmode", "sslrootcert", "sslcert")
+}
+_OVERRIDE: Final = "producer.override."
+_PRODUCER: Final = {
+    "bootstrap.servers": ("BOOTSTRAP_SERVERS", r"[\w.:,\[\]-]+"),
+    "security.protocol": ("SECURITY_PROTOCOL", "(SASL_)?(PLAINTEXT|SSL)"),
+    "sasl.mechanism": ("SASL__MECHANISM", "PLAIN|SCRAM-SHA-(256|512)|OAUTHBEARER"),
+    "compression.type": ("COMPRESSION", "none|gzip|lz4|snappy|zstd"),
+    "max.request.size": ("MAX_REQUEST_BYTES", "[1-9][0-9]{0,9}"),
+}
+"""Each with the values that the setting accepts."""
+
+_HARMLESS: Final = {
+    "partitioner.class": r"|org\.apache\.kafka\.[\w.]+\.DefaultPartitioner",
+    "partitioner.ignore.keys": "(?i)false",
+    "interceptor.classes": r"|io\.confluent\.[\w.]+\.MonitoringProducerInterceptor",
+    "key.serializer": ".*ByteArraySerializer",
+    "value.serializer": ".*ByteArraySerializer",
+}
+"""With any other value, these change records or their partitions."""
+
+
+def translate_database(report: Report) -> None:
+    """Translate the connection to Postgres."""
+    given = {one: report.options[one] for one in _LIBPQ if one in report.options}
+    is_known = not any(PLACEHOLDER.search(value) for value in given.values())
+    dsn = " ".join(f"{_LIBPQ[one]}={_quoted(value)}" for one, value in given.items())
+    for option in given:
+        if is_known:
+            report.translate(option, CDC_POSTGRES__DSN=dsn)
+        else:
+            report.defer(option, "there are placeholders, so set CDC_POSTGRES__DSN")
+    for option in report.undecided("database.password"):
+        report.defer(option, "set PGPASSWORD or CDC_POSTGRES__PASSWORD_FILE")
+
+
+def _quoted(value: str) -> str:
+    escaped = re.sub(r"['\\]", r"\\\g<0>", value)
+    return value if re.fullmatch(r"[^\s'\\]+", value) else f"'{escaped}'"
+
+
+def translate_slot(report: Report) -> None:
+    """Take over the connector's slot and publication, if we can decode them."""
+    plugin = report.get("plugin.name", "decoderbufs").lower().partition("_")[0]
+    report.omit("publication.name", "only pgoutput uses it")
+    report.omit("slot.drop.on.stop", "walferry never drops its slot")
+    if plugin not in ("pgoutput", "wal2json"):
+        report.warn(
+            "plugin.name",
+            "a decoderbufs slot cannot be taken over; cdc init creates a new one, so"
+            " stop the connector only after it has caught up past that point",
+        )
+        report.omit("slot.name", "walferry gets its own slot; drop this one afterwards")
+        return
+    report.translate("plugin.name", CDC_SLOT__PLUGIN=plugin)
+    report.translate("slot.name", CDC_SLOT__NAME=report.get("slot.name", "debezium"))
+    if plugin == "pgoutput":
+        publication = report.get("publication.name", "dbz_publication")
+        report.translate("publication.name", CDC_SLOT__PUBLICATION=publication)
+    if report.flag("slot.drop.on.stop"):
+        report.reject(
+            "slot.drop.on.stop",
+            "stopping the connector would drop the slot and lose events; in a copy of"
+            " the file, remove it and choose a new slot.name",
+        )
+
+
+def translate_producer(report: Report, worker: dict[str, str]) -> None:
+    """Translate the worker's producer and the connector's overrides of it."""
+    inherited = [one for one in worker if one == "bootstrap.servers"]
+    inherited += [one for one in worker if one.startswith("producer.")]
+    sources = {one.removeprefix("producer."): f"worker {one}" for one in inherited}
+    sources |= {one.removeprefix(_OVERRIDE): one for one in report.undecided(_OVERRIDE)}
+    for name, option in sources.items():
+        if option not in report.options:
+            report.options[option] = worker[option.removeprefix("worker ")]
+        _translate_producer_option(report, name, option)
+    if "bootstrap.servers" not in sources:
+        report.defer("worker bootstrap.servers", "set CDC_KAFKA__BOOTSTRAP_SERVERS")
+
+
+def _translate_producer_option(report: Report, name: str, option: str) -> None:
+    value = report.options[option]
+    if name in _PRODUCER:
+        suffix, accepted = _PRODUCER[name]
+        setting = f"CDC_KAFKA__{suffix}"
+        # Java accepts a listener name in front of each broker.
+        value = ",".join(one.rpartition("://")[2] for one in items(value))
+        if re.fullmatch(accepted, value):
+            report.translate(option, **{setting: value})
+        else:
+            report.warn(option, f"choose a value for {setting}")
+    elif name in _HARMLESS and not re.fullmatch(_HARMLESS[name], value):
+        report.reject(option, "it can change records or their partitions")
+    elif name.startswith("sasl."):
+        report.defer(option, "set the credentials in CDC_KAFKA__SASL__*")
+    elif name.startswith("ssl."):
+        report.defer(option, "set CDC_KAFKA__SSL__*, which uses PEM files")
+    else:
+        report.omit(option, "it tunes the Java producer")
+
+
+def translate_topic_creation(report: Report) -> None:
+    """Translate the default group of Connect's topic creation."""
+    given = report.undecided("topic.creation.")
+    if not given:
+        report.defer(
+            "topic.creation",
+            "if brokers auto-create your topics, set CDC_KAFKA__CREATE_TOPICS=true",
+        )
+    counts = {
+        "topic.creation.default.partitions": "CDC_KAFKA__TOPIC_PARTITIONS",
+        "topic.creation.default.replication.factor": "CDC_KAFKA__TOPIC_REPLICATION",
+    }
+    for option in given:
+        value = report.options[option]
+        if option in counts and re.fullmatch("[1-9][0-9]{0,5}", value):
+            count = {counts[option]: int(value)}
+            report.translate(option, CDC_KAFKA__CREATE_TOPICS=True, **count)
+        elif option in counts:
+            report.settings["CDC_KAFKA__CREATE_TOPICS"] = True
+            report.defer(option, f"set {counts[option]} to the brokers' default")
+        elif option == "topic.creation.enable":
+            report.omit(option, "it is an option of the worker")
+        else:
+            report.warn(option, "create new topics that need it yourself")

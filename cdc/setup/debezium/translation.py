@@ -1,0 +1,172 @@
+"""Translates a whole connector, and judges the options that have no setting."""
+
+from __future__ import annotations
+
+from fnmatch import fnmatchcase
+from typing import TYPE_CHECKING, Final
+
+from cdc.errors import SettingsError
+from cdc.setup.debezium import servers
+from cdc.setup.debezium.columns import check_columns
+from cdc.setup.debezium.converters import check_header_converter, converter_of, is_class
+from cdc.setup.debezium.files import EXPORT, items, parse_options
+from cdc.setup.debezium.report import Report
+from cdc.setup.debezium.router import (
+    translate_payload,
+    translate_placements,
+    translate_router,
+)
+from cdc.setup.debezium.tables import select_tables
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from cdc.setup.debezium.report import Translation
+    from cdc.setup.debezium.tables import Table
+
+_CONNECTOR: Final = "io.debezium.connector.postgresql.PostgresConnector"
+
+# The first pattern that matches decides. Names are those of Debezium 3.6 and earlier.
+_RULES: Final = (
+    (
+        Report.reject,
+        "it changes or filters records",
+        """column.mask.* column.truncate.* converters post.processors
+        slot.stream.params""",
+    ),
+    (
+        Report.reject,
+        "write trace context to a headers column instead",
+        "transforms.*.tracing.*",
+    ),
+    (
+        Report.omit,
+        "the slot advances without heartbeats",
+        "heartbeat.* topic.heartbeat.* flush.lsn.source lsn.flush.* xmin.fetch.*",
+    ),
+    (
+        Report.omit,
+        "the relay resumes at the slot, and does not republish existing rows",
+        "snapshot.* incremental.snapshot.* legacy.snapshot.* read.only",
+    ),
+    (
+        Report.omit,
+        "cdc init sets up the slot and the publication",
+        "slot.* publication.* publish.via.* replica.identity.* create.slot.*",
+    ),
+    (
+        Report.warn,
+        "CDC_ON_REFUSED applies to events that cannot be published",
+        "errors.tolerance errors.deadletterqueue.* event.*.failure.handling.mode",
+    ),
+    (
+        Report.omit,
+        "it does not affect the routed records",
+        """topic.prefix topic.delimiter topic.naming.strategy topic.cache.size
+        topic.transaction database.server.* tombstones.on.delete message.* include.*
+        *.handling.mode time.precision.mode money.fraction.digits skip.messages.*
+        column.*list *.propagate.source.type *.value.placeholder table.ignore.builtin
+        schema.name.adjustment.mode field.name.adjustment.mode sanitize.field.names
+        schema.refresh.mode source* skipped.operations provide.transaction.metadata
+        database.*list predicates predicates.*""",
+    ),
+    (
+        Report.omit,
+        "it configures the runtime of Kafka Connect or Debezium",
+        """name connector.* task.* tasks.* max.* poll.* queue.* query.* errors.*
+        retriable.* custom.* status.* streaming.* offset.* offsets.* exactly.once.*
+        transaction.* config.* consumer.* admin.* internal.* executor.* connection.*
+        guardrail.* memory.* *.metrics.* log.* schema.history.* database.history*
+        database.tcpKeepAlive *.plugin.version""",
+    ),
+    (
+        Report.warn,
+        "add libpq's equivalent to CDC_POSTGRES__DSN",
+        "database.* driver.*",
+    ),
+    (
+        Report.warn,
+        "use cdc replay, the metrics and the alarms instead",
+        "signal.* notification.* openlineage.*",
+    ),
+    (
+        Report.omit,
+        "the __debezium.context.* headers are never sent",
+        "extended.headers.enabled",
+    ),
+    (Report.reject, "unknown option, which may change records", "*"),
+)
+
+
+def translate(
+    connector_text: str,
+    *,
+    worker_text: str | None = None,
+    key_converter: str | None = None,
+    value_converter: str | None = None,
+    tables: Sequence[Table] | None = None,
+) -> Translation:
+    """Return the settings that publish the same records as a connector.
+
+    Args:
+        connector_text: its JSON or properties.
+        worker_text: the properties of its worker.
+        key_converter: the worker's, if neither file names one.
+        value_converter: likewise.
+        tables: the database's. Without them the result is only good for connecting.
+
+    Raises ConverterUnknown, Unsupported, or SettingsError for another kind of file.
+
+    """
+    report = Report(parse_options(connector_text, "connector"))
+    worker = parse_options(worker_text or "", "worker")
+    if not is_class(report.get("connector.class"), _CONNECTOR):
+        raise SettingsError(
+            f"unsupported connector: connector.class is not {_CONNECTOR}",
+            hint="YAML and Debezium Server files are not read;"
+            f" for a connector, {EXPORT}",
+        )
+    router = translate_router(report)
+    converters = {
+        "key": converter_of(report, "key", worker, key_converter),
+        "value": converter_of(report, "value", worker, value_converter),
+    }
+    check_header_converter(report, worker)
+    servers.translate_database(report)
+    servers.translate_slot(report)
+    servers.translate_producer(report, worker)
+    servers.translate_topic_creation(report)
+    outboxes = select_tables(report, router, tables)
+    columns = {name for table in outboxes for name in table.columns}
+    translate_placements(report, router, columns or None)
+    translate_payload(report, router, converters["value"])
+    check_columns(report, router, outboxes, converters)
+    _reject_by_value(report, has_schemas="json_schema" in converters.values())
+    _judge_rest(report)
+    return report.finish()
+
+
+def _reject_by_value(report: Report, *, has_schemas: bool) -> None:
+    if "c" in items(report.get("skipped.operations").lower()):
+        report.reject("skipped.operations", "walferry publishes every insert")
+    if report.flag("provide.transaction.metadata"):
+        report.reject(
+            "provide.transaction.metadata",
+            "there is no transaction topic, only the headers cdc.xid and cdc.last",
+        )
+    for option in ("column.propagate.source.type", "datatype.propagate.source.type"):
+        if has_schemas and report.get(option):
+            report.reject(option, "it changes the schemas in records")
+
+
+def _judge_rest(report: Report) -> None:
+    for option in report.undecided():
+        judge, reason = next(
+            (judge, reason)
+            for judge, reason, patterns in _RULES
+            if any(fnmatchcase(option, pattern) for pattern in patterns.split())
+        )
+        if report.options[option]:
+            judge(report, option, reason)
+        else:
+            report.omit(option, "it is empty")

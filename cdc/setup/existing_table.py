@@ -1,0 +1,182 @@
+"""Finds an application's own outbox table, and proposes the settings for it."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Any, Final
+
+from cdc.errors import RequirementMissing, SettingsError
+from cdc.outbox import TableName, parse_tables
+from cdc.settings import column_names
+from cdc.settings.loading import validated
+from cdc.settings.redacted import by_name
+from cdc.table.catalog.discovery import read_event_tables, read_table_names
+from cdc.table.catalog.tables import read_tables
+from cdc.table.requirements.proposal import REQUIRED, looks_like_outbox, propose
+from cdc.table.requirements.require import refuse_failures
+from cdc.table.requirements.tables import is_table, near_match, table_requirements
+from cdc.wiring import relay_of, target_of
+from slots.postgres import connect
+from slots.text import shell_command
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from cdc.settings import Settings
+    from cdc.table.catalog.tables import Table
+
+TABLES: Final = "CDC_OUTBOX__TABLES"
+_CREATE_TOPICS: Final = "CDC_KAFKA__CREATE_TOPICS"
+_ALWAYS: Final = ("id", "aggregate_type", "key", "type", "payload")
+_SETTINGS: Final = {
+    role: f"CDC_OUTBOX__COLUMNS__{role.upper()}"
+    for role in (*_ALWAYS, "headers", "partition_key")
+} | {"age": "CDC_RETENTION__AGE_COLUMN", "topic": "CDC_OUTBOX__TOPIC"}
+_ANY_SCHEMA: Final = "*"
+
+
+async def probable_outboxes(settings: Settings) -> list[TableName]:
+    """Return tables that look like an outbox, unless a configured table exists."""
+    source = relay_of(settings).source
+    async with await connect(target_of(settings)) as connection:
+        if any(map(is_table, await read_tables(connection, source.tables, ""))):
+            return []
+        tables = await read_event_tables(connection)
+    return [name for name in tables if looks_like_outbox(name.name, tables[name])]
+
+
+async def find_table(settings: Settings, text: str) -> Table:
+    """Return the table that a name means; schema and case may be left to us."""
+    wanted = _parsed(text)
+    async with await connect(target_of(settings)) as connection:
+        name = _resolved(wanted, text, await read_table_names(connection))
+        (table,) = await read_tables(connection, [name], "")
+    return table
+
+
+def _parsed(text: str) -> TableName:
+    for spelling in (text, f"{_ANY_SCHEMA}.{text}"):
+        try:
+            (name,) = parse_tables(spelling)
+        except ValueError:
+            continue
+        return name
+    raise SettingsError(
+        "--table takes the name of one table",
+        hint='write table or schema.table, quoted where needed: app."Out box"',
+    )
+
+
+def _resolved(wanted: TableName, text: str, existing: list[TableName]) -> TableName:
+    for fold in (str, str.casefold):
+        found = sorted(
+            one
+            for one in existing
+            if fold(one.name) == fold(wanted.name)
+            and fold(wanted.schema) in {_ANY_SCHEMA, fold(one.schema)}
+        )
+        if len(found) > 1:
+            raise SettingsError(
+                f"--table {text} could be {' or '.join(map(str, found[:5]))}",
+                hint=f"write the full name: {init_command(found[0])}",
+            )
+        if found:
+            return found[0]
+    names = {one.name: one for one in existing}
+    near = near_match(wanted.name, names)
+    raise RequirementMissing(
+        f"table {text} does not exist",
+        hint=f"did you mean: {init_command(names[near])}"
+        if near
+        else "check the database in CDC_POSTGRES__DSN; `cdc init` creates a new table",
+    )
+
+
+def init_command(table: TableName) -> str:
+    """Return the command that sets the relay up for an existing table."""
+    return shell_command("cdc", "init", "--table", table)
+
+
+def settings_for(
+    table: Table,
+    settings: Settings,
+    given: Mapping[str, Any],
+    ask: Callable[[str, list[str]], str | None],
+) -> dict[str, Any]:
+    """Return the settings that map a table, by variable name.
+
+    Settings named in ``given`` keep their values. ``ask`` picks one of a setting's
+    possible values; for all that it leaves open, one SettingsError is raised.
+    """
+    names, current = dict(_SETTINGS), by_name(settings)
+    if settings.sink == "rabbitmq":
+        names["topic"] = "CDC_RABBITMQ__ROUTING_KEY"
+    kept = {role: current[name] for role, name in names.items() if name in given}
+    roles = _roles(table, names, kept, ask)
+    values = {role: _value(role, column) for role, column in roles.items() if column}
+    if roles.get("headers") == "headers":
+        del values["headers"]  # detected by default, and then never stops the relay
+    if settings.sink == "rabbitmq" and not roles.get("type"):
+        values.setdefault("topic", "{aggregatetype}")
+    is_listed = table.table_name in parse_tables(settings.outbox.tables)
+    proposed: dict[str, Any] = {
+        TABLES: settings.outbox.tables if is_listed else str(table.table_name),
+        **{
+            names[role]: value
+            for role, value in (dict.fromkeys(_ALWAYS, "") | values | kept).items()
+        },
+    }
+    if settings.sink == "kafka" and _CREATE_TOPICS not in given:
+        proposed[_CREATE_TOPICS] = True
+    # A view, or a column that the user has mapped wrongly, must not be saved.
+    source = relay_of(validated({**given, **proposed})).source
+    refuse_failures(table_requirements([table], source))
+    return proposed
+
+
+def _roles(
+    table: Table,
+    names: Mapping[str, str],
+    kept: Mapping[str, str],
+    ask: Callable[[str, list[str]], str | None],
+) -> dict[str, str]:
+    problems = []
+
+    def choose(role: str, columns: list[str]) -> str:
+        choices = {_value(role, column): column for column in columns}
+        if role in _ALWAYS and role not in REQUIRED:
+            choices[""] = ""
+        elif role == "topic":
+            choices[by_name(validated({}))[names[role]]] = ""
+        if (answer := ask(names[role], list(choices))) is not None:
+            return choices[answer]
+        options = (f"{names[role]}={shell_command(one)}" for one in choices)
+        problems.append(f"the {role} column is ambiguous: set {' or '.join(options)}")
+        return ""
+
+    decided = {
+        role: "" if role in {"topic", "age"} else next(iter(column_names(text)), "")
+        for role, text in kept.items()
+    }
+    roles = propose(table.types, decided, choose)
+    problems += [
+        f"no column fits the {role} (it has {', '.join(table.types)}): set"
+        f" {names[role]}"
+        for role in REQUIRED
+        if role not in roles
+    ]
+    if problems:
+        raise SettingsError(
+            "\n".join(f"{table.table_name}: {problem}" for problem in problems),
+            hint="then run the command again",
+        )
+    return roles
+
+
+def _value(role: str, column: str) -> str:
+    """Return a column as its role's setting spells it."""
+    if role == "topic":
+        return f"{{{column}}}"
+    if role != "age" and re.search('[",]', column):
+        return '"' + column.replace('"', '""') + '"'
+    return column

@@ -1,0 +1,182 @@
+"""The part of ``cdc check`` that tries the mapping on real rows."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from cdc.check_result import failure, ok, warning
+from cdc.errors import ColumnMissing, SettingsError
+from cdc.table.catalog.tables import TIME_TYPES, read_tables, require_rights
+from cdc.table.catalog.time_zones import read_zones
+from cdc.table.requirements.column_types import check_types
+from cdc.table.requirements.tables import is_table
+from cdc.table.snapshot.query import outbox_table
+from cdc.table.snapshot.sample import read_sample
+from cdc.wiring import relay_of
+from slots.errors import PermissionDenied, SlotError
+from slots.postgres import connect
+
+if TYPE_CHECKING:
+    from cdc.check_result import CheckResult
+    from cdc.position import Position
+    from cdc.settings import Settings
+    from cdc.table.catalog.tables import Table
+    from cdc.table.snapshot.sample import SampledRow
+    from slots.postgres import Connection
+
+_NAME: Final = "outbox.sample"
+_ROWS: Final = 100
+_SORT_LIMIT_S: Final = 2.0
+_SHOWN: Final = 5
+
+
+class RowChecks:
+    """Checks column types, sampled rows and the privileges to read and delete rows.
+
+    Args:
+        settings: of the relay.
+        position: None if it has never run; then every row shows what is to come.
+        max_event_bytes: the sink's limit.
+
+    Attributes:
+        rows: the sample, once :meth:`run` has returned.
+
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        position: Position | None = None,
+        max_event_bytes: int | None = None,
+    ) -> None:
+        self._settings = settings
+        self._config = relay_of(settings)
+        self._position = position
+        self._max_event_bytes = max_event_bytes
+        self.rows: list[SampledRow] = []
+
+    async def run(self) -> list[CheckResult]:
+        """Check the tables that exist; a missing one is reported elsewhere."""
+        source, results = self._config.source, []
+        async with await connect(self._config.target) as connection:
+            tables = await read_tables(
+                connection, source.tables, source.publication, row_filters=True
+            )
+            for table in filter(is_table, tables):
+                rows, found = await self._sample(connection, table)
+                self.rows += rows
+                results += check_types(
+                    table, self._config.mapping, [row.values for row in rows]
+                )
+                results += found
+                if self._settings.retention.keep_s:
+                    results.append(await self._retention(connection, table))
+        return results
+
+    def pending_topics(self) -> list[str]:
+        """Return the topics of sampled rows that may not be published yet."""
+        horizon = (self._position.horizon if self._position else None) or 0
+        return sorted(
+            {row.event.topic for row in self.rows if row.event and row.xid >= horizon}
+        )
+
+    async def _sample(
+        self, connection: Connection, table: Table
+    ) -> tuple[list[SampledRow], list[CheckResult]]:
+        config, name = self._config, table.table_name
+        try:
+            outbox = outbox_table(table, config.source, config.mapping)
+            columns = [column.name for column in outbox.relation.columns]
+            await require_rights(
+                connection, [table.oid or 0], columns=[*columns, "xmin"]
+            )
+            rows = await read_sample(
+                connection, outbox, config.mapping, rows=_ROWS, limit_s=_SORT_LIMIT_S
+            )
+        except ColumnMissing:
+            return [], []  # reported as outbox.columns
+        except PermissionDenied as exc:
+            if config.first_snapshot and self._position is None:
+                return [], [
+                    failure(_NAME, f"the first snapshot fails: {exc}", exc.hint)
+                ]
+            detail = f"no rows were checked, and recovery cannot read them: {exc}"
+            return [], [warning(_NAME, detail, exc.hint)]
+        except SlotError as exc:
+            return [], [
+                warning(_NAME, f"no rows of {name} were checked: {exc}", "try again")
+            ]
+        return rows, [self._judged(table, rows)]
+
+    def _judged(self, table: Table, rows: list[SampledRow]) -> CheckResult:
+        name = table.table_name
+        if not rows:
+            return ok(_NAME, f"{name} has no rows to check yet")
+        bad = [row for row in rows if self._problem(row)]
+        if not bad:
+            return ok(_NAME, f"{len(rows)} sampled row(s) of {name} map to events")
+        # One example for each reason.
+        examples = {
+            self._problem(row).rpartition(": ")[2]: self._problem(row) for row in bad
+        }
+        detail = (
+            f"{len(bad)} of {len(rows)} sampled rows of {name} would be rejected: "
+            + "; ".join(list(examples.values())[:_SHOWN])
+        )
+        remedy = "correct the settings, or these rows and the code that writes them"
+        if self._config.on_refused != "stop":
+            return warning(_NAME, detail, remedy)
+        result = failure if any(map(self._is_ahead, bad)) else warning
+        return result(
+            _NAME,
+            detail,
+            f"{remedy}; to continue past such rows: CDC_ON_REFUSED=park, then `cdc"
+            " init`",
+        )
+
+    def _problem(self, row: SampledRow) -> str:
+        limit = self._max_event_bytes
+        if row.event is not None and limit is not None and row.value_bytes > limit:
+            return (
+                f"event {row.event.event_id} ({row.value_bytes} bytes):"
+                f" the sink's limit is {limit} bytes"
+            )
+        return row.problem
+
+    def _is_ahead(self, row: SampledRow) -> bool:
+        """Tell whether the relay has yet to stop at a bad row.
+
+        To get past one it has to be restarted, and a start samples the transactions.
+        """
+        position = self._position
+        if position is None:
+            return True
+        if position.failed or position.skipped or position.has_parked:
+            return False
+        return row.xid >= max(
+            [position.horizon or 0, *(one.xmax for one in position.samples)]
+        )
+
+    async def _retention(self, connection: Connection, table: Table) -> CheckResult:
+        name, column = "outbox.retention", self._config.source.time_column
+        if table.types.get(column) not in TIME_TYPES:
+            return warning(
+                name,
+                f"retention fails: {table.table_name} has no time column {column}",
+                "name the column with a row's creation time in"
+                " CDC_RETENTION__AGE_COLUMN",
+            )
+        try:
+            await require_rights(
+                connection, [table.oid or 0], privileges=["SELECT", "DELETE"]
+            )
+            zones = await read_zones(
+                connection, table, column, self._settings.retention.time_zone
+            )
+        except (PermissionDenied, SettingsError) as exc:
+            return warning(name, f"retention fails: {exc}", exc.hint)
+        if zones.ambiguity:
+            return warning(
+                name, "rows are kept longer than configured", zones.ambiguity
+            )
+        return ok(name, f"old rows of {table.table_name} can be deleted")

@@ -1,0 +1,1 @@
+"""Writes events as JSON lines, to a file or stdout. Start at ``sink``."""

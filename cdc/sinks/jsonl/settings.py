@@ -1,0 +1,21 @@
+"""Settings of the JSON lines sink."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from pydantic import (
+    Field,
+)
+
+from cdc.setting_types import (
+    Group,
+)
+
+
+class JsonlSettings(Group):
+    """The JSON lines sink."""
+
+    path: Annotated[str, Field(min_length=1)] = Field(
+        "-", description="the file to write to; `-` is standard output"
+    )

@@ -1,0 +1,295 @@
+"""JSON lines: one event a line, on stdout or in a file.
+
+A line is ``{"id", "topic", "key", "value", "headers", "timestamp_ms"}``. Keys, values
+and header values that are UTF-8 stand as text, anything else as ``{"base64": "..."}``:
+a JSON string is always the text itself, an object always bytes. NULL is null. Headers
+are a list of [name, value] pairs in order.
+
+A delivery resolves when the lines are written (stdout) or fsynced (file). A file's torn
+last line, left by a crash, is cut off when the file is opened: a part of a record is no
+record, and its event was never acknowledged. A file that was moved away or deleted is
+made anew with the next events.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import fcntl
+import os
+import select
+import stat
+import sys
+import threading
+from functools import partial
+from itertools import groupby
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import orjson
+
+from cdc.check_result import CheckResult, failure, ok
+from cdc.errors import CdcError, ExitCode, SettingsError, SinkUnavailable, SinkUncertain
+from cdc.outbox import check_topic
+from cdc.outbox.json_values import as_json, dump_chunks
+from cdc.sinks.interface import Naming, Sink
+from cdc.sinks.jsonl.reader import JsonlReadBack
+from cdc.sinks.stores.disk import sync_folder
+from cdc.sinks.stores.parking_file import FileParking
+from cdc.sinks.stores.position_file import NoPositions, SidecarPositions
+from cdc.wal.large_strings import LARGE_BYTES
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+    from typing import Self
+
+    from cdc.outbox import Event, EventBatch
+    from cdc.sinks import Delivery, ParkingPlace, PositionStore
+    from cdc.sinks.interface import OutboxNaming
+    from cdc.sinks.jsonl.settings import JsonlSettings
+    from slots.postgres import Target
+
+STDOUT: Final = "-"
+_PIECE: Final = 64 * 1024
+_POLL_MS: Final = 100
+_LEAVE_LIMIT_S: Final = 2.0
+_FULL: Final = (errno.ENOSPC, errno.EDQUOT, errno.EIO)
+
+
+class OutputClosed(CdcError):
+    """The output pipe was closed by its reader."""
+
+    kind = "output_closed"
+    section = "stopped-with-events-unacknowledged"
+    exit_code = ExitCode.UNACKNOWLEDGED
+    hint = "start its reader again; nothing is lost, the slot still has the events"
+
+
+def from_settings(
+    settings: JsonlSettings,
+    *,
+    relay: str,
+    constant_topics: Sequence[str],
+    source: Target,
+    schemas: Sequence[str] = (),
+) -> JsonlSink:
+    """Return the sink; lines carry any topic, and a file any relay's position."""
+    del relay, constant_topics, source, schemas
+    return JsonlSink(settings.path)
+
+
+def naming(_settings: JsonlSettings, outbox: OutboxNaming) -> Naming:
+    """Use Kafka's rule: this sink previews what a relay to Kafka would publish."""
+    return Naming(outbox.topic, check_topic)
+
+
+class JsonlSink(Sink):
+    """Writes events as JSON lines.
+
+    Args:
+        path: of the file, or ``-`` for stdout.
+
+    """
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        # Neither stdout nor a pipe or a device keeps anything.
+        is_file = path != STDOUT and (Path(path).is_file() or not Path(path).exists())
+        self.positions: PositionStore = (
+            SidecarPositions(path) if is_file else NoPositions()
+        )
+        self.published_ids = self.record_reader = (
+            JsonlReadBack(path) if is_file else None
+        )
+        self.parking: ParkingPlace | None = FileParking(path) if is_file else None
+        self._descriptor = -1
+        self._is_file = False
+        self._is_torn = False
+        self._leaving = threading.Event()
+        self._writing: asyncio.Future[None] | None = None
+
+    async def __aenter__(self) -> Self:
+        self._leaving.clear()
+        if self._path == STDOUT:
+            self._descriptor = sys.stdout.fileno()
+        else:
+            self._descriptor = await asyncio.to_thread(_open, Path(self._path))
+        self._is_file = stat.S_ISREG(os.fstat(self._descriptor).st_mode)
+        return self
+
+    async def __aexit__(self, *exc: object) -> None:
+        self._leaving.set()
+        writing, self._writing = self._writing, None
+        if writing is not None:
+            await asyncio.wait([writing], timeout=_LEAVE_LIMIT_S)
+        if self._path == STDOUT:
+            return
+        if writing is None or writing.done():
+            os.close(self._descriptor)
+            self._descriptor = -1
+        else:
+            # A disk that hangs. Closed under a writing thread, the number might be
+            # another file's when it goes on; never closed, it would keep the lock.
+            close = partial(os.close, self._descriptor)
+            writing.add_done_callback(lambda _: close())
+
+    async def publish(self, batch: EventBatch) -> Delivery:
+        """Write a batch; it is durable when this returns."""
+        chunks = _chunks(batch.events)
+        # Shielded: a thread cannot be cancelled, so whoever leaves waits for it.
+        self._writing = asyncio.ensure_future(asyncio.to_thread(self._write, chunks))
+        try:
+            await asyncio.shield(self._writing)
+        except OSError as exc:
+            raise _named(exc, self._path) from exc
+        delivery: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        delivery.set_result(None)
+        return delivery
+
+    async def check(self, constant_topics: Sequence[str]) -> list[CheckResult]:
+        """Test whether the file, and that of the positions, could be written."""
+        del constant_topics  # lines carry any topic
+        if self._path == STDOUT:
+            found = ok("jsonl.path", "events go to stdout")
+        else:
+            found = await asyncio.to_thread(_check_path, Path(self._path))
+        return [found, *await self.positions.check()]
+
+    def _write(self, chunks: Iterator[bytes]) -> None:
+        if self._is_torn:
+            # Readers of a stream have seen a part already: let them see where it ends.
+            self._write_chunk(b"\n")
+        for chunk in chunks:
+            self._write_chunk(chunk)
+        if self._path != STDOUT and self._is_file:
+            os.fdatasync(self._descriptor)
+            self._require_in_place()
+
+    def _write_chunk(self, lines: bytes) -> None:
+        view = memoryview(lines)
+        try:
+            while view:
+                piece = view if self._is_file else view[: self._room()]
+                view = view[os.write(self._descriptor, piece) :]
+        finally:
+            written = len(lines) - len(view)
+            if written:
+                self._is_torn = not self._is_file and lines[written - 1] != ord("\n")
+
+    def _require_in_place(self) -> None:
+        """Raise SinkUncertain when the file has another name by now, or none.
+
+        Who rotates it may be done with it already. The next session makes a new one.
+        """
+        try:
+            there = Path(self._path).stat()
+            is_there = os.path.samestat(there, os.fstat(self._descriptor))
+        except FileNotFoundError:
+            is_there = False
+        if not is_there:
+            raise SinkUncertain(
+                f"{self._path} was moved away or deleted",
+                hint="none needed: it is recreated with the latest events",
+            )
+
+    def _room(self) -> int:
+        """Wait until a pipe takes something; return how much it takes for sure."""
+        poll = select.poll()
+        poll.register(self._descriptor, select.POLLOUT)
+        while not poll.poll(_POLL_MS):
+            if self._leaving.is_set():
+                raise SinkUncertain(f"{self._path}: closed while nothing was reading")
+        return select.PIPE_BUF
+
+
+def _chunks(events: Sequence[Event]) -> Iterator[bytes]:
+    """Yield the lines: those of small events joined, a large one in parts."""
+    for is_large, group in groupby(events, lambda one: one.size_bytes > LARGE_BYTES):
+        if is_large:
+            for event in group:
+                yield from dump_chunks(_members(event, lambda value: value))
+                yield b"\n"
+        else:
+            yield b"".join(map(_line, group))
+
+
+def _line(event: Event) -> bytes:
+    return orjson.dumps(_members(event, as_json), option=orjson.OPT_APPEND_NEWLINE)
+
+
+def _members(event: Event, convert: Callable[[bytes | None], Any]) -> dict[str, Any]:
+    return {
+        "id": event.event_id,
+        "topic": event.topic,
+        "key": convert(event.key),
+        "value": convert(event.value),
+        "headers": [[name, convert(value)] for name, value in event.headers],
+        "timestamp_ms": event.timestamp_ms,
+    }
+
+
+def _check_path(path: Path) -> CheckResult:
+    target = path if path.exists() else path.parent
+    if os.access(target, os.W_OK) and not path.is_dir():
+        return ok("jsonl.path", f"{path} can be written")
+    return failure(
+        "jsonl.path",
+        f"{path} cannot be written",
+        "create its directory, or set CDC_JSONL__PATH",
+    )
+
+
+def _open(path: Path) -> int:
+    """Open for appending, cut off a torn last line, make a new name durable."""
+    is_new = not path.exists()
+    try:
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o644)
+    except OSError as exc:
+        if exc.errno in _FULL:
+            raise _named(exc, str(path)) from exc
+        raise SettingsError(
+            f"CDC_JSONL__PATH: {path} cannot be opened: {exc.strerror}",
+            hint="create its directory, or allow this user to write there",
+        ) from exc
+    try:
+        _prepare(descriptor, path, is_new=is_new)
+    except BaseException:
+        os.close(descriptor)
+        raise
+    return descriptor
+
+
+def _prepare(descriptor: int, path: Path, *, is_new: bool) -> None:
+    if not stat.S_ISREG(os.fstat(descriptor).st_mode):
+        return
+    try:
+        # Two writers would cut off each other's last lines.
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError as exc:
+        raise SinkUnavailable(
+            f"{path} is being written by another process",
+            hint="stop the other relay, or set CDC_JSONL__PATH",
+        ) from exc
+    os.ftruncate(descriptor, _end_of_last_line(descriptor))
+    if is_new:
+        sync_folder(path)
+
+
+def _end_of_last_line(descriptor: int) -> int:
+    end = os.fstat(descriptor).st_size
+    while end > 0:
+        start = max(0, end - _PIECE)
+        newline = os.pread(descriptor, end - start, start).rfind(b"\n")
+        if newline >= 0:
+            return start + newline + 1
+        end = start
+    return 0
+
+
+def _named(exc: OSError, path: str) -> CdcError:
+    if exc.errno == errno.EPIPE:
+        return OutputClosed()
+    return SinkUnavailable(
+        f"{path} cannot be written: {exc.strerror}",
+        hint="free space on its disk, or set CDC_JSONL__PATH",
+    )

@@ -1,0 +1,162 @@
+"""The settings of the Kafka sink."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Annotated, Literal
+
+from pydantic import BeforeValidator, Field, PositiveInt, SecretStr
+
+from cdc.setting_types import (
+    UNSET,
+    Brokers,
+    Bytes,
+    Factory,
+    Group,
+    Password,
+    PositiveSeconds,
+    TopicName,
+    UserName,
+)
+
+
+def oauth_extensions(text: str) -> dict[str, str]:
+    """Parse ``name=value,name=value``, with the characters that RFC 7628 allows."""
+    extensions = {}
+    for pair in filter(str.strip, text.split(",")):
+        found = re.fullmatch(r"([A-Za-z]+) *= *([ -~]+)", pair.strip())
+        if found is None or found[1] == "auth":
+            raise ValueError(
+                "must be comma-separated name=value pairs; a name is letters only, and"
+                " not `auth`"
+            )
+        extensions[found[1]] = found[2]
+    return extensions
+
+
+def _extensions_text(value: object) -> object:
+    """Check the pairs; a TOML table may hold them, too."""
+    if isinstance(value, dict):
+        value = ",".join(f"{name}={text}" for name, text in value.items())
+    if isinstance(value, str):
+        oauth_extensions(value)
+    return value
+
+
+class SslSettings(Group):
+    """TLS to Kafka.
+
+    Used with the security protocols `SSL` and `SASL_SSL`.
+    """
+
+    cafile: Annotated[Path | None, UNSET] = Field(
+        None,
+        description="PEM file of trusted certificate authorities; by default the"
+        " system's",
+    )
+    certfile: Annotated[Path | None, UNSET] = Field(
+        None, description="PEM file with the client certificate"
+    )
+    keyfile: Annotated[Path | None, UNSET] = Field(
+        None, description="PEM file with its private key"
+    )
+    key_password: Annotated[SecretStr | None, UNSET] = Field(
+        None, description="password of the key"
+    )
+    check_hostname: bool = Field(
+        default=True,
+        description="verify that the broker's certificate matches its host name",
+    )
+
+
+class SaslSettings(Group):
+    """SASL authentication to Kafka.
+
+    Used with the security protocols `SASL_PLAINTEXT` and `SASL_SSL`.
+    """
+
+    mechanism: Literal["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER"] = (
+        Field("PLAIN", description="SASL mechanism")
+    )
+    username: Annotated[UserName | None, UNSET] = Field(None, description="user name")
+    password: Annotated[Password | None, UNSET] = Field(None, description="password")
+    token_provider: Annotated[Factory | None, UNSET] = Field(
+        None,
+        description="for `OAUTHBEARER`: `module:callable` that returns a token for"
+        " each new connection",
+    )
+    oauth_extensions: Annotated[str, BeforeValidator(_extensions_text)] = Field(
+        "",
+        description="for `OAUTHBEARER`: SASL extensions, such as"
+        " `logicalCluster=lkc-1,identityPoolId=pool-2`",
+    )
+
+
+class KafkaSettings(Group):
+    """Kafka."""
+
+    bootstrap_servers: Brokers = Field(
+        "", description="one broker or several: `host:port`, separated by commas"
+    )
+    delivery: Literal["exactly_once", "at_least_once"] = Field(
+        "exactly_once",
+        description="delivery guarantee. With `at_least_once`, a crash can duplicate"
+        " the latest events",
+    )
+    require_exactly_once: bool = Field(
+        default=False,
+        description="do not publish where `exactly_once` is unavailable. Otherwise"
+        " the relay warns and delivers at least once",
+    )
+    state_topic: TopicName = Field(
+        "walferry.positions",
+        description="compacted topic that stores positions. Relays can share it; `cdc"
+        " init` creates it",
+    )
+    parked_topic: TopicName = Field(
+        "walferry.parked",
+        description="compacted topic that stores parked events, see `CDC_ON_REFUSED`."
+        " Relays can share it; `cdc init` creates it",
+    )
+    create_topics: bool = Field(
+        default=False,
+        description="create missing topics. Otherwise their events wait until the"
+        " topic exists",
+    )
+    topic_partitions: PositiveInt = Field(
+        6, description="partition count of event topics that the relay creates"
+    )
+    topic_replication: Annotated[int, Field(ge=0)] = Field(
+        0,
+        description="replication factor of event topics that the relay creates. 0"
+        " means 3, or the number of brokers if that is lower",
+    )
+    compression: Literal["none", "gzip", "lz4", "snappy", "zstd"] = Field(
+        "none",
+        description="compression codec of record batches",
+    )
+    max_request_bytes: Bytes = Field(
+        1_048_576,
+        description="size limit of a produce request, and so of a record. A larger"
+        " record is rejected, see `CDC_ON_REFUSED`",
+    )
+    batch_bytes: Bytes = Field(
+        262_144, description="size limit of a record batch for one partition"
+    )
+    request_timeout_s: PositiveSeconds = Field(
+        30.0, description="timeout of one request to a broker"
+    )
+    delivery_timeout_s: PositiveSeconds = Field(
+        120.0,
+        description="timeout for an acknowledgement, retries included. After it the"
+        " relay reconnects and resends",
+    )
+    security_protocol: Literal["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"] = (
+        Field(
+            "PLAINTEXT",
+            description="whether to use TLS (`SSL`) and authentication (`SASL`)",
+        )
+    )
+    ssl: SslSettings = SslSettings()
+    sasl: SaslSettings = SaslSettings()

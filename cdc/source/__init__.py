@@ -1,1 +1,0 @@
-"""Where events come from: a replication stream, or a snapshot of the outbox tables."""

@@ -1,0 +1,1 @@
+"""The sources of events, a replication slot and polling. Start at ``registry``."""

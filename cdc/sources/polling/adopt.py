@@ -1,0 +1,198 @@
+"""``cdc adopt`` for a polling relay: continue from what this database knows.
+
+Polls keep their numbers wherever they can, so that the sink and the parking store still
+recognise their events. Otherwise they are renumbered under a new epoch. Either way the
+command can be repeated after an interruption.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
+
+from cdc.errors import OperatorNeeded, PollMismatch, SettingsError
+from cdc.position import Position, interrupted
+from cdc.relay.leadership import RelayConfig, UnreadablePosition
+from cdc.sources.polling.lease import PollLease, locked
+from cdc.sources.polling.outbox import snapshot
+from cdc.sources.polling.poll import BEFORE_ALL, TIMELINE_STEP, Poll, Visibility
+from cdc.sources.polling.requirements import grant
+from cdc.sources.polling.state import PollState, load_state, read_state
+from cdc.table.catalog.coverage import cover
+from slots.errors import PermissionDenied
+from slots.postgres import SCAN_LIMIT_S, statement_limit
+
+if TYPE_CHECKING:
+    from cdc.sinks import PositionStore
+    from slots.lsn import Lsn
+
+_UNPROVEN: Final = (
+    "to publish older rows that the sink lacks: cdc replay --unproven --yes"
+)
+_REQUEUED: Final = Visibility(2, 2)
+"""Shows txid 1, which no transaction has: restored, unpublished rows are given it."""
+
+# A row written since the restore has a higher seq, and no xmin of the restore. A
+# published row is only rewritten if this cluster's counter has yet to pass its txid.
+_REQUEUE: Final = """
+UPDATE {table} SET txid = CASE WHEN {is_published} THEN '0' ELSE '1' END::xid8
+ WHERE txid > '0' AND (NOT ({is_published}) OR txid = '1' OR txid >= {xmin})
+"""
+_IS_PUBLISHED: Final = """
+seq <= {max_seq} AND pg_visible_in_snapshot(txid, {published})
+AND xmin::text IN (SELECT DISTINCT xmin::text FROM {table} WHERE xmin <> txid::xid)
+"""
+
+
+async def adopt(
+    config: RelayConfig, positions: PositionStore, *, accept_gap: Lsn | None = None
+) -> list[str]:
+    """Make the stored position agree with the database; return what was done."""
+    if accept_gap is not None:
+        raise SettingsError(
+            "--accept-gap moves a slot, and this relay polls",
+            hint="omit it: cdc adopt",
+        )
+    async with locked(config, positions) as (connection, lock):
+        try:
+            state = await load_state(connection, config, positions)
+        except UnreadablePosition as exc:
+            state = await read_state(connection, config, None)
+            term, epoch = exc.term, exc.epoch
+        else:
+            term, epoch = (
+                (state.stored.term, state.stored.epoch) if state.stored else (0, 0)
+            )
+            lease = PollLease(state, lock, positions)
+            await _require_mismatch(lease)
+            if lines := await _continue_in_place(lease):
+                return lines
+        async with statement_limit(connection, SCAN_LIMIT_S):
+            await connection.run("BEGIN ISOLATION LEVEL REPEATABLE READ")
+            position, lines = await _rebuild(state)
+            await lock.confirm()
+            await connection.run("COMMIT")
+        position = replace(
+            position,
+            term=term + 1,
+            epoch=epoch + 1,
+            horizon=None,
+            samples=(),
+            failed=None,
+        )
+        column = config.source.time_column
+        position = await cover(connection, position, state.outbox.oids, column)
+        await PollLease(state, lock, positions).write(position)
+        return [f"epoch {position.epoch} begins", *lines]
+
+
+async def _require_mismatch(lease: PollLease) -> None:
+    try:
+        oldest, _ = await lease.verify()
+        await lease.state.verify_counts(oldest)
+    except PollMismatch:
+        return
+    raise OperatorNeeded(
+        "the database agrees with the stored position: nothing to adopt", hint="cdc run"
+    )
+
+
+async def _continue_in_place(lease: PollLease) -> list[str]:
+    """Continue with the polls that survive; return nothing if they are not ours."""
+    state = lease.state
+    ends, stored = await state.polls.ends(), state.stored
+    if ends is None or stored is None or ends[1].is_restored or not _is_home(state):
+        return []
+    oldest, newest = ends
+    start, shrunk = max(stored.end_lsn, oldest.confirmed), []
+    for poll in await state.unacknowledged(oldest):
+        found = await state.recounted(poll)
+        if poll.end <= stored.end_lsn or found.events > poll.events:
+            return []
+        if found != poll:
+            start = min(start, poll.first)
+            shrunk.append(found)
+    async with state.connection.within(None), state.connection.transaction():
+        for poll in shrunk:
+            await state.polls.shrink(poll)
+        first, timeline = _unused_number(state, newest.end), state.server.timeline
+        last = await state.polls.insert(
+            replace(newest, first=first, events=0, prev=newest.now, timeline=timeline)
+        )
+        position, lines = state.position_at(start, last), ["polling continues"]
+        if oldest.confirmed > stored.end_lsn:
+            position, lines = interrupted(position), [*lines, _UNPROVEN]
+        # Before the commit: the old position would skip events of a shrunk poll.
+        recounts = stored.recounts + bool(shrunk)
+        await lease.write(
+            replace(position, recounts=recounts, horizon=None, samples=(), failed=None)
+        )
+    return lines
+
+
+def _is_home(state: PollState) -> bool:
+    """Tell whether the stored position is of this cluster and database."""
+    stored, here = state.stored, (state.server.system_id, state.server.database)
+    return stored is not None and (stored.system_id, stored.database) == here
+
+
+def _unused_number(state: PollState, above: int) -> int:
+    used = max(above, state.stored.end_lsn if state.stored else 0)
+    return (used // TIMELINE_STEP + 1) * TIMELINE_STEP
+
+
+async def _rebuild(state: PollState) -> tuple[Position, list[str]]:
+    """Replace the relay's polls, in the caller's transaction."""
+    ends = await state.polls.ends()
+    present = await state.present()
+    if ends is None:
+        position = await _replace_polls(state, [present])
+        return replace(position, covered=()), ["polling starts now", _UNPROVEN]
+    oldest, newest = ends
+    waiting = await state.unacknowledged(oldest)
+    if newest.is_restored:
+        published = waiting[0].prev if waiting else newest.now
+        await _requeue(state, published, newest.max_seq, present.now)
+        waiting, last = [replace(present, prev=BEFORE_ALL, now=_REQUEUED)], present
+    else:
+        last = replace(newest, prev=newest.now, events=0)
+    waiting = [await state.recounted(poll) for poll in waiting]
+    position = await _replace_polls(state, [*waiting, last], above=newest.end)
+    lines = [
+        f"{sum(poll.events for poll in waiting)} unacknowledged events are queued again"
+    ]
+    return replace(position, covered=()), [*lines, _UNPROVEN]
+
+
+async def _replace_polls(
+    state: PollState, polls: list[Poll], *, above: int = 0
+) -> Position:
+    start = number = _unused_number(state, above)
+    await state.polls.clear()
+    newest = polls[-1]
+    for poll in polls:
+        newest = await state.polls.insert(
+            replace(poll, first=number, timeline=state.server.timeline)
+        )
+        number = newest.end
+    return state.position_at(start, newest)
+
+
+async def _requeue(
+    state: PollState, published: Visibility, max_seq: int, now: Visibility
+) -> None:
+    """Replace the transaction ids that rows have brought from another cluster."""
+    for table in state.outbox.tables:
+        is_published = sql.SQL(_IS_PUBLISHED).format(
+            max_seq=max_seq, published=snapshot(published), table=table.source
+        )
+        update = sql.SQL(_REQUEUE).format(
+            table=table.source, is_published=is_published, xmin=str(now.xmin)
+        )
+        try:
+            await state.connection.run(update)
+        except PermissionDenied as exc:
+            exc.hint = grant(table.name, ["UPDATE"], state.connection.info.user)
+            raise

@@ -1,0 +1,44 @@
+"""``CDC_SNAPSHOT=outbox`` for a polling relay: publish the rows that predate it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from cdc.position import covering
+from cdc.recovery.progress_log import ProgressLog
+from cdc.recovery.run import Replay
+from cdc.recovery.triage import Handover
+from cdc.table.snapshot.bounds import Bounds
+from cdc.table.snapshot.reader import open_snapshot
+
+if TYPE_CHECKING:
+    from cdc.sinks import Sink
+    from cdc.sources.polling.lease import PollLease
+
+
+async def publish_existing_rows(lease: PollLease, sink: Sink) -> PollLease:
+    """On a first start, publish one snapshot and start polling exactly after it.
+
+    Returns the lease with the position that is stored by then.
+    """
+    state = lease.state
+    if state.stored is not None or await state.polls.ends() is not None:
+        return lease
+    run = Replay(
+        config=state.config, sink=sink, on_progress=ProgressLog(), leading=lease.leading
+    )
+    async with run, open_snapshot(state.connection, None) as snapshot:
+        sink.before_send = lease.lock.check
+        present = await state.present()
+        start = state.position_at(present.first, present)
+        await run.publish(snapshot, Bounds(), Handover(start, start.end_lsn))
+    await lease.lock.confirm()
+    first = await state.polls.insert(present)
+    oids = state.outbox.oids.values()
+    position = covering(
+        state.position_at(first.first, first), oids, whole=oids, next_xid=snapshot.xmax
+    )
+    return replace(
+        lease, state=replace(state, stored=await lease.write(run.annotate(position)))
+    )

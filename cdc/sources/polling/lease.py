@@ -1,0 +1,177 @@
+"""Leadership of a polling relay, and the position with which its term begins."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from cdc.errors import PollMismatch
+from cdc.outbox.event_position import EventPosition
+from cdc.position.record import Covered
+from cdc.relay.leadership import RelayConfig, acquire, stand_by, store_position
+from cdc.relay.lock import alongside
+from cdc.sources.polling.lock import TransactionLock
+from cdc.sources.polling.outbox import count_between, has_rows_in, oids_by_name
+from cdc.sources.polling.poll import BEFORE_ALL, Poll
+from cdc.sources.polling.state import (
+    LOST_HISTORY,
+    PollState,
+    load_state,
+    open_connection,
+)
+from cdc.table.catalog.coverage import cover
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable
+
+    from cdc.position import Position
+    from cdc.relay_states import State
+    from cdc.sinks import PositionStore, Sink
+    from slots.postgres.pooled import PooledConnection
+
+
+@dataclass(frozen=True, slots=True)
+class PollLease:
+    """No other relay of this name polls, publishes or stores a position."""
+
+    state: PollState
+    lock: TransactionLock
+    positions: PositionStore
+
+    @property
+    def history(self) -> str:
+        """Names the period within which no two events get the same position."""
+        server, stored = self.state.server, self.state.stored
+        start = f"{server.system_id}.{server.timeline}.{server.started_us}"
+        return f"polling {start} {stored.recounts if stored else 0}"
+
+    def leading(self, sink: Sink) -> Sink:
+        """Return the sink, ready to be opened as this relay's only publisher."""
+        sink.is_leader = True
+        sink.history = self.history
+        return sink
+
+    async def write(self, position: Position) -> Position:
+        """Store a position if the lock is still ours; return it as stored."""
+        await self.lock.confirm()
+        return await store_position(self.positions, position)
+
+    async def verify(self) -> tuple[Poll, Poll]:
+        """Return the oldest and the newest poll; raise PollMismatch."""
+        stored, server = self.state.stored, self.state.server
+        oldest, newest = await self.state.verify(is_leader=True)
+        # A relay that died with its primary has published beyond what it stored.
+        if stored is not None and stored.server_started_us != server.started_us:
+            unused = str(EventPosition(stored.epoch, newest.end, 0))
+            if await self.positions.newest_published() >= unused:
+                raise PollMismatch(LOST_HISTORY)
+        return oldest, newest
+
+    async def next_position(self) -> tuple[Position, Poll]:
+        """Return the position to begin with, not yet stored, and the newest poll."""
+        state = self.state
+        oldest, last = await self.verify()
+        start = (
+            state.stored.end_lsn
+            if state.stored
+            else max(oldest.first, oldest.confirmed)
+        )
+        # This commit also waits for a synchronous standby to have the recorded polls.
+        await state.polls.confirm(start)
+        newest = await self._add_tables(last)
+        position = state.position_at(start, newest)
+        known = {covered.table for covered in position.covered}
+        for table in state.outbox.tables:
+            since = (
+                oldest.now if last.covers(str(table.name), table.oid) else BEFORE_ALL
+            )
+            if table.oid not in known and not await has_rows_in(
+                state.connection, table, since
+            ):
+                whole = Covered(table.oid, newest.now.xmax, ())
+                # Its queued rows may be older than the horizon.
+                position = replace(
+                    position,
+                    covered=(*position.covered, whole),
+                    horizon=None,
+                    samples=(),
+                )
+        column = state.config.source.time_column
+        position = await cover(
+            state.connection, position, state.outbox.oids, column, is_quiet=True
+        )
+        return position, newest
+
+    async def _add_tables(self, last: Poll) -> Poll:
+        """Queue the rows that newly configured tables got before the last poll."""
+        state = self.state
+        polled = state.outbox.of(last)
+        added = [table for table in state.outbox.tables if table not in polled]
+        if not added:
+            return last
+        events, max_seq = await count_between(
+            state.connection, added, BEFORE_ALL, last.now
+        )
+        backfill = replace(
+            last,
+            first=last.next_number(state.server.timeline),
+            timeline=state.server.timeline,
+            events=events,
+            prev=BEFORE_ALL,
+            tables=oids_by_name(added),
+            max_seq=max(max_seq, last.max_seq),
+        )
+        tables = oids_by_name(state.outbox.tables)
+        async with state.connection.within(None), state.connection.transaction():
+            await state.polls.insert(backfill)
+            return await state.polls.insert(
+                replace(
+                    backfill, first=backfill.end, events=0, prev=last.now, tables=tables
+                )
+            )
+
+
+@asynccontextmanager
+async def locked(
+    config: RelayConfig,
+    positions: PositionStore,
+    on_state: Callable[[State, str], None] | None = None,
+) -> AsyncIterator[tuple[PooledConnection, TransactionLock]]:
+    """Hold a relay's lock and open its store; the block ends if the lock is lost.
+
+    A relay passes ``on_state`` and waits as a standby. A command gets SlotBusy.
+    """
+    async with open_connection(config) as connection, open_connection(config) as holder:
+        lock = TransactionLock(holder, config.name, config.polling.lease_s)
+
+        async def require() -> None:
+            async with positions:
+                await load_state(connection, config, positions)
+
+        if on_state is None:
+            await acquire(config.name, lock.take, connection)
+        else:
+            await stand_by(
+                config.name,
+                lock.take,
+                connection,
+                positions=positions,
+                require=require,
+                on_state=on_state,
+            )
+        async with alongside(lock.keep()), positions:
+            yield connection, lock
+
+
+@asynccontextmanager
+async def lead(
+    config: RelayConfig,
+    positions: PositionStore,
+    on_state: Callable[[State, str], None] | None = None,
+) -> AsyncIterator[PollLease]:
+    """Become the leader, as :func:`locked` does, and read the relay's state."""
+    async with locked(config, positions, on_state) as (connection, lock):
+        yield PollLease(
+            await load_state(connection, config, positions), lock, positions
+        )

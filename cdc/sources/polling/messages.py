@@ -1,0 +1,96 @@
+"""Presents polled rows as pgoutput messages. Pure.
+
+Everything after the source is then shared with the replication stream, the compiled
+core included. The layout is that of "Logical Replication Message Formats" in the
+Postgres manual; an event number takes the place of each LSN.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import TYPE_CHECKING, Final
+
+from cdc.errors import PollMismatch
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from cdc.outbox import TableName
+    from cdc.sources.polling.poll import Poll
+
+ROW_HEAD: Final = struct.Struct("!6xqqq4xI")
+"""A row of binary COPY, before its Insert message: the events of the whole poll, those
+up to the end of the row's transaction, those of that transaction, and its id."""
+
+_BEGIN: Final = struct.Struct("!cQqI")
+_COMMIT: Final = struct.Struct("!cxQQq")
+_POSTGRES_EPOCH_US: Final = 946_684_800_000_000
+
+
+def relation_message(
+    oid: int, table: TableName, columns: Sequence[tuple[str, int]]
+) -> bytes:
+    """Describe a table; each column is a name and the oid of its type."""
+    head = struct.pack("!cI", b"R", oid) + f"{table.schema}\0{table.name}\0n".encode()
+    described = (
+        f"\0{name}\0".encode() + struct.pack("!Ii", type_oid, -1)
+        for name, type_oid in columns
+    )
+    return b"".join((head, struct.pack("!H", len(columns)), *described))
+
+
+def insert_prefix(oid: int, columns: int) -> bytes:
+    """Return what precedes the values in an Insert message."""
+    return struct.pack("!cIcH", b"I", oid, b"N", columns)
+
+
+def rows_changed(poll: Poll, found: int) -> PollMismatch:
+    """Return the error for a poll whose events can no longer be numbered as before."""
+    return PollMismatch(
+        f"a poll counted {poll.events} events, but the outbox now has {found} of them:"
+        " rows were deleted before they were acknowledged, or a table was removed from"
+        " CDC_OUTBOX__TABLES",
+        hint="let the relay delete rows (CDC_RETENTION__KEEP_S); to continue without"
+        " the deleted rows: cdc adopt",
+    )
+
+
+class Framer:
+    """Wraps the rows of one poll in Begin and Commit messages.
+
+    Attributes:
+        done: how many of the poll's events have been framed, or were acknowledged.
+
+    """
+
+    def __init__(self, poll: Poll, start: int) -> None:
+        self._poll = poll
+        self.done = max(0, start - poll.first)
+        self._index: int | None = None
+
+    def restart(self) -> None:
+        """Expect a new query, which begins with the first unfinished transaction."""
+        self._index = None
+
+    def frames(self, rows: Iterable[memoryview]) -> list[bytes]:
+        """Return the messages for the next rows; raise PollMismatch."""
+        poll, index, frames = self._poll, self._index, []
+        first, at_us = poll.first, poll.at_us - _POSTGRES_EPOCH_US
+        for row in rows:
+            total, end, events, xid = ROW_HEAD.unpack_from(row)
+            begin = end - events
+            if index is None:
+                if total != poll.events:
+                    raise rows_changed(poll, total)
+                index = begin
+            index += 1
+            if index <= self.done:
+                continue
+            if index == begin + 1:
+                frames.append(_BEGIN.pack(b"B", first + begin, at_us, xid))
+            frames.append(bytes(row[ROW_HEAD.size :]))
+            if index == end:
+                frames.append(_COMMIT.pack(b"C", first + begin, first + end, at_us))
+            self.done = index
+        self._index = index
+        return frames

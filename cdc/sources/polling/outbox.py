@@ -1,0 +1,161 @@
+"""The polled tables, and the SQL that selects the rows between two snapshots."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from psycopg import sql
+
+from slots.postgres import SCAN_LIMIT_S, Connection, statement_limit
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from cdc.outbox import TableName
+    from cdc.sources.polling.poll import Poll, Visibility
+    from cdc.table.catalog.tables import Table
+
+CURRENT_SNAPSHOT: Final = sql.SQL("(SELECT pg_current_snapshot())")
+
+PLANNER: Final = {"enable_seqscan": "off", "jit": "off"}
+"""The statistics of ``txid`` are always stale: it only grows, from 0 in old rows."""
+
+# A domain counts as its base type.
+_COLUMNS: Final = """
+WITH RECURSIVE typed AS (
+    SELECT attnum, attname, atttypid AS type FROM pg_attribute
+     WHERE attrelid = %s AND attnum > 0 AND NOT attisdropped
+     UNION ALL
+    SELECT attnum, attname, typbasetype FROM typed JOIN pg_type ON oid = type
+     WHERE typtype = 'd')
+SELECT attname, type::int8 FROM typed JOIN pg_type ON oid = type
+ WHERE typtype <> 'd' ORDER BY attnum
+"""
+_LAYOUT: Final = """(
+SELECT md5(string_agg(concat_ws(' ', attrelid, attname, atttypid, atthasdef), ','
+                      ORDER BY attrelid, attnum))
+  FROM pg_attribute WHERE attrelid = ANY ({}::regclass[]) AND attnum > 0)"""
+
+
+class PolledTable(NamedTuple):
+    """An outbox table; each column is a name and the oid of its type."""
+
+    name: TableName
+    oid: int
+    is_partitioned: bool
+    columns: tuple[tuple[str, int], ...]
+
+    @property
+    def source(self) -> sql.Composed:
+        """The table in a FROM clause: with its partitions, without other children."""
+        return sql.SQL("{}" if self.is_partitioned else "ONLY {}").format(
+            identifier(self.name)
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Outbox:
+    """All tables of a relay; ``layout`` is a digest that changes with their columns."""
+
+    tables: tuple[PolledTable, ...]
+    layout: str
+
+    @property
+    def oids(self) -> dict[TableName, int]:
+        """The oid of each table."""
+        return {table.name: table.oid for table in self.tables}
+
+    @property
+    def is_unchanged(self) -> sql.Composed:
+        """The condition that no table has been altered since it was described."""
+        return sql.SQL("{} = {}").format(_layout(self.oids), self.layout)
+
+    def of(self, poll: Poll) -> list[PolledTable]:
+        """Return the tables that a poll has counted."""
+        return [one for one in self.tables if poll.covers(str(one.name), one.oid)]
+
+
+async def describe(connection: Connection, tables: Sequence[Table]) -> Outbox:
+    """Read the columns of existing tables."""
+    # The digest comes first, so that a concurrent change invalidates it.
+    names = [table.table_name for table in tables]
+    ((layout,),) = await connection.rows(sql.SQL("SELECT {}").format(_layout(names)))
+    described = [
+        PolledTable(
+            table.table_name,
+            table.oid or 0,
+            table.is_partitioned,
+            tuple(await connection.rows(_COLUMNS, [table.oid])),
+        )
+        for table in tables
+    ]
+    return Outbox(tuple(described), layout)
+
+
+def identifier(table: TableName) -> sql.Identifier:
+    """Return a table's qualified name."""
+    return sql.Identifier(table.schema, table.name)
+
+
+def oids_by_name(tables: Iterable[PolledTable]) -> dict[str, int]:
+    """Return tables as a poll records them."""
+    return {str(table.name): table.oid for table in tables}
+
+
+def snapshot(visibility: Visibility) -> sql.Composed:
+    """Return a snapshot as a literal."""
+    return sql.SQL("{}::pg_snapshot").format(str(visibility))
+
+
+def committed_between(prev: Visibility, now: sql.Composable) -> sql.Composed:
+    """Return the indexable condition for rows that only the later snapshot shows."""
+    ids = sql.SQL("txid >= {} AND txid < pg_snapshot_xmax({})").format(
+        str(prev.xmax), now
+    )
+    if prev.running:
+        running = f"{{{','.join(map(str, prev.running))}}}"
+        ids += sql.SQL(" OR txid = ANY ({}::xid8[])").format(running)
+    return sql.SQL("({}) AND pg_visible_in_snapshot(txid, {})").format(ids, now)
+
+
+def rows_between(
+    tables: Iterable[PolledTable], prev: Visibility, now: sql.Composable
+) -> sql.Composed:
+    """Return the query for ``txid`` and ``seq`` of those rows, in one table or more."""
+    select = sql.SQL("SELECT txid, seq FROM {} WHERE {}")
+    condition = committed_between(prev, now)
+    return sql.SQL(" UNION ALL ").join(
+        select.format(table.source, condition) for table in tables
+    )
+
+
+async def count_between(
+    connection: Connection,
+    tables: Sequence[PolledTable],
+    prev: Visibility,
+    now: Visibility,
+) -> tuple[int, int]:
+    """Return how many rows committed between two snapshots, and their highest seq."""
+    if not tables:
+        return 0, 0
+    query = sql.SQL("SELECT count(*), coalesce(max(seq), 0) FROM ({}) AS polled")
+    async with statement_limit(connection, SCAN_LIMIT_S):
+        ((count, max_seq),) = await connection.rows(
+            query.format(rows_between(tables, prev, snapshot(now)))
+        )
+    return count, max_seq
+
+
+async def has_rows_in(
+    connection: Connection, table: PolledTable, visibility: Visibility
+) -> bool:
+    """Tell whether a snapshot shows any row of a table."""
+    query = sql.SQL(
+        "SELECT FROM {} WHERE txid < {} AND pg_visible_in_snapshot(txid, {}) LIMIT 1"
+    ).format(table.source, str(visibility.xmax), snapshot(visibility))
+    return bool(await connection.rows(query))
+
+
+def _layout(tables: Iterable[TableName]) -> sql.Composed:
+    return sql.SQL(_LAYOUT).format([identifier(one).as_string() for one in tables])

@@ -1,0 +1,284 @@
+"""The table in which each poll is committed before its events are published.
+
+That commit makes the poll's snapshot durable. Without it, a crash could hand out the
+snapshot's transaction ids again, and their rows would count as already published.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Any, Final, LiteralString
+
+from psycopg import sql
+
+from cdc.errors import StreamLost
+from cdc.outbox import TableName
+from cdc.sources.polling.outbox import (
+    CURRENT_SNAPSHOT,
+    Outbox,
+    identifier,
+    oids_by_name,
+    rows_between,
+    snapshot,
+)
+from cdc.sources.polling.poll import Poll, Visibility
+from slots.postgres import SCAN_LIMIT_S, Connection
+from slots.postgres.connection import client_limit
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Sequence
+
+    from cdc.relay.leadership import RelayConfig
+    from slots.postgres.pooled import PooledConnection
+
+NAME: Final = "walferry_poll"
+PRIVILEGES: Final = ("SELECT", "INSERT", "UPDATE", "DELETE")
+
+_CREATE: Final = """\
+CREATE TABLE IF NOT EXISTS {table} (
+    name text,
+    first bigint,
+    events bigint NOT NULL,
+    prev pg_snapshot NOT NULL,
+    now pg_snapshot NOT NULL,
+    tables jsonb NOT NULL,
+    max_seq bigint NOT NULL,
+    timeline integer NOT NULL,
+    at timestamptz NOT NULL DEFAULT statement_timestamp(),
+    confirmed bigint NOT NULL DEFAULT 0,
+    txid xid8 NOT NULL DEFAULT pg_current_xact_id(),
+    PRIMARY KEY (name, first)
+);"""
+_START: Final = """\
+INSERT INTO {table}
+SELECT {name}, 1, 0, pg_current_snapshot(), pg_current_snapshot(),
+       (SELECT jsonb_object_agg(name, oid::int8) FROM (VALUES {oids}) AS t (name, oid)),
+       greatest(0, {highest}), 0
+ WHERE NOT EXISTS (SELECT FROM {table} WHERE name = {name});"""
+_FIND: Final = """
+SELECT n.nspname FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+ WHERE c.relname = %(table)s AND n.nspname = ANY (%(schemas)s::text[])
+ ORDER BY c.oid LIMIT 1
+"""
+# xmin survives freezing, VACUUM FULL, pg_upgrade and promotion, but not a dump.
+_FIELDS: Final = """first, events, prev::text, now::text, tables, max_seq, timeline,
+(extract(epoch FROM at) * 1000000)::int8, confirmed, xmin <> txid::xid"""
+
+# The primary key rejects a second successor of one poll. A relay that was frozen until
+# that successor was deleted finds the predecessor gone.
+_APPEND: Final = """
+SET LOCAL statement_timeout = {limit_ms};
+WITH found AS (
+    SELECT count(*) AS events, greatest(max(seq), {max_seq}) AS max_seq,
+           {is_unchanged} AS is_unchanged,
+           EXISTS (SELECT FROM {table}
+                    WHERE name = {name} AND first = {last}) AS is_ours
+      FROM ({rows}) AS polled),
+added AS (
+    INSERT INTO {table}
+    SELECT {name}, {first}, events, {prev}, pg_current_snapshot(), {tables}, max_seq,
+           {timeline}
+      FROM found WHERE is_ours AND is_unchanged AND (events > 0 OR {even_empty})
+        ON CONFLICT DO NOTHING RETURNING {fields})
+SELECT is_unchanged, found.events, added.* FROM found LEFT JOIN added ON true
+"""
+_CONFIRM: Final = """
+WITH deleted AS (
+    DELETE FROM {table}
+     WHERE name = {name} AND first < {at} AND first + greatest(events, 1) < {at})
+UPDATE {table} SET confirmed = greatest(confirmed, {at}), txid = DEFAULT
+ WHERE name = {name} AND first < {at} AND first + greatest(events, 1) >= {at}
+RETURNING first
+"""
+
+
+def default_name(config: RelayConfig) -> TableName:
+    """Return where a new poll table goes: next to the first outbox table."""
+    return TableName(config.source.tables[0].schema, NAME)
+
+
+async def find(connection: Connection, config: RelayConfig) -> TableName | None:
+    """Return the poll table in the schemas of the outbox tables, if there is one."""
+    schemas = [table.schema for table in config.source.tables]
+    row = await connection.row(_FIND, {"table": NAME, "schemas": schemas})
+    return None if row is None else TableName(row[0], NAME)
+
+
+def create_statement(table: TableName) -> str:
+    """Return the statement that creates the table."""
+    return sql.SQL(_CREATE).format(table=identifier(table)).as_string()
+
+
+def start_statement(table: TableName, config: RelayConfig) -> str:
+    """Return the idempotent statement after which a new relay misses no commit."""
+    tables, comma = config.source.tables, sql.SQL(", ")
+    oid, highest = sql.SQL("({}, {}::regclass)"), sql.SQL("(SELECT max(seq) FROM {})")
+    return (
+        sql.SQL(_START)
+        .format(
+            table=identifier(table),
+            name=config.name,
+            oids=comma.join(
+                oid.format(str(t), identifier(t).as_string()) for t in tables
+            ),
+            highest=comma.join(highest.format(identifier(t)) for t in tables),
+        )
+        .as_string()
+    )
+
+
+class PollTable:
+    """The polls of one relay, from the last acknowledged one to the newest."""
+
+    def __init__(
+        self, connection: PooledConnection, table: TableName, relay: str
+    ) -> None:
+        self.connection = connection
+        self.table = table
+        self._relay = relay
+
+    async def ends(self) -> tuple[Poll, Poll] | None:
+        """Return the oldest and the newest poll; None if there is none."""
+        polls = await self._polls(
+            "(SELECT {fields} FROM {table} WHERE name = {name} ORDER BY first LIMIT 1)"
+            " UNION ALL (SELECT {fields} FROM {table} WHERE name = {name}"
+            " ORDER BY first DESC LIMIT 1) ORDER BY 1"
+        )
+        return (polls[0], polls[1]) if polls else None
+
+    async def at(self, number: int) -> Poll | None:
+        """Return the last poll that begins at or before a number."""
+        polls = await self._polls(
+            "SELECT {fields} FROM {table} WHERE name = {name} AND first <= {number}"
+            " ORDER BY first DESC LIMIT 1",
+            number=int(number),
+        )
+        return polls[0] if polls else None
+
+    async def after(self, number: int) -> AsyncGenerator[Poll, None]:
+        """Yield the polls that end after a number, in order and in bounded memory."""
+        current = await self.at(number)
+        first = 0 if current is None else current.first
+        while polls := await self._polls(
+            "SELECT {fields} FROM {table} WHERE name = {name} AND first >= {first}"
+            " ORDER BY first LIMIT 500",
+            first=first,
+        ):
+            for poll in polls:
+                if poll.end > number:
+                    yield poll
+            first = polls[-1].first + 1
+
+    async def waiting(self, confirmed: int) -> tuple[int, float]:
+        """Count the polled events from a number on; also return their oldest time."""
+        query = self._query(
+            "SELECT sum(least(events, first + events - {at}))::int8,"
+            " extract(epoch FROM min(at))::float8 FROM {table}"
+            " WHERE name = {name} AND events > 0 AND first + events > {at}",
+            at=confirmed,
+        )
+        ((events, since_s),) = await self.connection.rows(query)
+        return events or 0, since_s or 0.0
+
+    async def append(
+        self, last: Poll, outbox: Outbox, timeline: int, *, even_empty: bool = False
+    ) -> Poll | None:
+        """Record what has committed since the newest poll; None if nothing has.
+
+        Raises StreamLost if a table was altered, or ``last`` is no longer the newest.
+        """
+        query = self._query(
+            _APPEND,
+            limit_ms=round(SCAN_LIMIT_S * 1000),
+            rows=rows_between(outbox.tables, last.now, CURRENT_SNAPSHOT),
+            is_unchanged=outbox.is_unchanged,
+            last=last.first,
+            first=last.next_number(timeline),
+            prev=snapshot(last.now),
+            tables=json.dumps(oids_by_name(outbox.tables)),
+            max_seq=last.max_seq,
+            timeline=timeline,
+            even_empty=even_empty,
+        )
+        with client_limit(self.connection, SCAN_LIMIT_S):
+            ((is_unchanged, events, *added),) = await self.connection.script(query)
+        if not is_unchanged:
+            raise StreamLost("an outbox table was altered; reading its columns again")
+        if added[0] is not None:
+            return _poll(added)
+        if events or even_empty:
+            raise StreamLost(f"another process has changed table {self.table}")
+        return None
+
+    async def insert(self, poll: Poll) -> Poll:
+        """Record a poll whose snapshots are already known; return it as stored."""
+        values = (
+            *(int(poll.first), poll.events, str(poll.prev), str(poll.now)),
+            *(json.dumps(dict(poll.tables)), poll.max_seq, poll.timeline),
+        )
+        (stored,) = await self._polls(
+            "INSERT INTO {table} VALUES ({name}, {values}) RETURNING {fields}",
+            values=sql.SQL(", ").join(map(sql.Literal, values)),
+        )
+        return stored
+
+    async def confirm(self, number: int) -> None:
+        """Record that events below a number are acknowledged; delete older polls."""
+        await self.connection.script(self._query(_CONFIRM, at=int(number)))
+
+    async def shrink(self, poll: Poll) -> None:
+        """Store a poll's lower count; all its events count as unacknowledged."""
+        query = self._query(
+            "UPDATE {table} SET events = {events}, confirmed = 0, txid = DEFAULT"
+            " WHERE name = {name} AND first = {first}",
+            events=poll.events,
+            first=poll.first,
+        )
+        await self.connection.run(query)
+
+    async def other_relays(self, outbox: Outbox) -> list[str]:
+        """Return the names under which these outbox tables are polled besides."""
+        query = self._query(
+            "SELECT DISTINCT name FROM {table} WHERE name <> {name}"
+            " AND tables ?| {tables} ORDER BY 1",
+            tables=list(oids_by_name(outbox.tables)),
+        )
+        return [name for (name,) in await self.connection.rows(query)]
+
+    async def clear(self) -> None:
+        """Delete all polls of the relay."""
+        await self.connection.run(
+            self._query("DELETE FROM {table} WHERE name = {name}")
+        )
+
+    async def _polls(self, query: LiteralString, **values: Any) -> list[Poll]:
+        rows = await self.connection.rows(self._query(query, **values))
+        return [_poll(row) for row in rows]
+
+    def _query(self, query: LiteralString, **values: Any) -> bytes:
+        return (
+            sql.SQL(query)
+            .format(
+                table=identifier(self.table),
+                name=self._relay,
+                fields=sql.SQL(_FIELDS),
+                **values,
+            )
+            .as_bytes(self.connection)
+        )
+
+
+def _poll(row: Sequence[Any]) -> Poll:
+    first, events, prev, now, tables, max_seq, timeline, at_us, confirmed, copied = row
+    return Poll(
+        first=first,
+        events=events,
+        prev=Visibility.parse(prev),
+        now=Visibility.parse(now),
+        tables=tables,
+        max_seq=max_seq,
+        timeline=timeline,
+        at_us=at_us,
+        confirmed=confirmed,
+        is_restored=copied,
+    )

@@ -1,0 +1,59 @@
+"""Read-only queries about a polling relay, for status, audit, trace and prune."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from cdc.errors import RequirementMissing
+from cdc.relay.source_probe import Lag
+from cdc.sources.polling.backlog import measure
+from cdc.sources.polling.state import inspect, open_connection, read_state
+from cdc.sources.polling.watch import findings
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from cdc.position import Position
+    from cdc.relay.leadership import RelayConfig
+    from cdc.sinks import PositionStore
+    from slots.postgres import Connection
+    from slots.state import Finding, Limits
+
+
+@dataclass(frozen=True, slots=True)
+class PollingProbe:
+    """The :class:`~cdc.sources.slot.probe.SourceProbe` of polling."""
+
+    config: RelayConfig
+
+    async def lag(
+        self, connection: Connection, limits: Limits
+    ) -> tuple[Lag, Sequence[Finding]]:
+        """Return the backlog and its alarms."""
+        del connection, limits  # polling has its own planner settings and thresholds
+        async with open_connection(self.config) as own:
+            try:
+                state = await read_state(own, self.config, None)
+            except RequirementMissing:  # reported by check_start
+                return Lag(), ()
+            backlog = await measure(state)
+            lag = Lag(events=backlog.events, age_s=backlog.age_s)
+            return lag, await findings(state, backlog)
+
+    async def check_start(self, positions: PositionStore) -> None:
+        """Verify the poll table as a starting relay does."""
+        async with inspect(self.config, positions) as state:
+            oldest, _ = await state.verify(is_leader=False)
+            await state.verify_counts(oldest)
+
+    async def position(
+        self, positions: PositionStore, *, stored_only: bool = False
+    ) -> Position | None:
+        """Return the stored position, once its poll proves the server's history."""
+        del stored_only  # it is never raised
+        async with inspect(self.config, positions) as state:
+            if state.stored is None:
+                return None
+            await state.verify(is_leader=False)
+            return replace(state.stored, server_started_us=state.server.started_us)

@@ -1,0 +1,145 @@
+"""One session of a polling relay: lead, verify, publish, and shut down cleanly."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from cdc.errors import ColumnMissing, EventRefused, MappingError, RecordRefused
+from cdc.outbox import EventMapping, RowMapper, TableName
+from cdc.outbox.event_position import commit_lsn_in
+from cdc.position import FailedTransaction, Position, acknowledged, sampled
+from cdc.relay.assembler import Assembler
+from cdc.relay.attempt import Attempt
+from cdc.relay.batching import ReplicationSource
+from cdc.relay.checkpoint import Checkpointer
+from cdc.sinks import PositionStore, WriteInterval, remedies_of
+from cdc.sources.polling.first_snapshot import publish_existing_rows
+from cdc.sources.polling.lease import PollLease, lead
+from cdc.sources.polling.stream import PollStream
+from cdc.wal import pgoutput
+
+if TYPE_CHECKING:
+    from cdc.metrics import RelayMetrics
+    from cdc.relay.source import LiveSource
+    from cdc.sources.polling.poll import Poll
+    from cdc.wal.changes import Relation
+    from slots.lsn import Lsn
+
+_SAMPLE_MS: Final = 2000
+"""A position keeps few samples; they have to reach back as far as the sink lags."""
+
+
+class PollSession(Attempt):
+    """One attempt to publish by polling."""
+
+    @property
+    def place(self) -> str:
+        """The number of the first unacknowledged event."""
+        return "" if self._relay is None else f"event number {self._relay.confirmed:d}"
+
+    async def run(self) -> None:
+        """Publish until stopped; raise whatever else ends it."""
+        config, sink = self._config, self._sink
+        async with (
+            remedies_of(sink),
+            lead(config, sink.positions, self._on_state) as lease,
+        ):
+            leader = (
+                await publish_existing_rows(lease, sink)
+                if config.first_snapshot
+                else lease
+            )
+            position, newest = await leader.next_position()
+            await self._publish(leader, position, newest, config.polling.interval_s)
+
+    async def _publish(
+        self,
+        lease: PollLease,
+        position: Position,
+        newest: Poll,
+        interval_s: float | None,
+    ) -> None:
+        async with lease.leading(self._sink), self._parking.for_history(lease.history):
+            self._sink.before_send = lease.lock.check
+            self._parking.ask_before_writing(lease.lock.check)
+            position = await lease.write(position)
+            await lease.lock.announce()
+            self._metrics.sessions.inc()
+            self._metrics.confirmed(position.end_lsn)
+            stream = PollStream(lease, position.end_lsn, newest, interval_s)
+            mapping = replace(self._config.mapping, epoch=position.epoch)
+            relations = _Relations(mapping)
+            refusals = self._parking.refusals(position.end_lsn, position)
+            assembler = Assembler(pgoutput.Decoder(), relations, refusals=refusals)
+            source = ReplicationSource(stream, assembler, relations, self._metrics)
+            checkpointer = _Checkpointer(
+                lease.positions, position, source, self._metrics, stream
+            )
+            relay = self._start(source, checkpointer)
+            if self._is_stopping:
+                return
+            async with self._recording_stop(checkpointer):
+                try:
+                    await self._run_beside(relay, stream.run())
+                except (MappingError, RecordRefused) as exc:
+                    await self._rejected(exc, relay.position)
+                    raise
+
+    async def _rejected(
+        self, exc: MappingError | RecordRefused, position: Position
+    ) -> None:
+        """Apply the policy to a rejected event, or record where the relay stops."""
+        if isinstance(exc, RecordRefused) and self._parking.learn(exc):
+            raise EventRefused(str(exc)) from exc
+        if exc.event_position and not isinstance(exc, ColumnMissing):
+            park = self._parking.remedy(exc.event_position)
+            exc.hint = "; ".join(filter(None, (exc.hint, park)))
+            failed = FailedTransaction(
+                commit_lsn_in(exc.event_position), is_decodable=True
+            )
+            await self._save(replace(position, failed=failed))
+
+
+class _Relations:
+    """Every polled relation is an outbox table, with one layout per session."""
+
+    def __init__(self, mapping: EventMapping) -> None:
+        self._mapping = mapping
+        self.mappers: dict[Relation, RowMapper | None] = {}
+
+    async def find(self, relation: Relation, _xid: int = 0, /) -> None:
+        table = TableName(relation.schema, relation.name)
+        self.mappers[relation] = self._mapping.bind(relation, table)
+
+    def is_outbox(self, relation: Relation | None) -> bool:
+        return relation in self.mappers
+
+    def look_again(self) -> None:
+        """Do nothing: a changed table ends the session."""
+
+
+class _Checkpointer(Checkpointer):
+    """Anchors each position at the newest poll, and derives the horizon from polls."""
+
+    def __init__(
+        self,
+        store: PositionStore,
+        position: Position,
+        source: LiveSource,
+        metrics: RelayMetrics,
+        stream: PollStream,
+    ) -> None:
+        super().__init__(store, position, source, metrics)
+        self._stream = stream
+
+    def _pace(self) -> WriteInterval:
+        # Unlike an LSN, the number does not advance because a position was stored.
+        return replace(super()._pace(), idle_bytes=0)
+
+    def _advanced(self, position: Position, end_lsn: Lsn) -> Position:
+        newest, samples = self._stream.newest, position.samples
+        if not samples or abs(newest.sample.at_ms - samples[-1].at_ms) >= _SAMPLE_MS:
+            self.add_sample(newest.sample, {})
+        position = acknowledged(sampled(position, newest.sample), end_lsn)
+        return replace(position, poll=newest.id)

@@ -1,0 +1,229 @@
+"""The stored position and the poll table, and whether they belong together."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
+
+from cdc.errors import PollMismatch, RequirementMissing
+from cdc.position import Position
+from cdc.relay.leadership import RelayConfig, WrongSource, stored_position
+from cdc.sources.polling import poll_table
+from cdc.sources.polling.messages import rows_changed
+from cdc.sources.polling.outbox import (
+    PLANNER,
+    Outbox,
+    count_between,
+    describe,
+    oids_by_name,
+)
+from cdc.sources.polling.poll import Poll, Visibility
+from cdc.sources.polling.poll_table import PollTable
+from cdc.sources.polling.requirements import (
+    ServerIdentity,
+    check_polling,
+    has_slot,
+    identify,
+)
+from cdc.table.requirements.require import refuse_failures, require_outbox
+from slots.lsn import Lsn
+from slots.postgres import SCAN_LIMIT_S, Connection, statement_limit
+from slots.postgres.connecting import connect_pooled
+from slots.text import shell_command
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from cdc.sinks import PositionStore
+    from slots.postgres.pooled import PooledConnection
+
+LOST_HISTORY: Final = (
+    "this server lacks polls whose events were published: it was promoted or restored"
+    " from an older state, or is another database. Consumers may have events that it"
+    " never committed"
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PollState:
+    """What a polling relay finds when it connects; ``stored`` is None at first."""
+
+    config: RelayConfig
+    connection: PooledConnection
+    server: ServerIdentity
+    outbox: Outbox
+    polls: PollTable
+    stored: Position | None
+
+    async def verify(self, *, is_leader: bool) -> tuple[Poll, Poll]:
+        """Return the oldest and the newest poll if the relay can continue from them.
+
+        Without the lock, the relay may have advanced since its position was read.
+
+        Raises PollMismatch, or RequirementMissing before ``cdc init``.
+        """
+        stored, name = self.stored, self.config.name
+        known = stored and stored.poll
+        anchor = known and await self.polls.at(known.first)
+        ends = await self.polls.ends()
+        if ends is None:
+            missing = f"table {self.polls.table} has no poll of relay {name}"
+            if stored is None:
+                remedies = [*await self.renamed(), "for a new relay: cdc init"]
+                raise RequirementMissing(missing, hint="; ".join(remedies))
+            raise PollMismatch(f"{missing}, although it has run before")
+        oldest, newest = ends
+        if newest.is_restored:
+            raise PollMismatch(
+                "the database was restored from a dump or copied, so the transaction"
+                " ids in the outbox are not this server's",
+                hint="as a role that may UPDATE the outbox tables: cdc adopt",
+            )
+        if stored is None:
+            return ends
+        if oldest.confirmed > stored.end_lsn:
+            if is_leader or stored.server_started_us != self.server.started_us:
+                raise PollMismatch(
+                    f"events up to number {oldest.confirmed} are acknowledged, but the"
+                    f" stored position is {stored.end_lsn:d}: it was restored, or a"
+                    f" relay with another sink also uses the name {name}"
+                )
+        elif not anchor or anchor.id != known:
+            raise PollMismatch(LOST_HISTORY)
+        return ends
+
+    async def renamed(self) -> list[str]:
+        """Say how to continue a relay whose default name changed with its database."""
+        return [
+            f"to continue relay {name} and its backlog, set"
+            f" CDC_NAME={shell_command(name)}"
+            for name in await self.polls.other_relays(self.outbox)
+        ]
+
+    async def verify_counts(self, oldest: Poll) -> None:
+        """Raise PollMismatch if rows of an unacknowledged poll were deleted."""
+        for poll in await self.unacknowledged(oldest):
+            found = await self.recounted(poll)
+            # A running relay may have acknowledged and pruned them meanwhile.
+            if found != poll and await self.polls.at(poll.first) == poll:
+                raise rows_changed(poll, found.events)
+
+    async def unacknowledged(self, oldest: Poll) -> list[Poll]:
+        """Return the polls that neither table nor position shows as published."""
+        polls = [poll async for poll in self.polls.after(oldest.confirmed)]
+        stored = self.stored
+        if stored is None or stored.poll is None:
+            return polls
+        end, at_us = stored.end_lsn, stored.poll.at_us
+        return [poll for poll in polls if poll.end > end or poll.at_us > at_us]
+
+    async def recounted(self, poll: Poll) -> Poll:
+        """Return a poll with the number of its rows that the outbox has now."""
+        tables = self.outbox.of(poll)
+        events, _ = await count_between(self.connection, tables, poll.prev, poll.now)
+        return replace(poll, events=events)
+
+    async def present(self) -> Poll:
+        """Return an empty poll at the current snapshot, for a new beginning."""
+        tables = self.outbox.tables
+        highest = sql.SQL(", (SELECT max(seq) FROM {})")
+        query = sql.SQL("SELECT pg_current_snapshot()::text, greatest(0{})").format(
+            sql.Composed([highest.format(table.source) for table in tables])
+        )
+        async with statement_limit(self.connection, SCAN_LIMIT_S):
+            ((text, max_seq),) = await self.connection.rows(query)
+        now = Visibility.parse(text)
+        return Poll(
+            first=1,  # 0 is for rows that a replay parks before the first poll
+            events=0,
+            prev=now,
+            now=now,
+            tables=oids_by_name(tables),
+            max_seq=max_seq,
+            timeline=self.server.timeline,
+        )
+
+    def position_at(self, number: int, newest: Poll) -> Position:
+        """Return the position of the next term, on this server."""
+        server, stored = self.server, self.stored
+        base = stored or Position(
+            name=self.config.name,
+            term=0,
+            epoch=0,
+            system_id="",
+            timeline=0,
+            database="",
+            slot="",
+            plugin="",
+            end_lsn=Lsn(0),
+        )
+        return replace(
+            base,
+            term=base.term + 1,
+            system_id=server.system_id,
+            timeline=server.timeline,
+            database=server.database,
+            server_started_us=server.started_us,
+            slot=self.config.source.slot,
+            plugin=self.config.source.plugin,
+            end_lsn=Lsn(number),
+            poll=newest.id,
+        )
+
+
+@asynccontextmanager
+async def open_connection(config: RelayConfig) -> AsyncIterator[PooledConnection]:
+    """Connect with durable commits, whatever the role's or the server's default."""
+    connection = await connect_pooled(config.target)
+    try:
+        await connection.configure(PLANNER | {"synchronous_commit": "on"})
+        yield connection
+    finally:
+        await connection.close()
+
+
+async def refuse_slot_relay(
+    connection: Connection, config: RelayConfig, stored: Position | None
+) -> None:
+    """Raise WrongSource if a slot holds this relay's events, even if it never ran."""
+    if stored.poll is None if stored else await has_slot(connection, config):
+        raise WrongSource(config.name, stored="slot", configured="polling")
+
+
+async def read_state(
+    connection: PooledConnection, config: RelayConfig, stored: Position | None
+) -> PollState:
+    """Describe the database; raise RequirementMissing if it cannot be polled."""
+    server = await identify(connection)
+    tables = await require_outbox(connection, config.source)
+    refuse_failures(await check_polling(connection, config))
+    table = await poll_table.find(connection, config) or poll_table.default_name(config)
+    return PollState(
+        config=config,
+        connection=connection,
+        server=server,
+        outbox=await describe(connection, tables),
+        polls=PollTable(connection, table, config.name),
+        stored=stored,
+    )
+
+
+async def load_state(
+    connection: PooledConnection, config: RelayConfig, positions: PositionStore
+) -> PollState:
+    """Read the state of a polling relay from an open position store."""
+    stored = await stored_position(positions, config.name)
+    await refuse_slot_relay(connection, config, stored)
+    return await read_state(connection, config, stored)
+
+
+@asynccontextmanager
+async def inspect(
+    config: RelayConfig, positions: PositionStore
+) -> AsyncIterator[PollState]:
+    """Read the state of a relay that may be running."""
+    async with open_connection(config) as connection, positions:
+        yield await load_state(connection, config, positions)

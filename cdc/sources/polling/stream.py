@@ -1,0 +1,201 @@
+"""Polls at an interval, and offers the result as a replication stream would."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import aclosing, suppress
+from typing import TYPE_CHECKING, Final
+
+from psycopg import errors as pg_errors
+from psycopg import sql
+
+from cdc.errors import CdcError, StreamLost
+from cdc.sources.polling.messages import Framer, relation_message, rows_changed
+from cdc.sources.polling.outbox import CURRENT_SNAPSHOT, rows_between
+from cdc.sources.polling.reader import PollReader
+from cdc.wal.frames import Frame, Keepalive
+from slots.errors import SlotError
+
+if TYPE_CHECKING:
+    from cdc.sources.polling.lease import PollLease
+    from cdc.sources.polling.poll import Poll
+    from slots.lsn import Lsn
+
+STALL_S: Final = 5.0
+"""A query is abandoned after waiting this long for the sink, and repeated later: it
+would hold back VACUUM and migrations."""
+
+_LONGEST_STALL_S: Final = 160.0
+_CONFIRM_S: Final = 1.0
+_READER_IDLE_S: Final = 10.0
+"""An unused connection is closed before a proxy or an idle timeout drops it."""
+
+_PROBE: Final = "SELECT EXISTS ({}), pg_snapshot_xmin(pg_current_snapshot()) >= {}"
+
+
+class PollStream:
+    """See :class:`cdc.relay.source.FrameStream`; :meth:`run` has to be running.
+
+    Args:
+        lease: of the leader.
+        start: events below this number are acknowledged and stored.
+        newest: the last poll in the table.
+        interval_s: between two polls; None reads only those that are recorded.
+
+    """
+
+    def __init__(
+        self, lease: PollLease, start: Lsn, newest: Poll, interval_s: float | None
+    ) -> None:
+        self._lease = lease
+        self._state = state = lease.state
+        self._reader = PollReader(state.config.target)
+        self._interval_s = interval_s
+        self.newest = newest
+        self.confirmed = self._recorded = start
+        self._recorded_at = self._read_at = time.monotonic()
+        self._probe = b""
+        self._frames: list[Frame] = [
+            relation_message(table.oid, table.name, table.columns)
+            for table in state.outbox.tables
+        ]
+        self._arrived, self._taken = asyncio.Event(), asyncio.Event()
+        self._taken.set()
+        self.ended = asyncio.Event()
+        self.failure: CdcError | None = None
+
+    async def read(self) -> list[Frame]:
+        """Wait for messages and take them all; none after :meth:`interrupt`."""
+        await self._arrived.wait()
+        if self.failure is None:
+            self._arrived.clear()
+        elif not self._frames:
+            raise self.failure
+        frames, self._frames = self._frames, []
+        self._taken.set()
+        return frames
+
+    def interrupt(self) -> None:
+        """Make a waiting :meth:`read` return."""
+        self._arrived.set()
+
+    def received(self, position: Lsn) -> None:
+        """Do nothing: this stream assigns the numbers itself."""
+
+    def confirm(self, position: Lsn) -> None:
+        """Allow the polls before a stored position to be deleted."""
+        self.confirmed = max(self.confirmed, position)
+
+    def check_held(self) -> None:
+        """Raise StreamLost if another relay may have taken over."""
+        self._lease.lock.check()
+
+    async def finish(self, *, limit_s: float) -> None:
+        """Record the last position; if that fails, the next start does it."""
+        with suppress(SlotError, TimeoutError):
+            async with asyncio.timeout(limit_s):
+                await self._record_confirmed()
+
+    async def run(self) -> None:
+        """Read the recorded polls, then new ones; an error ends the stream."""
+        try:
+            async with aclosing(self._state.polls.after(self.confirmed)) as recorded:
+                async for poll in recorded:
+                    await self._emit(poll)
+            if self._interval_s is not None:
+                await self._keep_polling(self._interval_s)
+        except (CdcError, SlotError) as exc:
+            # The next session's checks name a lasting cause, with its remedy.
+            self.failure = (
+                exc
+                if isinstance(exc, CdcError)
+                else StreamLost(f"polling failed: {exc}")
+            )
+            self.ended.set()
+            self._arrived.set()
+        finally:
+            await self._reader.close()
+
+    async def _keep_polling(self, interval_s: float) -> None:
+        while True:
+            began = time.monotonic()
+            self.check_held()
+            try:
+                poll = await self._poll()
+            except SlotError as exc:
+                _unless_locked(exc)
+                poll = None
+            if poll is not None:
+                self.newest = poll
+                await self._emit(poll)
+            elif began - self._read_at > _READER_IDLE_S:
+                await self._reader.close()
+            if poll is None or began - self._recorded_at > _CONFIRM_S:
+                await self._record_confirmed()
+            await asyncio.sleep(max(0.0, began + interval_s - time.monotonic()))
+
+    async def _poll(self) -> Poll | None:
+        """Record a poll if there is news; while idle, a read-only probe goes first."""
+        state, last, settles = self._state, self.newest, False
+        if self._probe:
+            ((has_rows, have_ended),) = await state.connection.script(self._probe)
+            # One empty poll moves the horizon past events that overlapped with other
+            # transactions, so that retention and audits can count them as published.
+            settles = have_ended and not last.is_settled
+            if not has_rows and not settles:
+                return None
+        poll = await state.polls.append(
+            last, state.outbox, state.server.timeline, even_empty=settles
+        )
+        self._probe = b""
+        if poll is None:
+            rows = rows_between(state.outbox.tables, last.now, CURRENT_SNAPSHOT)
+            probe = sql.SQL(_PROBE).format(rows, str(last.now.xmax))
+            self._probe = probe.as_bytes(state.connection)
+        return poll
+
+    async def _emit(self, poll: Poll) -> None:
+        framer = Framer(poll, self.confirmed)
+        stall_s = STALL_S
+        while framer.done < poll.events:
+            await self._taken.wait()
+            try:
+                await self._read(poll, framer, stall_s)
+                # Or a slow sink would have a huge poll sorted over and over.
+                stall_s = min(2 * stall_s, _LONGEST_STALL_S)
+            except SlotError as exc:
+                _unless_locked(exc)
+        self._read_at = time.monotonic()
+        if not poll.events:
+            self._frames.append(Keepalive(poll.end, 0, reply_requested=False))
+            self._arrived.set()
+
+    async def _read(self, poll: Poll, framer: Framer, stall_s: float) -> None:
+        """Pass on the rest of a poll, or return early when the sink stalls."""
+        framer.restart()
+        if tables := self._state.outbox.of(poll):
+            async with aclosing(self._reader.rows(poll, tables, framer.done)) as pieces:
+                async for rows in pieces:
+                    try:
+                        async with asyncio.timeout(stall_s):
+                            await self._taken.wait()
+                    except TimeoutError:
+                        return
+                    self._frames += framer.frames(rows)
+                    rows.clear()
+                    self._taken.clear()
+                    self._arrived.set()
+        if framer.done < poll.events:
+            raise rows_changed(poll, 0)
+
+    async def _record_confirmed(self) -> None:
+        if (confirmed := self.confirmed) > self._recorded:
+            await self._state.polls.confirm(confirmed)
+            self._recorded, self._recorded_at = confirmed, time.monotonic()
+
+
+def _unless_locked(exc: SlotError) -> None:
+    """Re-raise an error, unless the query only gave way to a migration's lock."""
+    if exc.sqlstate != pg_errors.LockNotAvailable.sqlstate:
+        raise exc

@@ -1,0 +1,127 @@
+"""Alarms, metrics and a page section for the backlog, in place of the slot's lag."""
+
+from __future__ import annotations
+
+import math
+import time
+from contextlib import AsyncExitStack
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+from cdc.errors import CdcError
+from cdc.sources.polling.backlog import Backlog, measure
+from cdc.sources.polling.requirements import has_slot
+from cdc.sources.polling.setup import unused_slot
+from cdc.sources.polling.state import PollState, open_connection, read_state
+from slots.alarms import Alarms
+from slots.errors import SlotError
+from slots.metrics import SlotMetrics
+from slots.page import Figure, Section
+from slots.postgres import address
+from slots.state import Finding, History, Kind, Level, Limits
+from slots.state.limits import show_seconds
+from slots.watch import View
+
+if TYPE_CHECKING:
+    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.monitoring import Monitoring
+
+
+async def findings(
+    state: PollState, backlog: Backlog, was: Level = Level.OK
+) -> list[Finding]:
+    """Return the alarms for a backlog, and for a slot that was left behind."""
+    found = []
+    level = state.config.polling.backlog_age.level(backlog.age_s, was)
+    if level is not Level.OK:
+        age = show_seconds(backlog.age_s)
+        text = f"{backlog.events:,} events are waiting, the oldest for {age}"
+        remedy = "they are safe in the outbox; `cdc status` shows what delays them"
+        found.append(Finding(Kind.BACKLOG, level, text, remedy))
+    if await has_slot(state.connection, state.config):
+        found.append(Finding(Kind.INACTIVE, Level.WARNING, *unused_slot(state.config)))
+    return found
+
+
+class BacklogWatch:
+    """The :class:`~cdc.relay.monitoring.SourceWatch` of polling."""
+
+    def __init__(self, config: RelayConfig, relay: Monitoring) -> None:
+        self._config = config
+        self._metrics = relay.metrics
+        self._sinks = relay.sinks
+        self._consumer = relay.findings
+        self._alarm_metrics = SlotMetrics(relay.metrics.registry, limits=relay.limits)
+        self._alarms = Alarms(Limits())
+        self._stack = AsyncExitStack()
+        self._state: PollState | None = None
+        self._backlog: Backlog | None = None
+        self._published_until = -math.inf
+        self.latest: View | None = None
+
+    async def poll(self) -> None:
+        """Take a sample and send the alarms that changed; a failure is an alarm too."""
+        try:
+            found = await self._sample()
+        except (CdcError, SlotError) as exc:
+            await self.close()
+            self._backlog = None
+            text = f"the backlog cannot be measured: {exc}"
+            found = [
+                Finding(
+                    Kind.READING_FAILED, Level.WARNING, text, exc.hint or "cdc check"
+                )
+            ]
+            found += [
+                Finding(up.kind, up.level, up.text, up.remedy)
+                for up in self._alarms.up
+                if up.kind is Kind.BACKLOG
+            ]
+        found += self._consumer()
+        name, now = self._config.source.slot, datetime.now(UTC)
+        for change in self._alarms.report(name, found, now):
+            for sink in self._sinks:
+                sink.tell(change, address(self._config.target))
+        self._alarm_metrics.show_alarms(
+            self._alarms.up, succeeded=self._backlog is not None
+        )
+        self._metrics.show_backlog(*(self._backlog or (math.nan, math.nan)))
+        self.latest = View(history=History(), alarms=self._alarms.up)
+
+    def sections(self) -> list[Section]:
+        """Return what the status page shows of the source."""
+        if self._backlog is None:
+            return [Section(title="Backlog", note="not measured", figures=[])]
+        figures = [
+            Figure(label="Waiting events", value=f"{self._backlog.events:,}"),
+            Figure(label="Backlog age", value=show_seconds(self._backlog.age_s)),
+        ]
+        note = f"polling every {self._config.polling.interval_s:g} s"
+        return [Section(title="Backlog", note=note, figures=figures)]
+
+    async def rest(self) -> None:
+        """Leave the alarms to the leader."""
+        await self.close()
+        self._alarms, self._backlog, self.latest = Alarms(Limits()), None, None
+        self._alarm_metrics.clear()
+        self._metrics.show_backlog(0, 0)
+
+    async def close(self) -> None:
+        """Close the connection; the next sample opens another."""
+        self._state = None
+        await self._stack.aclose()
+
+    async def _sample(self) -> list[Finding]:
+        if self._state is None:
+            connection = await self._stack.enter_async_context(
+                open_connection(self._config)
+            )
+            self._state = await read_state(connection, self._config, None)
+        backlog, now = await measure(self._state), time.monotonic()
+        # A long transaction commits old rows; they were not waiting at the last sample.
+        self._published_until = max(self._published_until, now - backlog.age_s)
+        self._backlog = backlog._replace(age_s=now - self._published_until)
+        levels = {alarm.kind: alarm.level for alarm in self._alarms.up}
+        return await findings(
+            self._state, self._backlog, levels.get(Kind.BACKLOG, Level.OK)
+        )

@@ -1,0 +1,1 @@
+"""Reads the outbox through a logical replication slot. Start at ``session``."""

@@ -1,0 +1,100 @@
+"""Publishes the rows that a table got between ``cdc init`` and the relay's restart."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+import structlog
+
+from cdc.position import Gap
+from cdc.position.gaps import NO_END
+from cdc.recovery.progress_log import ProgressLog
+from cdc.recovery.run import Replay, offering_to_park
+from cdc.recovery.unproven import publish_before_backlog
+from cdc.relay_states import State
+from cdc.sources.slot.added_tables import (
+    new_tables,
+    read_additions,
+    warn_of_earlier_rows,
+)
+from cdc.sources.slot.backlog import read_backlog
+from cdc.sources.slot.history_check import check_history
+from cdc.sources.slot.session import Session
+from cdc.table.catalog.partitions import read_partitions
+from cdc.table.snapshot.bounds import Bounds
+from cdc.table.snapshot.reader import open_snapshot
+from slots.errors import PermissionDenied
+
+if TYPE_CHECKING:
+    from cdc.position import Position
+    from cdc.sources.slot.lease import Lease
+    from cdc.table.catalog.source_config import SourceInfo
+
+_log = structlog.get_logger("cdc.recovery")
+
+
+class BackfillingSession(Session):
+    """Backfills before it streams, so that each key stays in order.
+
+    Where it cannot, the rows remain unproven and the session warns of them.
+    """
+
+    async def _backfill(self, lease: Lease, info: SourceInfo) -> Lease:
+        known = lease.position()
+        new = new_tables(known, info.tables)
+        if known is None or not new:
+            return lease
+        added = await read_additions(lease.positions, known)
+        # A store keeps state for the name that it has read last.
+        lease = await lease.refreshed()
+        covered = tuple(one for one in added.covered if one.table in new.values())
+        if not covered:
+            return lease
+        self._on_state(State.RESNAPSHOT, "publishing the rows of added tables")
+        try:
+            await self._publish(lease, info, known, replace(added, covered=covered))
+        except PermissionDenied as exc:
+            _log.warning("rows_not_in_stream", reason=str(exc), remedy=exc.hint)
+        self._on_state(State.STARTING, "")
+        return await lease.refreshed()
+
+    async def _publish(
+        self, lease: Lease, info: SourceInfo, known: Position, added: Position
+    ) -> None:
+        position, doubt = await check_history(lease, known)
+        if doubt:
+            return
+        connection = lease.connection
+        oids = {one.table for one in added.covered}
+        tables = {name: oid for name, oid in info.tables.items() if oid in oids}
+        source = replace(self._config.source, tables=tuple(tables))
+        since_init = {
+            partition.oid: (Gap(max((gap.end for gap in gaps), default=0), NO_END),)
+            for table, _, gaps in added.covered
+            for partition in await read_partitions(connection, table)
+        }
+        run = Replay(
+            config=replace(self._config, source=source),
+            sink=self._sink,
+            on_progress=ProgressLog(),
+            leading=lease.leading,
+        )
+        backlog = partial(read_backlog, connection, self._config, info, position)
+        with offering_to_park("cdc replay --unproven --yes"):
+            async with run, open_snapshot(connection, None) as snapshot:
+                run.store.verify(position)
+                await publish_before_backlog(
+                    run, snapshot, Bounds(gaps=since_init), position, backlog
+                )
+                position = replace(
+                    position,
+                    covered=(*position.covered, *added.covered),
+                    additions_at_ms=added.stored_at_ms,
+                    # A slot that lags behind the position resends some of these rows.
+                    given_up=position.end_lsn,
+                )
+                await lease.confirm()
+                await lease.write(run.annotate(position))
+        warn_of_earlier_rows(position, tables)

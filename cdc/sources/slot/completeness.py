@@ -1,0 +1,118 @@
+"""Whether a resnapshot has seen every row that was inserted while there was no slot.
+
+A row that was deleted meanwhile leaves a hole in ``seq``, and shows in the server's
+statistics. Either can rule it out; if neither does, the operator is warned.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from psycopg import sql
+
+from cdc.table.catalog.row_transactions import ROW_XID
+from cdc.table.snapshot.bounds import Bounds
+
+if TYPE_CHECKING:
+    from cdc.position import Position
+    from cdc.relay.leadership import RelayConfig
+    from cdc.table.snapshot.query import OutboxTable
+    from cdc.table.snapshot.reader import Snapshot
+    from slots.postgres import Connection
+
+# From the last row that is known to be published to the last number given out. Without
+# a privilege on the sequence, that is NULL.
+_IS_CONTIGUOUS: Final = sql.SQL("""
+WITH ends AS (
+    SELECT (SELECT COALESCE(pg_catalog.max(seq), 0) FROM {table}
+             WHERE (seq < (SELECT pg_catalog.min(seq) FROM {table}
+                            WHERE {xid} >= {horizon})) IS NOT FALSE) AS low,
+           (SELECT last_value FROM pg_catalog.pg_sequences
+             WHERE pg_catalog.format('%I.%I', schemaname, sequencename)
+                   = pg_catalog.pg_get_serial_sequence({name}, 'seq')) AS high)
+SELECT high - low = (SELECT pg_catalog.count(DISTINCT seq) FROM {table} WHERE seq > low)
+  FROM ends
+""")
+# TRUNCATE gives a table another file; a crash resets all statistics.
+_NEVER_DELETED: Final = """
+SELECT pg_catalog.current_setting('track_counts')::bool AND c.relfilenode = c.oid
+       AND pg_catalog.pg_stat_get_tuples_deleted(c.oid) = 0
+       AND GREATEST(pg_catalog.pg_stat_get_bgwriter_stat_reset_time(), d.stats_reset)
+           < pg_catalog.to_timestamp(%s / 1000.0),
+       pg_catalog.pg_stat_get_tuples_inserted(c.oid)
+  FROM pg_catalog.pg_class c, pg_catalog.pg_stat_database d
+ WHERE c.oid = %s::oid AND d.datname = pg_catalog.current_database()
+"""
+# An idle session reports its statistics after ten seconds (PGSTAT_IDLE_INTERVAL).
+_UNREPORTED_S: Final = """
+SELECT GREATEST(0, extract(epoch FROM
+           pg_catalog.max(LEAST(state_change, pg_catalog.to_timestamp(%s / 1000.0)))
+           + interval '10.5 s' - pg_catalog.now()))::float8
+  FROM pg_catalog.pg_stat_activity
+ WHERE datname = pg_catalog.current_database() AND usesysid IS NOT NULL
+   AND application_name !~ '^walferry '
+"""
+
+
+class Doubt(NamedTuple):
+    """A table whose rows do not prove that none is missing, and how many it has."""
+
+    oid: int
+    rows: int
+
+
+async def tables_in_doubt(
+    connection: Connection, snapshot: Snapshot, config: RelayConfig, position: Position
+) -> list[Doubt]:
+    """Examine the tables, in the snapshot that was published from."""
+    selection = await snapshot.select(config.source, config.mapping, Bounds())
+    # Transactions below this had ended before any unpublished one drew a number.
+    ended = (
+        one.xmin for one in position.samples if one.xmax <= (position.horizon or 0)
+    )
+    horizon, doubts = max(ended, default=0), []
+    for table in selection.tables:
+        if not await _is_contiguous(connection, table, horizon):
+            query = sql.SQL("SELECT pg_catalog.count(*) FROM ONLY {}").format(
+                _name(table)
+            )
+            ((rows,),) = await connection.rows(query)
+            doubts.append(Doubt(table.relation.oid or 0, rows))
+    return doubts
+
+
+async def had_no_deletes(
+    connection: Connection, doubts: list[Doubt], *, since_ms: int, until_ms: int
+) -> bool:
+    """Tell whether statistics rule out deletions in a period; may wait for them."""
+
+    async def is_clean(*, counts_inserts: bool) -> bool:
+        for oid, rows in doubts:
+            found = await connection.row(_NEVER_DELETED, [since_ms, oid])
+            if not found or not found[0] or (counts_inserts and found[1] < rows):
+                return False
+        return True
+
+    if not doubts or not await is_clean(counts_inserts=False):
+        return not doubts
+    ((wait_s,),) = await connection.rows(_UNREPORTED_S, [until_ms])
+    await asyncio.sleep(wait_s)
+    # A promoted standby has rows that it never counted.
+    return await is_clean(counts_inserts=True)
+
+
+async def _is_contiguous(
+    connection: Connection, table: OutboxTable, horizon: int
+) -> bool:
+    if not table.traits.is_sequenced:
+        return False
+    name = _name(table)
+    query = _IS_CONTIGUOUS.format(
+        table=name, name=name.as_string(connection), xid=ROW_XID, horizon=horizon
+    )
+    return await connection.row(query) == (True,)
+
+
+def _name(table: OutboxTable) -> sql.Identifier:
+    return sql.Identifier(table.name.schema, table.name.name)

@@ -1,0 +1,184 @@
+"""Detects a restored or foreign server where no stream can tell.
+
+A volume that was put back and written on passes every comparison of positions. Its new
+rows may lie below the stored horizon, where nobody would look for them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
+
+from cdc.parking.outcomes import is_unique
+from cdc.position import SourceMismatch, ended_by_ms, horizon_at, verify
+from cdc.table.catalog.tables import read_tables
+from cdc.table.snapshot.reader import open_snapshot
+from slots.errors import ServerRefused
+from slots.postgres import SCAN_LIMIT_S, statement_limit
+
+if TYPE_CHECKING:
+    from cdc.position import LastTransaction, Position
+    from cdc.relay.leadership import RelayConfig
+    from cdc.sources.slot.lease import RelayState
+    from slots.postgres import Connection
+
+PROVES_ITSELF: Final = (
+    "start the relay: it verifies the WAL history from the stream, and reports any"
+    " mismatch"
+)
+"""The remedy where a slot is there, and only the history is not certain."""
+
+_MS: Final = 1000
+_XID: Final = (1 << 32) - 1
+
+_MARGIN_MS: Final = 500
+"""A sample's time is read just before its transactions are: one may end in between."""
+
+_TRANSACTION: Final = """
+SELECT pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::int8,
+       pg_catalog.current_setting('track_commit_timestamp')
+"""
+
+
+async def check_history(state: RelayState, known: Position) -> tuple[Position, str]:
+    """Find out whether a stored position is of this server's history.
+
+    Returns:
+        The position as it goes on here, with a horizon that holds, and an empty text;
+        or the position, and why its horizon cannot be used.
+
+    """
+    try:
+        verify(known, state.server)
+    except SourceMismatch as exc:
+        if not exc.is_same_history:
+            return known, str(exc)
+    # What goes on here, not what is stored: behind the point at which a promoted
+    # standby left our timeline, transaction ids are given out a second time.
+    position = state.resumed(known)
+    mismatch = await find_mismatch(state.connection, position)
+    if mismatch:
+        return known, mismatch
+    started_us = state.server.started_us
+    position, doubt = await check_horizon(
+        state.connection, position, state.config, started_us=started_us
+    )
+    return replace(position, server_started_us=started_us), doubt
+
+
+async def find_mismatch(connection: Connection, position: Position) -> str:
+    """Return why this cannot be the history of a position; empty when it can.
+
+    Asked of the server's own memory: transaction ids only grow, and a commit has one
+    time, which is remembered for as long as its rows are not frozen.
+    """
+    ((next_xid, tracks),) = await connection.rows(_TRANSACTION)
+    highest = max(
+        [position.horizon or 0, *(sample.xmax for sample in position.samples)]
+    )
+    why = ""
+    if next_xid < highest:
+        why = f"its next transaction is {next_xid}, and {highest} has been seen before"
+    elif tracks == "on" and position.last_transaction is not None:
+        why = await _other_commit(connection, position.last_transaction)
+    return why and f"this server's WAL history has diverged: {why}"
+
+
+async def _other_commit(connection: Connection, last: LastTransaction) -> str:
+    try:
+        row = await connection.row(
+            "SELECT (extract(epoch FROM pg_catalog.pg_xact_commit_timestamp("
+            "%s::text::xid)) * 1000000)::int8",
+            [str(last.xid)],
+        )
+    except ServerRefused as exc:
+        if exc.sqlstate != "22023":  # invalid_parameter_value
+            raise
+        return f"it does not know transaction {last.xid}, the last one delivered"
+    if row in (None, (None,), (last.committed_at_us,)):
+        return ""  # None: too old to be remembered
+    return (
+        f"transaction {last.xid}, the last one delivered, is a different transaction on"
+        " this server"
+    )
+
+
+async def check_horizon(
+    connection: Connection, position: Position, config: RelayConfig, *, started_us: int
+) -> tuple[Position, str]:
+    """Find out whether the horizon of a position holds on this server.
+
+    Any of these proves it: the server process is the one that the position was last
+    confirmed on; the row of the last event is there, for the horizon of that moment;
+    every row below the horizon is older than the horizon.
+
+    Takes the position as it goes on here, and returns what :func:`check_history` does.
+    """
+    horizon, last = position.horizon, position.last_transaction
+    if horizon is None or started_us == position.server_started_us:
+        return position, ""
+    if last is not None and await _last_row_exists(connection, last, config):
+        # The histories part behind that event, if they do.
+        samples = tuple(one for one in position.samples if one.lsn <= last.end_lsn)
+        horizon = horizon_at(position, last.end_lsn)
+        return replace(position, samples=samples, horizon=horizon), ""
+    ended_ms, started_ms = ended_by_ms(position, horizon), started_us // _MS
+    limit_ms = ended_ms + _MARGIN_MS
+    if started_ms >= ended_ms:
+        # What this process has written is later than all of them.
+        limit_ms = min(limit_ms, started_ms)
+    async with open_snapshot(connection, None) as snapshot:
+        younger, undated = await snapshot.ages(
+            config.source, config.mapping, horizon=horizon, limit_ms=limit_ms
+        )
+    if younger:
+        return position, (
+            f"{younger} rows of transactions that had ended at this relay's last check"
+            " were written later: this server's WAL history has diverged (a restored"
+            " volume or backup)"
+        )
+    if undated:
+        return position, (
+            "cannot verify that this server's WAL history contains the last delivered"
+            f" event: the server was restarted or replaced since, and {undated} rows"
+            " have no usable timestamp"
+        )
+    return position, ""
+
+
+async def _last_row_exists(
+    connection: Connection, last: LastTransaction, config: RelayConfig
+) -> bool:
+    """Tell whether the row of the last event is in one of the tables."""
+    if not is_unique(last.event_id):
+        return False
+    source = config.source
+    tables = await read_tables(connection, source.tables, source.publication)
+    # A row inside a savepoint has a later id than its transaction, not an earlier one.
+    query = sql.SQL(
+        "SELECT EXISTS (SELECT FROM {table} WHERE {id} = {value}"
+        " AND (xmin::text::int8 - {xid}) & {mask} < {half})"
+    )
+    for table in tables:
+        for column in config.mapping.columns.id:
+            if column not in table.columns:
+                continue
+            looking = query.format(
+                table=sql.Identifier(table.table_name.schema, table.table_name.name),
+                id=sql.Identifier(column),
+                value=sql.Literal(last.event_id),
+                xid=last.xid,
+                mask=_XID,
+                half=1 << 31,
+            )
+            try:
+                # There may be no index.
+                async with statement_limit(connection, SCAN_LIMIT_S):
+                    if await connection.row(looking) == (True,):
+                        return True
+            except ServerRefused as exc:
+                if not (exc.sqlstate or "").startswith("22"):
+                    raise  # and not an id of another table's type
+    return False

@@ -1,0 +1,474 @@
+"""Leadership of a relay that reads a slot, verified against the server's history."""
+
+from __future__ import annotations
+
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TYPE_CHECKING, TypeVar
+
+import structlog
+
+from cdc.errors import FirstStart, RequirementMissing
+from cdc.outbox.event_position import EventPosition
+from cdc.position import (
+    MismatchCause,
+    Position,
+    ResumeFilter,
+    SourceMismatch,
+    changed_since,
+    first_position,
+    history_end,
+    on_own_timeline,
+    resumed,
+    sampled,
+    verify,
+    waits_for_promotion,
+)
+from cdc.position.publication_changes import NAME, renamed_tables
+from cdc.relay.leadership import (
+    ANSWER_LIMIT_S,
+    LOCK_WAIT_S,
+    PREPARED,
+    RelayConfig,
+    UnreadablePosition,
+    WrongSource,
+    acquire,
+    begun_position,
+    parse_stored,
+    stand_by,
+    store_position,
+)
+from cdc.relay.lock import confirm_lock, kept_alive, take_lock
+from cdc.retention import REMEDY
+from cdc.sources.slot.added_tables import new_tables, warn_of_earlier_rows
+from cdc.sources.slot.requirements import require
+from cdc.sources.slot.server_checks import second_slot
+from cdc.table.catalog.coverage import cover
+from cdc.table.catalog.history import (
+    oldest_catalog,
+    read_server_state,
+    sample,
+)
+from slots.catalog import get_slot
+from slots.errors import ServerUnavailable, SlotBusy
+from slots.lsn import ZERO, Lsn
+from slots.postgres import connect
+from slots.state.causes import describe_consumer
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
+
+    from cdc.outbox import TableName
+    from cdc.position import ServerState, TransactionSample
+    from cdc.relay_states import State
+    from cdc.sinks import PositionStore, Sink, StoredPosition
+    from slots.postgres import Connection, Target
+    from slots.state import Slot
+
+Kind = TypeVar("Kind", bound="RelayState")
+
+_log = structlog.get_logger("cdc.relay")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RelayState:
+    """What is stored of a relay, and the server that it belongs to.
+
+    Attributes:
+        connection: an ordinary one.
+        replication: a replication connection that does not stream yet.
+        sample: of the server's transactions, taken before the look at the publication,
+            like every sample; None on a standby.
+
+    """
+
+    config: RelayConfig
+    positions: PositionStore
+    connection: Connection
+    replication: Connection
+    stored: StoredPosition | None
+    sample: TransactionSample | None
+    server: ServerState
+
+    def position(self) -> Position | None:
+        """Return the stored position, None when the relay has never run.
+
+        Raises UnreadablePosition, and ServerUnavailable for a standby that is yet to be
+        promoted.
+        """
+        position = begun_position(self.stored)
+        if position is not None and position.poll is not None:
+            raise WrongSource(position.name, stored="polling", configured="slot")
+        waits = position and waits_for_promotion(position, self.server)
+        if waits:
+            raise ServerUnavailable(
+                f"the server is a standby: it {waits}",
+                hint="the relay waits; to reach the primary, list every host in the"
+                " DSN, with target_session_attrs=read-write",
+            )
+        return position and on_own_timeline(position, self.server)
+
+    def first_position(self) -> Position:
+        """Return the position of a relay that has none: where its slot is."""
+        source = self.config.source
+        return first_position(
+            self.config.name, self.server, slot=source.slot, plugin=source.plugin
+        )
+
+    def resumed(self, position: Position) -> Position:
+        """Return a stored position as it goes on here, under the next term."""
+        source = self.config.source
+        return resumed(position, self.server, slot=source.slot, plugin=source.plugin)
+
+    async def write(self, position: Position) -> Position:
+        """Store a position as of now; return it as stored."""
+        return await store_position(self.positions, position)
+
+    async def cover(
+        self,
+        position: Position,
+        tables: Mapping[TableName, int],
+        *,
+        is_slot_new: bool = False,
+    ) -> Position:
+        """Return a position that covers these tables; see :func:`cover`."""
+        column = self.config.source.time_column
+        return await cover(
+            self.connection, position, tables, column, is_quiet=is_slot_new
+        )
+
+    async def left_out(self, tables: Mapping[TableName, int]) -> str:
+        """Say which rows a first start finds in no stream; empty for none.
+
+        A slot sends what the publication had when a row was written. Behind the
+        slot's beginning nobody has compared it yet, unless `cdc init` made both.
+        """
+        first, slot = self.first_position(), self.config.source.slot
+        if self._prepared(first) is not first:
+            return ""
+        before = parse_stored(self.stored).fingerprint if self.stored else {}
+        if renamed := renamed_tables(before, self.server.publication):
+            return (
+                f"{' and '.join(renamed)}: changed since slot {slot} was created; rows"
+                " committed under another name are not in the stream"
+            )
+        xmin = await oldest_catalog(self.connection, slot)
+        changed = xmin and changed_since(self.server.publication, xmin)
+        if not changed:
+            return ""
+        covered = (await self.cover(first, tables)).covered
+        if not any(table.gaps for table in covered):
+            return ""  # there are no rows
+        return (
+            f"{' and '.join(changed)}: changed in the publication since slot {slot} was"
+            " created; rows committed before that may not be in the stream"
+        )
+
+    def _prepared(self, first: Position) -> Position:
+        """Take over what was noted when the slot was made, if all is still as then."""
+        if self.stored is None:
+            return first
+        prepared = parse_stored(self.stored)
+        # Release 0.1.0 did not store table names.
+        names = {k: v for k, v in first.fingerprint.items() if k.startswith(NAME)}
+        prepared = replace(prepared, fingerprint={**names, **prepared.fingerprint})
+        is_same = all(
+            getattr(prepared, part) == getattr(first, part)
+            for part in ("system_id", "timeline", "slot", "end_lsn", "fingerprint")
+        )
+        return replace(first, covered=prepared.covered) if is_same else first
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Lease(RelayState):
+    """A relay's place: nobody else of its name streams or stores a position."""
+
+    keeping: asyncio.Task[None]
+    """Keeps the lock's connection alive."""
+
+    async def confirm(self) -> None:
+        """Raise ServerUnavailable when another relay may have taken our place.
+
+        To be asked before anything that cannot be undone: a process that was frozen
+        wakes up without the lock.
+        """
+        await confirm_lock(self.replication)
+
+    async def refreshed(self) -> Lease:
+        """Return the same lease with the position that is stored now."""
+        return replace(self, stored=await self.positions.read(self.config.name))
+
+    def leading(self, sink: Sink) -> Sink:
+        """Return a sink to be entered: nobody else publishes for this relay."""
+        sink.is_leader = True
+        sink.history = self.history
+        return sink
+
+    @property
+    def history(self) -> str:
+        """The name of the time in which no two events have the same position."""
+        return history_of(self.server, self.config.source.tables)
+
+    async def hand_over(self) -> Connection:
+        """Return the connection with the lock for a stream, which keeps it from now."""
+        async with self.replication.lock:  # between two questions, not in one
+            self.keeping.cancel()
+        return self.replication
+
+    def next_position(self) -> Position | None:
+        """Return the position to begin with, None when there is neither one nor a slot.
+
+        It is not stored yet: see :meth:`begin`.
+
+        Raises:
+            SourceMismatch: the server is not as the relay left it.
+            SlotBusy: somebody else streams from the slot, and moves it.
+            FirstStart: nothing is stored, and the slot is to be made with a snapshot.
+            RequirementMissing: likewise, and somebody has made a slot already.
+
+        """
+        known, server = self.position(), self.server
+        if known is not None:
+            self._verify(known)
+            position = self.resumed(known)
+        elif self.config.first_snapshot:
+            raise _first_start(
+                self.config.source.slot, is_there=server.slot is not None
+            )
+        elif server.slot is None or server.slot.is_lost:
+            return None
+        else:
+            position = self._prepared(self.first_position())
+        if self.sample is not None and not server.publication.outside:
+            position = sampled(position, self.sample)
+        return replace(position, server_started_us=server.started_us)
+
+    @property
+    def start(self) -> Lsn:
+        """Where the slot stood when the lead was taken: the stream begins there."""
+        return self.server.slot_at or ZERO
+
+    def resume_filter(self, tables: Collection[int]) -> ResumeFilter | None:
+        """Return what judges the stream until it is new; None where all of it is."""
+        known = self.position()
+        if known is None:
+            return None
+        before = {covered.table for covered in known.covered}
+        resume_filter = ResumeFilter(
+            self.resumed(known),
+            start=self.start,
+            end_lsn=history_end(known, self.server),
+            has_new_tables=bool(before) and not before.issuperset(tables),
+        )
+        return None if resume_filter.is_open else resume_filter
+
+    def _verify(self, known: Position) -> None:
+        try:
+            verify(known, self.server)
+        except SourceMismatch as exc:
+            slot = self.server.slot
+            if exc.cause is MismatchCause.MOVED and slot is not None and slot.active:
+                # Its consumer is at work: nothing can be judged before it has ended.
+                raise slot_in_use(slot) from exc
+            raise
+
+    async def begin(
+        self, position: Position, tables: Mapping[TableName, int]
+    ) -> Position:
+        """Store the position of a term whose stream has started; return it.
+
+        Until then the slot, and its position, may be another consumer's.
+
+        Raises SlotBusy when somebody else has moved the slot since the lead was taken.
+        """
+        slot = await get_slot(self.connection, position.slot)
+        at = None if slot is None else slot.confirmed_flush_lsn
+        if at != self.start:
+            raise SlotBusy(
+                f"slot {position.slot} was at {self.start} and is at {at} now: another"
+                " program reads from it, too",
+                hint="the relay will check again",
+            )
+        position = await self.cover(position, tables)
+        warn_of_earlier_rows(position, new_tables(self.position(), tables))
+        if self.position() is None and (left_out := await self.left_out(tables)):
+            _log.warning("rows_not_in_stream", reason=left_out, remedy=REMEDY)
+        # That a new server process is on our history is proven by the stream,
+        # which lets no write happen on another one: it is stored with the next.
+        proven_us = (self.position() or position).server_started_us
+        stored = await self.write(replace(position, server_started_us=proven_us))
+        return replace(stored, server_started_us=position.server_started_us)
+
+
+def slot_in_use(slot: Slot) -> SlotBusy:
+    """Return the error for a slot that somebody else streams from."""
+    return SlotBusy(
+        f"slot {slot.name} is in use by {describe_consumer(slot)}",
+        hint="this relay takes over once it is free; to run both, set"
+        f" CDC_SLOT__NAME={second_slot(slot.name)} here, then `cdc init` and `cdc run`",
+    )
+
+
+def _first_start(slot: str, *, is_there: bool) -> FirstStart | RequirementMissing:
+    if not is_there:
+        return FirstStart(f"slot {slot} is created with a snapshot of the outbox")
+    return RequirementMissing(
+        f"slot {slot} exists, but this relay has no stored position: rows from before"
+        " the slot would be missing, and only a new slot comes with a snapshot",
+        # Dropped, it would take along what it holds and the table has not any more.
+        hint="start with CDC_SNAPSHOT=never, which resumes at the slot; then, for"
+        " the rows from before it: cdc replay --since 1970-01-01 --yes",
+    )
+
+
+async def prepare(state: RelayState) -> None:
+    """Note, for the first start, what a slot that has just been made will carry.
+
+    Without it nothing would tell rows that are written until then from older ones.
+    """
+    tables = (await require(state.connection, state.config.source)).tables
+    first = state.first_position()
+    position = await state.cover(first, tables, is_slot_new=True)
+    await state.write(replace(position, term=PREPARED))
+
+
+@asynccontextmanager
+async def inspect(
+    config: RelayConfig, positions: PositionStore
+) -> AsyncIterator[RelayState]:
+    """Read the state of a relay, which may run meanwhile."""
+    async with _connections(config.target) as (connection, replication), positions:
+        yield await _read(RelayState, config, positions, connection, replication)
+
+
+@asynccontextmanager
+async def lead(
+    config: RelayConfig, positions: PositionStore, *, wait_s: float = LOCK_WAIT_S
+) -> AsyncIterator[Lease]:
+    """Take a relay's place for a command; end the block when the lock is lost.
+
+    The positions are entered and left here. ``wait_s`` is how long the lock is tried.
+
+    Raises:
+        SlotBusy: a relay of this name runs; the message says where.
+        ServerUnavailable: the connection with the lock broke, or stays silent.
+
+    """
+    async with _connections(config.target) as (connection, replication):
+        await acquire(
+            config.name,
+            lambda wait_s: take_lock(replication, config.name, wait_s=wait_s),
+            connection,
+            wait_s=wait_s,
+        )
+        async with _leading(config, positions, connection, replication) as lease:
+            yield lease
+
+
+@asynccontextmanager
+async def lead_in_turn(
+    config: RelayConfig,
+    positions: PositionStore,
+    on_state: Callable[[State, str], None],
+) -> AsyncIterator[Lease]:
+    """Take a relay's place once no other leads; end the block when the lock is lost.
+
+    What the positions live in is made where it is missing.
+
+    Args:
+        config: of the relay.
+        positions: entered and left here.
+        on_state: told for whom it waits, and when that is over.
+
+    Raises:
+        ServerUnavailable: a connection broke, or stays silent, also while it waits.
+
+    """
+    async with _connections(config.target) as (connection, replication):
+        await stand_by(
+            config.name,
+            lambda wait_s: take_lock(replication, config.name, wait_s=wait_s),
+            connection,
+            positions=positions,
+            require=partial(require, connection, config.source),
+            on_state=on_state,
+        )
+        async with _leading(config, positions, connection, replication) as lease:
+            yield lease
+
+
+@asynccontextmanager
+async def _leading(
+    config: RelayConfig,
+    positions: PositionStore,
+    connection: Connection,
+    replication: Connection,
+) -> AsyncIterator[Lease]:
+    """Read the state of a relay whose lock is ours, and keep the lock."""
+    async with kept_alive(replication) as keeping, positions:
+        kind = partial(Lease, keeping=keeping)
+        yield await _read(kind, config, positions, connection, replication)
+
+
+@asynccontextmanager
+async def _connections(target: Target) -> AsyncIterator[tuple[Connection, Connection]]:
+    """Open an ordinary and a replication connection."""
+    async with AsyncExitStack() as stack:
+        connection = await connect(target)
+        # Left as a context manager it would commit, which a stream does not know.
+        stack.push_async_callback(connection.close)
+        replication = await connect(target, replication=True)
+        stack.push_async_callback(replication.close)
+        yield connection, replication
+
+
+async def _read(
+    kind: Callable[..., Kind],
+    config: RelayConfig,
+    positions: PositionStore,
+    connection: Connection,
+    replication: Connection,
+) -> Kind:
+    stored = await positions.read(config.name)
+    async with replication.within(ANSWER_LIMIT_S):
+        taken = await sample(connection)
+        server = await read_server_state(connection, replication, config.source)
+    return kind(
+        config=config,
+        positions=positions,
+        connection=connection,
+        replication=replication,
+        stored=stored,
+        sample=taken,
+        server=replace(server, published=await _published(positions, stored, server)),
+    )
+
+
+async def _published(
+    positions: PositionStore, stored: StoredPosition | None, server: ServerState
+) -> Lsn | None:
+    """After a failover, return where the newest event in the sink committed.
+
+    A relay that died with the primary has published more than its position says.
+    """
+    try:
+        known = begun_position(stored)
+    except UnreadablePosition:
+        return None  # reported by whoever uses the position
+    if known is None or known.timeline not in server.switches:
+        return None
+    newest = await positions.newest_published()
+    if not newest:
+        return None
+    epoch, commit_lsn, _ = EventPosition.parse(newest)
+    return Lsn(commit_lsn) if epoch == known.epoch_at(commit_lsn) else None
+
+
+def history_of(server: ServerState, tables: Sequence[TableName]) -> str:
+    """Return a name for the time in which no two events have the same position."""
+    # A restored disk has the same system identifier and timeline. With another table,
+    # the events of a transaction are counted in another way.
+    start = f"{server.system_id}.{server.timeline}.{server.started_us}"
+    return " ".join([start, *sorted(map(str, tables))])

@@ -1,0 +1,65 @@
+"""What the diagnostics need to know about a source, and the answers for a slot."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from cdc.errors import OperatorNeeded
+from cdc.position import acknowledged, sampled, verify
+from cdc.relay.source_probe import Lag
+from cdc.sources.slot.history_check import check_history
+from cdc.sources.slot.lease import inspect
+from cdc.sources.slot.requirements import require
+from slots import catalog
+from slots.state import History, Kind, diagnoses
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from cdc.position import Position
+    from cdc.relay.leadership import RelayConfig
+    from cdc.sinks import PositionStore
+    from slots.postgres import Connection
+    from slots.state import Finding, Limits
+
+
+@dataclass(frozen=True, slots=True)
+class SlotProbe:
+    """The probe for a replication slot."""
+
+    config: RelayConfig
+
+    async def lag(
+        self, connection: Connection, limits: Limits
+    ) -> tuple[Lag, Sequence[Finding]]:
+        """Return the unconfirmed WAL and the slot's alarms."""
+        names = [self.config.source.slot]
+        reading = await catalog.read(connection, names)
+        for slot in diagnoses(reading, History(is_continuous=False), limits, names):
+            alarms = [one for one in slot.findings if one.kind is not Kind.INACTIVE]
+            return Lag(wal_bytes=slot.lag_bytes), alarms
+        return Lag(), ()
+
+    async def check_start(self, positions: PositionStore) -> None:
+        """Verify the slot and the publication as a starting relay does."""
+        async with inspect(self.config, positions) as state:
+            if known := state.position():
+                verify(known, state.server)
+            await require(state.connection, self.config.source)
+
+    async def position(
+        self, positions: PositionStore, *, stored_only: bool = False
+    ) -> Position | None:
+        """Return the stored position, with the most recent horizon that is proven."""
+        async with inspect(self.config, positions) as state:
+            known = state.position()
+            if known is None:
+                return None
+            position, doubt = await check_history(state, known)
+        if doubt:
+            raise OperatorNeeded(doubt, hint="`cdc status` shows how to recover")
+        if stored_only or state.sample is None or state.sample.lsn > position.end_lsn:
+            return position
+        # No WAL follows the position, so the relay had no reason to store a horizon.
+        return acknowledged(sampled(position, state.sample), position.end_lsn)

@@ -1,0 +1,144 @@
+"""Polls the publication while the relay runs: the stream has to carry every row.
+
+Postgres 15 and later say nothing when a table leaves the publication, and no version
+says so when it comes back: rows committed in between never arrive.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from cdc.position import verify_publication
+from cdc.sources.slot.requirements import still_covered
+from cdc.table.catalog.history import read_publication, sample
+from cdc.table.catalog.server import has_walsender
+from slots.errors import SlotError
+from slots.postgres import connect
+
+if TYPE_CHECKING:
+    from cdc.position import Publication
+    from cdc.relay.checkpoint import Checkpointer
+    from cdc.sources.slot.stream import ReplicationStream
+    from cdc.table.catalog.server import Walsender
+    from cdc.table.catalog.source_config import SourceConfig, SourceInfo
+    from slots.postgres import Connection, Target
+
+_SAMPLE_S: Final = 2.0
+"""Between two samples of the server's transactions, or the status interval where that
+is less: rows of so long are looked at again after a loss."""
+
+_ANSWER_LIMIT_S: Final = 5.0
+
+_LOOKS: Final = 2
+"""A walsender that is missing twice in a row has gone."""
+
+_log = structlog.get_logger("cdc.relay")
+
+
+class PublicationMonitor:
+    """Compares the publication with the stored position.
+
+    ``info`` is the source as it was when the session started. Tables and columns are
+    looked at every ``interval_s``, or a little later.
+    """
+
+    def __init__(
+        self,
+        target: Target,
+        source: SourceConfig,
+        info: SourceInfo,
+        checkpointer: Checkpointer,
+        *,
+        interval_s: float,
+    ) -> None:
+        self._target = target
+        self._source = source
+        self._info = info
+        self._checkpointer = checkpointer
+        self._interval_s = interval_s
+        self._connection: Connection | None = None
+        self._looked_at = time.monotonic()
+        self._missing = 0
+
+    async def check(self, connection: Connection) -> Publication:
+        """Return what carries the tables now.
+
+        Raises SourceMismatch when rows may have been left out since the last sample.
+        """
+        now = await read_publication(connection, self._source)
+        position = self._checkpointer.position
+        verify_publication(position, now, goes_on_at=position.end_lsn)
+        return now
+
+    async def poll(self, stream: ReplicationStream, walsender: Walsender) -> None:
+        """Check until cancelled, and sample the server's transactions.
+
+        A check that cannot be made proves nothing: it is logged once, and made again.
+        The stream learns when the server is gone, or has ended it.
+
+        Raises RequirementMissing when rows or columns do not arrive any more, and
+        OperatorNeeded when some may have been left out.
+        """
+        logged, answered_at = "", time.monotonic()
+        try:
+            while True:
+                try:
+                    await self._look(stream, walsender)
+                    answered_at = time.monotonic()
+                except SlotError as exc:
+                    if _is_answer(exc):
+                        answered_at = time.monotonic()
+                    else:
+                        stream.unanswered(
+                            time.monotonic() - answered_at,
+                            is_stopping=exc.sqlstate is not None,
+                        )
+                    if str(exc) != logged:
+                        logged = str(exc)
+                        _log.warning("catalog_not_read", reason=logged, remedy=exc.hint)
+                await asyncio.sleep(min(_SAMPLE_S, self._interval_s))
+        finally:
+            if self._connection is not None:
+                await self._connection.close()
+
+    async def _look(self, stream: ReplicationStream, walsender: Walsender) -> None:
+        if self._connection is None or self._connection.closed:
+            self._connection = await connect(self._target, timeout_s=_ANSWER_LIMIT_S)
+        connection = self._connection
+        async with connection.within(_ANSWER_LIMIT_S):
+            is_there = await has_walsender(connection, self._source.slot, walsender)
+        self._missing = 0 if is_there is not False else self._missing + 1
+        if self._missing >= _LOOKS:
+            stream.abandoned()
+        if not is_there:
+            # A new connection may lead to a promoted standby, or to one that lags: its
+            # transactions and its publication are not those of the stream.
+            await connection.close()
+            return
+        async with connection.within(_ANSWER_LIMIT_S):
+            await self._sample(connection)
+        if time.monotonic() - self._looked_at >= self._interval_s:
+            async with connection.within(_ANSWER_LIMIT_S):
+                await still_covered(connection, self._source, self._info)
+            self._looked_at = time.monotonic()
+
+    async def _sample(self, connection: Connection) -> None:
+        # Sampled first: a horizon is made only of moments before which, as is seen
+        # after them, every row was to come.
+        taken = await sample(connection)
+        now = await self.check(connection)
+        if now.outside:
+            # It raises, with the statement that mends it.
+            await still_covered(connection, self._source, self._info)
+        elif taken is not None:
+            self._checkpointer.add_sample(taken, now.parts)
+
+
+def _is_answer(exc: SlotError) -> bool:
+    """Tell whether the server has said no, and not that it stops, or nothing at all."""
+    is_stopping = (exc.sqlstate or "").startswith("57P")
+    return exc.sqlstate is not None and not is_stopping

@@ -1,0 +1,174 @@
+"""Which relation of the WAL belongs to which outbox table.
+
+pgoutput names tables by oid, and through the root of a partitioned table; wal2json
+names the leaf, so that every new name is looked up once. What cannot be looked up any
+more and could have been ours stops the relay: skipping it would be a loss.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from cdc.errors import RequirementMissing
+from cdc.outbox import TableName
+from cdc.table.catalog.tables import may_have_left, partition_root
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from cdc.outbox import EventMapping, RowMapper
+    from cdc.table.catalog.source_config import SourceInfo
+    from cdc.wal.changes import Relation
+    from slots.postgres import Connection
+
+_MAX_REMEMBERED: Final = 4096
+
+_GONE: Final = (
+    "use the pgoutput plugin with publish_via_partition_root, which names the parent;"
+    " `slots copy` changes the plugin without a loss"
+)
+_DETACHED: Final = (
+    "attach it again (ALTER TABLE ... ATTACH PARTITION) until its rows are published"
+)
+
+
+class RelationCache:
+    """Finds the mapper of a relation, and remembers it.
+
+    Args:
+        mapping: how rows become events.
+        facts: the tables' oids at the start of the session.
+        connection: an ordinary one, for names that are not in the facts.
+        covered: awaited before the rows of a table that pgoutput describes again;
+            raises when the publication is not as it was. A table that was taken out of
+            it and put back is described again, and nothing else says that rows are
+            missing.
+
+    """
+
+    def __init__(
+        self,
+        mapping: EventMapping,
+        facts: SourceInfo,
+        connection: Connection,
+        covered: Callable[[], Awaitable[object]],
+    ) -> None:
+        self._mapping = mapping
+        self._tables = {oid: table for table, oid in facts.tables.items()}
+        self._names = frozenset(facts.tables)
+        self._connection = connection
+        self._covered = covered
+        self._newest: dict[int | TableName, Relation] = {}
+        self._lookalikes: list[Relation] = []
+        self.mappers: dict[Relation, RowMapper | None] = {}
+        """What is known already, one layout for each oid (pgoutput) or name (wal2json);
+        the relay looks here before it asks."""
+
+    async def find(self, relation: Relation, xid: int = 0) -> RowMapper | None:
+        """Return the mapper of a relation, None when it is not an outbox table.
+
+        The transaction that wrote the row is ``xid``.
+
+        Raises:
+            ColumnMissing: a mapped column is not in the layout.
+            RequirementMissing: the relation is gone and may have been ours.
+            SlotError: the catalog could not be asked.
+            SourceMismatch: the publication is not as it was.
+
+        """
+        before = self._newest.get(_key(relation))
+        known = None
+        if before is not None and _layout(before) == _layout(relation):
+            known = self.mappers[before]
+            if relation.oid is None:
+                # Only the decoder has forgotten it: the table may be gone by now.
+                return self._remember(relation, known)
+        table = await self._table_of(relation, xid)
+        if table is None:
+            return self._remember(relation, None)
+        if relation.oid is not None:
+            await self._covered()
+        # pgoutput describes a table again after each VACUUM and ANALYZE of it.
+        if known is None or known.table != table:
+            known = self._mapping.bind(relation, table)
+        return self._remember(relation, known)
+
+    def look_again(self) -> None:
+        """Forget which tables are not ours, where they may have become so.
+
+        wal2json names a partition like any other table, and a table may have rows
+        before it is attached. What was asked holds for all that had come by then: call
+        this before each further piece of the stream.
+        """
+        for relation in self._lookalikes:
+            self._newest.pop(_key(relation), None)
+            self.mappers.pop(relation, None)
+        self._lookalikes.clear()
+
+    def _remember(
+        self, relation: Relation, mapper: RowMapper | None
+    ) -> RowMapper | None:
+        """Keep what was found, in place of what the same table had before."""
+        if relation.oid is None and mapper is None and self._could_be_ours(relation):
+            self._lookalikes.append(relation)
+        key = _key(relation)
+        before = self._newest.pop(key, None)
+        if before is not None:
+            del self.mappers[before]
+        if len(self.mappers) >= _MAX_REMEMBERED:
+            # Ours stay, the newest at least: a dropped partition cannot be asked again.
+            ours = [known for known in self.mappers.items() if known[1]]
+            self.mappers = dict(ours[-_MAX_REMEMBERED // 2 :])
+            self._newest = {_key(known): known for known in self.mappers}
+        self._newest[key] = relation
+        self.mappers[relation] = mapper
+        return mapper
+
+    def is_outbox(self, relation: Relation | None) -> bool:
+        """Tell whether it is an outbox table, by what is known without asking."""
+        return relation is not None and self._configured(relation) is not None
+
+    def _configured(self, relation: Relation) -> TableName | None:
+        """Return the outbox table that has this oid, or else this name."""
+        by_oid = None if relation.oid is None else self._tables.get(relation.oid)
+        name = _name(relation)
+        return by_oid or (name if name in self._names else None)
+
+    async def _table_of(self, relation: Relation, xid: int) -> TableName | None:
+        ours = self._configured(relation)
+        if ours is not None or relation.oid is not None:
+            return ours
+        place = self._connection, relation.schema, relation.name
+        root = await partition_root(*place)
+        if root is not None:
+            table, oid = root
+            ours = self._tables.get(oid) or (table if table in self._names else None)
+            if ours is not None:
+                return ours
+        if self._could_be_ours(relation) and await may_have_left(*place, xid):
+            fate = "the table is gone" if root is None else "the table was detached"
+            raise RequirementMissing(
+                f"rows of {_name(relation)} are in the WAL, {fate}, and it has every"
+                " column of the outbox: it may have been one of its partitions",
+                hint=_GONE if root is None else f"{_DETACHED}; or {_GONE}",
+            )
+        return None
+
+    def _could_be_ours(self, relation: Relation) -> bool:
+        columns = {column.name for column in relation.columns}
+        return all(
+            columns.intersection(group) for group in self._mapping.required_columns()
+        )
+
+
+def _name(relation: Relation) -> TableName:
+    return TableName(relation.schema, relation.name)
+
+
+def _key(relation: Relation) -> int | TableName:
+    return _name(relation) if relation.oid is None else relation.oid
+
+
+def _layout(relation: Relation) -> tuple[object, ...]:
+    """Return what a mapper depends on."""
+    return relation.columns, relation.json_prefixes

@@ -1,0 +1,88 @@
+"""The requirements that a slot session enforces at its start and while it runs."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from cdc.check_result import Status
+from cdc.errors import OperatorNeeded
+from cdc.sources.slot.publication_coverage import coverage
+from cdc.sources.slot.server_checks import SLOT_WAL, requirements, slot_requirements
+from cdc.table.catalog.server import read_server
+from cdc.table.catalog.source_config import SourceInfo
+from cdc.table.catalog.tables import read_candidates, read_tables
+from cdc.table.requirements.require import base_types, refuse_failures
+from slots.catalog import get_slot
+from slots.errors import SlotLost, SlotMissing
+
+if TYPE_CHECKING:
+    from cdc.table.catalog.source_config import SourceConfig
+    from cdc.table.catalog.tables import Table
+    from slots.postgres import Connection
+
+
+async def require(connection: Connection, config: SourceConfig) -> SourceInfo:
+    """Return what the source is, when a session may start on it.
+
+    Reads catalogs that any role may read. The right to replicate is not asked for
+    here: the replication connection itself is the proof.
+
+    Raises SlotMissing, SlotLost, or RequirementMissing, for the first thing that is
+    wrong.
+    """
+    server = await read_server(connection)
+    refuse_failures(requirements(server, config))
+    slot = await get_slot(connection, config.slot)
+    results = slot_requirements(slot, server, config)
+    if slot is None:
+        (missing,) = results
+        raise SlotMissing(missing.detail, hint=missing.remedy)
+    for result in results:
+        if result.name == SLOT_WAL and result.status is Status.FAILURE:
+            raise SlotLost(result.detail, hint=result.remedy)
+        refuse_failures([result])
+    tables = await require_tables(connection, config)
+    return SourceInfo(
+        slot=slot,
+        tables={table.table_name: table.oid or 0 for table in tables},
+        partitioned=frozenset(
+            table.table_name for table in tables if table.is_partitioned
+        ),
+        base_types=await base_types(connection),
+        wal_sender_timeout_s=server.wal_sender_timeout_ms / 1000,
+    )
+
+
+async def still_covered(
+    connection: Connection, config: SourceConfig, info: SourceInfo
+) -> None:
+    """Return when every configured row and column still arrives; one query.
+
+    Raises RequirementMissing, or OperatorNeeded when a table is not the one the session
+    started with: rows written before the publication had it may never arrive.
+    """
+    for table in await require_tables(connection, config):
+        if table.oid != info.tables[table.table_name]:
+            raise OperatorNeeded(
+                f"table {table.table_name} was dropped and recreated while the relay"
+                " ran; rows committed in between may not be in the stream",
+                hint="compare the table with the broker, then start the relay again",
+            )
+
+
+async def require_tables(connection: Connection, config: SourceConfig) -> list[Table]:
+    """Return the tables when every row that is committed from now on arrives.
+
+    Raises RequirementMissing with the statement that mends it.
+    """
+    version = connection.info.server_version
+    tables = await read_tables(connection, config.tables, config.publication)
+    results = coverage(tables, config, version)
+    if any(result.status is Status.FAILURE for result in results):
+        # Said again with similar names and the row filters, which a remedy repeats.
+        tables = await read_tables(
+            connection, config.tables, config.publication, row_filters=True
+        )
+        existing = await read_candidates(connection, tables)
+        refuse_failures(coverage(tables, config, version, existing))
+    return tables

@@ -1,0 +1,158 @@
+"""Which rows a resnapshot has to look at, and whether it may trust what is stored."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Final
+
+from cdc.errors import OperatorNeeded, RequirementMissing
+from cdc.position import MismatchCause, Position, SourceMismatch, read_back_from_ms
+from cdc.recovery.replay import horizon_since
+from cdc.sources.slot.history_check import check_history
+from cdc.sources.slot.requirements import require_tables
+from cdc.table.snapshot.bounds import Bounds, parse_since
+from slots.lsn import Lsn
+from slots.text import shell_command
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from cdc.sources.slot.lease import RelayState
+    from slots.state import Slot
+
+FIRST: Final = "first"
+"""The bounds of a first start: every row there is."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """What a resnapshot goes by.
+
+    Attributes:
+        position: as it goes on here, under the next term.
+        bounds: of the rows to look at.
+        bounds_given: as they were asked for.
+        read_back_from_ms: what the sink held before this time need not be read.
+        lost_from: where the old slot was left, None on another history.
+        left_at_ms: when that was, milliseconds since 1970; 0 for a first start, and for
+            a resnapshot that is gone on with.
+        tables: the oids of the outbox tables.
+
+    """
+
+    position: Position
+    bounds: Bounds
+    bounds_given: Mapping[str, str]
+    read_back_from_ms: int
+    lost_from: Lsn | None
+    left_at_ms: int
+    tables: tuple[int, ...] = ()
+
+    @property
+    def command(self) -> str:
+        """The command that does the same, with the bounds that were given."""
+        words = ["cdc", "resnapshot"]
+        for name, value in self.bounds_given.items():
+            if name != FIRST:  # stored, and gone on with without a word
+                words += [f"--{name}", value] if value else [f"--{name}"]
+        return shell_command(*words, "--yes")
+
+    def reaching_back(self, position: Position) -> Plan:
+        """Return the plan for a position whose horizon may be lower."""
+        horizon = self.bounds.horizon
+        if horizon is not None and position.horizon != self.position.horizon:
+            horizon = min(horizon, position.horizon or 0)
+        return replace(
+            self, position=position, bounds=replace(self.bounds, horizon=horizon)
+        )
+
+    def refuse_drop(self, slot: Slot, *, may_drop: bool) -> None:
+        """Raise OperatorNeeded when the slot may not be dropped."""
+        begun = self.position.unfinished
+        # What an attempt that was killed is making is waited for; only one that has
+        # been stored since, and that nobody has moved, is known for our own.
+        is_ours = begun is not None and (
+            slot.is_being_made or slot.confirmed_flush_lsn == begun.slot_at
+        )
+        if not may_drop and not is_ours:
+            raise OperatorNeeded(
+                f"slot {slot.name} exists; only a new one has a snapshot",
+                hint=f"to drop it and create a new one: {self.command}",
+            )
+
+
+async def plan_resnapshot(state: RelayState, bounds_given: Mapping[str, str]) -> Plan:
+    """Make the plan.
+
+    Raises:
+        SourceMismatch: what is stored means nothing on this history, so that bounds
+            have to be given.
+        RequirementMissing: no position is stored, and no bounds are given; or a table
+            is outside of its publication.
+
+    """
+    # Rows committed between the new slot's beginning and the table's return to its
+    # publication would be in neither.
+    tables = await require_tables(state.connection, state.config.source)
+    known = state.position()
+    if known is None:
+        if not bounds_given:
+            raise RequirementMissing(
+                f"no position is stored for relay {state.config.name}: the missing"
+                " range is unknown",
+                hint="choose the range: cdc resnapshot --since TIME, or --all",
+            )
+        return _plan(state.first_position(), bounds_given)
+    if known.unfinished is not None:
+        bounds_given = bounds_given or known.unfinished.bounds
+    position, doubt = await check_history(state, known)
+    if doubt and not bounds_given:
+        raise _unbounded(known, doubt)
+    return replace(
+        _plan(_on_another_history(known, state) if doubt else position, bounds_given),
+        lost_from=None if doubt else known.end_lsn,
+        left_at_ms=0 if known.unfinished else known.stored_at_ms,
+        tables=tuple(table.oid or 0 for table in tables),
+    )
+
+
+def _unbounded(known: Position, doubt: str) -> SourceMismatch:
+    found = SourceMismatch(doubt, cause=MismatchCause.DOUBT, position=known)
+    found.hint = (
+        "choose the rows to read: cdc resnapshot --since TIME, or --all; use a time"
+        " shortly before the backup or failover"
+    )
+    return found
+
+
+def _on_another_history(known: Position, state: RelayState) -> Position:
+    return replace(
+        state.first_position(),
+        outage=known.outage and known.outage._replace(since_lsn=None),
+        term=known.term + 1,
+        epoch=known.epoch + (known.unfinished is None),
+        unfinished=known.unfinished,
+    )
+
+
+def _plan(position: Position, bounds_given: Mapping[str, str]) -> Plan:
+    horizon, since, since_ms = position.horizon, None, 0
+    if "all" in bounds_given or FIRST in bounds_given:
+        horizon = None
+    elif "since" in bounds_given:
+        horizon, since = None, parse_since(bounds_given["since"])
+        if isinstance(since.value, Lsn):
+            horizon = horizon_since(position, since.value, "cdc resnapshot")
+            since = None
+    if horizon is not None:
+        since_ms = read_back_from_ms(position, horizon)
+    elif since is not None:
+        since_ms = since.at_ms or 0
+    return Plan(
+        position=position,
+        bounds=Bounds(horizon=horizon, since=since, any_zone=True),
+        bounds_given=bounds_given,
+        read_back_from_ms=since_ms,
+        lost_from=None,
+        left_at_ms=0,
+    )

@@ -1,0 +1,373 @@
+"""Checks of the server's settings and the slot's row; nothing here runs a query."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
+
+from cdc.check_result import CheckResult, failure, ok, warning
+from cdc.table.catalog.source_config import PGOUTPUT, WAL2JSON
+from cdc.table.catalog.statements import (
+    allow_plugin,
+    copy_slot_back,
+    create_slot,
+    set_for_server,
+    statement,
+)
+from cdc.table.requirements.server import common_requirements
+from slots.state import WalStatus
+from slots.state.causes import describe_consumer
+from slots.state.health import WAL_LIMIT, keep_more, wal_limit
+from slots.state.limits import MB
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from cdc.table.catalog.server import ServerInfo
+    from cdc.table.catalog.source_config import SourceConfig
+    from slots.state import Slot
+
+
+_SENDS_PREPARED_SINCE: Final = 150000
+
+
+_DECODES_ON_STANDBY_SINCE: Final = 160000
+
+
+_BECOMES_LOGICAL_SINCE: Final = 190000
+"""From there on the first logical slot makes ``replica`` logical, without a restart."""
+
+
+_SHORT_WAL_SENDER_TIMEOUT_S: Final = 10
+"""Below it a pause of a second or two in our status costs the connection."""
+
+
+_TO_PRIMARY: Final = (
+    "connect to the primary: add target_session_attrs=read-write to the DSN"
+)
+
+
+OR_POLLING: Final = "or run without replication: CDC_SOURCE=polling"
+
+
+SLOT_EXISTS: Final = "slot.exists"
+
+
+SLOT_WAL: Final = "slot.wal_status"
+
+
+def requirements(server: ServerInfo, config: SourceConfig) -> Iterator[CheckResult]:
+    """Check everything that a replication stream requires of the server."""
+    yield from common_requirements(server)
+    yield from decoding_requirements(server, config)
+
+
+def decoding_requirements(
+    server: ServerInfo, config: SourceConfig
+) -> Iterator[CheckResult]:
+    """Check what only logical decoding requires of the server."""
+    yield _primary(server)
+    yield _wal_level(server)
+    if config.plugin == WAL2JSON and server.encoding not in {"UTF8", "SQL_ASCII"}:
+        yield failure(
+            "postgres.encoding",
+            f"wal2json would send the {server.encoding} text of database"
+            f" {server.database} unconverted",
+            "use CDC_SLOT__PLUGIN=pgoutput, which converts it, with a new slot and"
+            " publication (`cdc init`)",
+        )
+    if server.plugin_libraries is not None:
+        listed = listed_libraries(server.plugin_libraries)
+        if config.plugin in listed:
+            detail = f"output_plugin_libraries lists {config.plugin}"
+            yield ok("plugin.allowed", detail)
+        else:
+            yield plugin_not_allowed(config.plugin, listed)
+
+
+def _primary(server: ServerInfo) -> CheckResult:
+    name = "postgres.primary"
+    if not server.is_standby:
+        return ok(name, "a primary")
+    if server.version < _DECODES_ON_STANDBY_SINCE:
+        detail = "a standby, which cannot decode before Postgres 16"
+        return failure(name, detail, _TO_PRIMARY)
+    return warning(
+        name,
+        "a standby: its slot is lost when the primary removes rows it needs"
+        " (hot_standby_feedback), and publications are created on the primary",
+        _TO_PRIMARY,
+    )
+
+
+def _wal_level(server: ServerInfo) -> CheckResult:
+    name = "postgres.wal_level"
+    if server.wal_level == "logical":
+        return ok(name, "wal_level is logical")
+    if server.wal_level == "replica" and server.version >= _BECOMES_LOGICAL_SINCE:
+        if not server.is_standby:
+            detail = "wal_level is replica, and logical while a logical slot exists"
+            return ok(name, detail)
+        return failure(
+            name,
+            "a standby whose primary writes no logical WAL",
+            "create a logical slot on the primary, or ALTER SYSTEM SET wal_level ="
+            " 'logical' there; then restart it",
+        )
+    return failure(
+        name,
+        f"wal_level is {server.wal_level}, decoding needs logical",
+        "ALTER SYSTEM SET wal_level = 'logical'; then restart Postgres"
+        " (Amazon RDS, Aurora: rds.logical_replication = 1; Cloud SQL:"
+        f" cloudsql.logical_decoding = on; then restart); {OR_POLLING}",
+    )
+
+
+def listed_libraries(setting: str) -> list[str]:
+    """Read the names in ``output_plugin_libraries`` as the server does."""
+    return [
+        quoted.replace('""', '"') or plain
+        for quoted, plain in re.findall(r'"((?:[^"]|"")*)"|([^\s,"]+)', setting)
+    ]
+
+
+def plugin_not_allowed(plugin: str, listed: list[str] | None = None) -> CheckResult:
+    """Return the failure for a plugin that the server refuses to load."""
+    shown = "" if listed is None else f" ({', '.join(listed) or 'it is empty'})"
+    return failure(
+        "plugin.allowed",
+        f"the server may not load {plugin}: output_plugin_libraries does not list it"
+        + shown,
+        # A list kept as one quoted string is one wrong name: start from the default.
+        allow_plugin(plugin, [name for name in listed or [] if "," not in name]),
+    )
+
+
+def capacity(
+    server: ServerInfo, *, needs_slot: bool, needs_wal_sender: bool
+) -> Iterator[CheckResult]:
+    """Judge whether a slot and a walsender are left for us."""
+    for setting, used, limit, is_needed in (
+        ("max_replication_slots", server.used_slots, server.max_slots, needs_slot),
+        (
+            "max_wal_senders",
+            server.used_wal_senders,
+            server.max_wal_senders,
+            needs_wal_sender,
+        ),
+    ):
+        name = f"postgres.{setting}"
+        detail = f"{used} of {setting} = {limit} in use"
+        if is_needed and used >= limit:
+            detail = f"{detail}, none is left for this relay"
+            yield failure(name, detail, raise_limit(setting, limit))
+        else:
+            yield ok(name, detail)
+
+
+def raise_limit(setting: str, limit: int) -> str:
+    """Return how to get a slot or a walsender more."""
+    return (
+        f"ALTER SYSTEM SET {setting} = {limit + 10}; then restart Postgres,"
+        " or free one (`slots list`)"
+    )
+
+
+def missing_slot(config: SourceConfig) -> CheckResult:
+    """Return the failure for a slot that is yet to be made."""
+    return failure(
+        SLOT_EXISTS,
+        f"slot {config.slot} does not exist",
+        "`cdc init`, or " + create_slot(config.slot, config.plugin),
+    )
+
+
+def slot_requirements(
+    slot: Slot | None, server: ServerInfo, config: SourceConfig
+) -> Iterator[CheckResult]:
+    """Judge whether the slot is ours to stream from.
+
+    One that is missing or of another kind says nothing more.
+    """
+    if slot is None:
+        yield missing_slot(config)
+        return
+    if slot.slot_type != "logical":
+        yield failure(
+            SLOT_EXISTS,
+            f"slot {config.slot} is a {slot.slot_type} slot, of a standby or a backup",
+            "choose another name: CDC_SLOT__NAME",
+        )
+        return
+    yield ok(SLOT_EXISTS, f"slot {config.slot} exists")
+    yield _slot_wal(slot, server)
+    yield from _slot_kind(slot, server, config)
+    if slot.temporary:
+        yield failure(
+            "slot.persistent",
+            f"slot {slot.name} is temporary, of pid {slot.active_pid}",
+            "choose another name: CDC_SLOT__NAME",
+        )
+    elif slot.synced and server.is_standby:
+        yield failure(
+            "slot.persistent",
+            f"slot {slot.name} is a synchronized copy from the primary and cannot be"
+            " read",
+            _TO_PRIMARY,
+        )
+
+
+def _slot_wal(slot: Slot, server: ServerInfo) -> CheckResult:
+    if slot.wal_status is WalStatus.LOST:
+        reason = f" ({slot.invalidation_reason})" if slot.invalidation_reason else ""
+        return failure(
+            SLOT_WAL,
+            f"slot {slot.name} is lost{reason}: changes after"
+            f" {slot.confirmed_flush_lsn} are gone from the WAL",
+            "later events may be missing from the broker: `cdc resnapshot` recreates"
+            " the slot and publishes those that are still in the table",
+        )
+    if slot.wal_status is WalStatus.UNRESERVED:
+        return warning(
+            SLOT_WAL,
+            f"slot {slot.name} exceeds max_slot_wal_keep_size: the next checkpoint may"
+            " remove its WAL",
+            "start the relay now, or, if the disk has room: "
+            + keep_more(server.slot_wal_keep_mb * MB - (slot.safe_wal_bytes or 0)),
+        )
+    return ok(SLOT_WAL, f"the WAL of slot {slot.name} is retained")
+
+
+def _slot_kind(
+    slot: Slot, server: ServerInfo, config: SourceConfig
+) -> Iterator[CheckResult]:
+    if slot.plugin == config.plugin:
+        yield ok("slot.plugin", f"slot {slot.name} decodes with {slot.plugin}")
+    else:
+        yield failure(
+            "slot.plugin",
+            f"slot {slot.name} decodes with {slot.plugin}, not {config.plugin}",
+            f"CDC_SLOT__PLUGIN={slot.plugin}, or choose another slot: CDC_SLOT__NAME",
+        )
+    if slot.database == server.database:
+        yield ok("slot.database", f"slot {slot.name} belongs to {slot.database}")
+    else:
+        yield failure(
+            "slot.database",
+            f"slot {slot.name} belongs to database {slot.database}, the DSN names"
+            f" {server.database}",
+            f"set dbname={slot.database} in CDC_POSTGRES__DSN, or choose another slot:"
+            " CDC_SLOT__NAME",
+        )
+    # pgoutput sends the rows of such a slot when they are prepared, which may be long
+    # before they are committed, or rolled back. wal2json waits in any case.
+    sends_prepared = server.version >= _SENDS_PREPARED_SINCE
+    if slot.two_phase and slot.plugin == PGOUTPUT and sends_prepared:
+        yield failure(
+            "slot.two_phase",
+            f"slot {slot.name} sends prepared transactions before they are committed",
+            copy_slot_back(slot.name),
+        )
+
+
+def slot_in_use(slot: Slot, application: str) -> CheckResult:
+    """Judge whether somebody else streams from the slot already.
+
+    A relay and its commands have the same application name, unless the DSN has one.
+    """
+    name = "slot.free"
+    if not slot.active:
+        return ok(name, f"slot {slot.name} is not in use")
+    user = describe_consumer(slot)
+    if slot.is_walferry and slot.active_application == application:
+        return ok(name, f"this relay streams from slot {slot.name}: {user}")
+    return warning(
+        name,
+        f"slot {slot.name} is in use by {user}",
+        "expected if that is this relay; to run a second one alongside it, set"
+        f" CDC_SLOT__NAME={second_slot(slot.name)} here, then `cdc init`; to end a"
+        f" stale connection: SELECT pg_terminate_backend({slot.active_pid});",
+    )
+
+
+def second_slot(name: str) -> str:
+    """Return a name for the slot of another relay; Postgres takes 63 bytes."""
+    return f"{name[:61]}_2"
+
+
+def warnings(
+    server: ServerInfo, *, are_rows_ordered: bool = False
+) -> Iterator[CheckResult]:
+    """Judge what works now and may hurt later."""
+    name = "postgres.max_slot_wal_keep_size"
+    if server.slot_wal_keep_mb < 0:
+        yield warning(
+            name,
+            "max_slot_wal_keep_size is -1: an inactive slot retains WAL"
+            " until the disk is full",
+            wal_limit(WAL_LIMIT),
+        )
+    else:
+        yield ok(name, f"a slot may retain {server.slot_wal_keep_mb} MB of WAL")
+    name = "postgres.idle_replication_slot_timeout"
+    if server.idle_slot_timeout_s:
+        yield warning(
+            name,
+            f"a slot without a consumer for {server.idle_slot_timeout_s} s is"
+            " invalidated, even with unconfirmed changes",
+            set_for_server("idle_replication_slot_timeout", "0"),
+        )
+    elif server.idle_slot_timeout_s is not None:
+        yield ok(name, "an idle slot is never invalidated")
+    yield _wal_sender_timeout(server)
+    yield _prepared_transactions(server)
+    yield _commit_timestamps(server, are_rows_ordered=are_rows_ordered)
+
+
+def _wal_sender_timeout(server: ServerInfo) -> CheckResult:
+    name = "postgres.wal_sender_timeout"
+    seconds = server.wal_sender_timeout_ms / 1000
+    if seconds >= _SHORT_WAL_SENDER_TIMEOUT_S:
+        return ok(name, f"wal_sender_timeout is {seconds:g} s")
+    return warning(
+        name,
+        f"wal_sender_timeout is {seconds:g} s: a short pause of the relay or the"
+        " network ends the stream"
+        if seconds
+        else "wal_sender_timeout is 0: after a network failure the slot stays in use"
+        " until TCP times out",
+        statement(
+            "ALTER ROLE {} SET wal_sender_timeout = '60s';", sql.Identifier(server.role)
+        ),
+    )
+
+
+def _prepared_transactions(server: ServerInfo) -> CheckResult:
+    name = "postgres.prepared_transactions"
+    if not server.old_prepared:
+        return ok(name, "no prepared transaction is older than ten minutes")
+    oldest = server.old_prepared[0]
+    return warning(
+        name,
+        f"{len(server.old_prepared)} prepared transaction(s) older than ten minutes"
+        f" retain WAL and block new slots; the oldest is {oldest!r}",
+        "have its coordinator resolve it, or: "
+        + statement("ROLLBACK PREPARED {};", oldest),
+    )
+
+
+def _commit_timestamps(server: ServerInfo, *, are_rows_ordered: bool) -> CheckResult:
+    name = "postgres.track_commit_timestamp"
+    if server.tracks_commits:
+        return ok(name, "commit times are tracked: a resnapshot keeps commit order")
+    if are_rows_ordered:
+        return ok(name, "off; a resnapshot orders rows by txid and seq")
+    return warning(
+        name,
+        "track_commit_timestamp is off: a resnapshot after a lost slot can only"
+        " approximate the commit order unless all tables have txid and a shared seq",
+        "ALTER SYSTEM SET track_commit_timestamp = 'on'; then restart the server;"
+        " or, without a restart: cdc init --upgrade",
+    )

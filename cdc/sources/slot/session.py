@@ -1,0 +1,242 @@
+"""One session: take the lead, check, stream, run the relay, leave in order."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from cdc.errors import (
+    CdcError,
+    ColumnMissing,
+    DecodeError,
+    DecodingFailed,
+    EventRefused,
+    MappingError,
+    RecordRefused,
+)
+from cdc.outbox.event import commit_lsn_in
+from cdc.position import FailedTransaction, ResumeFilter, SourceMismatch
+from cdc.relay.assembler import Assembler
+from cdc.relay.attempt import Attempt
+from cdc.relay.batching import ReplicationSource
+from cdc.relay.checkpoint import Checkpointer
+from cdc.relay.leadership import ANSWER_LIMIT_S
+from cdc.sinks import remedies_of
+from cdc.sources.slot.lease import lead_in_turn, slot_in_use
+from cdc.sources.slot.publication_monitor import PublicationMonitor
+from cdc.sources.slot.relations import RelationCache
+from cdc.sources.slot.requirements import require
+from cdc.sources.slot.stream import ReplicationStream
+from cdc.table.catalog.server import own_walsender
+from cdc.wal import pgoutput, wal2json
+from slots.catalog import advance_slot
+from slots.errors import ServerUnavailable, SlotError
+from slots.lsn import Lsn
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine
+    from typing import Any
+
+    from cdc.position import Position
+    from cdc.relay.pump import Relay
+    from cdc.sources.slot.lease import Lease
+    from cdc.table.catalog.source_config import SourceInfo
+
+_STATUS_SHARE: Final = 3
+"""Status goes out at least this often within the server's wal_sender_timeout."""
+
+_log = structlog.get_logger("cdc.relay")
+
+
+class Session(Attempt):
+    """One attempt to stream from the slot."""
+
+    stream: ReplicationStream | None = None
+    _assembler: Assembler
+
+    @property
+    def place(self) -> str:
+        """Where in the WAL it is, for a message about a failure there."""
+        if self._relay is None:
+            return ""
+        begun = self._assembler.transaction
+        if begun is not None:
+            return f"transaction {begun.xid} that commits at {begun.commit_lsn}"
+        return f"the WAL after {self._relay.confirmed}"
+
+    @property
+    def certain(self) -> Position | None:
+        """The position, where its horizon and its gaps tell what is published."""
+        if self._relay is None or not self._assembler.is_on_our_history:
+            return None
+        return self._relay.position
+
+    @property
+    def server_notice(self) -> str:
+        """The server's last notice on the stream."""
+        return self.stream.server_notice if self.stream else ""
+
+    @property
+    def standby_notice(self) -> str:
+        """What the server says while it waits for a standby and sends nothing."""
+        return self.stream.standby_notice if self.stream else ""
+
+    async def run(self) -> None:
+        """Carry until stopped; raise what ended it otherwise."""
+        async with (
+            remedies_of(self._sink),
+            lead_in_turn(self._config, self._sink.positions, self._on_state) as lease,
+        ):
+            connection, source = lease.connection, self._config.source
+            position = lease.next_position()
+            async with connection.within(ANSWER_LIMIT_S):
+                info = await require(connection, source)
+            if position is None:
+                # The slot has come into being between two questions.
+                raise ServerUnavailable(f"slot {info.slot.name} was just created")
+            self._metrics.show_outage(position.outage)
+            if info.slot.active:
+                raise slot_in_use(info.slot)
+            leader = await self._backfill(lease, info)
+            position = leader.next_position() or position
+            # Where a broker is away the slot is not taken, and the lock is free for
+            # another relay while this one pauses.
+            async with (
+                lease.leading(self._sink),
+                self._parking.for_history(lease.history),
+            ):
+                await self._stream(leader, position, info)
+
+    async def _backfill(self, lease: Lease, _info: SourceInfo, /) -> Lease:
+        """Let a subclass publish from the tables, and store a position, first."""
+        return lease
+
+    async def _stream(self, lease: Lease, position: Position, info: SourceInfo) -> None:
+        config, source = self._config, self._config.source
+        replication = await lease.hand_over()
+        async with ReplicationStream(
+            replication,
+            publication=source.publication if source.uses_publication else None,
+            status_interval_s=self._status_interval_s(info),
+            sender_timeout_s=info.wal_sender_timeout_s,
+        ) as stream:
+            self._sink.before_send = stream.check_held
+            self._parking.ask_before_writing(stream.check_held)
+            async with replication.within(ANSWER_LIMIT_S):
+                walsender = await own_walsender(replication)
+                await stream.start(source.slot, self._options(info), at=lease.start)
+            position = await lease.begin(position, info.tables)
+            self.stream = stream
+            self._metrics.sessions.inc()
+            self._metrics.confirmed(lease.start)
+            relations = RelationCache(
+                replace(config.mapping, epoch=position.epoch),
+                info,
+                lease.connection,
+                lambda: monitor.check(lease.connection),
+            )
+            plugin = pgoutput if source.uses_publication else wal2json
+            assembler = self._assembler = Assembler(
+                plugin.Decoder(info.base_types),
+                relations,
+                self._resume_filter(lease, position, info),
+                refusals=self._parking.refusals(lease.start, position),
+            )
+            batches = ReplicationSource(stream, assembler, relations, self._metrics)
+            checkpointer = Checkpointer(
+                lease.positions, position, batches, self._metrics
+            )
+            monitor = PublicationMonitor(
+                config.target,
+                source,
+                info,
+                checkpointer,
+                interval_s=config.status_interval_s,
+            )
+            relay = self._start(batches, checkpointer)
+            if not self._is_stopping:
+                async with self._recording_stop(checkpointer):
+                    await self._carry(lease, relay, monitor.poll(stream, walsender))
+
+    def _resume_filter(
+        self, lease: Lease, _position: Position, info: SourceInfo
+    ) -> ResumeFilter | None:
+        return lease.resume_filter(info.tables.values())
+
+    async def _carry(
+        self, lease: Lease, relay: Relay, polling: Coroutine[Any, Any, None]
+    ) -> None:
+        """Run the relay; store what the next start or an operator has to know."""
+        try:
+            await self._run_beside(relay, polling)
+        except (DecodeError, DecodingFailed, MappingError, RecordRefused) as exc:
+            if isinstance(exc, RecordRefused) and self._parking.learn(exc):
+                raise EventRefused(str(exc)) from exc
+            if isinstance(exc, DecodingFailed):
+                await _advance_slot(lease, relay.confirmed)
+            await self._name_transaction(exc, relay)
+            raise
+        except SourceMismatch as exc:
+            if not exc.is_same_history:
+                # What the stream has shown cannot be seen from the catalog next time.
+                await self._save(replace(relay.position, doubt=str(exc)))
+            raise exc.at(relay.position) from exc
+
+    async def _name_transaction(self, exc: CdcError, relay: Relay) -> None:
+        """Say how to give up the one event or transaction that this session failed at.
+
+        Its place is stored: from there `cdc adopt` gives up that one and no other.
+        """
+        begun = self._assembler.transaction
+        commit_lsn = None if begun is None else begun.commit_lsn
+        if isinstance(exc, RecordRefused):
+            commit_lsn = (
+                commit_lsn_in(exc.event_position) if exc.event_position else None
+            )
+        if commit_lsn is None or isinstance(exc, ColumnMissing):
+            return
+        if isinstance(exc, DecodingFailed):
+            exc.commit_lsn = commit_lsn
+        is_decodable = isinstance(exc, MappingError | RecordRefused)
+        if not is_decodable and (relay.unacknowledged or self._assembler.transactions):
+            # The slot has to be moved past it, and past what is before it.
+            exc.hint = f"{exc.hint}; earlier events are not acknowledged yet"
+            return
+        adopt = (
+            f"to skip the transaction that commits at {commit_lsn}, with all of its"
+            f" events: cdc adopt --accept-gap {Lsn(commit_lsn + 1)}"
+        )
+        park = self._parking.remedy(exc.event_position)
+        exc.hint = "; ".join(filter(None, (exc.hint, park, adopt)))
+        failed = FailedTransaction(commit_lsn, is_decodable)
+        await self._save(replace(relay.position, failed=failed))
+
+    def _status_interval_s(self, info: SourceInfo) -> float:
+        interval_s, timeout_s = (
+            self._config.status_interval_s,
+            info.wal_sender_timeout_s,
+        )
+        return min(interval_s, timeout_s / _STATUS_SHARE) if timeout_s else interval_s
+
+    def _options(self, info: SourceInfo) -> dict[str, str]:
+        source = self._config.source
+        if source.uses_publication:
+            return pgoutput.options(source.publication)
+        # A leaf of a partitioned table has a name that nobody can list beforehand.
+        tables = () if info.partitioned else source.tables
+        return wal2json.options([(table.schema, table.name) for table in tables])
+
+
+async def _advance_slot(lease: Lease, confirmed: Lsn) -> None:
+    """Tell the server what is acknowledged after the stream has broken off.
+
+    The server fails at the same transaction again and again. What came before it must
+    not be sent each time, and the stream that could tell the position is gone.
+    """
+    try:
+        # Not over a new connection: with several hosts it may lead to another server.
+        await advance_slot(lease.connection, lease.config.source.slot, confirmed)
+    except SlotError as exc:
+        _log.warning("slot_advance_failed", reason=str(exc))

@@ -1,0 +1,194 @@
+"""``cdc check`` and ``cdc init`` for a relay that reads a replication slot."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from cdc.check_result import Status, failure, ok, warning
+from cdc.errors import CdcError
+from cdc.position import MismatchCause, SlotGone, verify
+from cdc.relay.leadership import WrongSource, stored_position
+from cdc.retention import REMEDY
+from cdc.sources.slot.added_tables import record_additions
+from cdc.sources.slot.checks import PUBLICATION_AGE, check_replication
+from cdc.sources.slot.init import init
+from cdc.sources.slot.lease import inspect, prepare
+from cdc.sources.slot.requirements import require
+from cdc.sources.slot.server_checks import SLOT_EXISTS, missing_slot
+from cdc.table.catalog.statements import ensure_replication, replication_statements
+from slots.catalog import get_slot
+from slots.errors import SlotError
+from slots.postgres import connect
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from cdc.check_result import CheckResult
+    from cdc.position import Position
+    from cdc.relay.leadership import RelayConfig
+    from cdc.sinks import PositionStore
+    from cdc.sources.slot.lease import RelayState
+    from cdc.table.catalog.server import ServerInfo
+    from slots.postgres import Connection
+
+
+class ReplicationSetup:
+    """The :class:`~cdc.relay.source_setup.SourceSetup` of a replication slot."""
+
+    def __init__(self, config: RelayConfig) -> None:
+        self._config = config
+
+    def check(
+        self, connection: Connection, server: ServerInfo
+    ) -> AsyncIterator[CheckResult]:
+        """Check server, privilege, slot and publication."""
+        config = self._config
+        return check_replication(config.target, config.source, connection, server)
+
+    async def check_position(
+        self, results: list[CheckResult], positions: PositionStore | None
+    ) -> list[CheckResult]:
+        """Compare the slot with the stored position."""
+        config = self._config
+        failures = [one for one in results if one.status is Status.FAILURE]
+        if positions is None or any(one.name != SLOT_EXISTS for one in failures):
+            # A disagreement may be a consequence. But whoever fixes the failures one by
+            # one must not create a slot over a known position.
+            return [await _with_position(config, positions, one) for one in results]
+        agreement = await _agreement(config, positions)
+        if not failures:
+            return [*results, agreement]
+        (missing,) = failures
+        if agreement.status is Status.FAILURE:
+            # A new slot would skip what was committed since.
+            judged = replace(agreement, name=missing.name)
+        elif config.first_snapshot:
+            text = f"the first `cdc run` creates slot {config.source.slot}"
+            judged = ok(missing.name, text)
+        else:
+            judged = missing
+        return [judged if one is missing else one for one in results]
+
+    async def init(self, positions: PositionStore) -> list[str]:
+        """Create outbox tables, publication and slot.
+
+        Raises SlotGone if the slot is missing while a position is stored: a new one
+        would skip events. The slot of a first snapshot is left to ``cdc run``.
+        """
+        config = self._config
+        async with positions, await connect(config.target) as connection:
+            known = await stored_position(positions, config.name)
+            slot = await get_slot(connection, config.source.slot)
+        if known is not None and slot is None:
+            raise _slot_gone(config, known)
+        with_slot = slot is not None or not config.first_snapshot
+        done = await init(config.target, config.source, with_slot=with_slot)
+        if slot is None and with_slot:
+            # All is made: without this, retention only keeps more.
+            with suppress(CdcError, SlotError):
+                async with inspect(config, positions) as state:
+                    await prepare(state)
+        if known is not None:
+            done += await record_additions(config, positions, known)
+        if not with_slot:
+            done.append("the slot is left to `cdc run`, which publishes its snapshot")
+        return done
+
+    def statements(self, role: str) -> list[str]:
+        """Return the SQL for the privilege, the publication and the slot."""
+        *statements, slot = replication_statements(self._config.source)
+        if self._config.first_snapshot:
+            slot = "-- The first `cdc run` creates the slot, with its snapshot."
+        return [
+            *statements,
+            slot,
+            "-- The slot requires wal_level = logical, which takes a restart to set.",
+            ensure_replication(role),
+        ]
+
+
+async def _with_position(
+    config: RelayConfig, positions: PositionStore | None, found: CheckResult
+) -> CheckResult:
+    """Return what was found with the remedy for a relay that may have run."""
+    if found == missing_slot(config.source):
+        return await _judged_missing(config, positions, found)
+    if found.name == PUBLICATION_AGE and found.status is Status.FAILURE and positions:
+        with suppress(CdcError, SlotError):  # said by another check
+            async with positions:
+                if await stored_position(positions, config.name) is not None:
+                    remedy = "publish what is missing: cdc resnapshot --yes"
+                    return replace(found, remedy=remedy)
+    return found
+
+
+async def _judged_missing(
+    config: RelayConfig, positions: PositionStore | None, missing: CheckResult
+) -> CheckResult:
+    """Return the failure for a missing slot, with the remedy for what is stored.
+
+    Without positions, or where they cannot be read, both remedies are named.
+    """
+    try:
+        if positions is not None:
+            async with positions:
+                known = await stored_position(positions, config.name)
+            if known is None:
+                return missing
+            gone = _slot_gone(config, known)
+            return failure(missing.name, str(gone), gone.hint)
+    except (CdcError, SlotError):
+        pass  # said by another check, or by the next one
+    return failure(
+        missing.name,
+        missing.detail,
+        "`cdc init` for a relay that has never run; otherwise `cdc resnapshot`",
+    )
+
+
+def _slot_gone(config: RelayConfig, known: Position) -> SlotGone | WrongSource:
+    if known.poll is not None:
+        return WrongSource(config.name, stored="polling", configured="slot")
+    return SlotGone(
+        f"slot {config.source.slot} is gone, and relay {config.name} was at"
+        f" {known.end_lsn}: a new slot would skip the events committed since",
+        cause=MismatchCause.DROPPED,
+        position=known,
+    )
+
+
+async def _agreement(config: RelayConfig, positions: PositionStore) -> CheckResult:
+    """Tell whether the server agrees with what is stored, as the next start will."""
+    name = "position.agreement"
+    try:
+        async with inspect(config, positions) as state:
+            known = state.position()
+            if known is None:
+                return await _first_start(state, name)
+            verify(known, state.server)
+    except (CdcError, SlotError) as exc:
+        return failure(name, str(exc), exc.hint)
+    if known.failed is not None and known.end_lsn <= known.failed.commit_lsn:
+        return warning(
+            name,
+            f"relay {config.name} stopped at the transaction that commits at"
+            f" {known.failed.commit_lsn}, and has not passed it since",
+            "see its log for the reason and the recovery options, or rerun `cdc run` to"
+            " print them",
+        )
+    return ok(name, f"relay {config.name} is at {known.end_lsn}; the server agrees")
+
+
+async def _first_start(state: RelayState, name: str) -> CheckResult:
+    """Tell whether the slot of a first start has every row since it was made."""
+    if state.server.slot_at is not None:
+        tables = (await require(state.connection, state.config.source)).tables
+        if left_out := await state.left_out(tables):
+            return warning(name, left_out, f"start the relay; {REMEDY}")
+    return ok(
+        name,
+        f"relay {state.config.name} has no stored position yet: this is its first"
+        " start",
+    )

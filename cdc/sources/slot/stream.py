@@ -1,0 +1,556 @@
+"""The replication stream, and the connection that it comes on.
+
+What cost others days, and shapes this module:
+
+- psycopg's own wait on a replication connection must never be cancelled: it sends a
+  query cancel and the walsender ends. Here the socket is watched with ``add_reader``;
+  waking up late costs nothing.
+- The server kills a client that sends no status for ``wal_sender_timeout``, even one
+  that is busy reading. Status goes out on a timer that waits for nobody, also
+  while reading is paused because the window is full.
+- libpq may hold whole messages that the socket knows nothing of, and TLS may hold bytes
+  that libpq knows nothing of: reading goes on until both are empty.
+- Silence is not death: a walsender may decode for half a minute without a word, and one
+  that hears from us has no reason to speak at all. So after a while of silence the
+  status asks for an answer; a dead connection is found by TCP keepalive and, far later,
+  by ``silence_timeout_s``.
+- A server that shuts down waits for us to confirm all it has sent, and asks again and
+  again. After ``shutdown_patience_s`` of that we leave, or it could never stop. While
+  reading is paused its questions lie unread; then it counts that it does not answer on
+  another connection either.
+
+Source: "Streaming Replication Protocol", Postgres manual.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import structlog
+from psycopg import OperationalError, sql
+from psycopg.errors import error_from_result
+
+from cdc.errors import (
+    CdcError,
+    DecodingFailed,
+    RequirementMissing,
+    StreamLost,
+)
+from cdc.relay.slot_ownership import HeldSlot
+from cdc.relay.source import TICK_S
+from cdc.sources.slot.copy_data import COPY_ENDED, drain, tcp_buffer_bytes, unread_bytes
+from cdc.wal import frames
+from cdc.wal.frames import Keepalive, StatusSchedule
+from cdc.wal.pacing import ReadPacing
+from slots.lsn import ZERO, Lsn
+from slots.postgres import translated
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from types import TracebackType
+    from typing import Self
+
+    from psycopg.errors import Diagnostic
+    from psycopg.pq.abc import PGresult
+
+    from cdc.wal.frames import Frame
+    from slots.postgres import Connection
+
+
+BUFFER_BYTES: Final = 2 << 20
+"""Frames handed over but not yet taken; beyond it the socket is left unread.
+
+About what a backlog delivers during one pause of :mod:`cdc.wal.pacing`, so that the
+socket is emptied in one go. More is no faster.
+"""
+
+_READS_AT_ONCE: Final = 3
+"""A TLS record holds 16 KiB and libpq reads at least 8 KiB a call: this many calls
+empty what OpenSSL keeps back."""
+
+_TRICKLE_BYTES: Final = 8 << 10
+"""Less than this waits for the next read; chasing each message would be a busy loop."""
+
+_QUESTIONS: Final = 10
+"""So many times, at least, a silent server is asked before we give up."""
+
+DEAF_S: Final = 30.0
+"""A server that says nothing for so long, here and elsewhere, is out of reach."""
+
+_OBJECT_NOT_IN_STATE: Final = "55000"
+_STANDBY_PARAMETER: Final = "synchronized_standby_slots"
+
+_REPEATED: Final = 1.5
+"""A server that waits for a standby says so again with each status of ours."""
+
+_GONE: Final = ("08", "57", "531", "53300", "55000", "55006", "58030", "58P01")
+"""The connection, the server or the slot went away, somebody has cancelled the stream,
+or the server's disk is full or fails: no transaction is to be given up for that.
+
+Whether the slot is lost is in its row, which is read before the next attempt: the
+consumer of an invalidated slot only gets 57P01, as after pg_terminate_backend."""
+
+_REMEDIES: Final = {
+    # The publication is looked up as it was when the row was written.
+    "42704": "recreate the publication, or set CDC_SLOT__PUBLICATION; if it exists"
+    " again, rows were written while it did not: cdc resnapshot --yes",
+    "42501": "run `cdc check`: a privilege or output_plugin_libraries is missing",
+    "0A000": "run `cdc check`: publications with different column lists, or a plugin"
+    " that lacks a feature",
+    "42601": "run `cdc check`",
+    "22023": "run `cdc check`: the plugin does not know one of the options",
+}
+
+_log = structlog.get_logger("cdc.relay")
+
+
+class ReplicationStream:
+    """Frames of one slot in, status updates out.
+
+    Use as an async context manager around a connection made with ``replication=True``;
+    the connection is closed at the end.
+
+    Args:
+        connection: nothing else may use it.
+        publication: its name, None for a plugin without one. A notice that it was
+            skipped (Postgres 18) ends the stream: what follows would be a gap.
+        status_interval_s: at most this long between two status updates.
+        sender_timeout_s: the server's ``wal_sender_timeout``; 0 is for ever.
+        silence_timeout_s: without a byte for so long the connection counts as dead.
+        shutdown_patience_s: how long a server that shuts down is kept waiting.
+
+    Attributes:
+        ended: set once no frame will come any more.
+        failure: why it ended, None while it runs and after :meth:`finish`.
+        server_notice: the server's last notice, one line.
+
+    """
+
+    def __init__(
+        self,
+        connection: Connection,
+        *,
+        publication: str | None,
+        status_interval_s: float = 10.0,
+        sender_timeout_s: float = 0.0,
+        silence_timeout_s: float = 300.0,
+        shutdown_patience_s: float = 5.0,
+    ) -> None:
+        self._connection = connection
+        self._pgconn = connection.pgconn
+        self._descriptor = connection.pgconn.socket
+        self._publication = publication
+        self._silence_timeout_s = silence_timeout_s
+        self._shutdown_patience_s = shutdown_patience_s
+        self._sender_timeout_s = sender_timeout_s
+        self._slot = ""
+        self._held_slot: HeldSlot | None = None
+        self._status_interval_s = status_interval_s
+        self._schedule = StatusSchedule(status_interval_s, now=time.monotonic())
+        self._heard_at = time.monotonic()
+        self._frames: list[Frame] = []
+        self._buffered = 0
+        self._arrived = asyncio.Event()
+        self._wake = asyncio.Event()
+        self._pacing = ReadPacing(partial(tcp_buffer_bytes, self._descriptor))
+        self._read_at = math.inf  # when to read without waiting for the socket
+        self._is_paused = False  # until then
+        self._gap_at: int | None = None  # frames from here on follow a fatal notice
+        self._is_watched = False
+        self._is_registered = False
+        self._is_readable = False
+        self._has_leftover = False
+        self._is_finishing = False
+        self.failure: CdcError | None = None
+        self.ended = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+        self._received = ZERO
+        self._confirmed = ZERO
+        self.server_notice = ""
+        self._standby_notice = ("", 0.0)
+
+    @property
+    def standby_notice(self) -> str:
+        """What the server says while it waits for a standby and sends nothing.
+
+        Empty when it does not wait.
+        """
+        text, heard_at = self._standby_notice
+        age_s = time.monotonic() - heard_at
+        return text if age_s < _REPEATED * self._status_interval_s + 1 else ""
+
+    @property
+    def confirmed(self) -> Lsn:
+        """The position that the server has, or gets with the next status."""
+        return self._confirmed
+
+    def check_held(self) -> None:
+        """Raise StreamLost when another relay may have the slot by now.
+
+        Waits for nothing, and notices what the task that reads has yet to wake up to.
+        """
+        if self._connection.closed or self._held_slot is None:
+            raise StreamLost("the replication connection is closed")
+        self._held_slot.check()
+
+    async def __aenter__(self) -> Self:
+        self._connection.add_notice_handler(self._on_notice)
+        return self
+
+    async def __aexit__(
+        self,
+        exc_type: type[BaseException] | None,
+        exc: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        task, self._task = self._task, None
+        if task is not None:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+        await self._connection.close()
+
+    async def start(self, slot: str, options: Mapping[str, str], *, at: Lsn) -> None:
+        """Begin streaming at the slot's own confirmed position.
+
+        The options are the output plugin's. Raises what any query raises.
+        """
+        statement = sql.SQL("START_REPLICATION SLOT {} LOGICAL {} ({})").format(
+            sql.Identifier(slot),
+            sql.SQL(str(at)),
+            sql.SQL(", ").join(
+                sql.SQL("{} {}").format(sql.Identifier(name), _literal(value))
+                for name, value in options.items()
+            ),
+        )
+        with translated():
+            await self._connection.execute(statement)
+        self._slot = slot
+        self._held_slot = HeldSlot(self._descriptor, self._sender_timeout_s)
+        self._confirmed = self._received = at
+        # The server may have filled libpq's buffer together with its answer.
+        self._has_leftover = True
+        self._wake.set()
+        self._task = asyncio.create_task(self._run(), name="replication-stream")
+
+    async def read(self) -> list[Frame]:
+        """Wait for frames and take all that have come, in order.
+
+        An empty list means that :meth:`interrupt` was called.
+
+        Raises:
+            StreamLost: the connection broke, or the server left.
+            DecodingFailed: the server cannot decode what comes next.
+            RequirementMissing: publication, plugin or privilege is gone.
+            DecodeError: bytes that are no replication frame.
+
+        """
+        await self._arrived.wait()
+        if not self._frames and self.failure is not None:
+            raise self.failure
+        taken, self._frames = self._frames, []
+        self._buffered = 0
+        if self.failure is None:
+            self._arrived.clear()
+        if self._has_leftover:
+            self._wake.set()
+        return taken
+
+    def interrupt(self) -> None:
+        """Make a waiting :meth:`read` return."""
+        self._arrived.set()
+
+    def confirm(self, position: Lsn) -> None:
+        """Let the server forget what lies before a position; never goes back.
+
+        Raises ValueError for a position beyond what was received: a server takes any
+        future position, and then never sends what comes before it.
+        """
+        if position > self._received:
+            raise ValueError(
+                f"{position} is beyond {self._received}, the last received"
+            )
+        if position > self._confirmed:
+            self._confirmed = position
+            self._schedule.moved()
+            self._wake.set()
+
+    def unanswered(self, seconds: float, *, is_stopping: bool) -> None:
+        """Take note that the server has not answered elsewhere for so long.
+
+        While this connection is read it says more, unless it is as silent. While it is
+        not, a server that is stopping would wait for us for ever.
+        """
+        if not self._is_watched:
+            why = "this connection is not read because the sink is stalled"
+            limit_s = self._shutdown_patience_s if is_stopping else DEAF_S
+        else:
+            why = "no data arrives on this connection"
+            limit_s = DEAF_S
+            seconds = min(seconds, self._silent_s(time.monotonic()))
+        if seconds > limit_s:
+            self._leave(f"no answer from the server for {seconds:.0f} s, and {why}")
+
+    def abandoned(self) -> None:
+        """Take note that the server does not stream to us any more."""
+        self._leave(
+            "the server has ended this stream, and the connection did not show it"
+        )
+
+    def _leave(self, reason: str) -> None:
+        if not self._is_finishing:
+            self.failure = self.failure or StreamLost(reason)
+            self._wake.set()
+
+    def received(self, position: Lsn) -> None:
+        """Take note of a position read from a commit; raises the bound of confirm."""
+        self._received = max(self._received, position)
+
+    async def finish(self, *, limit_s: float) -> None:
+        """Send the last position and end the stream in order, within ``limit_s``.
+
+        A connection that breaks meanwhile is no error: it was to end anyway.
+        """
+        if self._task is None or self._task.done():
+            return
+        self._is_finishing = True
+        self._wake.set()
+        try:
+            async with asyncio.timeout(limit_s):
+                await asyncio.shield(self._task)
+        except TimeoutError:
+            return
+
+    async def _run(self) -> None:
+        """Read, answer and send the status until the end, or until it breaks."""
+        loop = asyncio.get_running_loop()
+        try:
+            while self.failure is None and not self._is_finishing:
+                self._watch(is_reading=self._buffered < BUFFER_BYTES)
+                timer = loop.call_later(self._sleep_s(), self._wake.set)
+                await self._wake.wait()
+                timer.cancel()
+                self._wake.clear()
+                is_due = self._read_at < time.monotonic() + TICK_S
+                if self._is_readable or self._has_leftover or is_due:
+                    self._read_all()
+                self._send_status_if_due()
+            if self._is_finishing:
+                await self._end()
+        except OperationalError as exc:
+            self.failure = StreamLost(f"replication connection lost: {_one_line(exc)}")
+        except CdcError as exc:
+            self.failure = exc
+        except Exception as exc:  # noqa: BLE001 - a bug, or no memory: it must not hang
+            self.failure = StreamLost(
+                f"the replication stream was interrupted: {exc!r}"
+            )
+        finally:
+            self._watch(is_reading=False)
+            self._arrived.set()
+            self.ended.set()
+
+    def _sleep_s(self) -> float:
+        """Return the time until the next status update, or the next timed read."""
+        now = time.monotonic()
+        due_s = min(self._schedule.wait_s(now=now), self._read_at - now)
+        # uvloop would round less than a tick down to no wait at all.
+        return max(due_s, TICK_S) if due_s > 0 else 0.0
+
+    def _watch(self, *, is_reading: bool) -> None:
+        """Register the socket only while there is room: readiness has no memory."""
+        if is_reading and not self._is_watched:
+            # Nothing can be heard while nobody listens.
+            self._heard_at = time.monotonic()
+        self._is_watched = is_reading
+        is_wanted = is_reading and not self._is_paused
+        if is_wanted != self._is_registered:
+            self._is_registered = is_wanted
+            loop = asyncio.get_running_loop()
+            if is_wanted:
+                loop.add_reader(self._descriptor, self._on_readable)
+            else:
+                loop.remove_reader(self._descriptor)
+
+    def _on_readable(self) -> None:
+        self._is_readable = True
+        self._wake.set()
+
+    def _read_all(self) -> None:
+        """Take what socket, TLS and libpq hold, as far as there is room."""
+        now, count, buffered = time.monotonic(), len(self._frames), self._buffered
+        is_drained = self._consume()
+        count, size_bytes = len(self._frames) - count, self._buffered - buffered
+        if self._is_readable or count:
+            self._is_readable = False
+            self._heard_at = now
+        self._pacing.count(count, size_bytes)
+        due_at = self._pacing.drained(now=now) if is_drained else now
+        self._is_paused = due_at > now
+        # Until a read finds nothing, GSSAPI may hold bytes that the socket does not.
+        is_timed = self._is_paused or (is_drained and count)
+        self._read_at = max(due_at, now + TICK_S) if is_timed else math.inf
+        if self._frames:
+            self._arrived.set()
+
+    def _consume(self) -> bool:
+        """Read frames; tell whether that has emptied the socket, or nearly."""
+        silent_reads, uses_tls = 0, self._pgconn.ssl_in_use
+        self._has_leftover = self._take_frames()
+        while not self._has_leftover and silent_reads < _READS_AT_ONCE:
+            self._pgconn.consume_input()
+            count = len(self._frames)
+            self._has_leftover = self._take_frames()
+            silent_reads = silent_reads + 1 if len(self._frames) == count else 0
+            if not (uses_tls or silent_reads) and self._is_drained():
+                return True
+        return self._is_drained()
+
+    def _is_drained(self) -> bool:
+        return (
+            not self._has_leftover and unread_bytes(self._descriptor) < _TRICKLE_BYTES
+        )
+
+    def _take_frames(self) -> bool:
+        """Empty libpq's buffer; tell whether it may hold more than we have room."""
+        room, routine = BUFFER_BYTES - self._buffered, None
+        while True:
+            try:
+                room, other = drain(self._pgconn, self._frames, room)
+            finally:
+                if self._gap_at is not None:
+                    del self._frames[self._gap_at :]
+            if self.failure is not None:
+                raise self.failure
+            if isinstance(other, int):
+                break
+            # The server sends one after almost every commit; only the last matters.
+            routine = (len(self._frames), other) if frames.is_routine(other) else None
+            if routine is None:
+                self._frames.append(self._take_note(frames.parse(other)))
+        if routine is not None:
+            self._frames.insert(routine[0], self._take_note(frames.parse(routine[1])))
+        self._buffered = BUFFER_BYTES - room
+        if other == COPY_ENDED:
+            self._raise_end()
+        return room <= 0
+
+    def _take_note(self, frame: Frame) -> Frame:
+        """Take note of what a keepalive says."""
+        if isinstance(frame, Keepalive):
+            self._received = max(self._received, frame.wal_end)
+            if frame.reply_requested:
+                self._schedule.asked(now=time.monotonic())
+        return frame
+
+    def _raise_end(self) -> None:
+        """Tell why the server ended the stream."""
+        result = self._pgconn.get_result()
+        if result is not None and result.error_message:
+            raise server_error(result)
+        raise StreamLost("the server ended the replication stream")
+
+    def _send_status_if_due(self) -> None:
+        now = time.monotonic()
+        if self._schedule.wait_s(now=now) <= 0:
+            self._send_status()
+        if self._schedule.asked_for_s(now=now) > self._shutdown_patience_s:
+            raise StreamLost(
+                "the server is shutting down and waits for this relay to disconnect"
+            )
+        silent_s = self._silent_s(now)
+        if silent_s > self._silence_timeout_s:
+            raise StreamLost(f"no data from the server for {silent_s:.0f} s")
+
+    def _silent_s(self, now: float) -> float:
+        return now - self._heard_at if self._is_watched else 0.0
+
+    def _send_status(self) -> None:
+        """Send a status update; a full socket keeps it for the next flush."""
+        silent_s = self._silent_s(time.monotonic())
+        status = frames.status_update(
+            received=self._received,
+            confirmed=self._confirmed,
+            now_us=time.time_ns() // 1000,
+            asks=silent_s > self._silence_timeout_s / _QUESTIONS,
+        )
+        self._pgconn.put_copy_data(status)
+        if self._pgconn.flush() == 0 and self._held_slot is not None:
+            self._held_slot.heard_from_us()
+        self._schedule.sent(now=time.monotonic())
+
+    async def _end(self) -> None:
+        """Send the last status and CopyDone, then wait for the server's own CopyDone.
+
+        The server works through both in order, so its CopyDone says that the position
+        has been taken.
+        """
+        self._send_status()
+        self._pgconn.put_copy_end()
+        self._pgconn.flush()
+        self._is_paused = False
+        self._watch(is_reading=True)
+        while True:
+            size, _data = self._pgconn.get_copy_data(1)
+            if size < 0:
+                return
+            if size == 0:
+                await self._wake.wait()
+                self._wake.clear()
+                self._pgconn.consume_input()
+
+    def _on_notice(self, notice: Diagnostic) -> None:
+        text = _one_line(notice.message_primary or "")
+        self.server_notice = text
+        if _STANDBY_PARAMETER in text:
+            if not self.standby_notice:
+                remedy = without_standby(self._slot)
+                _log.warning("standby_awaited", reason=text, remedy=remedy)
+            self._standby_notice = (text, time.monotonic())
+        # Words and quotation marks are of the server's language, names are not. Two
+        # notices have this code: that a standby is waited for, which names its
+        # parameter, and that a publication was skipped. What follows would be a gap.
+        if (
+            notice.sqlstate == _OBJECT_NOT_IN_STATE
+            and self._publication is not None
+            and _STANDBY_PARAMETER not in text
+        ):
+            if self._gap_at is None:
+                self._gap_at = len(self._frames)
+            self.failure = RequirementMissing(
+                f"the server skips publication {self._publication!r}: {text}",
+                hint="`cdc check` has the statement that recreates it; rows written"
+                " meanwhile are in the table, not in the stream: cdc resnapshot --yes",
+            )
+
+
+def without_standby(slot: str) -> str:
+    """Say what to do about a standby that the server waits for."""
+    return f"start that standby; `slots why {slot}` shows how to stop waiting for it"
+
+
+def _literal(text: str) -> sql.SQL:
+    """Quote for the replication grammar, which knows '' and no backslash escapes."""
+    return sql.SQL("'" + text.replace("'", "''") + "'")
+
+
+def _one_line(error: object) -> str:
+    return " ".join(str(error).split())
+
+
+def server_error(result: PGresult) -> CdcError:
+    """Turn the error that ended a stream into ours, by SQLSTATE and never by text."""
+    error = error_from_result(result)
+    sqlstate = error.sqlstate or ""
+    text = " ".join((error.diag.message_primary or str(error)).split())
+    shown = f"{text} (SQLSTATE {sqlstate})"
+    if sqlstate.startswith(_GONE) or not sqlstate:
+        return StreamLost(f"the server ended the stream: {shown}")
+    if sqlstate in _REMEDIES:
+        return RequirementMissing(
+            f"the server cannot continue the stream: {shown}", hint=_REMEDIES[sqlstate]
+        )
+    return DecodingFailed(f"the server cannot decode the next change: {shown}")

@@ -1,0 +1,237 @@
+"""``cdc switch``: moves a stopped relay between a slot and polling, during writes.
+
+Each direction publishes from the old source up to a cut, then stores a position of the
+new source under the next epoch. That one write is the switch: until then the relay is
+an ordinary one of the old source, and afterwards only cleanup remains.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from cdc.errors import CdcError, EventRefused, RequirementMissing
+from cdc.metrics import RelayMetrics
+from cdc.position import Position, first_position
+from cdc.position.record import Overlap
+from cdc.relay.leadership import LOCK_WAIT_S, STOP_ALL, RelayConfig, stored_position
+from cdc.relay_states import State
+from cdc.sources.cutoff import CutoffFilter
+from cdc.sources.drain import Draining, drain
+from cdc.sources.polling import poll_table
+from cdc.sources.polling.lease import PollLease, locked
+from cdc.sources.polling.poll import Visibility
+from cdc.sources.polling.poll_table import PollTable
+from cdc.sources.polling.requirements import has_slot
+from cdc.sources.polling.setup import NO_DELETES, prepare_tables
+from cdc.sources.polling.state import load_state, read_state
+from cdc.sources.slot.backfill import BackfillingSession
+from cdc.sources.slot.init import init
+from cdc.sources.slot.lease import Lease, slot_in_use
+from cdc.sources.slot.requirements import require
+from cdc.table.catalog.history import read_server_state
+from cdc.table.catalog.tables import read_tables
+from slots.catalog import drop_slot
+from slots.errors import SlotBusy
+from slots.lsn import Lsn
+from slots.postgres import Connection, connect
+
+if TYPE_CHECKING:
+    from cdc.relay.pump import Relay
+    from cdc.sinks import Sink
+    from cdc.table.catalog.source_config import SourceInfo
+
+WAIT_LIMIT_S: Final = 60.0
+_CHECK_S: Final = 0.05
+
+_CUT: Final = "SELECT pg_current_snapshot()::text, pg_current_wal_insert_lsn()::text"
+
+
+async def to_polling(slot: RelayConfig, polling: RelayConfig, sink: Sink) -> list[str]:
+    """Switch to polling and drop the slot; return what was done."""
+    async with locked(polling, sink.positions) as (connection, _):
+        stored = await stored_position(sink.positions, polling.name)
+        if stored is not None and stored.poll is not None:
+            return await _drop_slot(connection, slot)
+        await _refuse_row_filters(connection, slot)
+        done = await prepare_tables(connection, polling)
+    session = _SlotDrain(slot, sink)
+    await session.drain()
+    async with locked(polling, sink.positions) as (connection, lock):
+        # The stream's connection held the lock, and has ended.
+        stored = await stored_position(sink.positions, polling.name)
+        if (
+            stored is None
+            or session.position is None
+            or stored.term != session.position.term
+        ):
+            raise SlotBusy(f"relay {slot.name} was started meanwhile", hint=STOP_ALL)
+        await _await_open_transactions(connection)
+        state = await read_state(connection, polling, None)
+        cut = session.cutoff.published
+        await state.polls.clear()
+        first = await state.polls.insert(
+            replace(await state.present(), prev=cut, now=cut)
+        )
+        position = _succeeding(stored, state.position_at(first.first, first))
+        await PollLease(state, lock, sink.positions).write(position)
+        return [
+            *done,
+            f"epoch {position.epoch} begins",
+            *await _drop_slot(connection, slot),
+            NO_DELETES,
+        ]
+
+
+async def to_slot(slot: RelayConfig, polling: RelayConfig, sink: Sink) -> list[str]:
+    """Create publication and slot, and switch to them; return what was done."""
+    async with locked(polling, sink.positions) as (connection, lock):
+        stored = await stored_position(sink.positions, polling.name)
+        done = []
+        if stored.poll if stored else not await has_slot(connection, slot):
+            state = await load_state(connection, polling, sink.positions)
+            lease = PollLease(state, lock, sink.positions)
+            # With a stored position, the new slot cannot pass for the relay's source.
+            position, _ = await lease.next_position()
+            lease = replace(
+                lease, state=replace(state, stored=await lease.write(position))
+            )
+            done = await _hand_over_to_slot(lease, slot, sink)
+        if table := await poll_table.find(connection, polling):
+            await PollTable(connection, table, polling.name).clear()
+        return done
+
+
+async def _hand_over_to_slot(
+    lease: PollLease, slot: RelayConfig, sink: Sink
+) -> list[str]:
+    connection, source = lease.state.connection, slot.source
+    replication = await connect(slot.target, replication=True)
+    try:
+        await init(slot.target, source)
+        info = await require(connection, source)
+        server = await read_server_state(connection, replication, source)
+    finally:
+        await replication.close()
+    if info.slot.active:
+        raise slot_in_use(info.slot)
+    try:
+        await _await_open_transactions(connection)
+        stored, last = await drain(lease, sink)
+    except CdcError as exc:
+        exc.hint = (
+            f"slot {source.slot} retains WAL until `cdc switch slot` succeeds, or"
+            f" `cdc switch polling` drops it; {exc.hint}"
+        )
+        raise
+    overlap = Overlap(str(last.now), (await _cut(connection)).until)
+    first = first_position(slot.name, server, slot=source.slot, plugin=source.plugin)
+    position = await lease.write(_succeeding(stored, replace(first, overlap=overlap)))
+    return [f"slot {source.slot} is ready", f"epoch {position.epoch} begins"]
+
+
+def _succeeding(old: Position, new: Position) -> Position:
+    """Return a new source's first position, with all that is not source-specific."""
+    return replace(
+        new,
+        term=old.term + 1,
+        epoch=old.epoch + 1,
+        horizon=old.horizon,
+        covered=old.covered,
+        has_parked=old.has_parked,
+        held_event=old.held_event,
+        held_xid=old.held_xid,
+        switch_epochs=(*old.own_epochs, old.epoch + 1),
+        resnapshots=old.resnapshots,
+    )
+
+
+class _SlotDrain(Draining, BackfillingSession):
+    """Streams what has committed by the time it has the lock."""
+
+    cutoff: CutoffFilter
+    _cut: Overlap
+
+    def __init__(self, config: RelayConfig, sink: Sink) -> None:
+        super().__init__(config, sink, RelayMetrics(), on_state=self._refuse_standby)
+        self._lock_deadline = 0.0
+
+    async def drain(self) -> None:
+        while True:
+            self._lock_deadline = time.monotonic() + LOCK_WAIT_S
+            with suppress(EventRefused):  # the next round parks or skips that event
+                return await self.run()
+
+    def _refuse_standby(self, state: State, reason: str) -> None:
+        is_waiting = state in (State.WAITING, State.STANDBY)
+        if is_waiting and time.monotonic() > self._lock_deadline:
+            raise SlotBusy(reason, hint=STOP_ALL)
+
+    async def _stream(self, lease: Lease, position: Position, info: SourceInfo) -> None:
+        await _await_open_transactions(lease.connection)
+        self._cut = await _cut(lease.connection)
+        await super()._stream(lease, position, info)
+
+    def _resume_filter(
+        self, lease: Lease, position: Position, info: SourceInfo
+    ) -> CutoffFilter:
+        before = {covered.table for covered in (lease.position() or position).covered}
+        has_new_tables = not before.issuperset(info.tables.values())
+        self.cutoff = CutoffFilter(
+            position, self._cut, start=lease.start, has_new_tables=has_new_tables
+        )
+        return self.cutoff
+
+    def _is_done(self, relay: Relay) -> bool:
+        return self.cutoff.is_reached and relay.confirmed > self.cutoff.last_commit
+
+
+async def _cut(connection: Connection) -> Overlap:
+    """Return a snapshot, and an LSN before which all that it shows has committed."""
+    ((snapshot, lsn),) = await connection.rows(_CUT)
+    # A commit record takes the stream of an idle server past that LSN.
+    await connection.run("SELECT pg_current_xact_id()")
+    return Overlap(snapshot, Lsn.parse(lsn))
+
+
+async def _await_open_transactions(connection: Connection) -> None:
+    """Wait until every transaction that has written by now has ended.
+
+    A commit that waits for a synchronous standby is in the WAL, but in no snapshot.
+    """
+    ((ours,),) = await connection.rows("SELECT pg_current_xact_id()::text::int8")
+    deadline = time.monotonic() + WAIT_LIMIT_S
+    while True:
+        ((snapshot,),) = await connection.rows("SELECT pg_current_snapshot()::text")
+        if (oldest := Visibility.parse(snapshot).xmin) > ours:
+            return
+        if time.monotonic() > deadline:
+            raise RequirementMissing(
+                f"transaction {oldest} is still open after {WAIT_LIMIT_S:g} s",
+                hint="run the command again once it has ended; pg_stat_activity"
+                " (backend_xid) or pg_prepared_xacts shows whose it is",
+            )
+        await asyncio.sleep(_CHECK_S)
+
+
+async def _refuse_row_filters(connection: Connection, slot: RelayConfig) -> None:
+    source = slot.source
+    for table in await read_tables(
+        connection, source.tables, source.publication, row_filters=True
+    ):
+        if source.uses_publication and table.row_filter is not None:
+            raise RequirementMissing(
+                f"publication {source.publication} filters the rows of"
+                f" {table.table_name}, and polling would publish all of them",
+                hint="keep CDC_SOURCE=slot, or remove the row filter first",
+            )
+
+
+async def _drop_slot(connection: Connection, slot: RelayConfig) -> list[str]:
+    if not await has_slot(connection, slot):
+        return []
+    await drop_slot(connection, slot.source.slot)
+    return [f"slot {slot.source.slot} dropped"]

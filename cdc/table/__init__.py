@@ -1,0 +1,1 @@
+"""The outbox table: its catalog entries, requirements, and snapshots of its rows."""

@@ -1,0 +1,58 @@
+"""Determines which rows of a table predate the relay, and so are unpublished."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from cdc.position import Position, begins_anew, covering
+from cdc.table.catalog.history import (
+    is_empty,
+    is_written_to,
+    latest_of,
+    next_transaction,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from cdc.outbox import TableName
+    from slots.postgres import Connection
+
+
+async def cover(
+    connection: Connection,
+    position: Position,
+    tables: Mapping[TableName, int],
+    time_column: str,
+    *,
+    is_quiet: bool = False,
+) -> Position:
+    """Return a position with the transaction from which each table is published.
+
+    Args:
+        connection: to the source database.
+        position: as stored.
+        tables: all that the source already captures, with their oids.
+        time_column: tells when a row was written.
+        is_quiet: the source captures the rows of every transaction that is still open.
+
+    """
+    beginning = begins_anew(position, tables.values())
+    whole, latest = set(), {}
+    for table, oid in tables.items():
+        if oid not in beginning:
+            continue
+        is_idle = is_quiet or not await is_written_to(connection, oid)
+        if is_idle and await is_empty(connection, table):
+            whole.add(oid)
+            continue
+        newest = await latest_of(connection, table, time_column)
+        if newest is not None:
+            latest[oid] = newest
+    return covering(
+        position,
+        tables.values(),
+        whole=whole,
+        next_xid=await next_transaction(connection),
+        latest=latest,
+    )

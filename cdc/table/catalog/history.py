@@ -1,0 +1,317 @@
+"""Which history a server is on, and what its publication is made of.
+
+What a stored position is compared with; see :mod:`cdc.position`. Any role that may
+replicate may ask all of it.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
+
+from cdc.position import (
+    ROW_FILTER,
+    STORAGE,
+    Latest,
+    Publication,
+    ServerState,
+    TransactionSample,
+)
+from cdc.position.publication_changes import NAME
+from cdc.table.catalog.row_transactions import latest_time
+from slots.catalog import get_slot
+from slots.errors import ServerRefused
+from slots.lsn import Lsn
+from slots.postgres import statement_limit
+
+if TYPE_CHECKING:
+    from typing import Any
+
+    from cdc.outbox import TableName
+    from cdc.table.catalog.source_config import SourceConfig
+    from slots.postgres import Connection
+
+_SCHEMAS_SINCE: Final = 150000
+
+# A row that is changed, or made again, has another xmin or another oid. A publication
+# FOR ALL TABLES lists the tables that it leaves out (Postgres 19).
+_TABLES: Final = """
+WITH configured AS (
+    SELECT w.schema || '.' || w.name AS shown, c.*
+      FROM ROWS FROM (pg_catalog.unnest(%(schemas)s::text[]),
+                      pg_catalog.unnest(%(names)s::text[])) AS w(schema, name)
+      JOIN pg_catalog.pg_namespace n ON n.nspname = w.schema
+      JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = w.name),
+published AS (
+    SELECT p.oid, p.xmin, p.pubname, p.puballtables
+      FROM pg_catalog.pg_publication p WHERE p.pubname = %(publication)s),
+listed AS (
+    SELECT r.oid, r.xmin, r.prpubid, r.prrelid,
+           COALESCE(pg_catalog.to_jsonb(r) ->> 'prexcept', 'false') = 'true'
+           AS is_left_out
+      FROM pg_catalog.pg_publication_rel r JOIN published p ON p.oid = r.prpubid)
+"""
+# A partition is listed by itself or by a parent.
+_LISTED: Final = """
+SELECT 'publication ' || p.pubname, p.oid::text || ':' || p.xmin::text
+  FROM published p
+UNION ALL
+SELECT 'all tables', p.oid::text || ':' || p.xmin::text
+  FROM published p WHERE p.puballtables
+UNION ALL
+SELECT 'table ' || w.shown, r.version
+  FROM configured w, LATERAL (
+       SELECT r.oid::text || ':' || r.xmin::text AS version
+         FROM listed r
+        WHERE NOT r.is_left_out AND (r.prrelid = w.oid OR r.prrelid IN (
+              SELECT a.relid FROM pg_catalog.pg_partition_ancestors(w.oid) a))
+        ORDER BY r.prrelid <> w.oid, r.oid LIMIT 1) r
+UNION ALL
+"""
+# The filter is compared as it is stored: to print it, the server locks the table.
+_SINCE_15: Final = """
+SELECT %(row_filter)s || w.shown, pg_catalog.md5(r.prqual::text)
+  FROM configured w, published p, pg_catalog.pg_publication_rel r
+ WHERE r.prpubid = p.oid AND r.prrelid = w.oid AND r.prqual IS NOT NULL
+UNION ALL
+SELECT 'schema ' || n.nspname, s.oid::text || ':' || s.xmin::text
+  FROM pg_catalog.pg_publication_namespace s
+  JOIN pg_catalog.pg_namespace n ON n.oid = s.pnnspid
+  JOIN published p ON p.oid = s.pnpubid
+ WHERE n.nspname = ANY (%(schemas)s::text[])
+UNION ALL
+"""
+# A table that is missing may have been renamed, and be written to under its new name.
+_NAMES: Final = """
+SELECT %(name)s || w.oid, t.xmin::text || ' ' || t.typowner || ' ' || w.shown
+  FROM configured w JOIN pg_catalog.pg_type t ON t.oid = w.reltype
+ WHERE w.relkind = 'r'
+UNION ALL
+SELECT w.schema || '.' || w.name, NULL
+  FROM ROWS FROM (pg_catalog.unnest(%(schemas)s::text[]),
+                  pg_catalog.unnest(%(names)s::text[])) AS w(schema, name)
+ WHERE w.schema || '.' || w.name NOT IN (SELECT shown FROM configured)
+UNION ALL
+"""
+# A table that a publication lists by name cannot be made unlogged. For any other its
+# storage tells: SET UNLOGGED and SET LOGGED make a new TOAST table, which VACUUM FULL,
+# CLUSTER and TRUNCATE do not. ALTER TYPE does, so the columns are part of the name.
+# pg_repack does, too: where it is installed nothing is known.
+_STORAGE: Final = """
+SELECT %(storage)s || w.shown || ' ' || (
+       SELECT pg_catalog.md5(pg_catalog.string_agg(
+                  a.attnum || ':' || a.atttypid || ':' || a.atttypmod, ' '
+                  ORDER BY a.attnum))
+         FROM pg_catalog.pg_attribute a WHERE a.attrelid = w.oid AND a.attnum > 0),
+       w.reltoastrelid::text
+  FROM configured w
+ WHERE w.relkind = 'r' AND w.relpersistence = 'p' AND w.reltoastrelid <> 0
+   AND NOT EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname = 'pg_repack')
+   AND NOT EXISTS (SELECT FROM listed r WHERE r.prrelid = w.oid)
+UNION ALL
+SELECT w.shown, NULL FROM configured w
+ WHERE (w.relkind = 'r' AND w.relpersistence <> 'p')
+    OR EXISTS (SELECT FROM listed r WHERE r.prrelid = w.oid AND r.is_left_out)
+"""
+
+_SERVER: Final = """
+SELECT pg_catalog.pg_is_in_recovery(),
+       (extract(epoch FROM pg_catalog.pg_postmaster_start_time()) * 1000000)::int8
+"""
+
+_ROWS_LIMIT_S: Final = 3.0
+
+_NEXT_TRANSACTION: Final = """
+SELECT pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text
+"""
+
+_CATALOG_XMIN: Final = """
+SELECT catalog_xmin::text::int8 FROM pg_catalog.pg_replication_slots
+ WHERE slot_name = %s
+"""
+
+# A writer's lock lasts as long as its transaction. VACUUM, ANALYZE and the like take
+# weaker ones, or such that no writer can have beside them.
+_WRITERS: Final = """
+WITH RECURSIVE parts(oid) AS (
+    SELECT %(table)s::oid
+     UNION ALL
+    SELECT i.inhrelid
+      FROM pg_catalog.pg_inherits i JOIN parts ON parts.oid = i.inhparent)
+SELECT EXISTS (
+    SELECT FROM pg_catalog.pg_locks l
+     WHERE l.locktype = 'relation' AND l.mode = 'RowExclusiveLock' AND l.granted
+       AND l.relation IN (SELECT oid FROM parts)
+       AND l.database = (SELECT oid FROM pg_catalog.pg_database
+                          WHERE datname = pg_catalog.current_database()))
+"""
+
+# The snapshot is taken before the insert position is read, and after the statement's
+# timestamp: what each of them promises holds in this order only.
+_SAMPLE: Final = """
+SELECT pg_catalog.pg_snapshot_xmin(s)::text, pg_catalog.pg_snapshot_xmax(s)::text,
+       CASE WHEN NOT pg_catalog.pg_is_in_recovery()
+            THEN pg_catalog.pg_current_wal_insert_lsn()::text END,
+       (extract(epoch FROM pg_catalog.statement_timestamp()) * 1000)::int8
+  FROM pg_catalog.pg_current_snapshot() AS s
+"""
+
+
+async def read_server_state(
+    connection: Connection, replication: Connection, config: SourceConfig
+) -> ServerState:
+    """Return what a stored position is compared with.
+
+    The replication connection does not stream yet.
+    """
+    ((system_id, timeline, position, database),) = await replication.rows(
+        "IDENTIFY_SYSTEM"
+    )
+    ((is_standby, started_us),) = await connection.rows(_SERVER)
+    return ServerState(
+        system_id=str(system_id),
+        timeline=int(timeline),
+        wal_position=Lsn.parse(position),
+        database=str(database),
+        slot=await get_slot(connection, config.slot),
+        switches=await _switches(replication, int(timeline)),
+        publication=await read_publication(connection, config),
+        is_standby=is_standby,
+        started_us=started_us,
+    )
+
+
+async def server_started(connection: Connection) -> int:
+    """Return when the server process started, microseconds since 1970."""
+    ((_is_standby, started_us),) = await connection.rows(_SERVER)
+    return int(started_us)
+
+
+async def _switches(replication: Connection, timeline: int) -> dict[int, Lsn]:
+    """Return where each earlier timeline was left."""
+    if timeline == 1:
+        return {}
+    query = sql.SQL("TIMELINE_HISTORY {}").format(timeline)
+    async with replication.within(None):
+        result = (await replication.execute(query)).pgresult
+    # A file as it is, whatever type the server gives it: the driver must not read it.
+    content = b"" if result is None else result.get_value(0, 1) or b""
+    lines = (line.split() for line in content.decode(errors="replace").splitlines())
+    return {
+        int(parts[0]): Lsn.parse(parts[1])
+        for parts in lines
+        if parts and not parts[0].startswith("#")
+    }
+
+
+async def read_publication(connection: Connection, config: SourceConfig) -> Publication:
+    """Return what carries the configured tables now."""
+    query = _TABLES + _NAMES + _STORAGE
+    if config.uses_publication:
+        is_new = connection.info.server_version >= _SCHEMAS_SINCE
+        query = _TABLES + _LISTED + (_SINCE_15 if is_new else "") + _STORAGE
+    parameters = {
+        "publication": config.publication if config.uses_publication else "",
+        "schemas": [table.schema for table in config.tables],
+        "names": [table.name for table in config.tables],
+        "name": NAME,
+        "storage": STORAGE,
+        "row_filter": ROW_FILTER,
+    }
+    found: dict[str, str | None] = dict(
+        await connection.rows(query.encode(), parameters)
+    )
+    parts = {part: version for part, version in found.items() if version is not None}
+    tables = {
+        f"{table.schema}.{table.name}": (
+            f"table {table.schema}.{table.name}",
+            f"schema {table.schema}",
+            "all tables",
+        )
+        for table in config.tables
+        if config.uses_publication
+    }
+    unlogged = [name for name, version in found.items() if version is None]
+    unlisted = [
+        name for name, lists in tables.items() if parts.keys().isdisjoint(lists)
+    ]
+    return Publication(parts=parts, tables=tables, outside=[*unlogged, *unlisted])
+
+
+async def sample(connection: Connection) -> TransactionSample | None:
+    """Return the transactions of this moment; None on a standby."""
+    ((xmin, xmax, lsn, at_ms),) = await connection.rows(_SAMPLE)
+    if lsn is None:
+        return None
+    return TransactionSample(int(xmin), int(xmax), Lsn.parse(lsn), at_ms)
+
+
+async def next_transaction(connection: Connection) -> int:
+    """Return a full transaction id that nobody has had yet, nor any above it."""
+    ((xid,),) = await connection.rows(_NEXT_TRANSACTION)
+    return int(xid)
+
+
+async def oldest_catalog(connection: Connection, slot: str) -> int | None:
+    """Return the first transaction whose catalog changes a slot may still decode with.
+
+    Where it begins, older ones had committed. It has 32 bits; None for a lost slot.
+    """
+    row = await connection.row(_CATALOG_XMIN, [slot])
+    return None if row is None else row[0]
+
+
+async def is_written_to(connection: Connection, table: int) -> bool:
+    """Tell whether an open transaction may have rows for a table, or for a partition.
+
+    Rows from before its publication had the table will not be in the stream.
+    """
+    ((is_written,),) = await connection.rows(_WRITERS, {"table": table})
+    return bool(is_written)
+
+
+async def is_empty(connection: Connection, table: TableName) -> bool:
+    """Tell whether a table is known to have no rows."""
+    query = sql.SQL("SELECT NOT EXISTS (SELECT FROM {})").format(
+        sql.Identifier(table.schema, table.name)
+    )
+    return bool(await _look_at_rows(connection, query))
+
+
+async def has_rows(connection: Connection, table: TableName) -> bool:
+    """Tell whether a table is known to have rows."""
+    query = sql.SQL("SELECT EXISTS (SELECT FROM {})").format(
+        sql.Identifier(table.schema, table.name)
+    )
+    return bool(await _look_at_rows(connection, query))
+
+
+async def latest_of(
+    connection: Connection, table: TableName, column: str
+) -> Latest | None:
+    """Return the latest time that a table's rows name; None when unknown."""
+    # There is isfinite() for what is a time, and for nothing else. The inner query can
+    # take the newest row from an index.
+    query = sql.SQL(
+        "SELECT {latest} FROM (SELECT pg_catalog.max({column}) AS {column} FROM {table}"
+        " WHERE pg_catalog.isfinite({column}) AND {column} < '9999-12-31') AS newest"
+    ).format(
+        latest=latest_time(column),
+        table=sql.Identifier(table.schema, table.name),
+        column=sql.Identifier(column),
+    )
+    time = await _look_at_rows(connection, query)
+    return None if time is None else Latest(column, time)
+
+
+async def _look_at_rows(connection: Connection, query: sql.Composed) -> Any:
+    """Return the one value that is asked for; None when it cannot be had soon."""
+    try:
+        async with statement_limit(connection, _ROWS_LIMIT_S):
+            ((value,),) = await connection.rows(query)
+    except ServerRefused:
+        # The relay's role need not read the table, others may lock it, and behind many
+        # rows that were deleted it takes long to find any.
+        return None
+    return value

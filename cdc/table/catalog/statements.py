@@ -1,0 +1,201 @@
+"""The SQL that makes or mends what a run needs, to be run or to be recommended."""
+
+from __future__ import annotations
+
+import re
+from importlib import resources
+from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
+
+from cdc.outbox import TableName
+from slots.text import alter_system, printable, sql_literal
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+    from typing import LiteralString
+
+    from cdc.table.catalog.source_config import SourceConfig
+
+_OUTBOX: Final = resources.files("walferry").joinpath("outbox.sql")
+_COPIED_CHARACTERS: Final = 63 - len("_copy")
+"""Of a slot's name, which has 63 at most."""
+
+_DEFAULT_PLUGINS: Final = ("pgoutput", "test_decoding")
+"""The server's own default of ``output_plugin_libraries``."""
+
+
+def statement(template: LiteralString, *parts: object) -> str:
+    """Put a part in the place of each ``{}``.
+
+    Tables and ``sql.Identifier`` are quoted as names, any text as a value.
+    """
+    return sql.SQL(template).format(*map(_quotable, parts)).as_string(None)
+
+
+def _quotable(part: object) -> object:
+    match part:
+        case TableName():
+            return sql.Identifier(part.schema, part.name)
+        case list() | tuple():
+            return sql.SQL(", ").join(map(_quotable, part))
+        case _:
+            return part
+
+
+def table_statements(config: SourceConfig) -> list[str]:
+    """Return the statements that create the outbox tables."""
+    return [
+        _create_schema(table.schema) + create_table(table)
+        if fits_default_columns(config)
+        else comment(f"{table} must already exist: it is not the default outbox table")
+        for table in config.tables
+    ]
+
+
+def comment(text: str) -> str:
+    """Return a SQL comment that no line break in a name can end."""
+    return f"-- {printable(text)}"
+
+
+def _create_schema(schema: str) -> str:
+    # IF NOT EXISTS needs the CREATE privilege on the database even if it exists.
+    if schema == "public":
+        return ""
+    return f"CREATE SCHEMA IF NOT EXISTS {identifier(schema)}; "
+
+
+def replication_statements(config: SourceConfig) -> list[str]:
+    """Return the statements that create the publication and, last, the slot.
+
+    A slot decodes with the catalogs of the change's own time, so a publication that is
+    created later does not exist for older changes.
+    """
+    slot = create_slot(config.slot, config.plugin)
+    if config.uses_publication:
+        return [create_publication(config.publication, config.tables), slot]
+    return [slot]
+
+
+def fits_default_columns(config: SourceConfig) -> bool:
+    """Tell whether the default outbox table has every mapped column."""
+    columns = set(re.findall(r"^    (\w+) ", _OUTBOX.read_text("utf-8"), re.MULTILINE))
+    return all(not columns.isdisjoint(group) for group in config.required_columns)
+
+
+def create_table(table: TableName) -> str:
+    """Return the statement for an outbox table of the default columns."""
+    return _OUTBOX.read_text("utf-8").strip().format(table=statement("{}", table))
+
+
+def create_publication(publication: str, tables: Sequence[TableName]) -> str:
+    """Return the statement for a publication of inserts, attributed to root tables."""
+    return statement(
+        "CREATE PUBLICATION {} FOR TABLE {}"
+        " WITH (publish = 'insert', publish_via_partition_root = true);",
+        sql.Identifier(publication),
+        tables,
+    )
+
+
+def add_to_publication(
+    publication: str, tables: Sequence[TableName], row_filter: str | None = None
+) -> str:
+    """Return the statement that publishes further tables, with all their columns."""
+    add = statement(
+        "ALTER PUBLICATION {} ADD TABLE {}", sql.Identifier(publication), tables
+    )
+    return f"{add} WHERE ({row_filter});" if row_filter else f"{add};"
+
+
+def publish_all_columns(
+    publication: str, table: TableName, row_filter: str | None
+) -> str:
+    """Return the statements that take a column list away, at once for the WAL."""
+    drop = statement(
+        "ALTER PUBLICATION {} DROP TABLE {};", sql.Identifier(publication), table
+    )
+    return (
+        f"BEGIN; {drop} {add_to_publication(publication, [table], row_filter)} COMMIT;"
+    )
+
+
+def set_publication(publication: str, option: str) -> str:
+    """Return the statement that sets an option, such as ``publish = 'insert'``."""
+    return f"ALTER PUBLICATION {identifier(publication)} SET ({option});"
+
+
+def create_slot(slot: str, plugin: str) -> str:
+    """Return the statement for the slot: a failover slot on Postgres 17 and later."""
+    create = statement(
+        "PERFORM pg_catalog.pg_create_logical_replication_slot({}, {}", slot, plugin
+    )
+    return _block(
+        "BEGIN IF pg_catalog.current_setting('server_version_num')::int >= 170000"
+        f" THEN {create}, failover => true); ELSE {create}); END IF; END"
+    )
+
+
+def copy_slot_back(slot: str) -> str:
+    """Return the statements that make a slot again at its place, without two_phase.
+
+    A copy never has it. The position stays, and so does what is prepared.
+    """
+    copy = f"{slot[:_COPIED_CHARACTERS]}_copy"
+    return " ".join(
+        statement(
+            "SELECT pg_catalog.pg_copy_logical_replication_slot({}, {});"
+            " SELECT pg_catalog.pg_drop_replication_slot({});",
+            *(old, new, old),
+        )
+        for old, new in ((slot, copy), (copy, slot))
+    )
+
+
+def grant_replication(role: str, *, has_rds_role: bool) -> str:
+    """Return the statement that lets a role stream, in the server's own way."""
+    if has_rds_role:
+        return f"GRANT rds_replication TO {identifier(role)};"
+    return f"ALTER ROLE {identifier(role)} REPLICATION;"
+
+
+def ensure_replication(role: str) -> str:
+    """Return a statement that lets a role replicate on any server, unless it can."""
+    name = sql_literal(role)
+    body = f"""BEGIN
+    IF pg_catalog.to_regrole('rds_replication') IS NOT NULL THEN
+        IF NOT pg_catalog.pg_has_role({name}, 'rds_replication', 'USAGE') THEN
+            {grant_replication(role, has_rds_role=True)}
+        END IF;
+    ELSIF NOT EXISTS (SELECT FROM pg_catalog.pg_roles
+                      WHERE rolname = {name} AND (rolreplication OR rolsuper)) THEN
+        {grant_replication(role, has_rds_role=False)}
+    END IF;
+END"""
+    return _block(body)
+
+
+def _block(body: str) -> str:
+    return f"DO {sql_literal(body)};" if "$" in body else f"DO $$ {body} $$;"
+
+
+def allow_plugin(plugin: str, allowed: Iterable[str] = ()) -> str:
+    """Return the statements that let the server load an output plugin.
+
+    The list is not one quoted string: ALTER SYSTEM would write that as a single name.
+    """
+    names = dict.fromkeys([*_DEFAULT_PLUGINS, *allowed, plugin])
+    listed = ", ".join(
+        name if name.isidentifier() else sql_literal(name) for name in names
+    )
+    return alter_system("output_plugin_libraries", listed)
+
+
+def set_for_server(setting: str, value: str) -> str:
+    """Return the statements that change a server parameter without a restart."""
+    return alter_system(setting, sql_literal(value))
+
+
+def identifier(name: str) -> str:
+    """Return a name as SQL has to have it."""
+    return statement("{}", sql.Identifier(name))

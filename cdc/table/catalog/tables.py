@@ -1,0 +1,386 @@
+"""The outbox tables: what they are, and what their publication sends of them.
+
+One query, because it is asked at every status interval of a run: whatever breaks the
+coverage of a table while the relay streams shows in the next answer.
+
+Only catalogs are read. ``pg_publication_tables``, ``pg_partition_tree()`` and
+``pg_get_expr()`` say the same and lock the user's tables for it: beside a migration
+they wait, and can take part in a deadlock that ends it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from psycopg import sql
+
+from cdc.outbox import TableName
+from cdc.table.catalog.discovery import read_table_names
+from cdc.table.catalog.row_transactions import full_xid
+from cdc.table.catalog.statements import statement
+from slots.errors import PermissionDenied
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from cdc.table.catalog.source_config import SourceConfig
+    from slots.postgres import Connection
+
+TIME_TYPES: Final = {
+    "date",
+    "timestamp without time zone",
+    "timestamp with time zone",
+}
+
+_SINCE_15: Final = 150000
+_SINCE_18: Final = 180000
+
+# Rows, not joins on c: a table that does not exist still has its row. A publication
+# names a table itself, by an ancestor or by a schema; one FOR ALL TABLES names its
+# exceptions (Postgres 19).
+_TABLES: Final = """
+SELECT w.schema, w.name,
+       c.oid::int8 AS oid,
+       c.relkind::text AS kind,
+       c.relpersistence::text AS persistence,
+       CASE WHEN c.relispartition THEN (
+           SELECT ARRAY[rn.nspname::text, r.relname::text]
+             FROM pg_catalog.pg_class r
+             JOIN pg_catalog.pg_namespace rn ON rn.oid = r.relnamespace
+            WHERE r.oid = pg_catalog.pg_partition_root(c.oid))
+       END AS root,
+       ARRAY(SELECT ARRAY[hn.nspname::text, h.relname::text]
+               FROM pg_catalog.pg_inherits i
+               JOIN pg_catalog.pg_class h ON h.oid = i.inhrelid
+               JOIN pg_catalog.pg_namespace hn ON hn.oid = h.relnamespace
+              WHERE i.inhparent = c.oid AND c.relkind = 'r'
+              ORDER BY 1) AS children,
+       ARRAY(WITH RECURSIVE parts(oid) AS (
+                 SELECT c.oid WHERE c.relkind = 'p'
+                 UNION ALL
+                 SELECT i.inhrelid FROM pg_catalog.pg_inherits i
+                   JOIN parts ON parts.oid = i.inhparent)
+             SELECT l.oid::pg_catalog.regclass::text
+               FROM parts
+               JOIN pg_catalog.pg_class l ON l.oid = parts.oid
+              WHERE l.relkind <> 'p' AND (l.relpersistence <> 'p' OR l.relkind = 'f')
+              ORDER BY 1) AS leaves_outside_wal,
+       ARRAY(SELECT ARRAY[a.attname::text, a.attgenerated::text, (
+                        WITH RECURSIVE type AS (
+                            SELECT y.oid, y.typtype, y.typbasetype
+                              FROM pg_catalog.pg_type y WHERE y.oid = a.atttypid
+                            UNION ALL
+                            SELECT y.oid, y.typtype, y.typbasetype
+                              FROM pg_catalog.pg_type y
+                              JOIN type ON type.typtype = 'd'
+                                       AND type.typbasetype = y.oid)
+                        SELECT pg_catalog.format_type(oid, NULL)
+                          FROM type WHERE typtype <> 'd'),
+                    ({is_published})::text]
+               FROM pg_catalog.pg_attribute a
+              WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped
+              ORDER BY a.attnum) AS column_rows,
+       CASE WHEN c.relreplident = 'd' AND NOT EXISTS (
+                SELECT FROM pg_catalog.pg_index i
+                 WHERE i.indrelid = c.oid AND i.indisprimary)
+            THEN 'n' ELSE c.relreplident::text END AS identity,
+       p.oid IS NOT NULL AS has_publication,
+       p.pubinsert AS inserts,
+       p.pubupdate OR p.pubdelete AS changes,
+       p.pubviaroot AS via_root,
+       p.puballtables AS all_tables,
+       CASE WHEN p.puballtables THEN NOT named.itself
+            ELSE named.itself END AS is_listed,
+       published.is_published,
+       {row_filter} AS row_filter
+  FROM ROWS FROM (pg_catalog.unnest(%(schemas)s::text[]),
+                  pg_catalog.unnest(%(names)s::text[]))
+       WITH ORDINALITY AS w(schema, name, position)
+  LEFT JOIN pg_catalog.pg_namespace n ON n.nspname = w.schema
+  LEFT JOIN pg_catalog.pg_class c
+         ON c.relnamespace = n.oid AND c.relname = w.name
+        AND c.relkind NOT IN ('i', 'I', 't', 'c', 'S')
+  LEFT JOIN pg_catalog.pg_publication p ON p.pubname = %(publication)s
+  LEFT JOIN pg_catalog.pg_publication_rel l ON l.prpubid = p.oid AND l.prrelid = c.oid
+  CROSS JOIN LATERAL (
+       SELECT COALESCE(pg_catalog.bool_or(is_named) FILTER (WHERE oid = c.oid), false)
+                  AS itself,
+              COALESCE(pg_catalog.bool_or(is_named) FILTER (WHERE oid <> c.oid), false)
+                  AS by_ancestor
+         FROM (SELECT t.oid, EXISTS (
+                          SELECT FROM pg_catalog.pg_publication_rel r
+                           WHERE r.prpubid = p.oid AND r.prrelid = t.oid
+                      ) OR EXISTS (
+                          SELECT FROM {published_schemas} s
+                           WHERE s.pnpubid = p.oid AND s.pnnspid = t.relnamespace
+                      ) AS is_named
+                 FROM pg_catalog.pg_class t
+                WHERE t.oid = c.oid
+                   OR t.oid IN (SELECT a.relid FROM
+                                pg_catalog.pg_partition_ancestors(c.oid) AS a(relid))
+              ) AS lineage
+       ) AS named
+  CROSS JOIN LATERAL (
+       SELECT COALESCE(c.relkind IN ('r', 'p') AND c.relpersistence = 'p' AND CASE
+                  WHEN p.puballtables
+                  THEN NOT (named.itself OR named.by_ancestor)
+                       AND CASE WHEN p.pubviaroot THEN NOT c.relispartition
+                                ELSE c.relkind = 'r' END
+                  WHEN p.pubviaroot THEN named.itself AND NOT named.by_ancestor
+                  ELSE c.relkind = 'r' AND (named.itself OR named.by_ancestor)
+              END, false) AS is_published
+       ) AS published
+ ORDER BY w.position
+"""
+
+
+# A list of columns overrules the option for generated ones, which are never sent before
+# Postgres 18; there are lists from 15 on. What a server does not have is NULL.
+_IS_PUBLISHED: Final = """NOT published.is_published OR CASE
+           WHEN pg_catalog.to_jsonb(l) ->> 'prattrs' IS NOT NULL
+           THEN pg_catalog.to_jsonb(l) -> 'prattrs' @> pg_catalog.to_jsonb(a.attnum)
+           ELSE a.attgenerated IN ('', pg_catalog.to_jsonb(p) ->> 'pubgencols') END"""
+_NO_SCHEMAS: Final = "(SELECT 0::oid AS pnpubid, 0::oid AS pnnspid)"
+_SCHEMAS: Final = "pg_catalog.pg_publication_namespace"
+# A schema's tables are sent whole, whatever else is said of one of them.
+_ROW_FILTER: Final = """CASE WHEN published.is_published AND l.prqual IS NOT NULL
+           AND NOT EXISTS (SELECT FROM pg_catalog.pg_publication_namespace s
+                            WHERE s.pnpubid = p.oid AND s.pnnspid = c.relnamespace)
+           THEN pg_catalog.pg_get_expr(l.prqual, l.prrelid) END"""
+
+_PARTITION_ROOT: Final = """
+SELECT rn.nspname::text, r.relname::text, r.oid::int8
+  FROM pg_catalog.pg_class c
+  JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+  JOIN pg_catalog.pg_class r ON r.oid = COALESCE(
+           CASE WHEN c.relispartition
+                THEN pg_catalog.pg_partition_root(c.oid) END, c.oid)
+  JOIN pg_catalog.pg_namespace rn ON rn.oid = r.relnamespace
+ WHERE n.nspname = %s AND c.relname = %s AND c.relkind IN ('r', 'p', 'f')
+"""
+_COLUMNS_CHANGED: Final = sql.SQL("""
+SELECT COALESCE(pg_catalog.bool_and({changed} > {written}), true)
+  FROM pg_catalog.pg_attribute a
+  JOIN pg_catalog.pg_class c ON c.oid = a.attrelid
+  JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+ WHERE n.nspname = %(schema)s AND c.relname = %(name)s
+   AND a.attnum > 0 AND NOT a.attisdropped
+""").format(
+    changed=full_xid(sql.SQL("a.xmin")), written=full_xid(sql.Placeholder("xid"))
+)
+_RIGHTS: Final = """
+SELECT n.nspname::text, c.relname::text, CURRENT_USER::text,
+       pg_catalog.has_schema_privilege(n.oid, 'USAGE'),
+       ARRAY(SELECT a.attname::text FROM pg_catalog.pg_attribute a
+              WHERE a.attrelid = c.oid AND a.attname = ANY (%(columns)s::text[])
+                AND NOT pg_catalog.has_column_privilege(c.oid, a.attnum, 'SELECT')
+              ORDER BY a.attnum),
+       (SELECT pg_catalog.bool_and(pg_catalog.has_table_privilege(c.oid, privilege))
+          FROM pg_catalog.unnest(%(privileges)s::text[]) AS privilege),
+       pg_catalog.row_security_active(c.oid)
+  FROM pg_catalog.unnest(%(tables)s::oid[]) WITH ORDINALITY AS t(oid, position)
+  JOIN pg_catalog.pg_class c ON c.oid = t.oid
+  JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+ ORDER BY t.position
+"""
+
+
+class Column(NamedTuple):
+    """A column of a table.
+
+    Attributes:
+        generated: empty, ``s`` (stored) or ``v`` (virtual).
+        type: its name; for a domain, that of the type below it, which is what its
+            values look like.
+        is_published: the publication sends it, or would if it sent the table.
+
+    """
+
+    name: str
+    generated: str
+    type: str
+    is_published: bool
+
+    def is_streamed(self, config: SourceConfig) -> bool:
+        """Tell whether the plugin sends it."""
+        if self.generated == "v":
+            return False
+        return self.is_published or not config.uses_publication
+
+
+@dataclass(frozen=True, kw_only=True)
+class Table:
+    """A configured table as the catalog has it, and what the publication sends of it.
+
+    Attributes:
+        oid: None when there is no such table; most else is empty then.
+        kind: ``pg_class.relkind``.
+        root: schema and name of the topmost ancestor, when it is a partition.
+        children: schema and name of tables that inherit from it, and are no partitions.
+        leaves_outside_wal: partitions that are unlogged, temporary or foreign.
+        column_rows: what :attr:`columns` are made of.
+        identity: replica identity; ``n`` when an UPDATE has nothing to go by.
+        all_tables: the publication is FOR ALL TABLES.
+        is_listed: named by the publication, itself or by its schema.
+        is_published: rows come under this table's name.
+        row_filter: of the publication, as SQL; None when every row is streamed, or
+            when it was not asked for.
+
+    """
+
+    schema: str
+    name: str
+    oid: int | None
+    kind: str | None
+    persistence: str | None
+    root: list[str] | None
+    leaves_outside_wal: list[str]
+    column_rows: list[list[str]]
+    identity: str | None
+    has_publication: bool
+    inserts: bool | None
+    changes: bool | None
+    via_root: bool | None
+    is_listed: bool | None
+    is_published: bool
+    row_filter: str | None
+    all_tables: bool | None = False
+    children: Sequence[list[str]] = ()
+
+    @property
+    def table_name(self) -> TableName:
+        """The name, as the settings have it."""
+        return TableName(self.schema, self.name)
+
+    @property
+    def is_partitioned(self) -> bool:
+        """Whether its rows live in partitions."""
+        return self.kind == "p"
+
+    @property
+    def types(self) -> dict[str, str]:
+        """The base type of each column, by name."""
+        return {name: column.type for name, column in self.columns.items()}
+
+    @cached_property
+    def columns(self) -> dict[str, Column]:
+        """The columns by name, in order."""
+        return {
+            name: Column(name, generated, type_name, is_published == "true")
+            for name, generated, type_name, is_published in self.column_rows
+        }
+
+
+async def read_tables(
+    connection: Connection,
+    tables: Iterable[TableName],
+    publication: str,
+    *,
+    row_filters: bool = False,
+) -> list[Table]:
+    """Read tables, in the order given, existing or not.
+
+    Row filters only when asked for: to print one, the server locks its table.
+    """
+    version = connection.info.server_version
+    has_lists = version >= _SINCE_15
+    query = _TABLES.format(
+        is_published=_IS_PUBLISHED
+        if version >= _SINCE_18
+        else f"a.attgenerated = '' AND ({_IS_PUBLISHED})",
+        published_schemas=_SCHEMAS if has_lists else _NO_SCHEMAS,
+        row_filter=_ROW_FILTER if has_lists and row_filters else "NULL::text",
+    )
+    named = list(tables)
+    parameters = {
+        "schemas": [table.schema for table in named],
+        "names": [table.name for table in named],
+        "publication": publication,
+    }
+    return await connection.records(Table, query.encode(), parameters)
+
+
+async def read_candidates(
+    connection: Connection, tables: Iterable[Table]
+) -> list[TableName]:
+    """Read the names that may have been meant; none when no table is missing."""
+    if all(table.oid is not None for table in tables):
+        return []
+    return await read_table_names(connection)
+
+
+async def partition_root(
+    connection: Connection, schema: str, name: str
+) -> tuple[TableName, int] | None:
+    """Return the table that a relation's rows belong to now, with its oid.
+
+    That is the topmost ancestor of a partition, and the relation itself otherwise;
+    None when there is no such relation (any more).
+    """
+    row = await connection.row(_PARTITION_ROOT, [schema, name])
+    return None if row is None else (TableName(row[0], row[1]), row[2])
+
+
+async def may_have_left(
+    connection: Connection, schema: str, name: str, xid: int
+) -> bool:
+    """Tell whether a table may have been a partition when a transaction wrote to it.
+
+    Attaching and detaching change every column's row in the catalog; GRANT, TRUNCATE,
+    VACUUM and most of ALTER TABLE do not.
+    """
+    named = {"schema": schema, "name": name, "xid": xid}
+    row = await connection.row(_COLUMNS_CHANGED, named)
+    return row is None or bool(row[0])
+
+
+async def require_rights(
+    connection: Connection,
+    tables: Iterable[int],
+    *,
+    columns: Sequence[str] = (),
+    privileges: Sequence[str] = (),
+) -> None:
+    """Return when our role may use all rows of tables, which are given by their oids.
+
+    It has to be able to read the columns, and to have the privileges (``DELETE``) on
+    each whole table. Raises PermissionDenied; the hint is the statement that lets us.
+    """
+    asked = {
+        "tables": list(tables),
+        "columns": list(columns),
+        "privileges": list(privileges),
+    }
+    for row in await connection.rows(_RIGHTS, asked):
+        schema, name, role, is_open, unreadable, is_granted, has_policies = row
+        table, grantee = TableName(schema, name), sql.Identifier(role)
+        if not is_open:
+            raise PermissionDenied(
+                f"role {role} may not use schema {schema}",
+                hint=statement(
+                    "GRANT USAGE ON SCHEMA {} TO {}", sql.Identifier(schema), grantee
+                ),
+            )
+        if unreadable:
+            raise PermissionDenied(
+                f"role {role} may not read column {unreadable[0]} of {table}",
+                hint=grant(table, role),
+            )
+        if is_granted is False:
+            raise PermissionDenied(
+                f"role {role} may not {privileges[-1].lower()} rows of {table}",
+                hint=grant(table, role, *privileges),
+            )
+        if has_policies:
+            raise PermissionDenied(
+                f"row-level security on {table} hides rows from role {role}",
+                hint=statement("ALTER ROLE {} BYPASSRLS", grantee),
+            )
+
+
+def grant(table: TableName, role: str, *privileges: str) -> str:
+    """Return the statement that gives a role rights on a table; SELECT by itself."""
+    rights = ", ".join(privileges or ["SELECT"])
+    return f"GRANT {rights} " + statement("ON {} TO {}", table, sql.Identifier(role))

@@ -1,0 +1,99 @@
+"""The Postgres checks of ``cdc check`` that every source shares."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from cdc.check_result import CheckResult, failure, ok, warning
+from cdc.table.catalog.server import read_server
+from cdc.table.catalog.tables import read_candidates, read_tables
+from cdc.table.requirements.server import (
+    clock,
+    common_requirements,
+)
+from cdc.table.requirements.tables import table_requirements
+from slots.errors import (
+    SlotError,
+)
+from slots.postgres import address, connect
+from slots.postgres.target import is_loopback
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable
+
+    from cdc.table.catalog.server import ServerInfo
+    from cdc.table.catalog.source_config import SourceConfig
+    from slots.postgres import Connection, Target
+
+CONNECT_TIMEOUT_S: Final = 5.0
+
+_LIMIT_S: Final = 20.0
+"""For everything together; a server that answers at all needs a tenth of a second."""
+
+
+Steps: TypeAlias = "Callable[[Connection, ServerInfo], AsyncIterator[CheckResult]]"
+
+
+async def check(
+    target: Target, config: SourceConfig, *more: Steps
+) -> list[CheckResult]:
+    """Run the common checks and further steps on the same connection.
+
+    The server is tried once, and nothing is changed.
+    """
+    results: list[CheckResult] = []
+    name = "postgres.connection"
+    try:
+        async with (
+            asyncio.timeout(_LIMIT_S),
+            await connect(target, timeout_s=CONNECT_TIMEOUT_S) as connection,
+        ):
+            results += [ok(name, f"connected to {address(target)}"), _tls(connection)]
+            server = await read_server(connection)
+            results += [*common_requirements(server), clock(server, datetime.now(UTC))]
+            for steps in more:
+                async for result in steps(connection, server):
+                    results.append(result)
+            # Last, so that remedies work in order: `cdc init` needs a ready server.
+            tables = await read_tables(connection, config.tables, config.publication)
+            existing = await read_candidates(connection, tables)
+            results += table_requirements(tables, config, existing)
+    except SlotError as exc:
+        results.append(failure(name, str(exc), exc.hint or "try again"))
+    except TimeoutError:
+        detail = f"{address(target)} did not answer within {_LIMIT_S:g} s"
+        remedy = "check whether the server is overloaded, then try again"
+        results.append(failure(name, detail, remedy))
+    return results
+
+
+def _tls(connection: Connection) -> CheckResult:
+    pgconn = connection.pgconn
+    sslmode = next((one.val for one in pgconn.info if one.keyword == b"sslmode"), None)
+    return judge_tls(
+        connection.info.hostaddr or connection.info.host,
+        sslmode=(sslmode or b"prefer").decode(),
+        is_encrypted=pgconn.ssl_in_use,
+        # Kerberos proves both sides to each other.
+        is_known=pgconn.used_gssapi,
+    )
+
+
+def judge_tls(
+    host: str, *, sslmode: str, is_encrypted: bool, is_known: bool = False
+) -> CheckResult:
+    """Judge a connection: over a network only verify-full knows who answers."""
+    name = "postgres.tls"
+    if is_loopback(host):
+        return ok(name, "the connection does not leave this machine")
+    if is_known or (is_encrypted and sslmode == "verify-full"):
+        return ok(name, "the server's name is verified")
+    return warning(
+        name,
+        f"the connection is {'' if is_encrypted else 'not '}encrypted, and with"
+        f" sslmode={sslmode} another server can impersonate this one",
+        "add sslmode=verify-full to the DSN, and sslrootcert=FILE with the server's"
+        " certificate authority (sslrootcert=system for a public one)",
+    )

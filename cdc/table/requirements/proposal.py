@@ -1,0 +1,117 @@
+"""Infers the column mapping of an existing outbox table from names and types."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from cdc.table.catalog.tables import TIME_TYPES
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Mapping
+
+JSON_TYPES: Final = frozenset({"json", "jsonb"})
+TEXT_TYPES: Final = frozenset({"text", "character varying", "character", "citext"})
+PAYLOAD_TYPES: Final = JSON_TYPES | TEXT_TYPES | {"bytea", "xml"}
+REQUIRED: Final = ("id", "payload")
+
+
+class _Rule(NamedTuple):
+    """Columns that fit a role: by :func:`letters` of the name, and by type if given."""
+
+    role: str
+    names: str
+    types: Collection[str] = ()
+    is_guess: bool = False
+    """Even a single match needs the user's confirmation."""
+
+
+# In order of confidence. The first rule of a role that matches a free column decides.
+_RULES: Final = (
+    _Rule("id", "(event|message|msg|outbox)?(id|uuid|guid|ulid)"),
+    _Rule("payload", "(event|message|json)?(payload|data|body|content)(json)?"),
+    _Rule("aggregate_type", "(aggregate|entity|stream|resource)(type|name)"),
+    _Rule(
+        "key",
+        "(aggregate(root)?|entity|stream|resource)(id|uuid|key)|(event|message|msg|record|kafka)?key",
+    ),
+    _Rule("type", "(event|message|msg)?type|eventname"),
+    _Rule("topic", "(kafka)?topic(name)?|destination"),
+    _Rule("headers", "(event|message|kafka)?headers", JSON_TYPES),
+    _Rule(
+        "age",
+        "(created?|creation|inserted|enqueued)(at|on|date|time)?(utc)?",
+        TIME_TYPES,
+    ),
+    _Rule("age", "occurr?ed(at|on)?(utc)?|(event)?(timestamp|time|ts)", TIME_TYPES),
+    _Rule("key", "(partition|ordering)key"),
+    _Rule("partition_key", "partitionkey"),
+    _Rule("aggregate_type", "aggregate|entity", TEXT_TYPES),
+    _Rule("payload", "message|event|value", JSON_TYPES | {"bytea"}),
+    _Rule("payload", "message|value", TEXT_TYPES),
+    _Rule("type", "event|name|kind|action", TEXT_TYPES),
+    _Rule("payload", "(?!meta).*", JSON_TYPES | {"bytea"}),
+    # RabbitMQ's term for the topic, but often the key in an outbox for Kafka.
+    _Rule("topic", "routingkey", is_guess=True),
+    _Rule("payload", ".*", PAYLOAD_TYPES, is_guess=True),
+    _Rule("id", ".*", TEXT_TYPES | {"uuid", "bigint", "integer"}, is_guess=True),
+    _Rule(
+        "key",
+        "(?!tx|trace|span|correlation|causation|idempoten|request|"
+        "event|message|uuid).+(id|key)",
+        TEXT_TYPES | {"uuid", "bigint", "integer"},
+        is_guess=True,
+    ),
+)
+
+
+def letters(name: str) -> str:
+    """Return a name without case and separators: ``eventId`` is ``event_id``."""
+    return "".join(letter for letter in name.casefold() if letter.isalnum())
+
+
+def propose(
+    types: Mapping[str, str],
+    decided: Mapping[str, str],
+    choose: Callable[[str, list[str]], str],
+) -> dict[str, str]:
+    """Return the column of each role that has one.
+
+    Args:
+        types: the table's columns.
+        decided: roles that the user has mapped already, possibly to "".
+        choose: picks one of the candidates for a role, or returns "".
+
+    """
+    roles = dict(decided)
+    for rule in _RULES:
+        fitting = [name for name in _matches(rule, types) if name not in roles.values()]
+        if rule.role in roles or not fitting:
+            continue
+        is_clear = len(fitting) == 1 and not rule.is_guess
+        roles[rule.role] = fitting[0] if is_clear else choose(rule.role, fitting)
+    return roles
+
+
+def candidates(role: str, types: Mapping[str, str]) -> list[str]:
+    """Return the columns that clearly fit a role."""
+    rules = (rule for rule in _RULES if rule.role == role and not rule.is_guess)
+    return next(filter(None, (_matches(rule, types) for rule in rules)), [])
+
+
+def looks_like_outbox(table: str, types: Mapping[str, str]) -> bool:
+    """Tell whether a table is probably an application's outbox."""
+    if not candidates("payload", types) or re.search("inbox|^walferry", letters(table)):
+        return False
+    return "outbox" in letters(table) or all(
+        candidates(role, types) for role in ("id", "key", "type")
+    )
+
+
+def _matches(rule: _Rule, types: Mapping[str, str]) -> list[str]:
+    return [
+        name
+        for name, kind in types.items()
+        if re.fullmatch(rule.names, letters(name))
+        and (not rule.types or kind in rule.types)
+    ]

@@ -1,0 +1,55 @@
+"""What a session demands at its start, and while it runs: no row may be missed.
+
+The same judgements as ``cdc check``, but the first failure ends it.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from cdc.check_result import Status
+from cdc.errors import RequirementMissing
+from cdc.table.catalog.server import read_server
+from cdc.table.catalog.tables import read_candidates, read_tables
+from cdc.table.requirements.server import common_requirements
+from cdc.table.requirements.tables import table_requirements
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from cdc.check_result import CheckResult
+    from cdc.table.catalog.source_config import SourceConfig
+    from cdc.table.catalog.tables import Table
+    from slots.postgres import Connection
+
+_BASE_TYPES: Final = """
+WITH RECURSIVE domain(oid, base) AS (
+    SELECT t.oid, t.typbasetype FROM pg_catalog.pg_type t
+      JOIN pg_catalog.pg_type b ON b.oid = t.typbasetype AND b.typtype <> 'd'
+    UNION ALL
+    SELECT t.oid, d.base FROM pg_catalog.pg_type t
+      JOIN domain d ON d.oid = t.typbasetype
+)
+SELECT oid::int8, base::int8 FROM domain
+"""
+
+
+async def require_outbox(connection: Connection, config: SourceConfig) -> list[Table]:
+    """Return the tables if they and the server meet what every source requires."""
+    refuse_failures(common_requirements(await read_server(connection)))
+    tables = await read_tables(connection, config.tables, config.publication)
+    existing = await read_candidates(connection, tables)
+    refuse_failures(table_requirements(tables, config, existing))
+    return tables
+
+
+async def base_types(connection: Connection) -> dict[int, int]:
+    """Return the oid of each domain's base type."""
+    return dict(await connection.rows(_BASE_TYPES))
+
+
+def refuse_failures(results: Iterable[CheckResult]) -> None:
+    """Raise RequirementMissing for the first failure, remedy and all."""
+    for result in results:
+        if result.status is Status.FAILURE:
+            raise RequirementMissing(result.detail, hint=result.remedy)

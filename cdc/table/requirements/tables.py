@@ -1,0 +1,144 @@
+"""What every source requires of the outbox tables: they and their columns exist."""
+
+from __future__ import annotations
+
+from difflib import get_close_matches
+from typing import TYPE_CHECKING, Final
+
+from cdc.check_result import CheckResult, failure, ok
+from cdc.table.catalog.statements import (
+    fits_default_columns,
+)
+from cdc.table.requirements.proposal import REQUIRED, candidates, letters
+from slots.text import shell_command
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Iterator
+
+    from cdc.outbox import TableName
+    from cdc.table.catalog.source_config import SourceConfig
+    from cdc.table.catalog.tables import Table
+
+_OTHER_KINDS: Final = {
+    "v": "a view",
+    "m": "a materialized view",
+    "f": "a foreign table",
+}
+_DEFAULT_ROLES: Final = {
+    "id": "id",
+    "aggregatetype": "aggregate_type",
+    "aggregateid": "key",
+    "type": "type",
+    "payload": "payload",
+}
+_SIMILAR: Final = 0.75
+
+
+def table_requirements(
+    tables: Iterable[Table], config: SourceConfig, existing: Collection[TableName] = ()
+) -> Iterator[CheckResult]:
+    """Check tables and mapped columns; suggest an existing name for a missing one."""
+    for table in tables:
+        name = table.table_name
+        if table.oid is None:
+            yield _missing(table, config, existing)
+        elif table.kind in _OTHER_KINDS:
+            yield failure(
+                "outbox.exists",
+                f"{name} is {_OTHER_KINDS[table.kind]}, not a table",
+                "name the table that the rows are inserted into in CDC_OUTBOX__TABLES",
+            )
+        else:
+            yield ok("outbox.exists", f"table {name} exists")
+            yield from [
+                _missing_column(table, group, config)
+                for group in config.required_columns
+                if table.columns.keys().isdisjoint(group)
+            ] or [ok("outbox.columns", f"table {name} has every mapped column")]
+
+
+def is_table(table: Table) -> bool:
+    """Tell whether a configured name exists, and is not a view or the like."""
+    return table.oid is not None and table.kind not in _OTHER_KINDS
+
+
+def _missing(
+    table: Table, config: SourceConfig, existing: Collection[TableName]
+) -> CheckResult:
+    detail = f"table {table.table_name} does not exist"
+    near = near_table(table.table_name, existing)
+    if near is not None:
+        names = [name for name in config.tables if name != table.table_name]
+        return failure(
+            "outbox.exists",
+            f"{detail}; near match: {near} (names are case-sensitive)",
+            f"CDC_OUTBOX__TABLES={shell_command(','.join(map(str, [*names, near])))}",
+        )
+    remedy = "name an existing table in CDC_OUTBOX__TABLES (`cdc init --table NAME`)"
+    if fits_default_columns(config):
+        remedy = f"`cdc init` creates it, or {remedy}"
+    return failure("outbox.exists", detail, remedy)
+
+
+def _missing_column(
+    table: Table, group: tuple[str, ...], config: SourceConfig
+) -> CheckResult:
+    mapped = {name for names in config.required_columns for name in names}
+    free = {name: kind for name, kind in table.types.items() if name not in mapped}
+    if role := _DEFAULT_ROLES.get(group[-1]):
+        # By meaning, not by spelling: aggregate_id is not a typo of aggregatetype.
+        near = next(iter(candidates(role, free)), None)
+        remedy = (
+            f"CDC_OUTBOX__COLUMNS__{role.upper()}={shell_command(near or 'COLUMN')}"
+        )
+        if near is None and role not in REQUIRED:
+            remedy += " (empty if there is none)"
+        command = shell_command("cdc", "init", "--table", table.table_name)
+        remedy += f"; or have all columns mapped: {command}"
+    else:
+        near = near_match(group[-1], free)
+        what = f"{near} instead" if near else "an existing column"
+        remedy = f"map {what} (CDC_OUTBOX__COLUMNS__..., the topic or a header)"
+    detail = f"table {table.table_name} has no column {' or '.join(group)}"
+    detail += (
+        f"; near match: {near}" if near else f" (it has {', '.join(table.columns)})"
+    )
+    return failure("outbox.columns", detail, remedy)
+
+
+def near_match(name: str, existing: Iterable[str]) -> str | None:
+    """Return the existing name that was probably meant, or None.
+
+    Differences in case count least, then those in signs that are no letters or digits;
+    spelling mistakes are forgiven.
+    """
+    names = sorted(existing)
+    for other in names:
+        if other.casefold() == name.casefold():
+            return other
+    by_letters = {letters(other): other for other in reversed(names)}
+    close = get_close_matches(letters(name), by_letters, n=1, cutoff=_SIMILAR)
+    return by_letters[close[0]] if close else None
+
+
+def near_table(name: TableName, existing: Collection[TableName]) -> TableName | None:
+    """Return the existing table that was probably meant, or None.
+
+    That is one whose schema and name differ in case at most, or one of the same name
+    in another schema, or one of a similar name in the same schema.
+    """
+    tables = sorted(existing, key=lambda table: (not is_twin(name, table), table))
+    for table in tables:
+        if is_twin(name, table) or name.name == table.name:
+            return table
+    siblings = {table.name: table for table in tables if table.schema == name.schema}
+    near = near_match(name.name, siblings)
+    return None if near is None else siblings[near]
+
+
+def is_twin(name: TableName, other: TableName) -> bool:
+    """Tell whether two names differ in nothing but case."""
+    return (name.schema.casefold(), name.name.casefold()) == (
+        other.schema.casefold(),
+        other.name.casefold(),
+    )

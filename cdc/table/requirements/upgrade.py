@@ -1,0 +1,58 @@
+"""Adds the columns ``txid`` and ``seq``, which record the order of events."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from cdc.errors import RequirementMissing
+from slots.errors import PermissionDenied, SlotError
+from slots.postgres import SCAN_LIMIT_S, statement_limit
+from walferry.errors import UsageError
+from walferry.upgrade import upgrade_statements
+
+if TYPE_CHECKING:
+    from cdc.table.catalog.source_config import SourceConfig
+    from slots.postgres import Connection
+
+
+async def pending_upgrade(connection: Connection, config: SourceConfig) -> list[str]:
+    """Return the statements that the outbox tables still need."""
+    try:
+        async with connection.within(None):
+            return list(
+                await upgrade_statements(connection, [*map(str, config.tables)])
+            )
+    except UsageError as exc:
+        raise RequirementMissing(
+            str(exc), hint="then run `cdc init --upgrade`"
+        ) from exc
+
+
+async def is_upgraded(connection: Connection, config: SourceConfig) -> bool:
+    """Tell whether the tables are known to need no upgrade."""
+    try:
+        return not await pending_upgrade(connection, config)
+    except (RequirementMissing, SlotError):
+        return False
+
+
+async def upgrade_tables(connection: Connection, config: SourceConfig) -> list[str]:
+    """Upgrade the outbox tables without a rewrite; resumes after an interruption."""
+    statements = await pending_upgrade(connection, config)
+    try:
+        # A concurrent index build waits for open transactions and blocks no writer.
+        # The statements that do block writers set a short lock timeout themselves.
+        async with statement_limit(connection, SCAN_LIMIT_S, lock_s=0):
+            for statement in statements:
+                await connection.run(statement.encode())
+    except SlotError as exc:
+        raise RequirementMissing(
+            f"the upgrade of the outbox tables is incomplete: {exc}",
+            hint="have their owner run the output of `cdc init --upgrade --print`"
+            if isinstance(exc, PermissionDenied)
+            else "run `cdc init --upgrade` again when no long transaction uses them",
+        ) from exc
+    tables = config.tables if statements else ()
+    return [
+        f"table {table} upgraded: txid and seq record its order" for table in tables
+    ]

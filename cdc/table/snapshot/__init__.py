@@ -1,0 +1,1 @@
+"""Reads outbox rows from one database snapshot. Start at ``reader``."""

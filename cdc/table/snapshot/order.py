@@ -1,0 +1,136 @@
+"""The best approximation of commit order that a table offers.
+
+With the columns ``txid`` and ``seq``, transactions are ordered by their last insert.
+That is commit order for a key whose writers take a common lock before that insert.
+Otherwise values that survive an UPDATE come first, since ``xmin`` does not.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from psycopg import sql
+
+from cdc.table.catalog.row_transactions import COMMIT_TIME, ROW_XID
+
+if TYPE_CHECKING:
+    from cdc.table.catalog.tables import Table
+    from slots.postgres import Connection
+
+_STATEMENT: Final = sql.SQL("cmin::text::int8")  # cid itself has no order
+_PLACE: Final = (sql.SQL("tableoid"), sql.SQL("ctid"))
+_TXID: Final = sql.SQL("NULLIF(txid, '0')")  # rows from before the column have 0
+_TRAITS: Final = """
+SELECT ARRAY(SELECT a.attname::text FROM pg_catalog.pg_attribute a
+              WHERE a.attrelid = %(oid)s::oid AND a.attnum > 0 AND NOT a.attisdropped
+                AND pg_catalog.has_column_privilege(a.attrelid, a.attnum, 'SELECT')),
+       ARRAY(SELECT a.attname::text FROM pg_catalog.pg_attribute a
+               LEFT JOIN pg_catalog.pg_attrdef d
+                 ON d.adrelid = a.attrelid AND d.adnum = a.attnum
+              WHERE a.attrelid = %(oid)s::oid AND NOT a.attisdropped
+                AND a.atttypid IN ('int4'::regtype, 'int8'::regtype)
+                AND (a.attidentity <> ''
+                     OR pg_catalog.pg_get_expr(d.adbin, d.adrelid) ~ '^nextval')
+              ORDER BY a.attnum),
+       EXISTS (SELECT FROM (SELECT relid FROM pg_catalog.pg_partition_tree(%(oid)s::oid)
+                             UNION SELECT %(oid)s::oid) AS t
+                WHERE pg_catalog.pg_stat_get_tuples_updated(t.relid) > 0)
+"""
+
+
+class Traits(NamedTuple):
+    """What a table offers for ordering its rows.
+
+    Attributes:
+        readable: the columns that our role may select.
+        is_sequenced: it has ``txid`` and ``seq``.
+        serial: another column that is filled from a sequence.
+        was_updated: the server's statistics have counted an UPDATE.
+
+    """
+
+    readable: frozenset[str]
+    is_sequenced: bool = False
+    serial: str | None = None
+    was_updated: bool = False
+
+    @property
+    def inserted_by(self) -> sql.Composable:
+        """The full id of the transaction that inserted a row, as far as it is known."""
+        if not self.is_sequenced:
+            return ROW_XID
+        return sql.SQL("LEAST({}::text::int8, {})").format(_TXID, ROW_XID)
+
+
+async def read_traits(connection: Connection, table: Table) -> Traits:
+    """Inspect a table."""
+    ((readable, serials, was_updated),) = await connection.rows(
+        _TRAITS, {"oid": table.oid}
+    )
+    types = {name: one.type for name, one in table.columns.items() if name in readable}
+    is_sequenced = (types.get("txid"), types.get("seq")) == ("xid8", "bigint")
+    others = (one for one in serials if one != "seq" or not is_sequenced)
+    serial = next((one for one in others if one in readable), None)
+    return Traits(frozenset(readable), is_sequenced, serial, was_updated)
+
+
+def publishing_order(
+    traits: Traits,
+    *,
+    id_column: str | None,
+    time_column: str | None,
+    tracks_commits: bool,
+) -> list[sql.Composable]:
+    """Return the sort keys for publishing, the most reliable first."""
+    keys: list[sql.Composable] = []
+    if traits.is_sequenced:
+        if tracks_commits:
+            committed = "pg_catalog.pg_xact_commit_timestamp({}::xid) NULLS FIRST"
+            keys.append(sql.SQL(committed).format(_TXID))
+        keys.append(sql.SQL("pg_catalog.max(seq) OVER (PARTITION BY txid), seq"))
+    if tracks_commits and not traits.was_updated:
+        keys.append(sql.SQL("{} NULLS FIRST").format(COMMIT_TIME))
+        keys.append(
+            sql.SQL("CASE WHEN {} IS NOT NULL THEN {} END").format(
+                COMMIT_TIME, _STATEMENT
+            )
+        )
+    if traits.serial is not None:
+        keys.append(sql.Identifier(traits.serial))
+    if id_column is not None:
+        keys.append(_time_in_id(id_column, is_whole=traits.was_updated))
+    if time_column is not None:
+        # Rows of the same microsecond are of one transaction, whose savepoints have ids
+        # of their own. A coarser time says no such thing.
+        keys.append(
+            sql.SQL(
+                "{0}, CASE WHEN pg_catalog.date_trunc('milliseconds', {0}) <> {0}"
+                " THEN {1} END"
+            ).format(sql.Identifier(time_column), _STATEMENT)
+        )
+    return [*keys, ROW_XID, _STATEMENT, *_PLACE]
+
+
+def bounding_order(*, tracks_commits: bool) -> list[sql.Composable]:
+    """Return the keys by which an event bounds a range, across tables.
+
+    The last two only distinguish rows within one table.
+    """
+    if not tracks_commits:
+        return [ROW_XID, _STATEMENT, *_PLACE]
+    # Too old to be remembered, or frozen: before all that is remembered.
+    committed = sql.SQL("COALESCE({}, '-infinity')").format(COMMIT_TIME)
+    return [committed, _STATEMENT, ROW_XID, *_PLACE]
+
+
+def _time_in_id(column: str, *, is_whole: bool) -> sql.Composable:
+    """Return the time in UUIDs of version 7, if all ids are such.
+
+    Only some generators count up within a millisecond, so the remaining digits are used
+    only where updates may have destroyed the order of statements.
+    """
+    return sql.SQL(
+        "CASE WHEN pg_catalog.bool_and("
+        "{0}::text LIKE '________-____-7___-____-____________')"
+        ' OVER () THEN pg_catalog.left({0}::text, {1}) END COLLATE "C"'
+    ).format(sql.Identifier(column), 36 if is_whole else 13)

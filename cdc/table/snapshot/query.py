@@ -1,0 +1,413 @@
+"""The SQL that selects an outbox's rows and puts them in order.
+
+A row that does not say whether it lies inside a bound counts as inside: that repeats an
+event, and never loses one.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime
+from typing import TYPE_CHECKING, Final, LiteralString
+from uuid import UUID
+
+from psycopg import sql
+
+from cdc.errors import ColumnMissing, RequirementMissing, SettingsError
+from cdc.table.catalog.row_transactions import (
+    COMMIT_TIME,
+    ROW_XID,
+    is_in_a_gap,
+    latest_time,
+)
+from cdc.table.catalog.tables import TIME_TYPES
+from cdc.table.catalog.time_zones import Zones, earliest_local, latest_local
+from cdc.table.snapshot.order import Traits, bounding_order, publishing_order
+from cdc.wal.changes import Relation
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterable, Iterator, Mapping
+
+    from cdc.outbox import EventMapping, TableName
+    from cdc.position import Gap
+    from cdc.table.catalog.source_config import SourceConfig
+    from cdc.table.catalog.tables import Table
+    from cdc.table.snapshot.bounds import Bounds, EventId, Since
+
+_MS: Final = 1000
+_INTEGERS: Final = ("smallint", "integer", "bigint")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OutboxTable:
+    """A table to be read.
+
+    Attributes:
+        name: as it is configured.
+        relation: its layout, as far as the mapping needs it.
+        is_partitioned: its rows are in its partitions. Those of tables that only
+            inherit from it are none of its own.
+        row_filter: of the publication, as SQL; None when every row is streamed.
+        id_column: what an event's id is in; None when none is mapped.
+        key_column: what its key is in; likewise.
+        time_column: tells when a row was made; None when it is not there, or no time.
+        zones: that its values may be in.
+        types: of all columns, by name.
+
+    """
+
+    name: TableName
+    relation: Relation
+    is_partitioned: bool
+    row_filter: str | None
+    id_column: str | None
+    key_column: str | None
+    time_column: str | None
+    zones: Zones
+    types: Mapping[str, str]
+    traits: Traits
+
+
+def outbox_table(
+    table: Table,
+    config: SourceConfig,
+    mapping: EventMapping,
+    traits: Traits | None = None,
+    zones: Zones | None = None,
+) -> OutboxTable:
+    """Return what has to be read of a table.
+
+    Raises:
+        RequirementMissing: it is missing, or is none.
+        ColumnMissing: a mapped column is.
+
+    """
+    name = table.table_name
+    if table.kind not in ("r", "p"):
+        what = "does not exist" if table.oid is None else "is not a table"
+        raise RequirementMissing(f"{name} {what}", hint="correct CDC_OUTBOX__TABLES")
+    # Only what comes in the stream is the event's.
+    streamed = [one.name for one in table.columns.values() if one.is_streamed(config)]
+
+    def mapped(group: tuple[str, ...]) -> str:
+        for column in group:
+            if column in streamed:
+                return column
+        raise ColumnMissing(
+            f"table {name} has no column {' or '.join(map(repr, group))} that is"
+            f" streamed (it has {', '.join(streamed)})"
+        )
+
+    traits = traits or Traits(frozenset(table.columns))
+    usable = traits.readable.union(map(mapped, mapping.required_columns()))
+    types = {name: column.type for name, column in table.columns.items()}
+    columns = mapping.layout({name: types[name] for name in streamed if name in usable})
+    time = table.columns.get(config.time_column)
+    return OutboxTable(
+        name=name,
+        relation=Relation(
+            oid=table.oid, schema=table.schema, name=table.name, columns=tuple(columns)
+        ),
+        is_partitioned=table.is_partitioned,
+        row_filter=table.row_filter if config.uses_publication else None,
+        id_column=mapped(mapping.columns.id) if mapping.columns.id else None,
+        key_column=mapped(mapping.columns.key) if mapping.columns.key else None,
+        time_column=time.name if time and time.type in TIME_TYPES else None,
+        zones=zones or Zones(),
+        types=types,
+        traits=traits,
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class EventPlace:
+    """Where the row of an event stands in the order.
+
+    Attributes:
+        table: where it was found.
+        rank: the values of the order's expressions, as text; the last two tell its
+            place in that table.
+
+    """
+
+    table: OutboxTable
+    rank: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Selection:
+    """Rows of one snapshot.
+
+    Attributes:
+        tables: that hold them.
+        bounds: of the rows.
+        time_column: the name that was asked for, whether a table has it or not.
+        tracks_commits: whether ``track_commit_timestamp`` is on.
+        since: where the event is that the rows begin with; None for another bound.
+        until: where the event is that they end with; likewise.
+
+    """
+
+    tables: list[OutboxTable]
+    bounds: Bounds
+    time_column: str
+    tracks_commits: bool
+    since: EventPlace | None
+    until: EventPlace | None
+
+
+def selected_rows(table: OutboxTable, selection: Selection) -> sql.Composed:
+    """Return what follows FROM in a query for the selected rows."""
+    return sql.SQL("{} WHERE {}").format(
+        _source(table), _all([*_published(table), *_bounds(table, selection)])
+    )
+
+
+def survey_query(table: OutboxTable, selection: Selection) -> sql.Composed:
+    """Return the query for what has to be known before rows are published.
+
+    That is their number, how many have no sequence number, and a Unix time before which
+    none of them was written: 0 if a row does not tell, NULL without rows.
+    """
+    written: sql.Composable = sql.SQL("NULL::timestamptz")
+    if table.time_column in table.traits.readable:
+        written = sql.SQL("{}::timestamptz - {}::interval").format(
+            sql.Identifier(table.time_column), "14 h" if table.zones.possible else "0"
+        )
+    return sql.SQL(
+        "SELECT pg_catalog.count(*), pg_catalog.count(*) FILTER (WHERE {}),"
+        " extract(epoch FROM pg_catalog.min("
+        "LEAST(GREATEST({}, 'epoch'), pg_catalog.now())))::int8 FROM {}"
+    ).format(
+        sql.SQL("txid = '0'" if table.traits.is_sequenced else "true"),
+        written,
+        selected_rows(table, selection),
+    )
+
+
+def rows_query(table: OutboxTable, selection: Selection) -> sql.Composed:
+    """Return the query for the selected rows, in order.
+
+    The columns are those of the table's relation, then the row's transaction. They are
+    not cast, so that each comes as its type prints it, which is what the stream sends.
+    """
+    columns = (sql.Identifier(column.name) for column in table.relation.columns)
+    traits = table.traits
+    order = publishing_order(
+        traits,
+        id_column=table.id_column,
+        time_column=table.time_column if table.time_column in traits.readable else None,
+        tracks_commits=selection.tracks_commits,
+    )
+    return sql.SQL("SELECT {}, {} FROM {} ORDER BY {}").format(
+        _list(columns),
+        traits.inserted_by,
+        selected_rows(table, selection),
+        _list(order),
+    )
+
+
+def left_out_query(table: OutboxTable, selection: Selection) -> sql.Composed:
+    """Return the query for what tells the rows outside the bounds.
+
+    That is one more than their highest transaction id, 0 without any, and their latest
+    time. Rows that the publication leaves out are not asked about.
+    """
+    outside = sql.SQL("({}) IS NOT TRUE").format(_all([*_bounds(table, selection)]))
+    return sql.SQL(
+        "SELECT COALESCE(pg_catalog.max({}) + 1, 0), {} FROM {} WHERE {}"
+    ).format(
+        ROW_XID,
+        latest_time(table.time_column),
+        _source(table),
+        _all([*_published(table), outside]),
+    )
+
+
+def ages_query(
+    table: OutboxTable, selection: Selection, *, horizon: int, limit_ms: int
+) -> sql.Composed:
+    """Return the query for how many rows below a horizon were written after a time.
+
+    The second number is of rows that do not tell. Only what names a moment counts: a
+    time without a zone may be any in that day.
+    """
+    times: list[sql.Composable] = [sql.SQL("NULL::timestamptz")]
+    if selection.tracks_commits:
+        times.append(COMMIT_TIME)
+    if table.time_column is not None:
+        times.append(
+            sql.SQL(
+                "CASE WHEN pg_catalog.pg_typeof({0}) = 'timestamptz'::regtype"
+                " THEN {0}::timestamptz END"
+            ).format(sql.Identifier(table.time_column))
+        )
+    return sql.SQL(
+        "SELECT pg_catalog.count(*) FILTER (WHERE written > pg_catalog.to_timestamp({})"
+        " AND pg_catalog.isfinite(written)), pg_catalog.count(*) FILTER"
+        " (WHERE pg_catalog.isfinite(written) IS NOT TRUE)"
+        " FROM (SELECT COALESCE({}) AS written FROM {} WHERE {}) AS older"
+    ).format(
+        limit_ms / _MS,
+        _list(times),
+        _source(table),
+        _all([*_published(table), sql.SQL("{} < {}").format(ROW_XID, horizon)]),
+    )
+
+
+def event_query(
+    table: OutboxTable, event: EventId, *, tracks_commits: bool
+) -> sql.Composed | None:
+    """Return the query for an event's rank, None for a table without ids."""
+    if table.id_column is None:
+        return None
+    order = bounding_order(tracks_commits=tracks_commits)
+    return sql.SQL("SELECT {} FROM {} WHERE {} = {} ORDER BY {} LIMIT 1").format(
+        _list(sql.SQL("({})::text").format(one) for one in order),
+        _source(table),
+        sql.Identifier(table.id_column),
+        event.text,
+        _list(order),
+    )
+
+
+def _source(table: OutboxTable) -> sql.Composed:
+    name = sql.Identifier(table.name.schema, table.name.name)
+    # A child of a plain table is another relation in the stream.
+    return sql.SQL("{}" if table.is_partitioned else "ONLY {}").format(name)
+
+
+def _list(parts: Iterable[sql.Composable]) -> sql.Composed:
+    return sql.SQL(", ").join(parts)
+
+
+def _all(conditions: Iterable[sql.Composable]) -> sql.Composed:
+    return sql.SQL(" AND ").join([sql.SQL("true"), *conditions])
+
+
+def _published(table: OutboxTable) -> Iterator[sql.Composable]:
+    if table.row_filter is not None:
+        # Printed by the server, for a session with our search_path.
+        yield sql.SQL(f"({table.row_filter})")
+
+
+def _bounds(table: OutboxTable, selection: Selection) -> Iterator[sql.Composable]:
+    bounds = selection.bounds
+    if bounds.horizon is not None:
+        yield sql.SQL("{} >= {}").format(ROW_XID, bounds.horizon)
+    if bounds.gaps is not None:
+        yield sql.SQL("({} OR {})").format(
+            in_a_gap(table, bounds.gaps), _of_ids(table, bounds.skipped)
+        )
+    if bounds.ids is not None:
+        yield _of_ids(table, bounds.ids)
+    if bounds.polled is not None:
+        visible = "pg_catalog.pg_visible_in_snapshot(txid, {}::pg_snapshot)"
+        yield sql.SQL(visible).format(bounds.polled)
+    if bounds.key is not None:
+        yield _of_key(table, bounds.key)
+    if bounds.since is not None:
+        yield _side(table, selection, bounds.since, selection.since, ">=")
+    if bounds.until is not None:
+        yield _side(table, selection, bounds.until, selection.until, "<=")
+
+
+def in_a_gap(table: OutboxTable, gaps: Mapping[int, tuple[Gap, ...]]) -> sql.Composed:
+    """Return the condition for rows in gaps, which are given by partition oid."""
+    partitions = defaultdict[tuple["Gap", ...], list[int]](list)
+    for partition, its_gaps in gaps.items():
+        partitions[its_gaps].append(partition)
+    conditions = [
+        sql.SQL("(tableoid = ANY ({}::oid[]) AND {})").format(
+            oids, is_in_a_gap(its_gaps, table.time_column)
+        )
+        for its_gaps, oids in partitions.items()
+    ]
+    return sql.SQL("({})").format(sql.SQL(" OR ").join([*conditions, sql.SQL("false")]))
+
+
+def _of_ids(table: OutboxTable, ids: Collection[str]) -> sql.Composable:
+    """Compare in the column's own type where possible, so that its index is used."""
+    if not ids or table.id_column is None:
+        return sql.SQL("false")
+    kind, values = table.types[table.id_column], [one for one in ids if "\0" not in one]
+    condition = sql.SQL("pg_catalog.concat({0}) = ANY ({1}::text[])")
+    if kind == "uuid":
+        condition, values = sql.SQL("{0} = ANY ({1}::uuid[])"), [*_uuids(values)]
+    elif kind in _INTEGERS:
+        numbers = [one for one in values if re.fullmatch("-?[0-9]{1,19}", one)]
+        values = [one for one in numbers if abs(int(one)) < 1 << 63]
+        condition = sql.SQL("{0} = ANY ({1}::int8[])")
+    elif kind in ("text", "character varying"):
+        condition = sql.SQL("{0} = ANY ({1}::text[])")
+    column = sql.Identifier(table.id_column)
+    return sql.SQL("({} OR {} AND {} IS NULL)").format(
+        condition.format(column, values), "" in ids, column
+    )
+
+
+def _uuids(texts: Iterable[str]) -> Iterator[str]:
+    for text in texts:
+        with suppress(ValueError):
+            yield str(UUID(text))
+
+
+def _of_key(table: OutboxTable, key: str) -> sql.Composed:
+    if table.key_column is None:
+        raise SettingsError(
+            f"{table.name} has no key column to compare with {key!r}",
+            hint="map one with CDC_OUTBOX__COLUMNS__KEY, or omit --key",
+        )
+    if "\0" in key:
+        raise SettingsError("a key cannot have a NUL character")
+    return sql.SQL("{} = {}").format(sql.Identifier(table.key_column), key)
+
+
+def _side(
+    table: OutboxTable,
+    selection: Selection,
+    end: Since,
+    event: EventPlace | None,
+    operator: LiteralString,
+) -> sql.Composed:
+    if isinstance(end.value, datetime):
+        return _side_of_time(table, selection, end.value, operator)
+    if event is None:
+        raise AssertionError(f"{end} was not looked up")
+    order, rank = bounding_order(tracks_commits=selection.tracks_commits), event.rank
+    if event.table is not table:
+        order, rank = order[:-2], rank[:-2]
+    return sql.SQL("({}) {} ({})").format(
+        _list(order), sql.SQL(operator), _list(map(sql.Literal, rank))
+    )
+
+
+def _side_of_time(
+    table: OutboxTable, selection: Selection, at: datetime, operator: LiteralString
+) -> sql.Composed:
+    moment, compare = (
+        sql.SQL("{}::timestamptz").format(at.isoformat()),
+        sql.SQL(operator),
+    )
+    tests = []
+    if selection.tracks_commits:
+        tests.append(sql.SQL("{} {} {}").format(COMMIT_TIME, compare, moment))
+    if table.time_column is not None:
+        zones = (
+            table.zones.possible if selection.bounds.any_zone else table.zones.likely
+        )
+        local = (earliest_local if operator == ">=" else latest_local)(moment, zones)
+        column, kind = table.time_column, sql.SQL(table.types[table.time_column])
+        test = sql.SQL("{} {} {}::{}")
+        tests.append(test.format(sql.Identifier(column), compare, local, kind))
+    if not tests:
+        raise RequirementMissing(
+            f"{table.name} does not record when a row was written: it has no column"
+            f" {selection.time_column} with a time, and track_commit_timestamp is off",
+            hint="use an event id or an LSN as the bound; for the future: ALTER SYSTEM"
+            " SET track_commit_timestamp = on, and a restart of Postgres",
+        )
+    return sql.SQL("COALESCE({}, true)").format(_list(tests))

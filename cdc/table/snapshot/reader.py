@@ -1,0 +1,341 @@
+"""One snapshot of the database, and the outbox rows in it as events."""
+
+from __future__ import annotations
+
+import time
+from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from psycopg import errors as pg_errors
+from psycopg import pq, sql
+
+from cdc.errors import MappingError, SettingsError
+from cdc.outbox import Event
+from cdc.parking.log import refuse_row
+from cdc.position import Latest, LeftOut
+from cdc.table.catalog.tables import grant, read_tables, require_rights
+from cdc.table.catalog.time_zones import read_zones
+from cdc.table.snapshot.bounds import Bounds, EventId
+from cdc.table.snapshot.order import read_traits
+from cdc.table.snapshot.query import (
+    EventPlace,
+    Selection,
+    ages_query,
+    event_query,
+    left_out_query,
+    outbox_table,
+    rows_query,
+    survey_query,
+)
+from cdc.table.snapshot.row_cursor import PIECE_BYTES, pieces
+from slots.errors import PermissionDenied, ServerRefused, SlotError
+from slots.postgres import SCAN_LIMIT_S, statement_limit
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+
+    from psycopg.rows import TupleRow
+
+    from cdc.outbox import EventMapping, RowMapper
+    from cdc.table.catalog.source_config import SourceConfig
+    from cdc.table.snapshot.bounds import Since
+    from cdc.table.snapshot.query import OutboxTable
+    from cdc.table.snapshot.row_cursor import Values
+    from slots.postgres import Connection
+
+_NS_PER_MS: Final = 1_000_000
+_ANSWER_LIMIT_S: Final = 40.0
+"""For what reads no table; the rest may take an hour."""
+
+_NO_SNAPSHOT: Final = (
+    pg_errors.InvalidParameterValue.sqlstate,
+    pg_errors.UndefinedObject.sqlstate,
+)
+_SNAPSHOT: Final = """
+SELECT pg_catalog.pg_snapshot_xmin(s)::text, pg_catalog.pg_snapshot_xmax(s)::text,
+       pg_catalog.current_setting('track_commit_timestamp') = 'on', current_user::text,
+       (extract(epoch FROM pg_catalog.statement_timestamp()) * 1000)::int8
+  FROM pg_catalog.pg_current_snapshot() AS s
+"""
+
+
+class Piece(list[Event]):
+    """Consecutive events of one table, with the transactions that inserted them."""
+
+    table: str
+    xids: list[int]
+
+
+class Survey(NamedTuple):
+    """What is known of some rows before they are read.
+
+    Attributes:
+        oldest_ms: none was inserted earlier; Unix time, 0 if unknown.
+        disorder: why their order is only approximate; empty if it is not.
+        ambiguities: time columns that bound them, and whose zone is unknown.
+
+    """
+
+    rows: int
+    oldest_ms: int
+    disorder: str
+    ambiguities: list[str]
+
+
+class Snapshot:
+    """The outbox at one moment, for as long as the transaction is open.
+
+    Its connection can be used by nobody else meanwhile. Each method raises
+
+    - RequirementMissing, ColumnMissing: a table or a mapped column is missing, or a
+      table does not tell the time that bounds its rows;
+    - SettingsError: a bound names an event that is not there, or is not one;
+    - SlotError: we may not read a table; the hint is the statement that lets us.
+
+    Attributes:
+        xmin: every transaction below it had ended; full ids, as ``xid8`` has them.
+        xmax: none from it on had.
+        at_ms: when that was by the server's clock, milliseconds since 1970.
+
+    """
+
+    def __init__(self, connection: Connection, row: TupleRow) -> None:
+        self._connection = connection
+        self._tracks_commits: bool = row[2]
+        self._role: str = row[3]
+        self.xmin = int(row[0])
+        self.xmax = int(row[1])
+        self.at_ms: int = row[4]
+
+    async def count(
+        self, config: SourceConfig, mapping: EventMapping, bounds: Bounds
+    ) -> int:
+        """Return how many rows are inside the bounds, in all tables together."""
+        return (await self.survey(config, mapping, bounds)).rows
+
+    async def survey(
+        self, config: SourceConfig, mapping: EventMapping, bounds: Bounds
+    ) -> Survey:
+        """Count the rows inside the bounds, and find out what is uncertain."""
+        selection = await self.select(config, mapping, bounds)
+        counts, oldest_ms, disorder = [], self.at_ms, []
+        for table in selection.tables:
+            query = survey_query(table, selection)
+            rows, unsequenced, oldest_s = await self._row(table, query, bounds.key)
+            if rows:
+                counts.append(rows)
+                oldest_ms = min(oldest_ms, oldest_s * 1000)
+            if unsequenced > 1:
+                disorder.append(
+                    f"{unsequenced} rows of {table.name} have no txid and seq"
+                )
+        if len(counts) > 1:
+            disorder.append("the tables are published one after the other")
+        zones = [one.zones.ambiguity for one in selection.tables if bounds.has_times]
+        return Survey(
+            sum(counts), oldest_ms, "; ".join(disorder), [*filter(None, zones)]
+        )
+
+    async def left_out(
+        self, config: SourceConfig, mapping: EventMapping, bounds: Bounds
+    ) -> dict[int, LeftOut]:
+        """Return what tells the rows outside the bounds, for each table by its oid."""
+        left_out = {}
+        selection = await self.select(config, mapping, bounds)
+        for table in selection.tables:
+            query = left_out_query(table, selection)
+            end, latest = await self._row(table, query, bounds.key)
+            column = table.time_column
+            left_out[table.relation.oid or 0] = LeftOut(
+                end, None if column is None else Latest(column, latest)
+            )
+        return left_out
+
+    async def ages(
+        self,
+        config: SourceConfig,
+        mapping: EventMapping,
+        *,
+        horizon: int,
+        limit_ms: int,
+    ) -> tuple[int, int]:
+        """Count rows below a horizon: those written after a time, and those undated."""
+        younger = undated = 0
+        selection = await self.select(config, mapping, Bounds())
+        for table in selection.tables:
+            query = ages_query(table, selection, horizon=horizon, limit_ms=limit_ms)
+            counts = await self._row(table, query)
+            younger, undated = younger + counts[0], undated + counts[1]
+        return younger, undated
+
+    async def events(
+        self,
+        config: SourceConfig,
+        mapping: EventMapping,
+        bounds: Bounds,
+        *,
+        run_id: str,
+        piece_bytes: int = PIECE_BYTES,
+    ) -> AsyncGenerator[Piece, None]:
+        """Yield the rows inside the bounds as events, in order, in bounded memory.
+
+        One table after another, as they are configured. Left before its end, the
+        connection is of no more use. A list ends when its rows weigh ``piece_bytes``.
+        The events carry the run's id as ``cdc.replay``. A row that cannot be mapped
+        becomes a :class:`cdc.parking.log.RefusedEvent`.
+        """
+        selection = await self.select(config, mapping, bounds)
+        for table in selection.tables:
+            mapper = mapping.bind(table.relation, table.name)
+            query = rows_query(table, selection).as_bytes(self._connection)
+            reader = pieces(self._connection, query, piece_bytes=piece_bytes)
+            with self._explained(table, bounds.key):
+                async with aclosing(reader) as read:
+                    async for rows in read:
+                        yield _piece_of(rows, mapper, run_id)
+
+    async def select(
+        self, config: SourceConfig, mapping: EventMapping, bounds: Bounds
+    ) -> Selection:
+        """Inspect the tables, and resolve the bounds."""
+        async with self._connection.within(_ANSWER_LIMIT_S):
+            found = await read_tables(
+                self._connection, config.tables, config.publication, row_filters=True
+            )
+            tables = [
+                outbox_table(
+                    table,
+                    config,
+                    mapping,
+                    await read_traits(self._connection, table),
+                    await read_zones(
+                        self._connection, table, config.time_column, config.time_zone
+                    ),
+                )
+                for table in found
+            ]
+            for table in tables:
+                columns = [column.name for column in table.relation.columns]
+                oids = [table.relation.oid or 0]
+                await require_rights(self._connection, oids, columns=columns)
+        return Selection(
+            tables=tables,
+            bounds=bounds,
+            time_column=config.time_column,
+            tracks_commits=self._tracks_commits,
+            since=await self._place(tables, bounds.since),
+            until=await self._place(tables, bounds.until),
+        )
+
+    async def _place(
+        self, tables: list[OutboxTable], end: Since | None
+    ) -> EventPlace | None:
+        """Find an event that bounds the rows; None where it is a time that does."""
+        if end is None or not isinstance(end.value, EventId):
+            return None
+        for table in tables:
+            rank = await self._rank(table, end.value)
+            if rank is not None:
+                return EventPlace(table, rank)
+        names = ", ".join(str(table.name) for table in tables)
+        raise SettingsError(
+            f"{end} is not in {names}",
+            hint="give the id of an existing row, or a time (2026-01-31T12:00:00Z)",
+        )
+
+    async def _rank(self, table: OutboxTable, event: EventId) -> TupleRow | None:
+        query = event_query(table, event, tracks_commits=self._tracks_commits)
+        if query is None:
+            return None
+        # What is no id of this table's type fails, and would end the snapshot.
+        await self._connection.run("SAVEPOINT event", limit_s=_ANSWER_LIMIT_S)
+        try:
+            return await self._connection.row(query)
+        except ServerRefused as exc:
+            if not _is_of_data(exc):
+                raise
+            undo = "ROLLBACK TO SAVEPOINT event"
+            await self._connection.run(undo, limit_s=_ANSWER_LIMIT_S)
+            return None
+
+    async def _row(
+        self, table: OutboxTable, query: sql.Composed, key: str | None = None
+    ) -> TupleRow:
+        with self._explained(table, key):
+            (row,) = await self._connection.rows(query)
+        return row
+
+    @contextmanager
+    def _explained(self, table: OutboxTable, key: str | None) -> Iterator[None]:
+        """Add to the server's errors what is to be done."""
+        try:
+            yield
+        except PermissionDenied as exc:
+            exc.hint = exc.hint or grant(table.name, self._role)
+            raise
+        except ServerRefused as exc:
+            if key is None or not _is_of_data(exc):
+                raise
+            raise SettingsError(
+                f"key {key!r} is not a valid key of {table.name}: {exc}",
+                hint="write it as Postgres prints it",
+            ) from exc
+
+
+@asynccontextmanager
+async def open_snapshot(
+    connection: Connection, name: str | None
+) -> AsyncIterator[Snapshot]:
+    """Open a snapshot for reading, in a transaction that ends with the context.
+
+    A connection whose rows were not read to their end is closed instead. The name is
+    that of an exported snapshot, None is for one of now. Raises ServerRefused when
+    there is no such snapshot any more.
+    """
+    async with statement_limit(connection, SCAN_LIMIT_S):
+        try:
+            yield await _begin(connection, name)
+        finally:
+            if connection.pgconn.transaction_status == pq.TransactionStatus.ACTIVE:
+                await connection.close()
+            elif not connection.closed:
+                # Nothing was written: that it cannot be ended is no failure of ours.
+                with suppress(SlotError):
+                    await connection.run("ROLLBACK", limit_s=_ANSWER_LIMIT_S)
+
+
+async def _begin(connection: Connection, name: str | None) -> Snapshot:
+    async with connection.within(_ANSWER_LIMIT_S):
+        await connection.run("BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY")
+        if name is not None:
+            try:
+                await connection.run(
+                    sql.SQL("SET TRANSACTION SNAPSHOT {}").format(name)
+                )
+            except SlotError as exc:
+                if exc.sqlstate not in _NO_SNAPSHOT:
+                    raise
+                raise ServerRefused(
+                    f"snapshot {name} is gone: the connection that exported it has"
+                    " ended, or was used again",
+                    sqlstate=exc.sqlstate,
+                ) from exc
+        (row,) = await connection.rows(_SNAPSHOT)
+    return Snapshot(connection, row)
+
+
+def _piece_of(rows: list[Values], mapper: RowMapper, run_id: str) -> Piece:
+    piece, now_ms = Piece(), time.time_ns() // _NS_PER_MS
+    piece.table, piece.xids = str(mapper.table), [int(row[-1] or 0) for row in rows]
+    for row in rows:
+        try:
+            piece.append(mapper.replayed(row[:-1], run_id=run_id, now_ms=now_ms))
+        except MappingError as exc:
+            ours = [("cdc.replay", run_id.encode())]
+            piece.append(refuse_row(mapper, row[:-1], ours, now_ms, str(exc)))
+    return piece
+
+
+def _is_of_data(exc: ServerRefused) -> bool:
+    """Tell whether a literal was wrong for its column (class 22, data exception)."""
+    return (exc.sqlstate or "").startswith("22")

@@ -1,0 +1,127 @@
+"""The newest rows of an outbox table, mapped as the relay would map them."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
+
+from cdc.errors import MappingError
+from cdc.table.catalog.row_transactions import ROW_XID
+from slots.errors import QueryInterrupted
+from slots.postgres import statement_limit
+
+if TYPE_CHECKING:
+    from cdc.outbox import Event, EventMapping, RowMapper
+    from cdc.table.snapshot.query import OutboxTable
+    from cdc.table.snapshot.row_cursor import Values
+    from slots.postgres import Connection
+
+KEPT_BYTES: Final = 1000
+"""Of each value of a sampled row."""
+
+_MAX_BYTES: Final = 16 << 20
+_DECLARE: Final = "DECLARE walferry_sample NO SCROLL CURSOR FOR {} LIMIT {}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SampledRow:
+    """A row, and its event or the reason why it has none.
+
+    Attributes:
+        xid: the full id of the transaction that wrote it.
+        values: by column, truncated.
+        event: with a truncated value and without the relay's ``cdc.*`` headers.
+        value_bytes: the true size of that value.
+
+    """
+
+    xid: int
+    values: dict[str, bytes | None]
+    event: Event | None = None
+    value_bytes: int = 0
+    problem: str = ""
+
+
+async def read_sample(
+    connection: Connection,
+    table: OutboxTable,
+    mapping: EventMapping,
+    *,
+    rows: int,
+    limit_s: float,
+) -> list[SampledRow]:
+    """Return rows, newest first; any rows if sorting takes longer than ``limit_s``."""
+    mapper = mapping.bind(table.relation, table.name)
+    names = [column.name for column in table.relation.columns]
+    select = sql.SQL("SELECT {}, {} FROM {} {} WHERE {}").format(
+        ROW_XID,
+        sql.SQL(", ").join(map(sql.Identifier, names)),
+        sql.SQL("" if table.is_partitioned else "ONLY"),
+        sql.Identifier(table.name.schema, table.name.name),
+        sql.SQL(table.row_filter or "true"),
+    )
+    # An UPDATE, such as that of a poller, gives an old row a new transaction id.
+    by_time = (
+        [sql.Identifier(table.time_column) + sql.SQL(" DESC NULLS LAST")]
+        if table.time_column
+        else []
+    )
+    order = sql.SQL(" ORDER BY ") + sql.SQL(", ").join(
+        [*by_time, sql.SQL("1 DESC, ctid DESC")]
+    )
+
+    async def read(query: sql.Composed) -> list[SampledRow]:
+        sample: list[SampledRow] = []
+        size_bytes = 0
+        async with (
+            statement_limit(connection, limit_s),
+            connection.within(None),
+            connection.transaction(),
+        ):
+            await connection.run(sql.SQL(_DECLARE).format(query, rows))
+            while size_bytes < _MAX_BYTES and (batch := await _fetch(connection)):
+                sample += [_mapped(mapper, names, row) for row in batch]
+                size_bytes += sum(len(value or b"") for row in batch for value in row)
+        return sample
+
+    try:
+        return await read(select + order)
+    except QueryInterrupted:
+        return await read(select)
+
+
+async def _fetch(connection: Connection) -> list[Values]:
+    """Return a few rows, since each may be large, as the server prints them."""
+    result = (
+        await connection.execute("FETCH 5 FROM walferry_sample", prepare=False)
+    ).pgresult
+    if result is None:
+        return []
+    return [
+        tuple(result.get_value(row, column) for column in range(result.nfields))
+        for row in range(result.ntuples)
+    ]
+
+
+def _mapped(mapper: RowMapper, names: list[str], row: Values) -> SampledRow:
+    xid, values = int(row[0] or 0), row[1:]
+    kept = {
+        name: value and value[:KEPT_BYTES]
+        for name, value in zip(names, values, strict=True)
+    }
+    try:
+        event = mapper.restored(values, (), now_ms=int(time.time() * 1000))
+    except MappingError as exc:
+        event_id, _ = mapper.id_and_key(values)
+        return SampledRow(
+            xid=xid, values=kept, problem=f"event {event_id or 'NULL'}: {exc}"
+        )
+    return SampledRow(
+        xid=xid,
+        values=kept,
+        event=event._replace(value=event.value and event.value[:KEPT_BYTES]),
+        value_bytes=len(event.value or b""),
+    )

@@ -1,0 +1,171 @@
+"""Makes the parts of a relay from the settings."""
+
+from __future__ import annotations
+
+import importlib
+from typing import TYPE_CHECKING
+
+from cdc import outbox
+from cdc.errors import SettingsError
+from cdc.outbox import Columns, EventMapping, Template, parse_tables
+from cdc.outbox.mapping import Encoding
+from cdc.relay.leadership import PollingConfig, RelayConfig
+from cdc.retention import Retention
+from cdc.settings import column_names
+from cdc.sinks import BUILT_IN
+from cdc.sinks.custom import OwnSink
+from cdc.sinks.interface import OutboxNaming
+from cdc.table.catalog.source_config import NO_PLUGIN, SourceConfig
+from slots.errors import BadConnectionSettings
+from slots.postgres import Target
+from slots.postgres.target import defaults, is_whole_dsn, parse
+from slots.state.limits import parse_age_threshold
+
+if TYPE_CHECKING:
+    from types import ModuleType
+
+    from cdc.settings import Settings
+    from cdc.sinks import Naming, Sink
+
+
+def relay_name(settings: Settings) -> str:
+    """Return the relay's name: ``CDC_NAME`` with database and slot filled in."""
+    return settings.name.replace("{database}", _database(settings)).replace(
+        "{slot}", settings.slot.name
+    )
+
+
+def target_of(settings: Settings) -> Target:
+    """Return the source server and how to get in."""
+    return Target(
+        dsn=settings.postgres.dsn,
+        password_file=settings.postgres.password_file,
+        password_command=settings.postgres.password_command,
+        # Postgres cuts it at 63 bytes.
+        application_name=f"walferry {relay_name(settings)}",
+        may_be_pooled=_plugin(settings) == NO_PLUGIN,
+    )
+
+
+def mapping_of(settings: Settings) -> EventMapping:
+    """Return how rows become events."""
+    columns = settings.outbox.columns
+    return EventMapping(
+        columns=Columns(
+            **{
+                name: column_names(getattr(columns, name))
+                for name in type(columns).model_fields
+            }
+        ),
+        topic=_naming(settings).topic,
+        record_headers=tuple(
+            (name, Template.parse(text))
+            for name, text in settings.record.headers.items()
+        ),
+        no_finished=_naming(settings).no_finished,
+        encoding=Encoding(**settings.record.model_dump(exclude={"headers"})),
+    )
+
+
+def relay_of(settings: Settings) -> RelayConfig:
+    """Return who the relay is, and where its rows come from."""
+    mapping = mapping_of(settings)
+    return RelayConfig(
+        name=relay_name(settings),
+        target=target_of(settings),
+        source=SourceConfig(
+            slot=settings.slot.name,
+            plugin=_plugin(settings),
+            publication=settings.slot.publication,
+            tables=parse_tables(settings.outbox.tables),
+            required_columns=mapping.required_columns(),
+            time_column=settings.retention.age_column,
+            time_zone=settings.retention.time_zone,
+        ),
+        mapping=mapping,
+        first_snapshot=settings.snapshot == "outbox",
+        status_interval_s=settings.status_interval_s,
+        window_bytes=settings.window.bytes,
+        grace_s=settings.grace_s,
+        on_refused=settings.on_refused,
+        parks_key=settings.park_key,
+        polling=PollingConfig(
+            interval_s=settings.polling.interval_s,
+            lease_s=settings.polling.lease_s,
+            backlog_age=parse_age_threshold(settings.polling.backlog_age),
+        ),
+    )
+
+
+def retention_of(settings: Settings, keep_s: float) -> Retention:
+    """Return which rows are kept: those of so many seconds, and what else is set."""
+    return Retention(
+        keep_s=keep_s,
+        age_column=settings.retention.age_column,
+        time_zone=settings.retention.time_zone,
+        id_columns=column_names(settings.outbox.columns.id),
+        batch_rows=settings.retention.batch_rows,
+        publication=settings.slot.publication
+        if _plugin(settings) == "pgoutput"
+        else "",
+    )
+
+
+def constant_topics(settings: Settings) -> list[str]:
+    """Return the topics that are known before any row is read."""
+    return outbox.constant_topics(
+        _naming(settings).topic, parse_tables(settings.outbox.tables)
+    )
+
+
+def sink_of(settings: Settings) -> Sink:
+    """Return where events and positions go; raise SettingsError if that fails."""
+    schemas = [table.schema for table in parse_tables(settings.outbox.tables)]
+    if settings.sink not in BUILT_IN:
+        return OwnSink(settings.sink, target_of(settings), schemas)
+    sink: Sink = _sink_module(settings).from_settings(
+        getattr(settings, settings.sink),
+        relay=relay_name(settings),
+        constant_topics=constant_topics(settings),
+        source=target_of(settings),
+        schemas=schemas,
+    )
+    return sink
+
+
+def _sink_module(settings: Settings) -> ModuleType:
+    try:
+        return importlib.import_module(BUILT_IN.get(settings.sink, OwnSink.__module__))
+    except ModuleNotFoundError as exc:
+        raise SettingsError(
+            f"CDC_SINK={settings.sink} needs the package {exc.name}",
+            hint=f"pip install 'walferry[{settings.sink}]'",
+        ) from exc
+
+
+def _naming(settings: Settings) -> Naming:
+    group = getattr(settings, settings.sink, settings.sink)
+    names = OutboxNaming(settings.outbox.topic, bool(settings.outbox.columns.headers))
+    naming: Naming = _sink_module(settings).naming(group, names)
+    return naming
+
+
+def _plugin(settings: Settings) -> str:
+    return settings.slot.plugin if settings.source == "slot" else NO_PLUGIN
+
+
+def _database(settings: Settings) -> str:
+    """Return the database's name as libpq will find it, before connecting.
+
+    Several hosts have one database name, so that it is known whichever answers.
+    """
+    try:
+        parts = parse(settings.postgres.dsn)
+    except BadConnectionSettings:
+        return "unknown"
+    # Stored positions go by this name, so it must never change. Libpq's own answer may
+    # be another where two services are named, the server's behind a pooler.
+    known = defaults(parts) | {name: value for name, value in parts.items() if value}
+    # Libpq's own order: the database's name, else the role's.
+    name = str(known.get("dbname") or known.get("user") or "postgres")
+    return "unknown" if is_whole_dsn(name) else name

@@ -1,8 +1,0 @@
-import pytest
-
-from tests.integration.polling.relays import initialized
-
-
-@pytest.fixture
-async def relay(source_of, tmp_path):
-    return await initialized(await source_of("18"), tmp_path)

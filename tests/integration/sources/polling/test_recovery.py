@@ -1,0 +1,192 @@
+"""After a crash, a failover or a restore, polling continues or names the remedy."""
+
+import asyncio
+import subprocess
+from contextlib import closing
+
+import pytest
+from pydantic import SecretStr
+
+from cdc.sinks import StoredPosition
+from cdc.sinks.stores.position_table import TablePositions
+from slots.errors import ServerUnavailable
+from slots.postgres import Target
+from tests.integration.sources.polling.relays import initialized, insert
+from tests.servers.pgbouncer import pgbouncer
+from tests.servers.postgres_copies import promote, standby_of
+
+pytestmark = pytest.mark.postgres
+
+
+async def test_crash_with_asynchronous_commits_keeps_what_was_published(
+    private_postgres, source_of, tmp_path
+):
+    server = private_postgres(
+        "15", settings={"synchronous_commit": "off", "wal_writer_delay": "10s"}
+    )
+    source = await source_of("15", server=server)
+    relay = await initialized(source, tmp_path)
+    async with relay.process():
+        await relay.has(await source.insert_event())
+        await source.insert_event()
+        await source.disconnect()
+        await asyncio.to_thread(server.restart, "immediate")
+        await relay.has(await source.insert_event())
+
+    kept = await source.value("SELECT array_agg(id::text ORDER BY seq) FROM outbox")
+    assert list(dict.fromkeys(relay.ids())) == kept
+
+
+@pytest.mark.parametrize("loss", ["none", "stored", "unstored"])
+async def test_failover_stops_only_if_published_events_were_lost(
+    private_postgres, source_of, tmp_path, loss
+):
+    primary = private_postgres("15")
+    relay = await initialized(await source_of("15", server=primary), tmp_path)
+    ids = await relay.run_once(2)
+    with closing(standby_of(primary)) as standby:
+        if not standby.is_running:
+            standby.start()
+        promote(standby)
+        position = relay.sidecar.read_bytes()
+        if loss != "none":
+            ids += await relay.run_once(2)
+        if loss == "unstored":
+            relay.sidecar.write_bytes(position)
+        moved = relay.on(standby)
+        ids.append(await moved.source.insert_event())
+        if loss != "none":
+            reason, remedy = await moved.stops()
+            assert "promoted" in reason
+            await moved.follow(remedy)
+        ids += await moved.run_once(1)
+        await moved.source.disconnect()
+
+    assert relay.ids() == ids
+    assert relay.positions_increase()
+
+
+async def test_pooler_does_not_hide_a_new_server_from_the_position_table(
+    private_postgres, source_of
+):
+    server = private_postgres("18")
+    source = await source_of("18", server=server)
+    async with (
+        pgbouncer(source.dsn) as dsn,
+        TablePositions(Target(dsn=SecretStr(dsn), may_be_pooled=True)) as store,
+    ):
+        await store.make()
+        await store.write(StoredPosition("shop", 1, b"1"))
+        await asyncio.to_thread(server.restart, "immediate")
+
+        with pytest.raises(ServerUnavailable, match="restarted or replaced"):
+            await store.write(StoredPosition("shop", 1, b"2"))
+        assert (await store.read("shop")).document == b"1"
+
+
+async def test_restored_dump_publishes_exactly_the_unpublished_rows(
+    private_postgres, source_of, tmp_path
+):
+    old, new = private_postgres("15"), private_postgres("15")
+    source, target = (
+        await source_of("15", server=old),
+        await source_of("15", server=new),
+    )
+    relay = await initialized(source, tmp_path)
+    # The new cluster will hand out the transaction ids of these rows again.
+    ids = await relay.run_once(40) + await insert(await source.open(), 2)
+    dump = tmp_path / "dump.sql"
+    for command in (
+        [old._path("pg_dump"), "-f", dump, source.dsn],
+        [new._path("psql"), "-qf", dump, target.dsn],
+    ):
+        await asyncio.to_thread(subprocess.run, command, check=True, timeout=60)
+    moved = type(relay)(source=target, path=relay.path)
+    ids.append(await target.insert_event())
+
+    reason, remedy = await moved.stops()
+    await moved.follow(remedy)
+    ids += await moved.run_once(80)
+
+    assert "restored from a dump" in reason
+    assert relay.ids() == ids
+    assert relay.positions_increase()
+
+
+async def test_row_deleted_from_an_unfinished_poll_is_a_named_stop(relay):
+    source = relay.source
+    bad = await source.insert_event(headers=["not an object"])
+    ids = await insert(await source.open(), 2)
+    await relay.stops(5, CDC_OUTBOX__COLUMNS__HEADERS="headers")
+    await source.execute("DELETE FROM outbox WHERE id = %s", bad)
+
+    reason, remedy = await relay.stops()
+    assert "counted 3 events" in reason
+    assert relay.ids() == []
+    await relay.follow(remedy)
+    ids += await relay.run_once(1)
+
+    assert relay.ids() == ids
+    assert "nothing to adopt" in (await relay.cdc("adopt"))[2]
+
+
+async def test_emptied_poll_table_is_noticed_and_its_rows_can_be_replayed(relay):
+    ids = [*await relay.run_once(1), await relay.source.insert_event()]
+    await relay.source.execute("TRUNCATE walferry_poll")
+    await relay.succeeds("init")
+
+    _, remedy = await relay.stops()
+    replay = await relay.follow(remedy)
+    ids.append(await relay.source.insert_event())
+    await relay.follow(replay)
+    ids += await relay.run_once(1)
+
+    assert relay.ids() == ids
+
+
+@pytest.mark.kafka
+async def test_deleting_a_stuck_row_duplicates_no_later_poll(
+    source_of, kafka, topics, topic, tmp_path
+):
+    source = await source_of("18")
+    await topics.create(topic, partitions=1)
+    to_kafka = {
+        "CDC_NAME": topic,
+        "CDC_SINK": "kafka",
+        "CDC_KAFKA__BOOTSTRAP_SERVERS": kafka.bootstrap_servers,
+        "CDC_OUTBOX__TOPIC": "{aggregatetype}",
+        "CDC_KAFKA__CREATE_TOPICS": "false",
+    }
+    relay = await initialized(source, tmp_path, **to_kafka)
+    async with relay.process(**to_kafka) as process:
+        await process.streaming()
+        stuck = await source.insert_event(f"{topic}.mistyped")
+        await process.shows("walferry_in_flight_events", 1)
+        ids = [await source.insert_event(topic)]
+        await topics.read(topic, 1)
+    await source.execute("DELETE FROM outbox WHERE id = %s", stuck)
+
+    _, remedy = await relay.stops(**to_kafka)
+    await relay.follow(remedy, **to_kafka)
+    ids.append(await source.insert_event(topic))
+    async with relay.process(**to_kafka):
+        records = await topics.read(topic, 2)
+
+    assert [dict(record.headers)["id"].decode() for record in records] == ids
+
+
+async def test_changed_name_points_to_the_relay_that_has_the_backlog(relay):
+    await relay.source.insert_event()
+
+    _, remedy = await relay.stops(3, CDC_NAME="renamed")
+
+    assert f"CDC_NAME={relay.name};" in remedy
+    assert "omits the rows" in await relay.succeeds("init", CDC_NAME="renamed")
+
+
+async def test_check_warns_of_an_application_that_deletes_its_rows(relay):
+    assert "must not delete" not in await relay.succeeds("check")
+    await relay.source.insert_event()
+    await relay.source.execute("DELETE FROM outbox; SELECT pg_stat_force_next_flush()")
+
+    assert "must not delete" in await relay.succeeds("check")

@@ -1,0 +1,52 @@
+"""`cdc switch` changes the source during writes, with no loss and no duplicate."""
+
+import pytest
+
+from tests.integration.sources.polling.relays import initialized, writers
+from tests.servers.postgres import OUTBOX
+
+pytestmark = pytest.mark.postgres
+
+
+async def test_round_trip_during_writes_publishes_each_event_once(source, tmp_path):
+    await source.execute(OUTBOX)
+    relay = await initialized(source, tmp_path, CDC_SOURCE="slot")
+    async with writers(source.dsn) as written:
+        for wanted in ("polling", "slot", "polling"):
+            await written.grows()
+            _, remedy = await relay.stops(CDC_SOURCE=wanted)
+            assert remedy.endswith(f"cdc switch {wanted}")
+            await relay.follow(remedy, CDC_SOURCE=wanted)
+            await relay.follow(remedy)
+            assert bool(await source.slot_row()) == (wanted == "slot")
+            async with relay.process(CDC_SOURCE=wanted) as process:
+                await process.streaming()
+                await written.grows()
+                await relay.has(*written.ids())
+                assert await process.stop() == 0
+    await relay.run_once(1)
+
+    events = relay.events()
+    assert {
+        key: [e["id"] for e in events if e["key"] == key] for key in written
+    } == written
+    assert relay.positions_increase()
+
+
+async def test_slot_left_by_an_interrupted_switch_is_reported(relay):
+    await relay.source.create_slot()
+    async with relay.process() as process:
+        alarm = await process.logged(alarm="inactive")
+        assert await process.stop() == 0
+
+    await relay.follow(alarm["remedy"])
+
+    assert await relay.source.slot_row() is None
+
+
+async def test_init_with_the_other_source_is_refused(relay):
+    code, _, error = await relay.cdc("init", CDC_SOURCE="slot")
+
+    assert code == 4
+    assert "cdc switch slot" in error
+    assert await relay.source.slot_row() is None

@@ -1,0 +1,120 @@
+"""A lost slot that is answered without an operator, and what he has to know of it."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+import pytest
+
+from cdc.position import parse
+from cdc.sources.slot.resnapshot import Resnapshot, ResnapshotRequest
+from cdc.testing import FaultScript, MemoryPositions, MemorySink
+from slots.errors import ServerUnavailable
+from tests.relays.in_process import relay_source, running
+from tests.relays.to_file import FileRelay, accepted_gap
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+    from pathlib import Path
+
+    from tests.relays.process import RelayProcess
+    from tests.servers.postgres import Source
+
+pytestmark = pytest.mark.postgres
+
+
+async def shows_outage(relay: RelayProcess, begins: str) -> str:
+    """Return the remedy of the alarm that names where the outage began."""
+    alarm = await relay.logged(event="alarm_raised", alarm="outage")
+    assert begins in alarm["detail"]
+    assert begins in (await relay.status())["outage"]
+    assert await relay.metric("walferry_outage_seconds") > 0
+    remedy: str = alarm["remedy"]
+    return remedy
+
+
+async def test_what_could_not_be_brought_back_is_told_until_it_is_accepted(
+    source: Source, tmp_path: Path
+) -> None:
+    """Log, alarm, status and metric have positions and times, after a restart, too."""
+    await source.create_outbox()
+    shop = FileRelay(source=source, path=tmp_path / "events")
+
+    def process() -> RelayProcess:
+        return shop.process(CDC_ON_SLOT_LOSS="resnapshot", CDC_ALARMS__INTERVAL_S="1")
+
+    await shop.run_once()
+    begins = str(shop.position().end_lsn)
+    await source.drop_slot()
+    gone = await source.insert_event(key="inserted and deleted again")
+    await source.execute("DELETE FROM outbox WHERE id::text = %s", gone)
+    missed = await source.insert_event(key="missed")
+    async with process() as relay:
+        await relay.streaming()
+        await shop.has(missed)
+        line = await relay.logged(event="outage_left")
+        assert begins in line["window"]
+        await shows_outage(relay, begins)
+        assert await relay.stop() == 0
+    async with process() as relay:
+        await relay.streaming()
+        remedy = await shows_outage(relay, begins)
+        assert await relay.stop() == 0
+    await source.slot_at_rest()
+
+    code, out, err = await shop.cdc(
+        "adopt", "--yes", "--accept-gap", accepted_gap(remedy)
+    )
+
+    assert code == 0, err
+    assert out.startswith("accepted: ")
+    async with process() as relay:
+        await relay.streaming()
+        assert (await relay.status())["outage"] == ""
+        assert await relay.metric("walferry_outage_seconds") == 0
+        await shop.has(await source.insert_event(key="after"))
+        assert await relay.stop() == 0
+    assert len(shop.ids()) == len(set(shop.ids()))
+
+
+async def test_a_resnapshot_that_loses_its_lock_ends_at_once(
+    source_of: Callable[..., Awaitable[Source]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another relay may have taken over: it publishes no more, and drops no slot."""
+    monkeypatch.setattr("cdc.relay.lock.IDLE_LIMIT_S", 2)
+    source = await source_of()
+    await source.create_outbox()
+    relay = relay_source(source)
+    sink, store = MemorySink(FaultScript(hold={1})), MemoryPositions()
+    async with running(relay, sink, store=store):
+        await source.insert_event()
+        await sink.wait_for(1)
+    await source.drop_slot()
+    missed = await source.insert_event(key="missed")
+
+    is_publishing = asyncio.Event()
+
+    async def cut_lock() -> None:
+        await is_publishing.wait()
+        await source.execute(
+            "SELECT pg_terminate_backend(pid) FROM pg_locks"
+            " WHERE locktype = 'advisory' AND granted"
+        )
+
+    made = Resnapshot(
+        relay,
+        sink,
+        ResnapshotRequest(bounds={}, may_drop=True),
+        lambda _progress: is_publishing.set(),
+    )
+    async with asyncio.TaskGroup() as group:
+        group.create_task(cut_lock())
+        with pytest.raises(
+            ServerUnavailable, match="this relay has lost its leader lock"
+        ):
+            await made.run()
+
+    (kept,) = store.kept.values()
+    assert parse(kept.document).unfinished is not None
+    assert missed not in [event.event_id for event in sink.events]

@@ -1,0 +1,189 @@
+"""Whether a stored horizon holds on a server, without a stream that could tell."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import pytest
+from pydantic import SecretStr
+
+from cdc.position import LastTransaction, Position, TransactionSample
+from cdc.sources.slot.history_check import check_horizon
+from slots.lsn import Lsn
+from slots.postgres import Target, connect
+from tests.relays.in_process import relay_source
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from tests.servers.postgres import Source
+
+pytestmark = pytest.mark.postgres
+
+OUTBOX = """
+CREATE TABLE outbox (
+    id text PRIMARY KEY DEFAULT gen_random_uuid(), aggregatetype text,
+    aggregateid text, type text, payload jsonb, headers jsonb, {}
+)
+"""
+INSERT = (
+    "INSERT INTO outbox (aggregatetype, aggregateid, type) VALUES ('o', 'k', 't')"
+    " RETURNING id, xmin::text::int8 AS xid"
+)
+ANOTHER_PROCESS = 1
+THIS_PROCESS = 2
+
+
+class Case:
+    """An outbox, and a relay that had passed all of its rows when it last looked."""
+
+    def __init__(self, source: Source) -> None:
+        self.source = source
+        self.position = Position(
+            name="relay",
+            term=1,
+            epoch=0,
+            system_id="1",
+            timeline=1,
+            database=source.database,
+            slot=source.slot,
+            plugin=source.plugin,
+            end_lsn=Lsn(300),
+            server_started_us=THIS_PROCESS,
+        )
+
+    async def passed(
+        self, *, at_ms: float, last_transaction: LastTransaction | None = None
+    ) -> None:
+        """Sample all transactions there are, as of a time."""
+        newest = int(await self.source.value("SELECT pg_current_xact_id()::text"))
+        samples = (
+            TransactionSample(3, 3, Lsn(100), round(at_ms)),
+            TransactionSample(newest, newest, Lsn(250), round(at_ms)),
+        )
+        self.position = replace(
+            self.position,
+            horizon=newest,
+            samples=samples,
+            last_transaction=last_transaction,
+        )
+
+    async def judged(
+        self, *, started_us: int = ANOTHER_PROCESS
+    ) -> tuple[Position, str]:
+        relay = relay_source(self.source)
+        async with await connect(Target(dsn=SecretStr(self.source.dsn))) as connection:
+            return await check_horizon(
+                connection, self.position, relay, started_us=started_us
+            )
+
+
+@pytest.fixture
+async def case_of(
+    source_of: Callable[..., Awaitable[Source]],
+) -> Callable[..., Awaitable[Case]]:
+    async def make(time_column: str = "created_at timestamptz DEFAULT now()") -> Case:
+        source = await source_of()
+        await source.create_outbox(OUTBOX.format(time_column))
+        return Case(source)
+
+    return make
+
+
+def now_ms() -> float:
+    return time.time() * 1000
+
+
+async def test_rows_older_than_the_last_look_prove_the_horizon(
+    case_of: Callable[..., Awaitable[Case]],
+) -> None:
+    case = await case_of()
+    await case.source.execute(INSERT)
+    await case.passed(at_ms=now_ms())
+    assert await case.judged() == (case.position, "")
+
+
+async def test_a_row_younger_than_the_last_look_is_of_another_history(
+    case_of: Callable[..., Awaitable[Case]],
+) -> None:
+    """All transactions below the horizon had ended by then on ours."""
+    case = await case_of()
+    await case.source.execute(INSERT)
+    await case.passed(at_ms=now_ms() - 60_000)
+    _position, doubt = await case.judged()
+    assert "1 rows" in doubt
+    assert "history has diverged" in doubt
+
+
+async def test_a_server_that_was_put_back_within_a_moment_is_noticed(
+    case_of: Callable[..., Awaitable[Case]],
+) -> None:
+    """What it has written itself cannot have ended before it was started."""
+    case = await case_of()
+    started_ms = now_ms()
+    await case.source.execute(INSERT)
+    await case.passed(at_ms=started_ms - 1)
+    _position, doubt = await case.judged(started_us=round(started_ms * 1000))
+    assert "history has diverged" in doubt
+
+
+@pytest.mark.parametrize(
+    "column",
+    [
+        "made_at timestamptz DEFAULT now()",
+        "created_at timestamp DEFAULT now()",
+        "created_at timestamptz",
+        "created_at timestamptz DEFAULT 'infinity'",
+        "created_at timestamptz DEFAULT '-infinity'",
+    ],
+)
+async def test_a_row_that_tells_no_moment_proves_nothing(
+    case_of: Callable[..., Awaitable[Case]], column: str
+) -> None:
+    case = await case_of(column)
+    await case.source.execute(INSERT)
+    await case.passed(at_ms=now_ms())
+    _position, doubt = await case.judged()
+    assert "1 rows have no usable timestamp" in doubt
+
+    # The server process that the relay was on cannot have another history.
+    assert await case.judged(started_us=THIS_PROCESS) == (case.position, "")
+
+
+async def test_the_row_of_the_last_event_proves_what_was_before_it(
+    case_of: Callable[..., Awaitable[Case]],
+) -> None:
+    """Behind that event the histories may part, so a later horizon is not used."""
+    case = await case_of("made_at timestamptz")
+    (row,) = await case.source.fetch(INSERT)
+    await case.source.execute(INSERT)
+    last_transaction = LastTransaction(Lsn(200), row["xid"], 0, row["id"])
+    await case.passed(at_ms=now_ms(), last_transaction=last_transaction)
+
+    position, doubt = await case.judged()
+
+    assert doubt == ""
+    assert position.horizon == 3
+    assert [one.lsn for one in position.samples] == [Lsn(100)]
+
+
+async def test_a_number_is_no_proof_of_a_row(
+    case_of: Callable[..., Awaitable[Case]],
+) -> None:
+    case = await case_of("made_at timestamptz")
+    (row,) = await case.source.fetch(INSERT)
+    await case.source.execute("UPDATE outbox SET id = '7'")
+    last_transaction = LastTransaction(Lsn(200), row["xid"], 0, "7")
+    await case.passed(at_ms=now_ms(), last_transaction=last_transaction)
+    assert "cannot verify that" in (await case.judged())[1]
+
+
+async def test_without_an_older_row_nothing_can_be_left_out(
+    case_of: Callable[..., Awaitable[Case]],
+) -> None:
+    case = await case_of("made_at timestamptz")
+    await case.passed(at_ms=now_ms())
+    await case.source.execute(INSERT)
+    assert await case.judged() == (case.position, "")

@@ -1,0 +1,94 @@
+"""What is new in Postgres 19 and matters to a relay."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import TYPE_CHECKING
+
+import pytest
+
+from cdc.check_result import Status
+from cdc.sources.slot.init import init
+from slots.postgres import connect
+from tests.integration.table.requirements.stage import Stage
+from tests.relays.process import RelayProcess, environment
+from tests.servers.postgres import OUTBOX
+from tests.waiting import eventually
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from cdc.local import LocalPostgres
+    from tests.servers.postgres import Source
+
+pytestmark = [pytest.mark.postgres, pytest.mark.matrix]
+
+
+@pytest.fixture
+async def source(
+    private_postgres: Callable[..., LocalPostgres],
+    source_of: Callable[..., Awaitable[Source]],
+) -> Source:
+    """A database of a server with the default ``wal_level``."""
+    server = await asyncio.to_thread(
+        private_postgres, "19", settings={"wal_level": "replica"}
+    )
+    return await source_of("19", "pgoutput", server=server)
+
+
+async def test_a_relay_runs_where_wal_level_is_replica(source: Source) -> None:
+    """The server makes it logical by itself for the first slot."""
+    stage = Stage(source)
+    found = await stage.finding("postgres.wal_level")
+    assert (found.status, "replica" in found.detail) == (Status.OK, True)
+
+    await init(stage.target, stage.wanted())
+
+    assert await source.value("SHOW effective_wal_level") == "logical"
+    assert await stage.unmet() == []
+    async with RelayProcess(environment(source, CDC_SINK="jsonl")) as relay:
+        await relay.streaming()
+        written = await source.insert_event()
+        await eventually(lambda: written.encode() in relay.stdout, what="the event")
+        assert await relay.stop() == 0
+
+
+async def test_a_server_stops_soon_beside_a_frozen_consumer(source: Source) -> None:
+    """Before 19 it waits for ``wal_sender_timeout``, a minute by default."""
+    await source.create_outbox()
+    stage = Stage(source)
+    line = await connect(stage.target, replication=True)
+    try:
+        await line.execute(
+            f"START_REPLICATION SLOT {source.slot} LOGICAL 0/0 (proto_version '1',"
+            f" publication_names '{source.publication}')".encode()
+        )
+        await source.insert_event()
+        await source.disconnect()
+        began = time.monotonic()
+
+        await asyncio.to_thread(source.server.stop, "fast")
+
+        assert time.monotonic() - began < 30
+    finally:
+        await line.close()
+
+
+async def test_an_excepted_outbox_is_published_again_by_the_remedy(
+    source: Source,
+) -> None:
+    await source.execute("CREATE PUBLICATION walferry FOR ALL TABLES")
+    await source.execute(OUTBOX)
+    await source.create_slot()
+    stage = Stage(source)
+    assert (await stage.finding("publication.exceptions")).status is Status.WARNING
+    await source.execute(
+        "ALTER PUBLICATION walferry SET ALL TABLES EXCEPT (TABLE outbox)"
+    )
+
+    found = await stage.finding("publication.covers")
+    assert found.status is Status.FAILURE
+    await stage.run(found.remedy)
+
+    assert await stage.unmet() == []

@@ -1,0 +1,489 @@
+"""Messages become batches of events; what was published before is left out."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, cast
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cdc.errors import DecodeError
+from cdc.outbox import DEFAULT_TOPIC, LAST, Columns, EventBatch, EventMapping, Template
+from cdc.position import LastTransaction, MismatchCause, ResumeFilter, SourceMismatch
+from cdc.relay.assembler import Assembler
+from cdc.sources.slot.relations import RelationCache
+from cdc.wal import pgoutput
+from cdc.wal.changes import SkipKind
+from slots.lsn import ZERO, Lsn
+from tests.unit.cdc.relay.parts import (
+    COMMIT_SIZE,
+    event,
+    facts,
+    insert,
+    keepalive,
+    relation,
+    stored_position,
+    transaction,
+)
+from tests.unit.cdc.wal import messages
+
+if TYPE_CHECKING:
+    from cdc.wal.frames import Frame
+
+MANY = 5000
+READ_AT_US = 1_800_000_000_123_456
+PG_EPOCH_US = 946_684_800_000_000
+"""pgoutput counts from 2000; the parts' transactions commit at its zero."""
+REMEMBERED = 4096
+NOISE_OID = 99
+
+
+class Played:
+    """An assembler, and how often the publication was looked at for its relations."""
+
+    def __init__(
+        self, resume_filter: ResumeFilter | None = None, **options: Any
+    ) -> None:
+        self.looks = 0
+        mapping = EventMapping(columns=Columns(), topic=Template.parse(DEFAULT_TOPIC))
+        # pgoutput names tables by oid: the catalog is never asked.
+        self.relations = RelationCache(
+            mapping, facts(), cast("Any", None), self._covered
+        )
+        self.subject = Assembler(
+            pgoutput.Decoder(), self.relations, resume_filter, **options
+        )
+
+    async def _covered(self) -> None:
+        self.looks += 1
+
+    async def play(self, *messages: Frame) -> None:
+        for message in messages:
+            frames = iter((message,))
+            while unknown := self.subject.take(frames, now_us=READ_AT_US):
+                await self.relations.find(unknown)
+
+    def skipped(self, kind: SkipKind) -> int:
+        return self.subject.skipped[kind]
+
+    def events(self) -> list[str]:
+        return ids(self.subject.flush())
+
+
+def ids(batch: EventBatch) -> list[str]:
+    return [event.event_id for event in batch.events]
+
+
+def filter_at(
+    end_lsn: int, *, start: int, last_transaction: int, xid: int = 7
+) -> ResumeFilter:
+    """Give the filter of a relay whose last transaction committed there."""
+    known = LastTransaction(
+        Lsn(last_transaction + COMMIT_SIZE), xid, PG_EPOCH_US, "id-0"
+    )
+    return ResumeFilter(
+        stored_position(end_lsn, last_transaction=known),
+        start=Lsn(start),
+        end_lsn=Lsn(end_lsn),
+    )
+
+
+async def test_repeats_are_dropped_and_counted_until_the_stored_position() -> None:
+    played = Played(filter_at(2500, start=500, last_transaction=2000))
+
+    await played.play(*transaction(1000, relation(), event(1), event(2)))
+    await played.play(*transaction(2000, event(3)))
+    assert not played.subject.is_on_our_history
+    assert played.events() == []
+    assert played.skipped(SkipKind.REPEAT) == 3
+
+    await played.play(*transaction(3000, event(4)), *transaction(4000, event(5)))
+
+    assert played.subject.is_on_our_history
+    assert played.events() == ["id-4", "id-5"]
+    assert played.skipped(SkipKind.REPEAT) == 3
+
+
+async def test_the_anchor_at_the_stored_position_opens_the_way_by_itself() -> None:
+    played = Played(filter_at(1000 + COMMIT_SIZE, start=500, last_transaction=1000))
+
+    await played.play(*transaction(1000, relation(), event(1)))
+
+    assert played.subject.is_on_our_history
+
+
+async def test_a_transaction_of_repeats_leads_to_no_position_of_its_own() -> None:
+    """Until the history is known to be ours, they may be something else."""
+    played = Played(filter_at(2500, start=500, last_transaction=2000))
+
+    await played.play(*transaction(1000, relation(), event(1)))
+
+    assert not played.subject.has_news
+    batch = played.subject.flush()
+    assert (batch.events, batch.position, batch.last_transaction) == ([], None, None)
+
+
+async def test_on_another_history_it_ends_before_the_first_event() -> None:
+    played = Played(filter_at(2500, start=500, last_transaction=2000, xid=7))
+    await played.play(*transaction(1000, relation(), event(1), xid=6))
+    await played.play(*transaction(2000, event(2), xid=8))
+
+    with pytest.raises(SourceMismatch) as refused:
+        await played.play(*transaction(3000, event(3), xid=9))
+
+    assert refused.value.cause is MismatchCause.ANCHOR
+    assert played.events() == []
+    assert not played.subject.is_on_our_history
+
+
+async def test_an_event_where_our_history_had_none_ends_it() -> None:
+    played = Played(filter_at(2500, start=500, last_transaction=1000))
+    await played.play(*transaction(1000, relation(), event(1)))
+
+    with pytest.raises(SourceMismatch, match="never seen"):
+        await played.play(*transaction(2000, event(2)))
+
+    assert played.events() == []
+
+
+async def test_other_tables_where_our_history_had_no_event_are_no_matter() -> None:
+    played = Played(filter_at(2500, start=500, last_transaction=1000))
+
+    await played.play(*transaction(1000, relation(), event(1)))
+    noise = relation(NOISE_OID, "noise"), event(2, oid=NOISE_OID)
+    await played.play(*transaction(2000, *noise))
+    await played.play(*transaction(3000, event(3)))
+
+    assert played.events() == ["id-3"]
+    assert played.skipped(SkipKind.FOREIGN_INSERT) == 1
+
+
+async def test_a_keepalive_beyond_the_stored_position_opens_the_way() -> None:
+    played = Played(filter_at(2500, start=1500, last_transaction=1000))
+
+    await played.play(keepalive(2499))
+    assert not played.subject.is_on_our_history
+    await played.play(keepalive(2500))
+    assert played.subject.is_on_our_history
+    await played.play(keepalive(2600))
+
+
+async def test_a_keepalive_beyond_the_anchor_that_has_not_come_ends_it() -> None:
+    played = Played(filter_at(2500, start=500, last_transaction=1000))
+
+    await played.play(keepalive(1000))
+    with pytest.raises(SourceMismatch):
+        await played.play(keepalive(1000 + COMMIT_SIZE))
+
+
+async def test_without_anything_stored_everything_is_new() -> None:
+    played = Played()
+
+    await played.play(*transaction(1000, relation(), event(1)))
+    await played.play(keepalive(2000))
+
+    assert played.subject.is_on_our_history
+    assert played.events() == ["id-1"]
+    assert played.skipped(SkipKind.REPEAT) == 0
+
+
+async def test_a_row_of_an_unknown_relation_waits_inside_until_it_is_known() -> None:
+    played = Played()
+    begin, described, first, commit = transaction(1000, relation(), event(1))
+    await played.play(begin, described)
+    frames = iter((first, commit))
+
+    unknown = played.subject.take(frames, now_us=0)
+
+    assert unknown is not None
+    assert (unknown.name, played.relations.mappers) == ("outbox", {})
+    await played.relations.find(unknown)
+    assert played.subject.take(frames, now_us=0) is None
+    assert played.events() == ["id-1"]
+
+
+async def test_the_publication_is_looked_at_before_the_first_row_of_each_telling() -> (
+    None
+):
+    played = Played()
+
+    await played.play(*transaction(1000, relation(), event(1), event(2)))
+    assert played.looks == 1
+    await played.play(*transaction(2000, event(3)))
+    assert played.looks == 1
+    await played.play(*transaction(3000, relation(), event(4), event(5)))
+    assert played.looks == 2
+    # Told without a row of it: there is nothing that could be missing before.
+    await played.play(*transaction(4000, relation(), relation()))
+    assert played.looks == 2
+
+
+async def test_rows_find_their_own_however_often_their_table_is_told_anew() -> None:
+    played = Played()
+    tellings = [part for n in range(MANY) for part in (relation(), event(n))]
+
+    await played.play(*transaction(1000, *tellings))
+
+    assert len(played.relations.mappers) == 1
+    assert played.events() == [f"id-{n}" for n in range(MANY)]
+
+
+async def test_an_event_that_is_held_back_outlives_any_number_of_other_tables() -> None:
+    played = Played()
+    noise = [
+        part
+        for oid in range(100_000, 100_000 + MANY)
+        for part in (relation(oid, f"noise_{oid}"), event(0, oid=oid))
+    ]
+
+    await played.play(*transaction(1000, relation(), event(1), *noise, event(2)))
+
+    assert len(played.relations.mappers) <= REMEMBERED
+    assert played.events() == ["id-1", "id-2"]
+    assert played.skipped(SkipKind.FOREIGN_INSERT) == MANY
+
+
+async def test_a_time_that_a_replication_origin_gave_does_not_time_an_event() -> None:
+    """It may stand still for hours, and so would the record's time and the latency."""
+    played = Played()
+    begin, *rest = transaction(1000, relation(), event(1), event(2))
+
+    await played.play(begin, b"O\0\0\0\0\0\0\0\0name\0", *rest)
+
+    batch = played.subject.flush()
+    events = batch.events
+    assert [event.timestamp_ms for event in events] == [1_800_000_000_123] * 2
+    assert batch.committed_at_us == 1_800_000_000_123_456
+    assert events[-1].headers[-2:] == [
+        ("cdc.last", b"1"),
+        ("cdc.committed", b"2000-01-01T00:00:00.000000Z"),
+    ]
+    assert played.skipped(SkipKind.ORIGIN) == 1
+    # The history is recognised by what the server tells, at any time.
+    assert batch.last_transaction is not None
+    assert batch.last_transaction.committed_at_us == PG_EPOCH_US
+
+
+async def test_a_batch_is_timed_by_the_transaction_of_its_first_event() -> None:
+    played = Played()
+    await played.play(*transaction(1000, relation(), event(1)))
+    assert played.subject.flush().committed_at_us == PG_EPOCH_US
+
+    begin = messages.begin(commit_lsn=2000, committed_at=77, xid=8)
+    await played.play(begin, *transaction(2000, event(2), event(3))[1:])
+
+    assert played.subject.flush().committed_at_us == PG_EPOCH_US + 77
+
+
+async def test_changes_that_are_no_inserts_are_counted() -> None:
+    played = Played()
+    await played.play(*transaction(1000, relation(), event(1)))
+
+    await played.play(b"T\0\0\0\1\0" + (4711).to_bytes(4, "big"))
+
+    assert played.skipped(SkipKind.TRUNCATE) == 1
+    assert played.events() == ["id-1"]
+
+
+@pytest.mark.parametrize("values", [("1",), ("1",) * 9])
+async def test_a_row_that_is_not_of_its_layout_is_no_message(
+    values: tuple[str, ...],
+) -> None:
+    played = Played()
+    begin, *_rest = transaction(1000)
+    await played.play(begin, relation())
+
+    with pytest.raises(DecodeError):
+        await played.play(insert(*values))
+
+
+async def test_a_first_row_beyond_the_limit_fills_nothing_that_could_be_sent() -> None:
+    """It stays until another one or the commit follows, and is not full again."""
+    played = Played(batch_bytes=1)
+    begin, *rest = transaction(2000, relation(), event(1), event(2), event(3))
+    await played.play(begin, rest.pop(0), rest.pop(0))
+    assert played.subject.is_full
+    assert not played.subject.has_news
+
+    frames = iter(rest)
+    assert played.subject.take(frames, now_us=0) is None
+    assert (played.subject.is_full, played.subject.has_news) == (True, True)
+    assert played.events() == ["id-1"]
+    assert played.subject.take(frames, now_us=0) is None
+    assert played.events() == ["id-2"]
+    assert played.subject.take(frames, now_us=0) is None
+    assert not played.subject.is_full
+    assert played.events() == ["id-3"]
+
+
+# The sizes of transactions, and behind which of the events all is flushed.
+CUTS = st.lists(st.lists(st.booleans(), min_size=1, max_size=6), max_size=12)
+
+
+@given(CUTS)
+def test_every_event_comes_once_in_order_and_only_the_last_is_marked(
+    transactions: list[list[bool]],
+) -> None:
+    """All but the newest may go, however large its transaction gets."""
+
+    async def flushed() -> list[EventBatch]:
+        played, batches = Played(), []
+        await played.play(*transaction(50, relation()))
+        for number, cuts in enumerate(transactions, 1):
+            begin, commit = transaction(100 * number, xid=number)
+            await played.play(begin)
+            for index, cut in enumerate(cuts):
+                await played.play(event(100 * number + index))
+                if cut:
+                    batches.append(played.subject.flush())
+                    sent = sum(len(batch.events) for batch in batches)
+                    before = sum(map(len, transactions[: number - 1]))
+                    assert sent == before + index
+            await played.play(commit)
+        return [*batches, played.subject.flush()]
+
+    batches = asyncio.run(flushed())
+
+    events = [event for batch in batches for event in batch.events]
+    assert [(one.event_id, LAST in one.headers) for one in events] == [
+        (f"id-{100 * number + index}", index == len(cuts) - 1)
+        for number, cuts in enumerate(transactions, 1)
+        for index in range(len(cuts))
+    ]
+    for batch in batches:
+        assert batch.size_bytes == sum(one.size_bytes for one in batch.events)
+        ended = [one for one in batch.events if LAST in one.headers]
+        assert batch.transactions == len(ended)
+        assert (batch.last_transaction is None) == (not ended)
+        if batch.last_transaction is not None:
+            xid = int(ended[-1].event_id[3:]) // 100
+            end_lsn = Lsn(100 * xid + COMMIT_SIZE)
+            assert batch.last_transaction == LastTransaction(
+                end_lsn, xid, PG_EPOCH_US, ended[-1].event_id
+            )
+            assert batch.end_lsn == batch.position == end_lsn
+
+
+async def test_the_beginning_of_a_transaction_can_be_dropped() -> None:
+    played = Played()
+    await played.play(*transaction(1000, relation(), event(1)))
+    await played.play(*transaction(2000, event(2), event(3))[:-1])
+
+    played.subject.drop_open()
+
+    batch = played.subject.flush()
+    assert ids(batch) == ["id-1"]
+    assert batch.size_bytes == batch.events[0].size_bytes
+    assert played.subject.transaction is not None
+
+
+async def test_a_position_is_news_once() -> None:
+    played = Played()
+    assert not played.subject.has_news
+    assert played.subject.flush().position == ZERO
+
+    await played.play(keepalive(500), *transaction(1000), keepalive(900))
+
+    assert played.subject.has_news
+    assert played.subject.flush().position == 1000 + COMMIT_SIZE
+    assert not played.subject.has_news
+
+
+async def test_a_keepalive_inside_a_transaction_tells_nothing_of_its_end() -> None:
+    played = Played()
+    begin, commit = transaction(1000)
+
+    await played.play(begin, keepalive(5000))
+    assert not played.subject.has_news
+    await played.play(commit)
+
+    assert played.subject.flush().position == 1000 + COMMIT_SIZE
+
+
+MESSAGES = st.sampled_from(["begin", "row", "row", "commit", "commit elsewhere"])
+
+
+@given(st.lists(MESSAGES, max_size=30))
+def test_any_order_of_messages_is_a_transaction_or_refused(kinds: list[str]) -> None:
+    """And a refused message changes nothing: what comes after is judged as before."""
+
+    async def judged() -> list[str]:
+        played, at, rows = Played(), 0, 0
+        expected: list[str] = []
+        await played.play(*transaction(50, relation(), event(0)))
+        for number, kind in enumerate(kinds):
+            begin, commit = transaction(at or 100 + 100 * number)
+            _, elsewhere = transaction(at + 1)
+            message = {"begin": begin, "row": event(number), "commit": commit}
+            if (kind == "begin") == bool(at) or kind == "commit elsewhere":
+                with pytest.raises(DecodeError):
+                    await played.play(message.get(kind, elsewhere))
+                continue
+            await played.play(message[kind])
+            if kind == "begin":
+                at = 100 + 100 * number
+            elif kind == "row":
+                expected.append(f"id-{number}/{rows:08X}")
+                rows += 1
+            else:
+                at = rows = 0
+        told = [
+            f"{one.event_id}/{(dict(one.headers)['cdc.position'] or b'')[-8:].decode()}"
+            for one in played.subject.flush().events[1:]
+        ]
+        assert told == expected[: len(expected) - (rows > 0)]
+        return told
+
+    asyncio.run(judged())
+
+
+@pytest.mark.parametrize(
+    ("frames", "refused"),
+    [
+        ([*transaction(5)[:1], *transaction(6)], "begins inside"),
+        ([relation(), event(1)], "outside of a transaction"),
+        (transaction(5)[1:], "without a transaction"),
+        ([transaction(5)[0], transaction(6)[1]], "was to commit at 0/5"),
+        (
+            [transaction(5)[0], messages.commit(commit_lsn=5, end_lsn=5)],
+            "not after its commit",
+        ),
+    ],
+)
+async def test_any_other_order_than_begin_rows_commit_is_refused(
+    frames: list[Frame], refused: str
+) -> None:
+    with pytest.raises(DecodeError, match=refused):
+        await Played().play(*frames)
+
+
+async def test_an_origin_outside_of_a_transaction_times_nothing() -> None:
+    played = Played()
+
+    await played.play(b"O\0\0\0\0\0\0\0\0name\0", *transaction(1000)[:1])
+
+    assert played.subject.transaction is not None
+    assert played.subject.transaction.read_at_us == 0
+
+
+@pytest.mark.parametrize(
+    ("peculiar", "ignored"),
+    [
+        ({"reserved_header": 1}, {"reserved_header"}),
+        ({"no_key": 2}, {"no_key"}),
+    ],
+)
+async def test_what_is_peculiar_about_a_tables_rows_is_noted(
+    peculiar: dict[str, int], ignored: set[str]
+) -> None:
+    played = Played()
+    await played.play(*transaction(1000, relation(), event(1)))
+    (mapper,) = played.relations.mappers.values()
+    assert mapper is not None
+    mapper.anomalies.update(peculiar)
+
+    played.subject.flush()
+
+    assert played.subject.ignored == ignored

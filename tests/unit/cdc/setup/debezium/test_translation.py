@@ -1,0 +1,271 @@
+"""A connector becomes equivalent settings, or an error that names the option."""
+
+import json
+
+import pytest
+from psycopg.conninfo import conninfo_to_dict
+
+from cdc.errors import SettingsError
+from cdc.outbox import TableName
+from cdc.settings.models import all_names
+from cdc.setup.debezium import ConverterUnknown, Unsupported, translate
+from cdc.setup.debezium.tables import Column, Table
+
+STRING = "org.apache.kafka.connect.storage.StringConverter"
+JSON = "org.apache.kafka.connect.json.JsonConverter"
+R = "transforms.outbox."
+PLACEMENT = R + "table.fields.additional.placement"
+CONNECTOR = {
+    "connector.class": "io.debezium.connector.postgresql.PostgresConnector",
+    "tasks.max": 1,
+    "database.hostname": "localhost",
+    "database.dbname": "o'shop",
+    "database.password": "hunter2",
+    "topic.prefix": "shop",
+    "plugin.name": "pgoutput",
+    "table.include.list": "public.outbox",
+    "tombstones.on.delete": False,
+    "key.converter": STRING,
+    "value.converter": STRING,
+    "transforms": "outbox",
+    R + "type": "io.debezium.transforms.outbox.EventRouter",
+}
+
+
+def table(name="outbox", **columns):
+    names = "id", "aggregatetype", "aggregateid", "type", "payload"
+    own = TableName("public", name)
+    return Table(own, own, dict.fromkeys(names, Column("text")) | columns)
+
+
+OUTBOX = table(at=Column("timestamp"), flag=Column("bool"), table=Column("text"))
+ORDERS = table("orders")._replace(columns={"id": Column("int4")})
+
+
+def translated(changes, tables=(OUTBOX, ORDERS), **arguments):
+    return translate(json.dumps(CONNECTOR | changes), tables=tables, **arguments)
+
+
+def test_every_option_gets_one_line_and_no_secret_is_shown():
+    settings, lines = translated({"producer.override.sasl.jaas.config": "hunter2"})
+
+    assert [line.partition(":")[0] for line in lines][: len(CONNECTOR)] == [*CONNECTOR]
+    assert "hunter2" not in f"{settings}{lines}"
+    assert conninfo_to_dict(settings["CDC_POSTGRES__DSN"])["dbname"] == "o'shop"
+
+
+def test_properties_and_rest_json_give_the_same_result():
+    properties = "".join(f"{k} = \\\r\n  {v} \r\n" for k, v in CONNECTOR.items())
+    wrapped = json.dumps({"name": "shop", "config": CONNECTOR, "tasks": []})
+
+    assert translate("\ufeff# shop\n" + properties) == translate(wrapped)
+
+
+@pytest.mark.parametrize(
+    ("changes", "setting", "value"),
+    [
+        ({}, "SLOT__NAME", "debezium"),
+        ({}, "SLOT__PUBLICATION", "dbz_publication"),
+        ({}, "OUTBOX__TOPIC", "outbox.event.{aggregatetype}"),
+        ({"plugin.name": None}, "SLOT__NAME", None),
+        ({"plugin.name": "wal2json_rds"}, "SLOT__PLUGIN", "wal2json"),
+        ({"database.user": "${env:USER}"}, "POSTGRES__DSN", None),
+        ({"snapshot.mode": "initial", "converters": ""}, "SNAPSHOT", None),
+        ({"table.include.list": r"PUBLIC\.out.*"}, "OUTBOX__TABLES", "public.outbox"),
+        (
+            {R + "route.topic.replacement": "$1.ev"},
+            "OUTBOX__TOPIC",
+            "{aggregatetype}.ev",
+        ),
+        ({R + "table.field.event.timestamp": "at"}, "OUTBOX__COLUMNS__TIMESTAMP", "at"),
+        (
+            {R + "route.tombstone.on.empty.payload": True},
+            "RECORD__TOMBSTONE_ON_EMPTY",
+            True,
+        ),
+        ({PLACEMENT: "type:header,id:header"}, "OUTBOX__COLUMNS__TYPE", "type"),
+        ({PLACEMENT: "at:header:time"}, "RECORD__HEADERS", {"time": "{at}"}),
+        ({PLACEMENT: "id:partition"}, "OUTBOX__COLUMNS__PARTITION", "id"),
+        (
+            {PLACEMENT: "x:header", R + "table.field.additional.missing": False},
+            "RECORD__HEADERS",
+            None,
+        ),
+        (
+            {"key.converter": JSON, "transforms.off.type": "X"},
+            "RECORD__KEY_FORMAT",
+            "json_schema",
+        ),
+        (
+            {
+                "value.converter": JSON,
+                "value.converter.schemas.enable": False,
+                R + "table.expand.json.payload": True,
+            },
+            "RECORD__VALUE_FORMAT",
+            "json_expanded",
+        ),
+        (
+            {"topic.creation.default.partitions": 9, "topic.creation.enable": True},
+            "KAFKA__TOPIC_PARTITIONS",
+            9,
+        ),
+        ({"topic.creation.default.partitions": -1}, "KAFKA__CREATE_TOPICS", True),
+        ({"topic.creation.groups": "large"}, "KAFKA__CREATE_TOPICS", None),
+        (
+            {"producer.override.sasl.mechanism": "GSSAPI"},
+            "KAFKA__SASL__MECHANISM",
+            None,
+        ),
+    ],
+)
+def test_option_becomes_setting(changes, setting, value):
+    settings = translated(changes).settings
+
+    assert settings.get(f"CDC_{setting}") == value
+    assert {*settings, f"CDC_{setting}"} <= set(all_names())
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"value.converter": "io.confluent.connect.avro.AvroConverter"},
+        {"header.converter": JSON},
+        {"key.converter.converter.encoding": "UTF-16"},
+        {"transforms.mask.type": "MaskField$Value", "transforms": "outbox,mask"},
+        {R + "route.topic.regex": "(?<routedByValue>.*)Event"},
+        {R + "route.topic.replacement": "${STAGE}.${routedByValue}"},
+        {R + "table.expand.json.payload": True},
+        {R + "table.expand.json.payload": "yes"},
+        {
+            R + "table.json.payload.null.behavior": "optional_bytes",
+            R + "table.expand.json.payload": True,
+        },
+        {R + "table.field.event.key": "flag"},
+        {R + "table.field.event.key": ""},
+        {R + "table.field.event.payload.id": "type"},
+        {PLACEMENT: "type:envelope"},
+        {PLACEMENT: "flag:header"},
+        {PLACEMENT: "absent:header"},
+        {PLACEMENT: "table:header"},
+        {PLACEMENT: "type:header:id"},
+        {PLACEMENT: "type:header:x,id:header:x"},
+        {"time.precision.mode": "connect", PLACEMENT: "at:header"},
+        {"column.propagate.source.type": ".*", "key.converter": JSON},
+        {"column.mask.with.3.chars": "public.outbox.payload"},
+        {"producer.override.partitioner.class": "RoundRobinPartitioner"},
+        {"predicates.p.type": "HasHeaderKey", R + "predicate": "p"},
+        {"table.include.list": "public.outbox,public.orders"},
+        {"table.include.list": "public.absent"},
+        {"table.include.list": "("},
+        {"slot.name": "${env:SLOT}"},
+        {"slot.drop.on.stop": True},
+        {"skipped.operations": "u,c"},
+        {"provide.transaction.metadata": True},
+        {"option.of.tomorrow": "1"},
+    ],
+    ids=str,
+)
+def test_option_that_would_change_records_is_an_error(changes):
+    option = next(iter(changes))
+
+    with pytest.raises(Unsupported, match=option) as error:
+        translated(changes)
+
+    assert any(one.startswith(f"{option}: unsupported:") for one in error.value.lines)
+
+
+def test_inherited_converter_is_asked_for_and_ignores_the_connectors_properties():
+    changes = {"key.converter": None, "key.converter.schemas.enable": False}
+    for ambiguous in (None, JSON):
+        with pytest.raises(ConverterUnknown) as error:
+            translated(changes, key_converter=ambiguous)
+        assert error.value.side == "key"
+
+    for given in (
+        {"worker_text": f"key.converter={JSON}"},
+        {"key_converter": "JSON-schema"},
+    ):
+        settings = translated(changes, **given).settings
+        assert settings["CDC_RECORD__KEY_FORMAT"] == "json_schema"
+
+
+def test_connector_overrides_its_worker():
+    worker = """bootstrap.servers=PLAINTEXT://localhost:1, localhost:2
+        producer.compression.type=gzip
+        producer.linger.ms=5
+        producer.ssl.key.password=hunter2
+        key.converter.schemas.enable=false"""
+    changes = {
+        "producer.override.compression.type": "lz4",
+        "key.converter": JSON,
+        "value.converter.schemas.enable": False,
+    }
+
+    settings, lines = translated(changes, worker_text=worker)
+
+    assert settings["CDC_KAFKA__BOOTSTRAP_SERVERS"] == "localhost:1,localhost:2"
+    assert settings["CDC_KAFKA__COMPRESSION"] == "lz4"
+    assert settings["CDC_RECORD__KEY_FORMAT"] == "json_schema"
+    assert "hunter2" not in f"{settings}{lines}"
+
+
+@pytest.mark.parametrize("predicate", ["TopicNameMatches", "RecordIsTombstone"])
+def test_heartbeat_table_is_left_out(predicate):
+    changes = {
+        "table.include.list": None,
+        "heartbeat.action.query": "UPDATE public.orders SET id = 1",
+        "predicates.p.type": predicate,
+        "predicates.p.pattern": "shop.public.orders",
+        R + "predicate": "p",
+        R + "negate": True,
+    }
+
+    assert translated(changes).settings["CDC_OUTBOX__TABLES"] == "public.outbox"
+
+
+def test_publication_limits_the_captured_tables():
+    tables = OUTBOX._replace(publications=["dbz_publication"]), ORDERS
+    settings = translated({"table.include.list": None}, tables).settings
+
+    assert settings["CDC_OUTBOX__TABLES"] == "public.outbox"
+
+
+@pytest.mark.parametrize(
+    ("kind", "sql", "default"),
+    [
+        ("varchar", "'none'::character varying", "none"),
+        ("int8", "nextval('s'::regclass)", 0),
+        ("uuid", "gen_random_uuid()", "00000000-0000-0000-0000-000000000000"),
+    ],
+)
+def test_key_schema_has_the_columns_default(kind, sql, default):
+    tables = [table(aggregateid=Column(kind, default=sql))]
+    settings = translated({"key.converter": JSON}, tables).settings
+
+    assert json.loads(settings["CDC_RECORD__KEY_SCHEMA"])["default"] == default
+
+
+@pytest.mark.parametrize("others", [[], [table("second")]])
+def test_key_schema_is_not_guessed(others):
+    tables = [table(aggregateid=Column("text", default="md5('x')")), *others]
+
+    with pytest.raises(Unsupported, match="key schema"):
+        translated({"key.converter": JSON, "table.include.list": None}, tables)
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ('{"database.password": "hunter2",', "line 1"),
+        ("database.password=\\uhunter2", "escape"),
+        ("[]", "one connector"),
+        ("", "connector.class"),
+        ("connector.class=PostgresConnector", "EventRouter"),
+    ],
+)
+def test_other_file_is_rejected_with_its_cause(text, cause):
+    with pytest.raises(SettingsError, match=cause) as error:
+        translate(text)
+
+    assert "hunt" not in str(error.value)

@@ -1,0 +1,147 @@
+"""Snapshots, numbering, framing and the cutoff of a switch."""
+
+import json
+from dataclasses import replace
+from itertools import accumulate
+
+import pytest
+from hypothesis import given, seed
+from hypothesis import strategies as st
+
+from cdc.errors import PollMismatch
+from cdc.outbox import TableName
+from cdc.position import parse
+from cdc.position.record import Overlap
+from cdc.sources.cutoff import CutoffFilter
+from cdc.sources.polling.messages import (
+    ROW_HEAD,
+    Framer,
+    insert_prefix,
+    relation_message,
+)
+from cdc.sources.polling.poll import Poll, Visibility
+from cdc.wal import pgoutput
+from cdc.wal.changes import Begin, Commit
+from slots.lsn import Lsn
+from tests.unit.cdc.relay.parts import stored_position
+
+POLL = Poll(
+    first=100,
+    events=3,
+    prev=Visibility(5, 5),
+    now=Visibility(7, 9, (7,)),
+    tables={"public.outbox": 1},
+    max_seq=3,
+    timeline=1,
+    at_us=1_700_000_000_000_000,
+)
+
+
+def shows(snapshot, xid):
+    return xid < snapshot.xmax and xid not in snapshot.running
+
+
+@seed(1)
+@given(
+    st.sampled_from([10, (1 << 32) - 12]),
+    st.sets(st.integers(0, 9)),
+    st.sets(st.integers(0, 19)),
+)
+def test_including_adds_exactly_the_given_transactions(base, running, added):
+    before = Visibility(base, base + 10, tuple(sorted(base + one for one in running)))
+
+    after = before.including([(base + one) % (1 << 32) for one in added])
+
+    assert Visibility.parse(str(after)) == after
+    assert all(after.xmin <= xid < after.xmax for xid in after.running)
+    for xid in range(base - 2, base + 22):
+        assert shows(after, xid) == (shows(before, xid) or xid - base in added)
+
+
+def test_numbers_continue_on_a_timeline_and_jump_on_another():
+    assert POLL.next_number(1) == 103
+    assert replace(POLL, events=0).next_number(1) == 101
+    assert 10**12 < POLL.next_number(2) < POLL.next_number(3)
+
+
+def test_open_transaction_holds_the_horizon_until_another_poll():
+    assert (POLL.sample.xmin, POLL.sample.lsn) == (7, 103)
+    assert not POLL.is_settled
+    assert replace(POLL, events=0).is_settled
+
+
+def test_table_is_recognised_by_name_or_oid():
+    assert POLL.covers("public.renamed", 1)
+    assert POLL.covers("public.outbox", 2)
+    assert not POLL.covers("public.other", 2)
+
+
+def test_polling_position_has_a_version_of_its_own():
+    position = stored_position(103, poll=POLL.id)
+
+    assert json.loads(position.document())["version"] == 2
+    assert parse(position.document()) == position
+    assert "poll" not in json.loads(stored_position().document())
+
+
+def rows_of(sizes, done=0):
+    insert = insert_prefix(1, 1) + b"n"
+    return [
+        memoryview(ROW_HEAD.pack(sum(sizes), end, size, 50 + end) + insert)
+        for size, end in zip(sizes, accumulate(sizes), strict=True)
+        if end > done
+        for _ in range(size)
+    ]
+
+
+def test_frames_decode_as_numbered_transactions():
+    decode = pgoutput.Decoder().decode
+    relation = decode(relation_message(1, TableName("s", "t"), [("é", 25)]))
+
+    changes = [decode(frame) for frame in Framer(POLL, 0).frames(rows_of([2, 1]))]
+
+    assert relation.columns[0].name == "é"
+    assert [one for one in changes if isinstance(one, Begin | Commit)] == [
+        Begin(52, 100, POLL.at_us),
+        Commit(100, 102),
+        Begin(53, 102, POLL.at_us),
+        Commit(102, 103),
+    ]
+    assert len(changes) == 7
+
+
+@seed(2)
+@given(st.lists(st.integers(1, 4), min_size=1, max_size=6), st.integers(0, 24))
+def test_abandoned_query_resumes_at_the_next_row(sizes, read):
+    poll = replace(POLL, events=sum(sizes))
+    framer = Framer(poll, 0)
+
+    frames = framer.frames(rows_of(sizes)[:read])
+    framer.restart()
+    frames += framer.frames(rows_of(sizes, framer.done))
+
+    assert frames == Framer(poll, 0).frames(rows_of(sizes))
+
+
+def test_changed_count_stops_before_the_first_row():
+    with pytest.raises(PollMismatch, match="now has 2"):
+        Framer(POLL, 0).frames(rows_of([2]))
+
+
+def test_cutoff_gives_each_transaction_to_exactly_one_source():
+    cut = Overlap("10:13:10,11", Lsn(500))
+    cutoff = CutoffFilter(
+        stored_position(100), cut, start=Lsn(100), has_new_tables=False
+    )
+
+    streamed = []
+    for xid, lsn in [(12, 200), (10, 300), (14, 400), (11, 500), (13, 600)]:
+        cutoff.begin(Begin(xid, Lsn(lsn), 0))
+        if not cutoff.is_already_published():
+            streamed.append(xid)
+
+    assert streamed == [12, 10, 14]
+    assert str(cutoff.published) == "11:15:11,13"
+    assert cutoff.last_commit == 400
+    assert cutoff.is_reached
+    assert not cutoff.is_open

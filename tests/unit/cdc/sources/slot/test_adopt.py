@@ -1,0 +1,43 @@
+"""Which transaction a position is of that somebody gives up."""
+
+from __future__ import annotations
+
+import pytest
+
+from cdc.position import FailedTransaction
+from cdc.sources.slot.adopt import _commit_named
+from slots.lsn import Lsn
+from tests.unit.cdc.position.positions import position
+
+AT, COMMIT, OTHER = Lsn(96), Lsn(160), Lsn(240)
+
+
+@pytest.mark.parametrize(
+    ("lsn", "failed", "named"),
+    [
+        (COMMIT + 1, FailedTransaction(COMMIT, is_decodable=True), COMMIT),
+        (COMMIT, FailedTransaction(COMMIT, is_decodable=True), COMMIT),
+        # The slot has to be moved past it.
+        (COMMIT + 1, FailedTransaction(COMMIT, is_decodable=False), None),
+        # The relay has stopped at another one since.
+        (COMMIT + 1, FailedTransaction(OTHER, is_decodable=True), COMMIT),
+        (COMMIT + 1, None, COMMIT),
+        # Anybody's position, and one that was printed and has been passed.
+        (COMMIT, None, None),
+        (AT - 7, None, None),
+    ],
+)
+def test_a_printed_position_is_of_the_same_transaction_whatever_came_later(
+    lsn: int, failed: FailedTransaction | None, named: Lsn | None
+) -> None:
+    known = position(end_lsn=AT, failed=failed)
+
+    assert _commit_named(known, Lsn(lsn)) == named
+
+
+def test_a_transaction_that_was_given_up_is_known_by_its_place() -> None:
+    known = position(end_lsn=AT, skipped=(COMMIT,))
+
+    assert (
+        _commit_named(known, COMMIT) == _commit_named(known, Lsn(COMMIT + 1)) == COMMIT
+    )

@@ -1,0 +1,86 @@
+"""What is answered automatically: a lost slot, once for each cause; nothing else."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import pytest
+
+from cdc.errors import FirstStart, OperatorNeeded
+from cdc.position import MismatchCause, SlotGone, SourceMismatch, Unfinished
+from cdc.settings.models import Settings
+from cdc.sources.slot.automatic_resnapshot import automatic_request
+from cdc.sources.slot.resnapshot_plan import FIRST
+from tests.unit.cdc.position.positions import position
+
+if TYPE_CHECKING:
+    from cdc.position import Position
+
+RESNAPSHOT = Settings(on_slot_loss="resnapshot")
+LOST = position()
+BEGUN = Unfinished(run_id="r", bounds={}, began_at_ms=1)
+
+
+def lost(reason: str = "wal_removed", **changes: object) -> SlotGone:
+    known = replace(LOST, **changes)  # type: ignore[arg-type]
+    return SlotGone(
+        "lost", cause=MismatchCause.INVALIDATED, reason=reason, position=known
+    )
+
+
+def mismatch(known: Position, cause: MismatchCause, message: str) -> SourceMismatch:
+    return SourceMismatch(message, cause=cause, position=known)
+
+
+def test_a_lost_slot_is_answered_once_for_each_cause() -> None:
+    request = automatic_request(RESNAPSHOT, lost())
+    assert request is not None
+    assert request.is_automatic
+    assert not request.may_drop  # a slot that is there and not lost
+    answered = (request.answers,)
+    assert automatic_request(RESNAPSHOT, lost(recovered=answered)) is None
+    assert automatic_request(RESNAPSHOT, lost("", recovered=answered)) is None
+    assert automatic_request(RESNAPSHOT, lost("idle_timeout", recovered=answered))
+
+
+def test_one_that_was_cut_off_goes_on_and_is_not_counted_anew() -> None:
+    answered = ("dropped:", "invalidated:wal_removed")
+    known = replace(LOST, unfinished=BEGUN, recovered=answered)
+    request = automatic_request(
+        RESNAPSHOT, mismatch(known, MismatchCause.UNFINISHED, "cut")
+    )
+    assert request is not None
+    assert request.answers == "invalidated:wal_removed"
+
+
+def test_a_first_snapshot_that_was_cut_off_goes_on_where_one_is_wanted() -> None:
+    begun = replace(BEGUN, bounds={FIRST: ""})
+    cut = mismatch(replace(LOST, unfinished=begun), MismatchCause.UNFINISHED, "cut")
+    assert automatic_request(Settings(), cut) is None
+    request = automatic_request(Settings(snapshot="outbox"), cut)
+    assert request is not None
+    assert request.answers == ""
+    first = automatic_request(Settings(snapshot="outbox"), FirstStart())
+    assert first is not None
+    assert first.bounds == {FIRST: ""}
+
+
+@pytest.mark.parametrize(
+    "exc",
+    [
+        mismatch(LOST, MismatchCause.MOVED, "read by another program"),
+        mismatch(LOST, MismatchCause.PUBLICATION, "changed"),
+        mismatch(LOST, MismatchCause.CLUSTER, "another one"),
+        lost(doubt="another history"),
+        OperatorNeeded("a question"),
+    ],
+)
+def test_a_slot_that_is_not_lost_is_an_operators_matter(exc: Exception) -> None:
+    """It may be in use: nobody drops it without a word."""
+    assert automatic_request(RESNAPSHOT, exc) is None
+
+
+def test_nothing_is_answered_where_nothing_is_set() -> None:
+    found: SourceMismatch = lost()
+    assert automatic_request(Settings(), found) is None

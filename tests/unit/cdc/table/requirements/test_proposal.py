@@ -1,0 +1,38 @@
+"""Columns are mapped by name and type, and never silently guessed."""
+
+import pytest
+
+from cdc.table.requirements.proposal import looks_like_outbox, propose
+
+TIME = "timestamp with time zone"
+
+
+@pytest.mark.parametrize(
+    ("types", "role", "expected"),
+    [
+        ({"aggregate_id": "text"}, "aggregate_type", None),
+        ({"published_at": TIME}, "age", None),
+        ({"OccurredOnUtc": TIME}, "age", "OccurredOnUtc"),
+        ({"occurred_at": TIME, "created_at": TIME}, "age", "created_at"),
+        ({"metadata": "jsonb", "doc": "jsonb"}, "payload", "doc"),
+        ({"metadata": "jsonb"}, "headers", None),
+        ({"payload": "jsonb", "body": "text"}, "payload", "ask: payload body"),
+        ({"tenant_id": "uuid", "trace_id": "text"}, "key", "ask: tenant_id"),
+        ({"partition_key": "text"}, "key", "partition_key"),
+        ({"partition_key": "text", "key": "text"}, "partition_key", "partition_key"),
+    ],
+)
+def test_role_gets_its_column(types, role, expected):
+    roles = propose(
+        {"id": "uuid"} | types, {}, lambda _, names: " ".join(["ask:", *names])
+    )
+
+    assert roles.get(role) == expected
+
+
+def test_inbox_is_not_taken_for_an_outbox():
+    types = dict.fromkeys(["id", "aggregate_id", "event_type", "payload"], "text")
+
+    assert looks_like_outbox("domain_events", types)
+    assert not looks_like_outbox("inbox_events", types)
+    assert not looks_like_outbox("outbox_lock", {"id": "integer"})

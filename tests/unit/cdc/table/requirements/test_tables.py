@@ -1,0 +1,176 @@
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from cdc.check_result import CheckResult, Status
+from cdc.outbox import TableName
+from cdc.sources.slot.publication_coverage import coverage
+from cdc.table.catalog.source_config import SourceConfig
+from cdc.table.catalog.tables import Table
+
+OUTBOX = TableName("public", "outbox")
+ID = ["id", "", "uuid", "true"]
+TOPIC = ["topic", "", "text", "true"]
+GENERATED = ["g", "s", "text", "false"]
+GOOD = Table(
+    schema="public",
+    name="outbox",
+    oid=16400,
+    kind="r",
+    persistence="p",
+    root=None,
+    leaves_outside_wal=[],
+    column_rows=[ID, TOPIC, GENERATED],
+    identity="d",
+    has_publication=True,
+    inserts=True,
+    changes=False,
+    via_root=True,
+    is_listed=True,
+    is_published=True,
+    row_filter=None,
+)
+
+
+def judged(
+    table: Table,
+    *,
+    plugin: str = "pgoutput",
+    version: int = 180006,
+    groups: tuple[tuple[str, ...], ...] = (("id",), ("topic",)),
+) -> list[CheckResult]:
+    wanted = SourceConfig(
+        slot="walferry",
+        plugin=plugin,
+        publication="walferry",
+        tables=(OUTBOX,),
+        required_columns=groups,
+    )
+    return list(coverage([table], wanted, version, existing=[]))
+
+
+def failures(found: list[CheckResult]) -> list[str]:
+    return [each.name for each in found if each.status is Status.FAILURE]
+
+
+def test_a_table_that_is_covered_raises_nothing() -> None:
+    assert {each.status for each in judged(GOOD)} == {Status.OK}
+
+
+def test_any_name_of_a_group_will_do_when_it_arrives() -> None:
+    assert failures(judged(GOOD, groups=(("g", "gone", "id"),))) == []
+
+
+def test_a_group_fails_when_none_of_its_names_arrives() -> None:
+    found = judged(GOOD, groups=(("old", "new"),))
+
+    assert failures(found) == ["outbox.columns"]
+    assert "old or new" in found[1].detail
+
+
+@pytest.mark.parametrize(
+    ("generated", "plugin", "version", "expected"),
+    [
+        ("s", "pgoutput", 140023, "outbox.columns"),
+        ("s", "pgoutput", 170010, "outbox.columns"),
+        ("s", "pgoutput", 180006, "publication.columns"),
+        ("s", "wal2json", 150020, None),
+        ("v", "pgoutput", 180006, "outbox.columns"),
+        ("v", "wal2json", 180006, "outbox.columns"),
+    ],
+)
+def test_generated_columns_arrive_only_where_the_server_sends_them(
+    generated: str, plugin: str, version: int, expected: str | None
+) -> None:
+    table = replace(GOOD, column_rows=[ID, TOPIC, ["g", generated, "text", "false"]])
+    found = judged(table, plugin=plugin, version=version, groups=(("g",),))
+
+    assert failures(found) == ([expected] if expected else [])
+
+
+def test_a_column_list_is_taken_away_together_with_the_option_it_overrules() -> None:
+    hidden = ["topic", "", "text", "false"]
+    table = replace(GOOD, column_rows=[ID, hidden, GENERATED])
+    found = judged(table, groups=(("g",),))[-1]
+
+    assert "DROP TABLE" in found.remedy
+    assert "publish_generated_columns = stored" in found.remedy
+
+
+def test_the_publication_says_nothing_about_wal2json() -> None:
+    table = replace(GOOD, has_publication=False, is_published=False)
+
+    assert not any(
+        "publication" in each.name for each in judged(table, plugin="wal2json")
+    )
+
+
+def test_a_missing_publication_is_said_once() -> None:
+    table = replace(
+        GOOD,
+        has_publication=False,
+        inserts=None,
+        is_published=False,
+    )
+
+    assert failures(judged(table)) == ["publication.exists"]
+
+
+def test_no_statement_is_named_for_a_publication_of_a_table_that_is_missing() -> None:
+    table = replace(GOOD, oid=None, has_publication=False, is_published=False)
+
+    missing = next(one for one in judged(table) if one.name == "publication.exists")
+
+    assert missing.remedy == "`cdc init` creates it"
+
+
+def test_a_table_listed_without_via_root_lacks_that_alone() -> None:
+    table = replace(
+        GOOD,
+        kind="p",
+        via_root=False,
+        is_published=False,
+    )
+
+    assert failures(judged(table)) == ["publication.via_root"]
+
+
+def test_an_update_that_the_publication_forbids_is_said() -> None:
+    found = judged(replace(GOOD, changes=True, identity="n"))
+
+    warned = [each.name for each in found if each.status is Status.WARNING]
+    assert warned == ["outbox.replica_identity"]
+
+
+@pytest.mark.parametrize(
+    ("count", "shown", "remedy"),
+    [
+        (1, "public.p0", "CDC_OUTBOX__TABLES=public.outbox,public.p0"),
+        (5, "public.p0, public.p1, public.p2 and 2 others", "PARTITION BY"),
+    ],
+)
+def test_tables_that_inherit_are_named_as_far_as_they_are_few(
+    count: int, shown: str, remedy: str
+) -> None:
+    found = judged(replace(GOOD, children=[["public", f"p{n}"] for n in range(count)]))
+
+    (warned,) = (each for each in found if each.status is Status.WARNING)
+    assert warned.name == "outbox.children"
+    assert warned.detail.endswith(f"not published: {shown}")
+    assert warned.remedy.endswith(remedy)
+
+
+def test_from_19_on_a_publication_for_all_tables_may_have_exceptions() -> None:
+    table = replace(GOOD, all_tables=True)
+
+    assert {each.status for each in judged(table)} == {Status.OK}
+    (warned,) = (each for each in judged(table, version=190000) if each.remedy)
+    assert warned.name == "publication.exceptions"
+    (excepted,) = (
+        each
+        for each in judged(replace(table, is_published=False), version=190000)
+        if each.name == "publication.covers"
+    )
+    assert excepted.remedy == 'ALTER PUBLICATION "walferry" SET ALL TABLES;'

@@ -1,0 +1,252 @@
+"""Settings become parts: each arrives where it is meant to."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+from pydantic import SecretStr
+
+from cdc.errors import SettingsError
+from cdc.outbox import Columns, TableName
+from cdc.settings import load_settings
+from cdc.settings.models import Settings, all_names
+from cdc.sinks.jsonl.sink import JsonlSink
+from cdc.sinks.kafka.sink import KafkaSink
+from cdc.sinks.rabbitmq.sink import RabbitmqSink
+from cdc.wiring import constant_topics, mapping_of, relay_name, relay_of, sink_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    Load = Callable[..., Settings]
+
+
+@pytest.fixture
+def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Load:
+    """Read settings that the environment holds, and nothing else."""
+    monkeypatch.chdir(tmp_path)
+    libpq = ("PGDATABASE", "PGUSER", "PGSERVICE", "PGSERVICEFILE")
+    for name in [*all_names(), *libpq]:
+        monkeypatch.delenv(name, raising=False)
+
+    def with_environment(**environment: str) -> Settings:
+        for name, value in environment.items():
+            monkeypatch.setenv(name, value)
+        return load_settings()
+
+    return with_environment
+
+
+def test_a_routing_key_takes_the_place_of_a_topic_on_rabbitmq(load: Load) -> None:
+    settings = load(
+        CDC_SINK="rabbitmq",
+        CDC_RABBITMQ__URL="amqp://localhost",
+        CDC_RABBITMQ__ROUTING_KEY="orders",
+        CDC_OUTBOX__TOPIC="elsewhere",
+    )
+
+    assert isinstance(sink_of(settings), RabbitmqSink)
+    assert relay_of(settings).mapping.topic.text == "orders"
+    assert constant_topics(settings) == ["orders"]
+
+
+@pytest.mark.parametrize("exchange", ["{tenant}", "{table}"])
+def test_an_exchange_that_rows_name_is_the_first_part_of_a_topic(
+    load: Load, exchange: str
+) -> None:
+    settings = load(CDC_SINK="rabbitmq", CDC_RABBITMQ__EXCHANGE=exchange)
+
+    assert (
+        relay_of(settings).mapping.topic.text
+        == f"{exchange}/{{aggregatetype}}.{{type}}"
+    )
+    assert constant_topics(settings) == []
+
+
+@pytest.mark.parametrize(
+    ("environment", "said"),
+    [
+        ({}, "CDC_RABBITMQ__URL: not set"),
+        (
+            {"CDC_RABBITMQ__URL": "amqp://localhost", "CDC_NAME": "n" * 250},
+            "CDC_NAME: too long for RabbitMQ: 250 bytes",
+        ),
+        (
+            {
+                "CDC_RABBITMQ__URL": "amqp://localhost",
+                "CDC_RABBITMQ__STREAM": "true",
+                "CDC_RABBITMQ__EXCHANGE": "{tenant}",
+            },
+            "CDC_RABBITMQ__EXCHANGE: names columns",
+        ),
+    ],
+)
+def test_settings_that_cannot_work_with_rabbitmq_are_refused(
+    load: Load, environment: dict[str, str], said: str
+) -> None:
+    settings = load(CDC_SINK="rabbitmq", **environment)
+
+    with pytest.raises(SettingsError, match=said):
+        sink_of(settings)
+
+
+def test_a_missing_package_is_named_with_what_installs_it(
+    load: Load, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sys.modules, "cdc.sinks.rabbitmq.sink", None)
+
+    with pytest.raises(SettingsError, match="CDC_SINK=rabbitmq needs") as refused:
+        sink_of(load(CDC_SINK="rabbitmq"))
+
+    assert refused.value.hint == "pip install 'walferry[rabbitmq]'"
+
+
+@pytest.mark.parametrize(
+    ("environment", "name"),
+    [
+        ({"CDC_POSTGRES__DSN": "postgresql://app@a,b/shop"}, "shop.walferry"),
+        ({"CDC_POSTGRES__DSN": "user=app", "CDC_SLOT__NAME": "s"}, "app.s"),
+        ({"PGDATABASE": "crm"}, "crm.walferry"),
+        ({"PGDATABASE": "crm", "CDC_POSTGRES__DSN": "dbname=x"}, "x.walferry"),
+        ({"CDC_POSTGRES__DSN": "service=till"}, "tills.walferry"),
+        ({"PGSERVICE": "till"}, "tills.walferry"),
+        ({"CDC_POSTGRES__DSN": "service=till dbname=x"}, "x.walferry"),
+        ({"CDC_NAME": "eu-{database}"}, "eu-app"),
+        ({"CDC_NAME": "mine"}, "mine"),
+        ({"CDC_POSTGRES__DSN": "service=dsn"}, "unknown.walferry"),
+        ({"PGSERVICE": "dsn"}, "unknown.walferry"),
+    ],
+)
+def test_a_relay_is_named_after_the_database_that_libpq_will_find(
+    load: Load, tmp_path: Path, environment: dict[str, str], name: str
+) -> None:
+    (tmp_path / "services").write_text(
+        "[till]\ndbname=tills\n[dsn]\ndbname=postgresql://u:s3cr3t@h/d\n"
+    )
+    settings = load(
+        PGSERVICEFILE=str(tmp_path / "services"), PGUSER="app", **environment
+    )
+
+    assert relay_name(settings) == name
+
+
+def test_looking_for_a_service_leaves_the_environment_as_it_was(
+    load: Load, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    relay_name(load(CDC_POSTGRES__DSN="service=a"))
+    with pytest.raises(KeyError):
+        monkeypatch.delenv("PGSERVICE")
+
+
+def test_the_source_is_what_the_settings_say(load: Load) -> None:
+    source = relay_of(
+        load(
+            CDC_POSTGRES__DSN="dbname=shop",
+            CDC_POSTGRES__PASSWORD_FILE="/run/secrets/pg",  # noqa: S106 - a file
+            CDC_POSTGRES__PASSWORD_COMMAND="mint",  # noqa: S106 - a program
+            CDC_SLOT__NAME="s",
+            CDC_SLOT__PLUGIN="wal2json",
+            CDC_SLOT__PUBLICATION="p",
+            CDC_OUTBOX__TABLES='a.b,"C"."d,e"',
+            CDC_OUTBOX__COLUMNS__ID="id,event_id",
+            CDC_OUTBOX__COLUMNS__AGGREGATE_TYPE="kind",
+            CDC_OUTBOX__COLUMNS__KEY="",
+            CDC_OUTBOX__COLUMNS__TYPE="t",
+            CDC_OUTBOX__COLUMNS__PAYLOAD="body",
+            CDC_OUTBOX__COLUMNS__HEADERS="h",
+            CDC_OUTBOX__COLUMNS__PARTITION_KEY="tenant",
+            CDC_OUTBOX__TOPIC="orders.{region}",
+            CDC_RECORD__HEADERS='{"source": "{schema}"}',
+            CDC_STATUS_INTERVAL_S="3",
+            CDC_WINDOW__BYTES="2000000",
+            CDC_GRACE_S="4",
+        )
+    )
+
+    assert source.target.dsn.get_secret_value() == "dbname=shop"
+    assert source.target.password_file == Path("/run/secrets/pg")
+    assert source.target.password_command == SecretStr("mint")
+    assert source.target.application_name == "walferry shop.s"
+    wanted = source.source
+    assert (wanted.slot, wanted.plugin, wanted.publication) == ("s", "wal2json", "p")
+    assert wanted.tables == (TableName("a", "b"), TableName("C", "d,e"))
+    assert source.mapping.columns == Columns(
+        id=("id", "event_id"),
+        aggregate_type=("kind",),
+        key=(),
+        type=("t",),
+        payload=("body",),
+        headers=("h",),
+        partition_key=("tenant",),
+    )
+    assert source.mapping.topic.text == "orders.{region}"
+    ((header, template),) = source.mapping.record_headers
+    assert (header, template.text) == ("source", "{schema}")
+    assert source.status_interval_s == 3
+    assert source.window_bytes == 2_000_000
+    assert source.grace_s == 4
+
+
+@pytest.mark.parametrize(
+    ("settings", "reason"),
+    [
+        ({"CDC_SINK": "kafka"}, "their own table and a relay with CDC_SINK="),
+        ({"CDC_SINK": "rabbitmq", "CDC_RABBITMQ__STREAM": "true"}, "their own table"),
+        ({"CDC_SINK": "rabbitmq"}, ""),
+        (
+            {"CDC_SINK": "rabbitmq", "CDC_OUTBOX__COLUMNS__HEADERS": ""},
+            "set CDC_OUTBOX__COLUMNS__HEADERS=headers",
+        ),
+        ({"CDC_SINK": "rabbitmq", "CDC_OUTBOX__COLUMNS__HEADERS": "headers"}, ""),
+        ({"CDC_SINK": "jsonl"}, ""),
+    ],
+)
+def test_a_task_is_refused_where_no_worker_would_read_it(
+    load: Load, settings: dict[str, str], reason: str
+) -> None:
+    refusal = mapping_of(load(**settings)).no_finished
+
+    assert reason in refusal
+    assert bool(reason) == bool(refusal)
+
+
+def test_the_kafka_sink_has_its_settings_and_the_relays_name(load: Load) -> None:
+    settings = load(
+        CDC_POSTGRES__DSN="dbname=shop", CDC_KAFKA__BOOTSTRAP_SERVERS="a:1,b:2"
+    )
+
+    sink = sink_of(settings)
+
+    assert isinstance(sink, KafkaSink)
+    assert sink._settings is settings.kafka
+    assert sink._client_id == "walferry-shop.walferry"
+
+
+def test_kafka_without_an_address_is_a_usage_error(load: Load) -> None:
+    with pytest.raises(SettingsError, match="CDC_KAFKA__BOOTSTRAP_SERVERS: not set"):
+        sink_of(load())
+
+
+def test_lines_of_json_need_no_broker(load: Load) -> None:
+    assert isinstance(sink_of(load(CDC_SINK="jsonl")), JsonlSink)
+
+
+@pytest.mark.parametrize(
+    ("template", "topics"),
+    [
+        ("orders", ["orders"]),
+        ("outbox.{schema}.{table}", ["outbox.a.x", "outbox.b.x"]),
+        ("all.{table}", ["all.x"]),
+        ("orders.{tenant}", []),
+        ("outbox.event.{aggregatetype}", []),
+    ],
+)
+def test_topics_without_columns_are_known_before_any_row(
+    load: Load, template: str, topics: list[str]
+) -> None:
+    settings = load(CDC_OUTBOX__TABLES="a.x,b.x", CDC_OUTBOX__TOPIC=template)
+
+    assert constant_topics(settings) == topics
