@@ -16,15 +16,13 @@ from aiokafka.structs import TopicPartition
 from cdc.check_result import failure, ok, warning
 from cdc.errors import CdcError, SinkDenied
 from cdc.outbox import check_topic
-from cdc.sinks.kafka.fence import Fence
-from cdc.sinks.kafka.held_topics import create_topic
-from cdc.sinks.kafka.kept_topic import PROBE
-from cdc.sinks.kafka.options import HOST_NAME_REMEDY, believes_any_host, lacks_codec
-from cdc.sinks.kafka.producer import producer_for_checks
-from cdc.sinks.kafka.published_events import PublishedEvents
-from cdc.sinks.kafka.read_back import ReadBack
-from cdc.sinks.kafka.refusals import COMPRESSION_REMEDY, Superseded, named
-from cdc.sinks.kafka.topics import (
+from cdc.sinks.kafka.client.options import (
+    HOST_NAME_REMEDY,
+    believes_any_host,
+    lacks_codec,
+)
+from cdc.sinks.kafka.client.producer import producer_for_checks
+from cdc.sinks.kafka.client.topics import (
     CLEANUP,
     IN_SYNC,
     MAX_MESSAGE_BYTES,
@@ -34,14 +32,20 @@ from cdc.sinks.kafka.topics import (
     lacking,
     without_transactional_id,
 )
+from cdc.sinks.kafka.exactly_once.fence import Fence
+from cdc.sinks.kafka.exactly_once.published_events import PublishedEvents
+from cdc.sinks.kafka.exactly_once.read_back import ReadBack
+from cdc.sinks.kafka.held_topics import create_topic
+from cdc.sinks.kafka.refusals import COMPRESSION_REMEDY, Superseded, named
+from cdc.sinks.kafka.stores.compacted_topic import PROBE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from cdc.check_result import CheckResult
-    from cdc.sinks.kafka.producer import Producer
+    from cdc.sinks.kafka.client.producer import Producer
+    from cdc.sinks.kafka.client.topics import Topic
     from cdc.sinks.kafka.settings import KafkaSettings
-    from cdc.sinks.kafka.topics import Topic
 
 _DAY_MS: Final = 86_400_000
 _PROOF_LIMIT_S: Final = 10.0

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from cdc.errors import CdcError
     from cdc.outbox import Event
-    from cdc.sinks.kafka.batches import KafkaDelivery
+    from cdc.sinks.kafka.client.batches import KafkaDelivery
 
 _LISTED: Final = 20
 """The list is built for every batch, so its length must not depend on the backlog."""

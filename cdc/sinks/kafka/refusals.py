@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from aiokafka import errors as kafka_errors
 
-import cdc.sinks.kafka.protocol  # noqa: F401 - adds the codes that the library lacks
+import cdc.sinks.kafka.client.protocol  # noqa: F401 - adds the codes that the library lacks
 from cdc.errors import (
     CdcError,
     RecordRefused,
@@ -21,7 +21,7 @@ from cdc.errors import (
 from slots.text import shell_command
 
 if TYPE_CHECKING:
-    from cdc.sinks.kafka.batches import RecordBatch
+    from cdc.sinks.kafka.client.batches import RecordBatch
     from cdc.sinks.kafka.settings import KafkaSettings
 
 TOO_LARGE: Final = (

@@ -32,37 +32,37 @@ from cdc.errors import (
 from cdc.outbox import EventBatch, check_topic
 from cdc.outbox.event import reference_of
 from cdc.sinks.interface import NO_TASKS, Naming, Sink, Taken
-from cdc.sinks.kafka.batches import (
+from cdc.sinks.kafka.checks import check_cluster, check_exactly_once
+from cdc.sinks.kafka.client.batches import (
     KafkaDelivery,
     PartitionMissing,
     now_ms,
     pack,
     spread,
 )
-from cdc.sinks.kafka.checks import check_cluster, check_exactly_once
-from cdc.sinks.kafka.exactly_once import ExactlyOnce
-from cdc.sinks.kafka.held_topics import HeldTopics, fail, pauses_s
-from cdc.sinks.kafka.options import (
+from cdc.sinks.kafka.client.options import (
     HOST_NAME_REMEDY,
     believes_any_host,
     client_arguments,
     codec_of,
 )
-from cdc.sinks.kafka.parking import KafkaParking
-from cdc.sinks.kafka.positions import KafkaPositions
-from cdc.sinks.kafka.producer import Producer
-from cdc.sinks.kafka.published_offsets import PublishedOffsets
+from cdc.sinks.kafka.client.producer import Producer
+from cdc.sinks.kafka.client.topics import (
+    IllegalTopic,
+    TopicDirectory,
+    lacking,
+)
+from cdc.sinks.kafka.exactly_once.takeover import ExactlyOnce
+from cdc.sinks.kafka.held_topics import HeldTopics, fail, pauses_s
 from cdc.sinks.kafka.reader import KafkaReader
 from cdc.sinks.kafka.refusals import (
     ANY_TIME,
     LearnedLimits,
     larger_records,
 )
-from cdc.sinks.kafka.topics import (
-    IllegalTopic,
-    TopicDirectory,
-    lacking,
-)
+from cdc.sinks.kafka.stores.parking import KafkaParking
+from cdc.sinks.kafka.stores.positions import KafkaPositions
+from cdc.sinks.kafka.stores.published_offsets import PublishedOffsets
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -72,9 +72,9 @@ if TYPE_CHECKING:
     from cdc.outbox import Event
     from cdc.sinks import ParkingPlace, PublishedIdReader
     from cdc.sinks.interface import OutboxNaming
-    from cdc.sinks.kafka.batches import RecordBatch
+    from cdc.sinks.kafka.client.batches import RecordBatch
+    from cdc.sinks.kafka.client.topics import Topic
     from cdc.sinks.kafka.settings import KafkaSettings
-    from cdc.sinks.kafka.topics import Topic
     from slots.postgres import Target
 
 ANSWER_GRACE_S: Final = 2.0

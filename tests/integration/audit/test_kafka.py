@@ -5,8 +5,8 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from aiokafka.admin import RecordsToDelete
 
 from cdc.relay.leadership import stored_position
-from cdc.sinks.kafka.positions import KafkaPositions
 from cdc.sinks.kafka.settings import KafkaSettings
+from cdc.sinks.kafka.stores.positions import KafkaPositions
 from tests.integration.audit.stage import (
     FINDINGS,
     ask,

@@ -16,7 +16,7 @@ from tests.relays.process import RelayProcess, cdc, environment
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from cdc.sinks.kafka.positions import KafkaPositions
+    from cdc.sinks.kafka.stores.positions import KafkaPositions
     from tests.servers.kafka import Topics
     from tests.servers.postgres import Source
 

@@ -9,8 +9,8 @@ import uuid
 from typing import TYPE_CHECKING, Any
 
 from cdc.outbox import Event, EventBatch
-from cdc.sinks.kafka.positions import KafkaPositions
 from cdc.sinks.kafka.settings import KafkaSettings, SaslSettings, SslSettings
+from cdc.sinks.kafka.stores.positions import KafkaPositions
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from cdc.errors import SinkUnavailable, SinkUncertain
-from cdc.sinks.kafka import library_log as kafka_log
-from cdc.sinks.kafka.client import KafkaClient
+from cdc.sinks.kafka.client import library_log as kafka_log
+from cdc.sinks.kafka.client.cluster import KafkaClient
 from cdc.sinks.kafka.sink import KafkaSink
 from tests.integration.sinks.kafka.events import (
     batch,

@@ -7,9 +7,16 @@ from cdc.sinks.kafka.reader import KafkaReader
 from cdc.sinks.kafka.sink import KafkaSink
 from cdc.sinks.reader import Retained
 from tests.integration.sinks.kafka.events import batch, now_ms, options
-from tests.integration.sinks.kafka.test_exactly_once import RELAY, Relay, event
-from tests.integration.sinks.kafka.test_fence_safety import prepared, publish
-from tests.integration.sinks.kafka.test_read_back import (
+from tests.integration.sinks.kafka.exactly_once.test_exactly_once import (
+    RELAY,
+    Relay,
+    event,
+)
+from tests.integration.sinks.kafka.exactly_once.test_fence_safety import (
+    prepared,
+    publish,
+)
+from tests.integration.sinks.kafka.exactly_once.test_read_back import (
     delete_before,
     headers,
     held,

@@ -10,8 +10,8 @@ from pydantic import SecretStr
 
 from cdc.check_result import Status
 from cdc.errors import SinkDenied
-from cdc.sinks.kafka.parking import KafkaParking
 from cdc.sinks.kafka.sink import KafkaSink
+from cdc.sinks.kafka.stores.parking import KafkaParking
 from tests.integration.sinks.kafka.events import batch, entered, event, options, values
 from tests.servers.kafka import run_as_printed
 

@@ -4,7 +4,7 @@ import pytest
 
 from cdc.errors import SinkUncertain
 from cdc.outbox import Event
-from cdc.sinks.kafka.batches import KafkaDelivery
+from cdc.sinks.kafka.client.batches import KafkaDelivery
 from cdc.sinks.kafka.held_topics import HeldTopics, pauses_s
 
 

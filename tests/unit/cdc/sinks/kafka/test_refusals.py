@@ -14,7 +14,7 @@ from cdc.errors import (
     SinkUnavailable,
     SinkUncertain,
 )
-from cdc.sinks.kafka.batches import RecordBatch
+from cdc.sinks.kafka.client.batches import RecordBatch
 from cdc.sinks.kafka.refusals import LearnedLimits, larger_records, named
 from cdc.sinks.kafka.settings import KafkaSettings
 

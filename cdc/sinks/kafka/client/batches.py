@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 
     from cdc.outbox import Event
-    from cdc.sinks.kafka.topics import Topic
+    from cdc.sinks.kafka.client.topics import Topic
 
 _log = structlog.get_logger("cdc.sinks.kafka")
 

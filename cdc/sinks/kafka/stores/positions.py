@@ -6,7 +6,7 @@ document. The highest term is believed: what a relay writes that has been replac
 without noticing stands under a lower one and moves nothing, whenever it arrives.
 
 Beside it stand the offsets from which the next start reads back
-(:mod:`cdc.sinks.kafka.published_offsets`), under the same name with a NUL behind it.
+(:mod:`cdc.sinks.kafka.stores.published_offsets`), under the same name with a NUL behind it.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ from cdc.outbox.event import position_of
 from cdc.outbox.event_position import transaction_of
 from cdc.position.record import end_of
 from cdc.sinks import StoredPosition, WriteInterval
-from cdc.sinks.kafka.client import BEGINNING, KafkaClient
-from cdc.sinks.kafka.kept_topic import PARTITION, KeptTopic
-from cdc.sinks.kafka.parking import KafkaParking
-from cdc.sinks.kafka.published_offsets import PublishedOffsets
-from cdc.sinks.kafka.published_offsets import parse as parse_offsets
+from cdc.sinks.kafka.client.cluster import BEGINNING, KafkaClient
+from cdc.sinks.kafka.stores.compacted_topic import PARTITION, KeptTopic
+from cdc.sinks.kafka.stores.parking import KafkaParking
+from cdc.sinks.kafka.stores.published_offsets import PublishedOffsets
+from cdc.sinks.kafka.stores.published_offsets import parse as parse_offsets
 from cdc.sinks.stores.newest_parked import newest_parked
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from cdc.sinks.kafka.producer import Producer
+    from cdc.sinks.kafka.client.producer import Producer
     from cdc.sinks.kafka.settings import KafkaSettings
 
 _TERM_DIGITS: Final = 10

@@ -13,9 +13,9 @@ from structlog.testing import capture_logs
 from cdc.errors import RecordRefused
 from cdc.outbox import Event
 from cdc.outbox.event import ColumnTime, with_detected_headers
-from cdc.sinks.kafka.batches import RecordBatch, pack, spread
+from cdc.sinks.kafka.client.batches import RecordBatch, pack, spread
+from cdc.sinks.kafka.client.topics import Topic
 from cdc.sinks.kafka.encoding import partition_of
-from cdc.sinks.kafka.topics import Topic
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

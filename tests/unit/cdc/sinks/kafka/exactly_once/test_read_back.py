@@ -6,10 +6,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cdc.outbox import Event
-from cdc.sinks.kafka.batches import RecordBatch
-from cdc.sinks.kafka.fetched import batches_in
-from cdc.sinks.kafka.published_events import PublishedEvents
-from cdc.sinks.kafka.published_offsets import transaction_of
+from cdc.sinks.kafka.client.batches import RecordBatch
+from cdc.sinks.kafka.client.fetched import batches_in
+from cdc.sinks.kafka.exactly_once.published_events import PublishedEvents
+from cdc.sinks.kafka.stores.published_offsets import transaction_of
 
 AT = b"2026-01-31T12:00:00.123456Z"
 

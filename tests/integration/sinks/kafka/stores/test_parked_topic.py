@@ -9,9 +9,9 @@ import pytest
 from aiokafka import AIOKafkaProducer
 
 from cdc.errors import OperatorNeeded, RequirementMissing
-from cdc.sinks.kafka.parking import KafkaParking
+from cdc.sinks.kafka.stores.parking import KafkaParking
 from tests.integration.sinks.kafka.events import options
-from tests.integration.sinks.kafka.test_read_back import delete_before
+from tests.integration.sinks.kafka.exactly_once.test_read_back import delete_before
 
 if TYPE_CHECKING:
     from tests.servers.kafka import Topics

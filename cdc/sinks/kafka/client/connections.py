@@ -25,13 +25,13 @@ from aiokafka.protocol.coordination import FindCoordinatorRequest
 from aiokafka.protocol.metadata import MetadataRequest
 
 from cdc.errors import CdcError, SinkDenied, SinkUnavailable
-from cdc.sinks.kafka.produce import send_batches
+from cdc.sinks.kafka.client.produce import send_batches
 from cdc.sinks.kafka.refusals import named
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Coroutine, Iterable
 
-    from cdc.sinks.kafka.produce import Topics
+    from cdc.sinks.kafka.client.produce import Topics
 
 Result = TypeVar("Result")
 

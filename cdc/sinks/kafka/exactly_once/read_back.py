@@ -21,16 +21,16 @@ from aiokafka.errors import (
 )
 from aiokafka.structs import TopicPartition
 
-from cdc.sinks.kafka.client import BEGINNING
-from cdc.sinks.kafka.fetched import batches_in
+from cdc.sinks.kafka.client.cluster import BEGINNING
+from cdc.sinks.kafka.client.fetched import batches_in
 from cdc.sinks.kafka.refusals import Superseded
 
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-    from cdc.sinks.kafka.client import KafkaClient
-    from cdc.sinks.kafka.fence import Fence
-    from cdc.sinks.kafka.published_events import PublishedEvents
+    from cdc.sinks.kafka.client.cluster import KafkaClient
+    from cdc.sinks.kafka.exactly_once.fence import Fence
+    from cdc.sinks.kafka.exactly_once.published_events import PublishedEvents
 
 _READ_UNCOMMITTED: Final = 0
 _PARTITION_BYTES: Final = 1 << 20

@@ -21,9 +21,9 @@ from aiokafka.errors import KafkaError, NodeNotReadyError, NoError, for_code
 from aiokafka.protocol.transaction import InitProducerIdRequest
 
 from cdc.errors import SinkUncertain
-from cdc.sinks.kafka.batches import RecordBatch, now_ms
-from cdc.sinks.kafka.client import KafkaClient
-from cdc.sinks.kafka.options import codec_of
+from cdc.sinks.kafka.client.batches import RecordBatch, now_ms
+from cdc.sinks.kafka.client.cluster import KafkaClient
+from cdc.sinks.kafka.client.options import codec_of
 from cdc.sinks.kafka.refusals import THROTTLED, AppendUnproven, named
 
 if TYPE_CHECKING:

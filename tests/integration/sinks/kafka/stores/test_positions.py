@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
     from cdc.local import LocalKafka
-    from cdc.sinks.kafka.positions import KafkaPositions
+    from cdc.sinks.kafka.stores.positions import KafkaPositions
     from tests.servers.kafka import Topics
     from tests.servers.proxy import Proxy
 

@@ -19,10 +19,10 @@ from cdc.outbox import Event
 from cdc.position import Position
 from cdc.settings import Settings
 from cdc.sinks import StoredPosition
-from cdc.sinks.kafka.exactly_once import TAKE_OVER_LIMIT_S
-from cdc.sinks.kafka.positions import KafkaPositions
+from cdc.sinks.kafka.exactly_once.takeover import TAKE_OVER_LIMIT_S
 from cdc.sinks.kafka.refusals import Superseded
 from cdc.sinks.kafka.sink import PATIENCE_S, KafkaSink
+from cdc.sinks.kafka.stores.positions import KafkaPositions
 from slots.lsn import Lsn
 from tests.conftest import KAFKA_VERSION
 from tests.integration.sinks.kafka.events import batch, now_ms, options, values
@@ -33,8 +33,8 @@ from tests.waiting import eventually
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
 
-    from cdc.sinks.kafka.published_offsets import PublishedOffsets
     from cdc.sinks.kafka.settings import KafkaSettings
+    from cdc.sinks.kafka.stores.published_offsets import PublishedOffsets
     from tests.servers.kafka_security import SharedKafka
     from tests.servers.proxy import Proxy
 
@@ -345,7 +345,7 @@ async def test_a_log_that_takes_long_to_read_back_is_read_on_and_not_again(
         for one in before:
             await (await sink.publish(batch(one)))
 
-    monkeypatch.setattr("cdc.sinks.kafka.read_back._PARTITION_BYTES", 1)
+    monkeypatch.setattr("cdc.sinks.kafka.exactly_once.read_back._PARTITION_BYTES", 1)
     monkeypatch.setattr("cdc.sinks.kafka.sink.COVER_LIMIT_S", 1.0)
     through = settings.model_copy(update={"bootstrap_servers": kafka_proxy.address})
     kafka_proxy.delay(0.05)
@@ -549,7 +549,7 @@ async def test_a_transaction_that_was_left_open_is_soon_ended(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The broker would end it after a minute, and lock this very producer out."""
-    monkeypatch.setattr("cdc.sinks.kafka.exactly_once._SOON_S", 1.0)
+    monkeypatch.setattr("cdc.sinks.kafka.exactly_once.takeover._SOON_S", 1.0)
     await topics.create(topic)
     gone = await topics.create(f"{topic}.gone")
 

@@ -11,7 +11,7 @@ from cdc.check_result import Status
 from cdc.sinks.kafka.refusals import AppendUnproven, FenceUnsupported
 from cdc.sinks.kafka.sink import KafkaSink
 from tests.integration.sinks.kafka.events import batch, options, values
-from tests.integration.sinks.kafka.test_exactly_once import Relay, event
+from tests.integration.sinks.kafka.exactly_once.test_exactly_once import Relay, event
 from tests.servers.kafka_gateway import (
     ADD_PARTITIONS,
     END_TRANSACTION,

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cdc.errors import OperatorNeeded
-from cdc.sinks.kafka.published_offsets import PublishedOffsets, parse
+from cdc.sinks.kafka.stores.published_offsets import PublishedOffsets, parse
 
 TOPIC = "t"
 PARTITIONS = 3

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from cdc.outbox.event import position_of
 from cdc.sinks.kafka.encoding import partition_of
-from cdc.sinks.kafka.published_offsets import TRANSACTION, transaction_of
+from cdc.sinks.kafka.stores.published_offsets import TRANSACTION, transaction_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

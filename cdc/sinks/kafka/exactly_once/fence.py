@@ -21,7 +21,7 @@ from aiokafka.protocol.transaction import (
     InitProducerIdRequest,
 )
 
-from cdc.sinks.kafka.client import by_topic
+from cdc.sinks.kafka.client.cluster import by_topic
 from cdc.sinks.kafka.refusals import FenceUnsupported
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from aiokafka.structs import TopicPartition
 
-    from cdc.sinks.kafka.client import KafkaClient
+    from cdc.sinks.kafka.client.cluster import KafkaClient
 
 _TRANSACTION_LIMIT_MS: Final = 60_000
 """After it the broker would end a transaction of a relay that died in the middle. The

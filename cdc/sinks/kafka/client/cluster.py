@@ -40,10 +40,10 @@ from cdc.errors import (
     SinkDenied,
     SinkUnavailable,
 )
-from cdc.sinks.kafka.connections import FETCHES, Connections
-from cdc.sinks.kafka.fetched import batches_in, unaborted_records
-from cdc.sinks.kafka.library_log import quieten
-from cdc.sinks.kafka.options import client_arguments
+from cdc.sinks.kafka.client.connections import FETCHES, Connections
+from cdc.sinks.kafka.client.fetched import batches_in, unaborted_records
+from cdc.sinks.kafka.client.library_log import quieten
+from cdc.sinks.kafka.client.options import client_arguments
 from cdc.sinks.kafka.refusals import named
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ if TYPE_CHECKING:
     )
     from typing import Self
 
-    from cdc.sinks.kafka.fetched import Batch
+    from cdc.sinks.kafka.client.fetched import Batch
     from cdc.sinks.kafka.settings import KafkaSettings
 
 Answer = TypeVar("Answer")

@@ -23,16 +23,16 @@ from aiokafka.protocol.admin import DescribeConfigsRequest
 
 from cdc.errors import RecordRefused, RequirementMissing, SinkDenied, SinkUnavailable
 from cdc.outbox import check_topic
+from cdc.sinks.kafka.client.options import principal_of
+from cdc.sinks.kafka.client.protocol import TopicsRequest, id_of, may_write
 from cdc.sinks.kafka.held_topics import create_topic
-from cdc.sinks.kafka.options import principal_of
-from cdc.sinks.kafka.protocol import TopicsRequest, id_of, may_write
 from cdc.sinks.kafka.refusals import named
 from slots.text import shell_command
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
 
-    from cdc.sinks.kafka.client import KafkaClient
+    from cdc.sinks.kafka.client.cluster import KafkaClient
     from cdc.sinks.kafka.settings import KafkaSettings
 
 MAX_MESSAGE_BYTES: Final = "max.message.bytes"

@@ -14,7 +14,7 @@ from pydantic import SecretStr
 
 from cdc.check_result import Status
 from cdc.errors import CdcError, SinkDenied, SinkUnavailable
-from cdc.sinks.kafka.client import KafkaClient
+from cdc.sinks.kafka.client.cluster import KafkaClient
 from cdc.sinks.kafka.settings import SaslSettings
 from cdc.sinks.kafka.sink import KafkaSink
 from tests.integration.sinks.kafka.events import batch, entered, event, options

@@ -23,20 +23,23 @@ from aiokafka.errors import (
 from aiokafka.structs import TopicPartition
 
 from cdc.errors import RequirementMissing, SinkDenied, SinkUnavailable
-from cdc.sinks.kafka.fence import Fence
-from cdc.sinks.kafka.options import lacks_codec
-from cdc.sinks.kafka.published_events import MAX_TRANSACTIONS, PublishedEvents
-from cdc.sinks.kafka.read_back import ReadBack
+from cdc.sinks.kafka.client.options import lacks_codec
+from cdc.sinks.kafka.client.topics import grant, lacking, without_transactional_id
+from cdc.sinks.kafka.exactly_once.fence import Fence
+from cdc.sinks.kafka.exactly_once.published_events import (
+    MAX_TRANSACTIONS,
+    PublishedEvents,
+)
+from cdc.sinks.kafka.exactly_once.read_back import ReadBack
 from cdc.sinks.kafka.refusals import COMPRESSION_REMEDY, FenceUnsupported, named
-from cdc.sinks.kafka.topics import grant, lacking, without_transactional_id
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
     from cdc.outbox import Event, EventBatch
-    from cdc.sinks.kafka.positions import KafkaPositions
-    from cdc.sinks.kafka.producer import Producer
-    from cdc.sinks.kafka.topics import Topic
+    from cdc.sinks.kafka.client.producer import Producer
+    from cdc.sinks.kafka.client.topics import Topic
+    from cdc.sinks.kafka.stores.positions import KafkaPositions
 
 TAKE_OVER_LIMIT_S: Final = 15.0
 """For the transaction coordinator, which may be moving to another broker."""

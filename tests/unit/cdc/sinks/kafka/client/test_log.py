@@ -3,7 +3,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from cdc.sinks.kafka.library_log import REPEAT_S, is_logged, quieten
+from cdc.sinks.kafka.client.library_log import REPEAT_S, is_logged, quieten
 
 if TYPE_CHECKING:
     import pytest

@@ -14,17 +14,17 @@ from cdc.errors import (
     SinkDenied,
 )
 from cdc.sinks.interface import ParkedRecords
-from cdc.sinks.kafka.chunks import Manifest, manifest_in, owner_of, split
-from cdc.sinks.kafka.client import BEGINNING, KafkaClient
-from cdc.sinks.kafka.kept_topic import PARTITION, KeptTopic
+from cdc.sinks.kafka.client.cluster import BEGINNING, KafkaClient
+from cdc.sinks.kafka.client.topics import MAX_MESSAGE_BYTES, TopicDirectory, grant
 from cdc.sinks.kafka.refusals import TOO_LARGE
-from cdc.sinks.kafka.topics import MAX_MESSAGE_BYTES, TopicDirectory, grant
+from cdc.sinks.kafka.stores.chunks import Manifest, manifest_in, owner_of, split
+from cdc.sinks.kafka.stores.compacted_topic import PARTITION, KeptTopic
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence
     from typing import Self
 
-    from cdc.sinks.kafka.producer import Producer
+    from cdc.sinks.kafka.client.producer import Producer
     from cdc.sinks.kafka.settings import KafkaSettings
 
 _LEGACY_LIMIT: Final = "100000000"

@@ -13,8 +13,8 @@ from aiokafka.errors import AuthenticationFailedError
 from pydantic import SecretStr
 
 from cdc.errors import SettingsError
-from cdc.sinks.kafka import options as kafka_options
-from cdc.sinks.kafka.options import believes_any_host
+from cdc.sinks.kafka.client import options as kafka_options
+from cdc.sinks.kafka.client.options import believes_any_host
 from tests.integration.sinks.kafka.events import options as at
 from tests.servers.certificates import make_certificate
 

@@ -18,7 +18,7 @@ from tests.integration.sinks.kafka.events import options, positions_in
 
 if TYPE_CHECKING:
     from cdc.check_result import CheckResult
-    from cdc.sinks.kafka.positions import KafkaPositions
+    from cdc.sinks.kafka.stores.positions import KafkaPositions
     from tests.servers.kafka import Topics
     from tests.servers.kafka_security import KafkaSecurity
 
