@@ -16,6 +16,8 @@ from aiokafka.structs import TopicPartition
 from cdc.check_result import failure, ok, warning
 from cdc.errors import CdcError, SinkDenied
 from cdc.outbox import check_topic
+from cdc.sinks.kafka.client.commands import create_topic
+from cdc.sinks.kafka.client.errors import COMPRESSION_REMEDY, Superseded, named
 from cdc.sinks.kafka.client.options import (
     HOST_NAME_REMEDY,
     believes_any_host,
@@ -35,8 +37,6 @@ from cdc.sinks.kafka.client.topics import (
 from cdc.sinks.kafka.exactly_once.fence import Fence
 from cdc.sinks.kafka.exactly_once.published_events import PublishedEvents
 from cdc.sinks.kafka.exactly_once.read_back import ReadBack
-from cdc.sinks.kafka.held_topics import create_topic
-from cdc.sinks.kafka.refusals import COMPRESSION_REMEDY, Superseded, named
 from cdc.sinks.kafka.stores.compacted_topic import PROBE
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from collections import Counter, deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from slots.text import shell_command
+from cdc.sinks.kafka.client.commands import create_topic
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -126,13 +126,6 @@ class HeldTopics:
             f"does not exist on Kafka at {self._servers}"
             f" ({create_topic(self._servers, topic)})"
         )
-
-
-def create_topic(servers: str, topic: str) -> str:
-    """Return the command that makes a topic."""
-    return shell_command(
-        "kafka-topics.sh", "--bootstrap-server", servers, "--create", "--topic", topic
-    )
 
 
 def fail(future: asyncio.Future[None], error: CdcError) -> None:

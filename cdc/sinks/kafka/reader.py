@@ -13,9 +13,9 @@ from aiokafka.protocol.commit import OffsetFetchRequest
 from cdc.errors import SinkDenied, SinkUnavailable
 from cdc.sinks.kafka.client.batches import now_ms
 from cdc.sinks.kafka.client.cluster import BEGINNING, KafkaClient
+from cdc.sinks.kafka.client.errors import named
 from cdc.sinks.kafka.client.topics import CLEANUP, TopicDirectory
 from cdc.sinks.kafka.encoding import partition_of
-from cdc.sinks.kafka.refusals import named
 from cdc.sinks.reader import Record, RecordReader, Retained
 
 if TYPE_CHECKING:

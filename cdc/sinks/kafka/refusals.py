@@ -2,86 +2,38 @@
 
 from __future__ import annotations
 
-import ssl
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from aiokafka import errors as kafka_errors
 
-import cdc.sinks.kafka.client.protocol  # noqa: F401 - adds the codes that the library lacks
 from cdc.errors import (
     CdcError,
     RecordRefused,
     RecordTooLarge,
-    RequirementMissing,
-    SinkDenied,
-    SinkUnavailable,
     SinkUncertain,
 )
-from slots.text import shell_command
+from cdc.sinks.kafka.client.batches import ANY_TIME, too_large
+from cdc.sinks.kafka.client.commands import configure_topic
+from cdc.sinks.kafka.client.errors import (
+    TOO_LARGE,
+    AppendUnproven,
+    FenceUnsupported,
+    named,
+    one_line,
+)
 
 if TYPE_CHECKING:
     from cdc.sinks.kafka.client.batches import RecordBatch
     from cdc.sinks.kafka.settings import KafkaSettings
 
-TOO_LARGE: Final = (
-    kafka_errors.MessageSizeTooLargeError,
-    kafka_errors.RecordListTooLargeError,
-)
-_DENIED: Final = (
-    kafka_errors.TopicAuthorizationFailedError,
-    kafka_errors.ClusterAuthorizationFailedError,
-    kafka_errors.GroupAuthorizationFailedError,
-    kafka_errors.TransactionalIdAuthorizationFailed,
-    kafka_errors.AuthenticationFailedError,
-    kafka_errors.AuthenticationMethodNotSupported,
-    kafka_errors.SaslAuthenticationFailed,
-    kafka_errors.UnsupportedSaslMechanismError,
-    kafka_errors.IllegalSaslStateError,
-    kafka_errors.SecurityDisabled,
-    # An OSError as well, so it is asked for before those.
-    ssl.SSLError,
-)
-COMPRESSION_REMEDY: Final = "pip install 'walferry[compression]'"
 _REFUSED: Final = frozenset({2, 17, 21, 35, 42, 43, 76, 87})
 """Codes by which a broker says that it will never take a batch, whoever sends it."""
 
-THROTTLED: Final = frozenset({44, 89})
-"""Event Hubs throttles with POLICY_VIOLATION, which Kafka never returns to Produce."""
 
-_AWAY: Final = (
-    kafka_errors.KafkaConnectionError,
-    kafka_errors.KafkaTimeoutError,
-    kafka_errors.NodeNotReadyError,
-    kafka_errors.NoBrokersAvailable,
-    OSError,
-    TimeoutError,
-)
-ANY_TIME: Final = 1 << 62
 _MIB: Final = 1024 * 1024
 _MOMENT_MS: Final = 1000
 """So old is what was just published."""
-
-
-class Superseded(SinkUncertain):
-    """A later start of this relay publishes to the same cluster."""
-
-    hint = (
-        "none needed if it is this relay's standby; otherwise give each relay its own"
-        " CDC_NAME"
-    )
-
-
-class AppendUnproven(SinkUncertain):
-    """After the fence, a broker's response does not fit a new append."""
-
-    hint = "none needed: the partition is read back, and missing events are resent"
-
-
-class FenceUnsupported(SinkDenied):
-    """The cluster cannot fence producers the way Apache Kafka does."""
-
-    hint = "set CDC_KAFKA__DELIVERY=at_least_once, and deduplicate in consumers"
 
 
 @dataclass(slots=True)
@@ -134,7 +86,7 @@ class LearnedLimits:
     def stall(self, batch: RecordBatch, message: BaseException | None) -> None:
         """Take note of a batch without success, while others have it."""
         if not isinstance(message, kafka_errors.UnknownError):
-            last = "no answer" if message is None else _line(message)
+            last = "no answer" if message is None else one_line(message)
             self.stalled[batch.topic] = (
                 f"accepts nothing (partition {batch.partition}: {last}): check that it"
                 " has a leader and enough in-sync replicas"
@@ -176,7 +128,7 @@ class LearnedLimits:
             if batch.where in self.unexplained:
                 return refused(batch, message)
             self.unexplained.add(batch.where)
-        last = "" if message is None else f"; the last was {_line(message)}"
+        last = "" if message is None else f"; the last was {one_line(message)}"
         return SinkUncertain(
             f"{batch.where}: no success within {limit_s:g} s for {batch.count}"
             f" events from {batch.first_id} on{last}; the outcome is unknown",
@@ -238,7 +190,7 @@ def refused(batch: RecordBatch, exc: BaseException) -> RecordRefused:
         event += f" (one of a batch of {batch.count} from {batch.first_id} on)"
     elif others:
         event += f", or one of the {others} sent with it,"
-    reason = f"is refused by {batch.where}: {_line(exc)}"
+    reason = f"is refused by {batch.where}: {one_line(exc)}"
     refusal = RecordRefused(
         f"{event} {reason}",
         hint="change the topic config or the broker-side validation that rejects it;"
@@ -251,20 +203,6 @@ def refused(batch: RecordBatch, exc: BaseException) -> RecordRefused:
         if position
     ]
     return refusal
-
-
-def too_large(
-    batch: RecordBatch, limit: str, limit_bytes: int, position: str
-) -> RecordTooLarge:
-    """Return the refusal of a batch of one record."""
-    return RecordTooLarge(
-        f"event {batch.first_id} is too large for topic {batch.topic}:"
-        f" {batch.size_bytes} bytes, {limit}",
-        topic=batch.topic,
-        limit_bytes=limit_bytes,
-        size_bytes=batch.size_bytes,
-        event_position=position,
-    )
 
 
 def larger_records(
@@ -285,38 +223,3 @@ def larger_records(
         steps.append(f"{unless}run {command}")
     todo = ", and ".join(steps) or "raise the broker's own limit"
     return f"to have it delivered, {todo} (nothing after it is published until then)"
-
-
-def configure_topic(servers: str, topic: str, config: str) -> str:
-    """Return the command that changes a setting of a topic."""
-    return shell_command(
-        *("kafka-configs.sh", "--bootstrap-server", servers, "--alter"),
-        *("--entity-type", "topics", "--entity-name", topic, "--add-config", config),
-    )
-
-
-def named(exc: BaseException, where: str) -> CdcError:
-    """Return our error for one of the client library's."""
-    if isinstance(exc, CdcError):
-        return exc
-    if isinstance(exc, kafka_errors.InvalidProducerEpoch):
-        return Superseded(f"{where}: a later start of this relay has taken over")
-    text = f"{where}: {_line(exc)}"
-    if isinstance(exc, kafka_errors.UnsupportedCodecError):
-        return RequirementMissing(text, hint=COMPRESSION_REMEDY)
-    if isinstance(exc, _DENIED):
-        return SinkDenied(text)
-    if isinstance(exc, _AWAY):
-        return SinkUnavailable(text)
-    return SinkUncertain(text)
-
-
-def _line(exc: BaseException) -> str:
-    """Say what an exception is, in one line."""
-    if isinstance(exc, OSError) and exc.strerror:
-        return exc.strerror
-    text = " ".join(str(exc).split())
-    name = type(exc).__name__
-    if not text:
-        return name
-    return text if name in text else f"{name}: {text}"

@@ -34,6 +34,7 @@ from cdc.outbox.event import reference_of
 from cdc.sinks.interface import NO_TASKS, Naming, Sink, Taken
 from cdc.sinks.kafka.checks import check_cluster, check_exactly_once
 from cdc.sinks.kafka.client.batches import (
+    ANY_TIME,
     KafkaDelivery,
     PartitionMissing,
     now_ms,
@@ -55,11 +56,7 @@ from cdc.sinks.kafka.client.topics import (
 from cdc.sinks.kafka.exactly_once.takeover import ExactlyOnce
 from cdc.sinks.kafka.held_topics import HeldTopics, fail, pauses_s
 from cdc.sinks.kafka.reader import KafkaReader
-from cdc.sinks.kafka.refusals import (
-    ANY_TIME,
-    LearnedLimits,
-    larger_records,
-)
+from cdc.sinks.kafka.refusals import LearnedLimits, larger_records
 from cdc.sinks.kafka.stores.parking import KafkaParking
 from cdc.sinks.kafka.stores.positions import KafkaPositions
 from cdc.sinks.kafka.stores.published_offsets import PublishedOffsets

@@ -6,22 +6,24 @@ import asyncio
 import itertools
 import time
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import structlog
 from aiokafka.record.memory_records import MemoryRecords
 from aiokafka.structs import TopicPartition
 
-from cdc.errors import RecordRefused
+from cdc.errors import RecordRefused, RecordTooLarge
 from cdc.outbox.event import reference_of, without_detected_headers
 from cdc.sinks.kafka.encoding import Clock, Records, fill, partition_of, size_alone
-from cdc.sinks.kafka.refusals import ANY_TIME, too_large
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 
     from cdc.outbox import Event
     from cdc.sinks.kafka.client.topics import Topic
+
+ANY_TIME: Final = 1 << 62
+"""A clock limit that accepts every timestamp."""
 
 _log = structlog.get_logger("cdc.sinks.kafka")
 
@@ -249,3 +251,17 @@ def spread(events: Sequence[Event]) -> dict[str, list[Event]]:
 def now_ms() -> int:
     """Return the time as Kafka counts it."""
     return time.time_ns() // 1_000_000
+
+
+def too_large(
+    batch: RecordBatch, limit: str, limit_bytes: int, position: str
+) -> RecordTooLarge:
+    """Return the refusal of a batch of one record."""
+    return RecordTooLarge(
+        f"event {batch.first_id} is too large for topic {batch.topic}:"
+        f" {batch.size_bytes} bytes, {limit}",
+        topic=batch.topic,
+        limit_bytes=limit_bytes,
+        size_bytes=batch.size_bytes,
+        event_position=position,
+    )

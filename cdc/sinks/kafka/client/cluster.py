@@ -41,10 +41,10 @@ from cdc.errors import (
     SinkUnavailable,
 )
 from cdc.sinks.kafka.client.connections import FETCHES, Connections
+from cdc.sinks.kafka.client.errors import named
 from cdc.sinks.kafka.client.fetched import batches_in, unaborted_records
 from cdc.sinks.kafka.client.library_log import quieten
 from cdc.sinks.kafka.client.options import client_arguments
-from cdc.sinks.kafka.refusals import named
 
 if TYPE_CHECKING:
     from collections.abc import (

@@ -25,11 +25,11 @@ from aiokafka.protocol.coordination import FindCoordinatorRequest
 from aiokafka.protocol.metadata import MetadataRequest
 
 from cdc.errors import CdcError, SinkDenied, SinkUnavailable
+from cdc.sinks.kafka.client.errors import named
 from cdc.sinks.kafka.client.produce import send_batches
-from cdc.sinks.kafka.refusals import named
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Coroutine, Iterable
+    from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 
     from cdc.sinks.kafka.client.produce import Topics
 
@@ -117,6 +117,10 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
         """Return the transports of the open connections."""
         writers = [one._writer for one in self._conns.values()]  # noqa: SLF001
         return [writer.transport for writer in writers if writer is not None]
+
+    def partitions(self, topic: str) -> Mapping[int, Any]:
+        """Return the cached leader, replicas and ISR of each partition of a topic."""
+        return self.cluster._partitions.get(topic) or {}  # noqa: SLF001
 
     async def ask_any(
         self, request_to: Callable[[int], Any], *, limit_s: float = ASK_LIMIT_S

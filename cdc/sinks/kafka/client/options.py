@@ -13,7 +13,7 @@ from aiokafka.codec import has_gzip, has_lz4, has_snappy, has_zstd
 from aiokafka.errors import AuthenticationFailedError
 
 from cdc.errors import SettingsError
-from cdc.sinks.kafka.refusals import COMPRESSION_REMEDY
+from cdc.sinks.kafka.client.errors import COMPRESSION_REMEDY
 from cdc.sinks.kafka.settings import oauth_extensions
 from slots.postgres.target import is_loopback
 

@@ -23,8 +23,8 @@ from aiokafka.protocol.transaction import InitProducerIdRequest
 from cdc.errors import SinkUncertain
 from cdc.sinks.kafka.client.batches import RecordBatch, now_ms
 from cdc.sinks.kafka.client.cluster import KafkaClient
+from cdc.sinks.kafka.client.errors import THROTTLED, AppendUnproven, named
 from cdc.sinks.kafka.client.options import codec_of
-from cdc.sinks.kafka.refusals import THROTTLED, AppendUnproven, named
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence

@@ -23,10 +23,10 @@ from aiokafka.protocol.admin import DescribeConfigsRequest
 
 from cdc.errors import RecordRefused, RequirementMissing, SinkDenied, SinkUnavailable
 from cdc.outbox import check_topic
+from cdc.sinks.kafka.client.commands import create_topic
+from cdc.sinks.kafka.client.errors import named
 from cdc.sinks.kafka.client.options import principal_of
 from cdc.sinks.kafka.client.protocol import TopicsRequest, id_of, may_write
-from cdc.sinks.kafka.held_topics import create_topic
-from cdc.sinks.kafka.refusals import named
 from slots.text import shell_command
 
 if TYPE_CHECKING:
@@ -136,7 +136,7 @@ class TopicDirectory:
     def replicas(self, name: str) -> tuple[int, int]:
         """Return the replicas of a known topic, and how many brokers there are."""
         cluster = self._client.connections.cluster
-        partitions = cluster._partitions[name].values()  # noqa: SLF001
+        partitions = self._client.connections.partitions(name).values()
         fewest = min(len(partition.replicas) for partition in partitions)
         return fewest, len(cluster.brokers())
 

@@ -22,7 +22,7 @@ from aiokafka.protocol.transaction import (
 )
 
 from cdc.sinks.kafka.client.cluster import by_topic
-from cdc.sinks.kafka.refusals import FenceUnsupported
+from cdc.sinks.kafka.client.errors import FenceUnsupported
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable

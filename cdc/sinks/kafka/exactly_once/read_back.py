@@ -22,8 +22,8 @@ from aiokafka.errors import (
 from aiokafka.structs import TopicPartition
 
 from cdc.sinks.kafka.client.cluster import BEGINNING
+from cdc.sinks.kafka.client.errors import Superseded
 from cdc.sinks.kafka.client.fetched import batches_in
-from cdc.sinks.kafka.refusals import Superseded
 
 if TYPE_CHECKING:
     from collections.abc import Collection

@@ -23,6 +23,7 @@ from aiokafka.errors import (
 from aiokafka.structs import TopicPartition
 
 from cdc.errors import RequirementMissing, SinkDenied, SinkUnavailable
+from cdc.sinks.kafka.client.errors import COMPRESSION_REMEDY, FenceUnsupported, named
 from cdc.sinks.kafka.client.options import lacks_codec
 from cdc.sinks.kafka.client.topics import grant, lacking, without_transactional_id
 from cdc.sinks.kafka.exactly_once.fence import Fence
@@ -31,7 +32,6 @@ from cdc.sinks.kafka.exactly_once.published_events import (
     PublishedEvents,
 )
 from cdc.sinks.kafka.exactly_once.read_back import ReadBack
-from cdc.sinks.kafka.refusals import COMPRESSION_REMEDY, FenceUnsupported, named
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -216,8 +216,7 @@ class ExactlyOnce:
         A transaction would wait for it, and with that one every other topic, and every
         later start of this relay.
         """
-        partitions = self._producer.connections.cluster._partitions  # noqa: SLF001
-        known = partitions.get(place.topic, {}).get(place.partition)
+        known = self._producer.connections.partitions(place.topic).get(place.partition)
         if known is None:
             return f"partition {place.partition} is not known"
         if known.leader < 0:

@@ -18,10 +18,10 @@ from aiokafka.errors import (
 from cdc.check_result import failure, ok
 from cdc.errors import CdcError, RequirementMissing, SinkDenied
 from cdc.sinks.kafka.client.cluster import KafkaClient
+from cdc.sinks.kafka.client.commands import configure_topic, create_topic
+from cdc.sinks.kafka.client.errors import named
 from cdc.sinks.kafka.client.producer import Producer, producer_for_checks
 from cdc.sinks.kafka.client.topics import CLEANUP, TopicDirectory
-from cdc.sinks.kafka.held_topics import create_topic
-from cdc.sinks.kafka.refusals import configure_topic, named
 
 if TYPE_CHECKING:
     from typing import Self

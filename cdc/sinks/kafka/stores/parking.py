@@ -15,8 +15,8 @@ from cdc.errors import (
 )
 from cdc.sinks.interface import ParkedRecords
 from cdc.sinks.kafka.client.cluster import BEGINNING, KafkaClient
+from cdc.sinks.kafka.client.errors import TOO_LARGE
 from cdc.sinks.kafka.client.topics import MAX_MESSAGE_BYTES, TopicDirectory, grant
-from cdc.sinks.kafka.refusals import TOO_LARGE
 from cdc.sinks.kafka.stores.chunks import Manifest, manifest_in, owner_of, split
 from cdc.sinks.kafka.stores.compacted_topic import PARTITION, KeptTopic
 

@@ -5,8 +5,8 @@ relay's name and its term, ``{name}#{term}`` with ten digits at least, the value
 document. The highest term is believed: what a relay writes that has been replaced
 without noticing stands under a lower one and moves nothing, whenever it arrives.
 
-Beside it stand the offsets from which the next start reads back
-(:mod:`cdc.sinks.kafka.stores.published_offsets`), under the same name with a NUL behind it.
+The offsets from which the next start reads back (``published_offsets``) are stored in
+the same topic, under the relay's name followed by a NUL.
 """
 
 from __future__ import annotations

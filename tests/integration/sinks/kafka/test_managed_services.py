@@ -11,8 +11,8 @@ from aiokafka.protocol.metadata import MetadataResponse_v5
 from cdc.check_result import Status
 from cdc.errors import SinkUnavailable
 from cdc.sinks.kafka.client.connections import ASK_LIMIT_S
+from cdc.sinks.kafka.client.errors import FenceUnsupported
 from cdc.sinks.kafka.reader import KafkaReader
-from cdc.sinks.kafka.refusals import FenceUnsupported
 from cdc.sinks.kafka.sink import KafkaSink
 from tests.integration.sinks.kafka.events import batch, options, values
 from tests.integration.sinks.kafka.exactly_once.test_exactly_once import Relay, event

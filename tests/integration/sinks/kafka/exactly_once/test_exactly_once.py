@@ -19,8 +19,8 @@ from cdc.outbox import Event
 from cdc.position import Position
 from cdc.settings import Settings
 from cdc.sinks import StoredPosition
+from cdc.sinks.kafka.client.errors import Superseded
 from cdc.sinks.kafka.exactly_once.takeover import TAKE_OVER_LIMIT_S
-from cdc.sinks.kafka.refusals import Superseded
 from cdc.sinks.kafka.sink import PATIENCE_S, KafkaSink
 from cdc.sinks.kafka.stores.positions import KafkaPositions
 from slots.lsn import Lsn

@@ -8,7 +8,7 @@ from aiokafka.protocol.produce import ProduceResponse_v8
 from structlog.testing import capture_logs
 
 from cdc.check_result import Status
-from cdc.sinks.kafka.refusals import AppendUnproven, FenceUnsupported
+from cdc.sinks.kafka.client.errors import AppendUnproven, FenceUnsupported
 from cdc.sinks.kafka.sink import KafkaSink
 from tests.integration.sinks.kafka.events import batch, options, values
 from tests.integration.sinks.kafka.exactly_once.test_exactly_once import Relay, event

@@ -15,7 +15,8 @@ from cdc.errors import (
     SinkUncertain,
 )
 from cdc.sinks.kafka.client.batches import RecordBatch
-from cdc.sinks.kafka.refusals import LearnedLimits, larger_records, named
+from cdc.sinks.kafka.client.errors import named
+from cdc.sinks.kafka.refusals import LearnedLimits, larger_records
 from cdc.sinks.kafka.settings import KafkaSettings
 
 if TYPE_CHECKING:
