@@ -1,4 +1,4 @@
-"""Keep text from users and servers inert in a terminal, a shell and printed SQL."""
+"""Text for people: counts, and quoting for terminals, shells and printed SQL."""
 
 from __future__ import annotations
 
@@ -10,6 +10,16 @@ from typing import Final
 _HIGH: Final = r"\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff"
 _CONTROL: Final = re.compile(rf"[\x00-\x1f{_HIGH}]")
 _CONTROL_IN_JSON: Final = re.compile(f"[{_HIGH}]")
+
+
+def counted(count: float, singular: str, plural: str = "") -> str:
+    """Return a count with the words that agree with it.
+
+    ``counted(1200, "row")`` is "1,200 rows", and ``counted(1, "event is", "events
+    are")`` is "1 event is".
+    """
+    words = singular if count == 1 else plural or f"{singular}s"
+    return f"{count:,.0f} {words}"
 
 
 def printable(text: object) -> str:

@@ -7,6 +7,7 @@ import pytest
 
 from slots.program import echo
 from slots.text import (
+    counted,
     printable,
     printable_json,
     shell_command,
@@ -63,3 +64,17 @@ def test_sql_identifier_escapes_quotes_and_controls():
 def test_sql_literal_escapes_quotes_and_controls():
     assert sql_literal("it's") == "'it''s'"
     assert sql_literal("a\\\n'") == r"E'a\\\u000a'''"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [
+        ((0, "row"), "0 rows"),
+        ((1, "row"), "1 row"),
+        ((1200.0, "row"), "1,200 rows"),
+        ((1, "event is", "events are"), "1 event is"),
+        ((2, "event is", "events are"), "2 events are"),
+    ],
+)
+def test_words_agree_with_their_count(arguments, text):
+    assert counted(*arguments) == text
