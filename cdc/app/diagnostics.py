@@ -45,7 +45,7 @@ class AuditRequest:
 
 def probe_of(settings: Settings) -> SourceProbe:
     """Return the probe for the configured source."""
-    return source_of(settings).probe(relay_of(settings))
+    return source_of(settings).probe()
 
 
 async def relay_status(settings: Settings, limit_s: float) -> RelayStatus:

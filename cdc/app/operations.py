@@ -29,7 +29,7 @@ async def prune_once(
     """
     config, sink = relay_of(settings), sink_of(settings)
     try:
-        probe = source_of(settings).probe(config)
+        probe = source_of(settings).probe()
         known = await probe.position(sink.positions, stored_only=True)
     except OperatorNeeded as exc:
         hint = PROVES_ITSELF if type(exc) is OperatorNeeded else exc.hint

@@ -6,6 +6,7 @@ import asyncio
 import signal
 import time
 from contextlib import AsyncExitStack
+from functools import partial
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Final
 
@@ -15,13 +16,12 @@ from cdc.app.logs import is_console
 from cdc.app.progress import Progress, RecentProgress
 from cdc.app.status_page import relay_page
 from cdc.audit.heartbeat import send_heartbeats
-from cdc.errors import ExitCode, FirstStart
+from cdc.errors import ExitCode
 from cdc.metrics import RelayMetrics
 from cdc.outbox import IS_COMPILED
 from cdc.parking.delivery import Parking
 from cdc.parking.outcomes import Outcomes
 from cdc.position import SourceMismatch
-from cdc.recovery.progress_log import ProgressLog
 from cdc.relay.monitoring import Monitoring, SourceWatch
 from cdc.relay.retry import RetryPolicy
 from cdc.relay.supervisor import Supervisor
@@ -29,11 +29,9 @@ from cdc.relay_states import OPERATOR, State
 from cdc.retention import Pruning
 from cdc.settings.redacted import secrets_of
 from cdc.sources.registry import source_of
-from cdc.sources.slot.automatic_resnapshot import automatic_request
 from cdc.sources.slot.operator_report import screen
-from cdc.sources.slot.resnapshot import Resnapshot
 from cdc.sources.slot.stream import without_standby
-from cdc.wiring import relay_of, retention_of, sink_of
+from cdc.wiring import retention_of, sink_of
 from slots.endpoint import Endpoint
 from slots.notify import AlarmLog, Webhook
 from slots.postgres import address
@@ -92,7 +90,8 @@ class Service:
         self._settings = settings
         self._sink = sink
         self._metrics = metrics
-        self._config = relay_of(settings)
+        self._source = source_of(settings)
+        self._config = self._source.config
         self._parking = Parking(self._config.parking, sink, metrics)
         self._session: Attempt | None = None
         self._is_console = is_console(settings)
@@ -107,7 +106,7 @@ class Service:
                 parks=settings.http.listen is not None,
             ),
             metrics,
-            recovery=self._recovery,
+            recovery=partial(self._source.automatic_recovery, sink),
         )
 
     def stop(self) -> None:
@@ -246,7 +245,7 @@ class Service:
             self._findings,
             self._has_begun,
         )
-        return source_of(self._settings).watch(self._config, monitoring)
+        return self._source.watch(monitoring)
 
     def _findings(self) -> list[Finding]:
         """Return what an operator has to decide, or to know, for the watch."""
@@ -346,17 +345,8 @@ class Service:
             return []
         return screen(failure, now_ms=time.time_ns() // _NS_PER_MS)
 
-    def _recovery(self, exc: Exception) -> Resnapshot | None:
-        if not isinstance(exc, SourceMismatch | FirstStart):
-            return None
-        request = automatic_request(self._settings, exc)
-        if request is None:
-            return None
-        return Resnapshot(self._config, self._sink, request, ProgressLog())
-
     def _attempt(self, on_state: Callable[[State, str], None]) -> Attempt:
-        self._session = source_of(self._settings).session(
-            self._config,
+        self._session = self._source.session(
             self._sink,
             self._metrics,
             on_state=on_state,

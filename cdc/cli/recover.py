@@ -67,7 +67,7 @@ def adopt(
     Skipped events are not published.
     """
     from cdc.sources.registry import source_of
-    from cdc.wiring import relay_name, relay_of, sink_of
+    from cdc.wiring import relay_name, sink_of
 
     settings = settings_in_force()
     lsn = None if accept_gap is None else _lsn(accept_gap)
@@ -78,11 +78,7 @@ def adopt(
         # The relay's message has this command with the position: it works as printed.
         ask(f"{relay}: Skip the events before {lsn}?", yes=yes)
     set_up_logs_of(settings, only_errors=True)
-    for line in run_to_end(
-        source_of(settings).adopt(
-            relay_of(settings), sink_of(settings).positions, accept_gap=lsn
-        )
-    ):
+    for line in run_to_end(source_of(settings).adopt(sink_of(settings).positions, lsn)):
         echo(line)
 
 
@@ -111,9 +107,8 @@ def resnapshot(
     as_json: Json = False,
 ) -> None:
     """Replace a lost slot, and publish the rows that may be missing."""
-    from cdc.sources.registry import source_of
     from cdc.sources.slot.automatic_resnapshot import report_lines
-    from cdc.sources.slot.resnapshot import ResnapshotRequest
+    from cdc.sources.slot.resnapshot import Resnapshot, ResnapshotRequest
     from cdc.wiring import relay_name, relay_of, sink_of
 
     if since is not None and every:
@@ -122,6 +117,12 @@ def resnapshot(
     if wait_s < 1:
         raise SettingsError("--wait: must be at least 1s")
     settings = _settings(park=park)
+    if settings.source != "slot":
+        raise SettingsError(
+            "`cdc resnapshot` replaces a lost slot, and"
+            f" a {settings.source} relay has none",
+            hint="to publish rows that may be missing: cdc replay --unproven --yes",
+        )
     may_drop = yes
     if not dry_run and not yes and sys.stdin.isatty():
         name = settings.slot.name
@@ -135,9 +136,7 @@ def resnapshot(
         bounds=bounds, may_drop=may_drop, dry_run=dry_run, slot_timeout_s=wait_s
     )
     with progress_bar("resnapshot") as on_progress:
-        made = source_of(settings).resnapshot(
-            relay_of(settings), sink_of(settings), request, on_progress
-        )
+        made = Resnapshot(relay_of(settings), sink_of(settings), request, on_progress)
         report = run_to_end(made.run())
     if as_json:
         print_json(report.facts())

@@ -1,1 +1,7 @@
-"""The sources of events, a replication slot and polling. Start at ``registry``."""
+"""The sources of events: a replication slot, and polling.
+
+``kind`` defines what a source provides, and ``registry`` selects one by ``CDC_SOURCE``.
+Each source is a folder with the same entry points: ``kind``, ``session``, ``lease``,
+``setup``, ``watch``, ``probe``, ``adopt`` and ``replay``. Sources do not import each
+other; only ``switch``, which moves a relay between them, knows both.
+"""

@@ -1,13 +1,12 @@
-"""``cdc replay --unproven`` and ``cdc resnapshot`` for a polling relay."""
+"""``cdc replay --unproven`` for a polling relay."""
 
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import TYPE_CHECKING, Final
 
 from psycopg import sql
 
-from cdc.errors import SettingsError
 from cdc.recovery.unproven import publish_unproven
 from cdc.sources.polling.lease import lead
 from cdc.sources.polling.outbox import rows_between, snapshot
@@ -44,14 +43,6 @@ async def replay_unproven(run: Replay) -> Progress:
             if not run.dry_run:
                 await lease.write(position)
         return progress
-
-
-def refuse_resnapshot(*_arguments: object) -> NoReturn:
-    """Raise the error for ``cdc resnapshot``."""
-    raise SettingsError(
-        "`cdc resnapshot` replaces a lost slot, and a polling relay has none",
-        hint="to publish rows that may be missing: cdc replay --unproven --yes",
-    )
 
 
 async def _passed(state: PollState, number: int, newest: Poll) -> Visibility:

@@ -1,0 +1,74 @@
+"""The interface between a source of events and the rest of the relay."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from typing import TYPE_CHECKING
+
+from cdc.wiring import relay_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from cdc.metrics import RelayMetrics
+    from cdc.parking.delivery import Parking
+    from cdc.recovery.republishing import Progress
+    from cdc.recovery.run import Replay
+    from cdc.relay.attempt import Attempt
+    from cdc.relay.monitoring import Monitoring, SourceWatch
+    from cdc.relay.source_probe import SourceProbe
+    from cdc.relay.source_setup import SourceSetup
+    from cdc.relay.supervisor import Recovery
+    from cdc.relay_states import State
+    from cdc.settings import Settings
+    from cdc.sinks import PositionStore, Sink
+    from slots.lsn import Lsn
+
+
+class SourceKind(ABC):
+    """Creates everything that depends on how the outbox is read.
+
+    To add a source, subclass this in a new folder and list the class in ``registry``.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        self.settings = settings
+        self.config = relay_of(settings)
+
+    @abstractmethod
+    def session(
+        self,
+        sink: Sink,
+        metrics: RelayMetrics,
+        *,
+        on_state: Callable[[State, str], None],
+        parking: Parking,
+    ) -> Attempt:
+        """Create one session of ``cdc run``; each retry gets a new one."""
+
+    @abstractmethod
+    def watch(self, monitoring: Monitoring) -> SourceWatch:
+        """Create the monitor that raises this source's alarms."""
+
+    @abstractmethod
+    def setup(self) -> SourceSetup:
+        """Return this source's part of ``cdc check`` and ``cdc init``."""
+
+    @abstractmethod
+    def probe(self) -> SourceProbe:
+        """Return the read-only queries for status, audit, trace and prune."""
+
+    @abstractmethod
+    async def adopt(
+        self, positions: PositionStore, accept_gap: Lsn | None
+    ) -> list[str]:
+        """Run ``cdc adopt``, and return a line for each action."""
+
+    @abstractmethod
+    async def replay_unproven(self, run: Replay) -> Progress:
+        """Publish the rows that are not proven to be published."""
+
+    def automatic_recovery(self, sink: Sink, failure: Exception) -> Recovery | None:
+        """Return the recovery that may run without an operator, if there is one."""
+        del sink, failure
+        return None

@@ -1,0 +1,69 @@
+"""Connects the polling source to the relay and its commands."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from typing_extensions import override
+
+from cdc.sources.kind import SourceKind
+from cdc.sources.polling.adopt import adopt
+from cdc.sources.polling.probe import PollingProbe
+from cdc.sources.polling.replay import replay_unproven
+from cdc.sources.polling.session import PollSession
+from cdc.sources.polling.setup import PollingSetup
+from cdc.sources.polling.watch import BacklogWatch
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from cdc.metrics import RelayMetrics
+    from cdc.parking.delivery import Parking
+    from cdc.recovery.republishing import Progress
+    from cdc.recovery.run import Replay
+    from cdc.relay.attempt import Attempt
+    from cdc.relay.monitoring import Monitoring, SourceWatch
+    from cdc.relay.source_probe import SourceProbe
+    from cdc.relay.source_setup import SourceSetup
+    from cdc.relay_states import State
+    from cdc.sinks import PositionStore, Sink
+    from slots.lsn import Lsn
+
+
+class PollingSource(SourceKind):
+    """``CDC_SOURCE=polling``."""
+
+    @override
+    def session(
+        self,
+        sink: Sink,
+        metrics: RelayMetrics,
+        *,
+        on_state: Callable[[State, str], None],
+        parking: Parking,
+    ) -> Attempt:
+        return PollSession(
+            self.config, sink, metrics, on_state=on_state, parking=parking
+        )
+
+    @override
+    def watch(self, monitoring: Monitoring) -> SourceWatch:
+        return BacklogWatch(self.config, monitoring)
+
+    @override
+    def setup(self) -> SourceSetup:
+        return PollingSetup(self.config)
+
+    @override
+    def probe(self) -> SourceProbe:
+        return PollingProbe(self.config)
+
+    @override
+    async def adopt(
+        self, positions: PositionStore, accept_gap: Lsn | None
+    ) -> list[str]:
+        return await adopt(self.config, positions, accept_gap=accept_gap)
+
+    @override
+    async def replay_unproven(self, run: Replay) -> Progress:
+        return await replay_unproven(run)
