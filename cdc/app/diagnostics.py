@@ -96,7 +96,7 @@ def _auditable(position: Position | None) -> Position:
             "cannot audit a relay that has no stored position",
             hint="start it with `cdc run`; if it has run before, use the same settings",
         )
-    if position.unfinished is not None:
+    if position.recovery.unfinished is not None:
         raise OperatorNeeded(
             "cannot audit during a resnapshot",
             hint="wait for it to finish, or resume it with `cdc resnapshot`",

@@ -34,7 +34,7 @@ async def prune_once(
     except OperatorNeeded as exc:
         hint = PROVES_ITSELF if type(exc) is OperatorNeeded else exc.hint
         raise OperatorNeeded(f"{exc}; nothing is deleted", hint=hint) from exc
-    if known is None or known.horizon is None:
+    if known is None or known.coverage.horizon is None:
         raise RequirementMissing(
             f"no horizon is stored for relay {config.name}: no row is known to be"
             " acknowledged",

@@ -52,7 +52,7 @@ def save_state(path: Path, position: Position) -> None:
         "version": _STATE_VERSION,
         "relay": position.name,
         "history": _history(position),
-        "horizon": position.horizon or 0,
+        "horizon": position.coverage.horizon or 0,
     }
     replace_file(path, json.dumps(state).encode())
 
@@ -118,4 +118,6 @@ def _write_ids(ids: Iterator[str]) -> tuple[Path, list[str]]:
 
 
 def _history(position: Position) -> str:
-    return f"{position.system_id}.{position.timeline}.{position.epoch}"
+    return (
+        f"{position.identity.system_id}.{position.identity.timeline}.{position.epoch}"
+    )

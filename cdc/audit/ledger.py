@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from cdc.audit.compare import NO_HEADERS, Copy, Row
 from cdc.errors import RequirementMissing
+from cdc.wal import xids
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -22,7 +23,6 @@ if TYPE_CHECKING:
     from cdc.audit.rows import TableRow
     from cdc.sinks import Record
 
-_XID: Final = (1 << 32) - 1
 _FILTER_SIZE: Final = 1 << 22
 _ROW_WIDTH: Final = len(Row._fields)
 _COLUMNS: Final = {
@@ -100,7 +100,7 @@ class Ledger:
                     others,
                     stream,
                     number,
-                    xid & _XID,
+                    xids.truncated(xid),
                     time_ms,
                     if_absent,
                     table,
@@ -119,7 +119,7 @@ class Ledger:
                 position = xid = None
             elif raw := headers.get("cdc.position"):
                 position, digits = raw.decode("latin-1"), headers.get("cdc.xid") or b""
-                xid = int(digits[:20]) & _XID if digits.isdigit() else None
+                xid = xids.truncated(int(digits[:20])) if digits.isdigit() else None
                 if position < highest.get(partition, ""):
                     self._suspects[hash((topic, key)) % _FILTER_SIZE] = True
                 else:

@@ -12,13 +12,13 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cdc.outbox.times import time_text
+from cdc.wal import xids
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from cdc.sinks import Record, RecordReader
 
-_XIDS: Final = 1 << 32
 _LOOKAHEAD: Final = 1000
 """Records read after a hit, to find duplicates and neighbouring events."""
 
@@ -37,9 +37,7 @@ class Start(NamedTuple):
         headers = dict(record.headers)
         if self.xid is not None:
             digits = (headers.get("cdc.xid") or b"")[:20]
-            return (
-                digits.isdigit() and 0 < (self.xid - int(digits)) % _XIDS < _XIDS // 2
-            )
+            return digits.isdigit() and xids.precedes(int(digits), self.xid)
         if committed := headers.get("cdc.committed"):
             return committed < time_text(self.since_ms * 1000)
         return record.timestamp_ms < self.since_ms

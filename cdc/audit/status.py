@@ -141,8 +141,10 @@ async def _read_processes(
 async def _read_stored(sink: Sink, status: RelayStatus) -> None:
     async with sink.positions as positions:
         position = status.position = await stored_position(positions, status.name)
-    if position and position.outage:
-        status.problems.append(Problem(position.outage.text, position.outage.remedy))
+    if position and position.recovery.outage:
+        status.problems.append(
+            Problem(position.recovery.outage.text, position.recovery.outage.remedy)
+        )
     async with ParkingStore(sink, status.name, detailed=1) as store:
         store.verify(position)
     log = store.log

@@ -10,6 +10,7 @@ import orjson
 
 from cdc.outbox.json_values import as_json, from_json
 from cdc.outbox.mapping import TableName
+from cdc.wal import xids
 
 if TYPE_CHECKING:
     from cdc.position import Position
@@ -17,7 +18,6 @@ if TYPE_CHECKING:
 VERSION: Final = 1
 """Of every document in the parking store."""
 
-_XIDS: Final = 1 << 32
 _AHEAD: Final = 1 << 28
 """No event is this many transactions ahead of the latest sample."""
 
@@ -137,9 +137,16 @@ class XidRange(NamedTuple):
 
     def full(self, stored: Position) -> tuple[int, int]:
         """Return 64-bit ids. The first is 0 if the ids may be another server's."""
-        recent = max([stored.horizon or 0, *(one.xmax for one in stored.samples)])
+        recent = max(
+            [
+                stored.coverage.horizon or 0,
+                *(one.xmax for one in stored.coverage.samples),
+            ]
+        )
         top = recent + _AHEAD
-        first, last = (top - (top - xid) % _XIDS for xid in (self.first, self.last))
+        first, last = (
+            xids.full_at_or_before(xid, top) for xid in (self.first, self.last)
+        )
         is_ours = epoch_of(self.position) == stored.epoch
         return max(first, 0) if is_ours else 0, last
 
@@ -157,4 +164,4 @@ def including(known: XidRange | None, entry: Entry) -> XidRange:
 
 
 def _precedes(xid: int, other: int) -> bool:
-    return (other - xid) % _XIDS < _XIDS // 2
+    return not xids.precedes(other, xid)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cdc.parking.entry import Outcome, checksum_of, epoch_of, including
 from cdc.parking.log import RefusedEvent
+from cdc.wal import xids
 
 if TYPE_CHECKING:
     from cdc.outbox import Event
@@ -84,7 +85,9 @@ class Outcomes:
         if position is not None and log.forgotten is not None:
             first, last = log.forgotten.full(position)
             self._forgotten = range(first, last + 1)
-        self._has_one_table = position is not None and len(position.covered) == 1
+        self._has_one_table = (
+            position is not None and len(position.coverage.covered) == 1
+        )
         self._by_id: dict[str, dict[bytes | None, list[Entry]]] = {}
         for entry in self.entries:
             by_key = self._by_id.setdefault(entry.event_id, {})
@@ -98,7 +101,7 @@ class Outcomes:
             return entry.outcome
         if self.position is None:
             return Outcome.UNKNOWN
-        if xid >= (self.position.horizon or 0):
+        if xid >= (self.position.coverage.horizon or 0):
             return Outcome.PENDING
         since_xid = self._unlisted_since()
         may_be_parked = since_xid is not None and xid >= since_xid
@@ -154,7 +157,7 @@ class Outcomes:
         # A restored server reuses ids.
         is_ours = self.position and epoch_of(entry.position) == self.position.epoch
         has_key = entry.key == event.key
-        is_its_row = entry.xid == xid % (1 << 32) or (
+        is_its_row = entry.xid == xids.truncated(xid) or (
             has_key and entry.outcome in _HELD
         )
         if is_ours and self._has_one_table and is_its_row:

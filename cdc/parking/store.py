@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from dataclasses import replace
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
@@ -142,7 +141,9 @@ class ParkingStore:
 
     def verify(self, position: Position | None) -> None:
         """Raise unless the events that a position refers to can be accounted for."""
-        if position is None or not (position.has_parked or position.held_event):
+        if position is None or not (
+            position.parking.has_parked or position.parking.held_event
+        ):
             return
         if self.denial is not None:
             raise SinkDenied(
@@ -150,7 +151,7 @@ class ParkingStore:
                 " more: later events with their keys would overtake them",
                 hint=self.denial.hint,
             )
-        if not self.log.accounts_for(position.held_event):
+        if not self.log.accounts_for(position.parking.held_event):
             raise ParkingLost(
                 f"relay {self.log.relay} has parked or skipped events, but the parking"
                 " store no longer has them: it was deleted, emptied or renamed"
@@ -162,11 +163,10 @@ class ParkingStore:
         if self._unrecorded is not None:
             first, last = self._unrecorded.full(position)
             position = unproven_between(position, first, last, time_column)
-            if last < (position.horizon or 0):
+            if last < (position.coverage.horizon or 0):
                 # The write that moved the horizon there has stored the whole gap.
                 self._unrecorded = None
-        return replace(
-            position,
+        return position.with_parking(
             has_parked=bool(log.events),
             held_event=next(iter(log.events or log.skipped), ""),
             held_xid=0 if log.held is None else log.held.full(position)[0],

@@ -29,9 +29,11 @@ from cdc.position.publication_changes import (
     changed_since,
 )
 from cdc.position.record import (
+    Coverage,
     Covered,
     FailedTransaction,
     Gap,
+    Identity,
     LastTransaction,
     Latest,
     Outage,
@@ -59,9 +61,11 @@ __all__ = [
     "ROW_FILTER",
     "STORAGE",
     "UNCHANGED",
+    "Coverage",
     "Covered",
     "FailedTransaction",
     "Gap",
+    "Identity",
     "LastTransaction",
     "Latest",
     "LeftOut",

@@ -12,7 +12,6 @@ did it, and leaves its gap by that. What it keeps is the time that it tells.
 
 from __future__ import annotations
 
-from dataclasses import replace
 from datetime import UTC, datetime
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -102,7 +101,7 @@ def covering(
         table: LeftOut(0 if table in whole else next_xid, latest.get(table))
         for table in tables
     }
-    return replace(position, covered=_covered(position, left_out, next_xid))
+    return position.with_coverage(covered=_covered(position, left_out, next_xid))
 
 
 def looked_through(
@@ -126,8 +125,7 @@ def looked_through(
 
     """
     proven = covering(position, tables, whole=tables, next_xid=next_xid)
-    return replace(
-        proven,
+    return proven.with_coverage(
         covered=tuple(
             covered._replace(
                 gaps=_joined(
@@ -137,8 +135,8 @@ def looked_through(
             )
             if covered.table in written
             else covered
-            for covered in proven.covered
-        ),
+            for covered in proven.coverage.covered
+        )
     )
 
 
@@ -147,13 +145,12 @@ def interrupted(position: Position) -> Position:
 
     Nothing above the horizon is proven any more, until a session begins.
     """
-    given_up = Gap(position.horizon or 0, NO_END)
-    return replace(
-        position,
+    given_up = Gap(position.coverage.horizon or 0, NO_END)
+    return position.with_coverage(
         covered=tuple(
             covered._replace(gaps=_joined([*covered.gaps, given_up]))
-            for covered in position.covered
-        ),
+            for covered in position.coverage.covered
+        )
     )
 
 
@@ -165,7 +162,7 @@ def unproven_between(
     Rows written in savepoints have later ids. So the gap stays open until there is a
     sample that was taken after the last transaction had ended.
     """
-    ended = next((one for one in position.samples if one.xmin > last), None)
+    ended = next((one for one in position.coverage.samples if one.xmin > last), None)
     end, latest = NO_END, None
     if ended is not None:
         at = datetime.fromtimestamp(ended.at_ms // 1000 + 1, UTC)
@@ -173,11 +170,11 @@ def unproven_between(
     # The open gap is kept apart: merged, it would lose the end and time of the others.
     new = Gap(first, end, latest)
     covered = []
-    for table in position.covered:
+    for table in position.coverage.covered:
         others = [one for one in table.gaps if one.end != NO_END or one.first < first]
         gaps = (*others, new) if ended is None else _joined([*others, new])
         covered.append(table._replace(gaps=gaps))
-    return replace(position, covered=tuple(covered))
+    return position.with_coverage(covered=tuple(covered))
 
 
 def republished(
@@ -188,7 +185,7 @@ def republished(
     For each table, ``left_out`` has the rows that were not looked at.
     """
     covered = _covered(interrupted(position), left_out, next_xid)
-    return replace(position, covered=covered)
+    return position.with_coverage(covered=covered)
 
 
 def _covered(
@@ -212,7 +209,7 @@ def _covered(
 
 
 def _known(position: Position, table: int) -> Covered | None:
-    return next((one for one in position.covered if one.table == table), None)
+    return next((one for one in position.coverage.covered if one.table == table), None)
 
 
 def _joined(gaps: Iterable[Gap]) -> tuple[Gap, ...]:

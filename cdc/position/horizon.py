@@ -21,27 +21,29 @@ MAX_SAMPLES: Final = 24
 
 def sampled(position: Position, sample: TransactionSample) -> Position:
     """Return the position with one more sample; one of a moment before is left out."""
-    if position.samples and sample.lsn <= position.samples[-1].lsn:
+    if position.coverage.samples and sample.lsn <= position.coverage.samples[-1].lsn:
         return position
-    samples = (*position.samples, sample)
+    samples = (*position.coverage.samples, sample)
     if len(samples) > MAX_SAMPLES:
         half = len(samples) // 2
         samples = samples[:half:2] + samples[half:]
-    return replace(position, samples=samples)
+    return position.with_coverage(samples=samples)
 
 
 def acknowledged(position: Position, end_lsn: Lsn) -> Position:
     """Return the position moved to ``end_lsn``, with what follows from that."""
-    horizon = position.horizon
-    for sample in position.samples:
+    horizon = position.coverage.horizon
+    for sample in position.coverage.samples:
         if sample.lsn <= end_lsn and (horizon is None or sample.xmin > horizon):
             horizon = sample.xmin
-    overlap = position.overlap
+    overlap = position.recovery.overlap
     if overlap is not None and end_lsn >= overlap.until:
         overlap = None
     starts = tuple(start for start in position.epoch_starts if start > end_lsn)
-    return replace(
-        position, end_lsn=end_lsn, horizon=horizon, overlap=overlap, epoch_starts=starts
+    return (
+        replace(position, end_lsn=end_lsn, epoch_starts=starts)
+        .with_coverage(horizon=horizon)
+        .with_recovery(overlap=overlap)
     )
 
 
@@ -51,9 +53,9 @@ def horizon_at(position: Position, lsn: Lsn) -> int | None:
     None when no sample is old enough. Of the stored horizon nothing is known but that
     it belongs to the stored position.
     """
-    known = [sample.xmin for sample in position.samples if sample.lsn <= lsn]
-    if lsn >= position.end_lsn and position.horizon is not None:
-        known.append(position.horizon)
+    known = [sample.xmin for sample in position.coverage.samples if sample.lsn <= lsn]
+    if lsn >= position.end_lsn and position.coverage.horizon is not None:
+        known.append(position.coverage.horizon)
     return max(known, default=None)
 
 
@@ -62,7 +64,9 @@ def read_back_from_ms(position: Position, horizon: int) -> int:
 
     Milliseconds since 1970 by the server's clock; 0 when no sample is old enough.
     """
-    times = [sample.at_ms for sample in position.samples if sample.xmax <= horizon]
+    times = [
+        sample.at_ms for sample in position.coverage.samples if sample.xmax <= horizon
+    ]
     return max(times, default=0)
 
 
@@ -71,5 +75,7 @@ def ended_by_ms(position: Position, horizon: int) -> int:
 
     Milliseconds since 1970, by the server's clock where a sample tells it.
     """
-    times = [sample.at_ms for sample in position.samples if sample.xmin >= horizon]
+    times = [
+        sample.at_ms for sample in position.coverage.samples if sample.xmin >= horizon
+    ]
     return min(times, default=position.stored_at_ms)

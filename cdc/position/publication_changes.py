@@ -10,6 +10,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from cdc.wal import xids
+
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
@@ -35,9 +37,6 @@ wal2json selects rows by the name that their table had when they were written. T
 version is ``XMIN OWNER NAME``, of the table's row type: only a rename, SET SCHEMA, a
 new owner and privileges on the type update that, so a reverted rename shows too.
 """
-
-_XID: Final = (1 << 32) - 1
-_HALF: Final = 1 << 31
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -127,9 +126,7 @@ def _xmin_of(version: str) -> str:
 def _is_older(version: str, horizon: int | None) -> bool:
     """Tell whether a part was made by a transaction below the horizon."""
     xmin = _xmin_of(version)
-    return (
-        bool(xmin) and horizon is not None and 0 < (horizon - int(xmin)) & _XID < _HALF
-    )
+    return bool(xmin) and horizon is not None and xids.precedes(int(xmin), horizon)
 
 
 def remembered(before: Mapping[str, str], now: Publication) -> Mapping[str, str]:
@@ -152,4 +149,8 @@ def has_same_filters(before: Mapping[str, str], now: Publication) -> bool:
 
 def whole_until(position: Position) -> Lsn:
     """Return up to where every row is known to have been in the stream."""
-    return position.samples[-1].lsn if position.samples else position.end_lsn
+    return (
+        position.coverage.samples[-1].lsn
+        if position.coverage.samples
+        else position.end_lsn
+    )

@@ -1,7 +1,8 @@
 """What a relay stores between runs: how far it is, and on which history.
 
-It is JSON in a store (a Kafka topic, a file beside the events, a table). Fields are
-added, never renamed: a newer relay reads an older record.
+The record is one flat JSON object in a Kafka topic, a file or a table; the groups of
+``Position`` exist only in Python. Fields are added but never renamed, so that a newer
+relay can read an older record.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from datetime import UTC, datetime
 from functools import cache
 from typing import Any, Final, NamedTuple, get_args, get_origin, get_type_hints
 
+from cdc.wal import xids
 from slots.lsn import ZERO, Lsn
 
 VERSION: Final = 1
@@ -23,8 +25,6 @@ POLLING_VERSION: Final = 2
 _OLD_NAMES: Final = {"last_transaction": "anchor"}
 """Fields that are stored under the name they had first."""
 
-_XID: Final = (1 << 32) - 1
-_HALF: Final = 1 << 31
 _SNAPSHOT: Final = re.compile(r"[0-9]+:[0-9]+:([0-9]+(,[0-9]+)*)?")
 
 
@@ -81,10 +81,9 @@ class Overlap(NamedTuple):
 
         """
         xmin, xmax, running = self.snapshot.split(":")
-        since_xmax = (xid - int(xmax)) & _XID
-        if since_xmax < _HALF:
+        if not xids.precedes(xid, int(xmax)):
             return False
-        full = int(xmax) - (_XID + 1 - since_xmax)
+        full = xids.full_at_or_before(xid, int(xmax))
         return full < int(xmin) or str(full) not in running.split(",")
 
 
@@ -215,96 +214,172 @@ class Outage(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Position:
-    """How far a relay is.
+class Identity:
+    """The server, slot and publication that a position describes.
 
     Attributes:
-        name: of the relay, the key of the record.
-        term: counts its starts.
-        epoch: first part of ``cdc.position``; raised on another history.
+        system_id: the cluster's system identifier.
+        timeline: the cluster's timeline.
+        database: the database's name.
+        slot: the slot's name.
+        plugin: the slot's output plugin.
+        fingerprint: the catalog version of each part of the publication.
+        server_started_us: start time of the server process that is known to be on this
+            history, in microseconds since 1970; 0 if none is.
+
+    """
+
+    system_id: str
+    timeline: int
+    database: str
+    slot: str
+    plugin: str
+    fingerprint: Mapping[str, str] = field(default_factory=dict)
+    server_started_us: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Coverage:
+    """Which outbox rows are known to be published.
+
+    Attributes:
+        horizon: a full transaction id. All events that the source delivered from older
+            transactions are acknowledged. None until that is known of any.
+        covered: the tables whose rows are published, with their gaps. Nothing is proven
+            about any other table.
+        samples: the candidates for the next horizon, newest last.
+        additions_at_ms: identifies the last record of added tables that was applied.
+        switch_epochs: the latest epochs that only ``cdc switch`` separates.
+        resnapshots: the latest resnapshots that left unproven or skipped rows behind.
+
+    """
+
+    horizon: int | None = None
+    covered: tuple[Covered, ...] = ()
+    samples: tuple[TransactionSample, ...] = ()
+    additions_at_ms: int = 0
+    switch_epochs: tuple[int, ...] = ()
+    resnapshots: tuple[PastResnapshot, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ParkingState:
+    """Enough about the parking store to notice that it was lost.
+
+    Attributes:
+        has_parked: events were parked when the position was written.
+        held_event: the position of one event that was parked or skipped then.
+        held_xid: no parked or skipped event is from an earlier transaction.
+
+    """
+
+    has_parked: bool = False
+    held_event: str = ""
+    held_xid: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RecoveryState:
+    """Interruptions of the stream, and what was decided about them.
+
+    Attributes:
+        unfinished: a resnapshot that has not completed.
+        overlap: transactions that the new slot streams although a resnapshot has
+            published them.
+        given_up: undelivered events that commit below this LSN are skipped. The server
+            may forget that the slot was advanced there.
+        doubt: why this history may not be the relay's; empty if there is no reason.
+        recovered: causes of slot loss that were recovered from automatically.
+        failed: the transaction that stopped the last session, if one did.
+        skipped: commit LSNs of the transactions that an operator has skipped.
+        outage: the last period without a slot, until an operator accepts it.
+
+    """
+
+    unfinished: Unfinished | None = None
+    overlap: Overlap | None = None
+    given_up: Lsn = ZERO
+    doubt: str = ""
+    recovered: tuple[str, ...] = ()
+    failed: FailedTransaction | None = None
+    skipped: tuple[Lsn, ...] = ()
+    outage: Outage | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PollingState:
+    """Where a polling relay is. Every LSN of its position is an event number.
+
+    Attributes:
+        poll: the poll that ``end_lsn`` lies in or ends; None with a slot.
+        recounts: how often deleted rows have shifted the numbers within a poll.
+
+    """
+
+    poll: PollId | None = None
+    recounts: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Position:
+    """A relay's checkpoint, with one group of fields for each part that adds to it.
+
+    Attributes:
+        name: the relay's name, and the record's key.
+        term: the number of times that the relay has started.
+        epoch: the first part of ``cdc.position``; incremented on another history.
         epoch_starts: where the latest epochs begin in the WAL, if they begin at a
             timeline switch that ``end_lsn`` has not reached.
-        system_id: of the cluster.
-        timeline: of the cluster.
-        database: of the slot.
-        slot: its name.
-        plugin: its output plugin.
-        end_lsn: everything up to here is acknowledged; the slot is never confirmed
+        end_lsn: everything up to here is acknowledged. The slot is never confirmed
             beyond it.
         last_transaction: None before the first event.
-        horizon: a full transaction id; what the stream had of every older transaction
-            is acknowledged. None while nothing is certain.
-        covered: the tables whose rows are published, each with the gaps in that; of any
-            other table nothing is proven.
-        additions_at_ms: identifies the last record of added tables that is in there.
-        samples: newest last; what the next horizon is made of.
-        fingerprint: what the publication is made of; empty for a plugin without one.
-        stored_at_ms: when this was written, milliseconds since 1970.
-        unfinished: a resnapshot that has not come to its end.
-        overlap: what the stream brings once more behind a resnapshot; None for nothing.
-        given_up: events that commit below it and have not been delivered are not to
-            be; the server may forget that the slot was moved there.
-        doubt: why this history may not be ours; empty when nothing speaks against it.
-        recovered: causes of slot loss that have been answered automatically.
-        server_started_us: when the server process started that is known to be on this
-            history, microseconds since 1970; 0 for none.
+        stored_at_ms: when the record was written, in milliseconds since 1970.
         appends_once: whether the sink deduplicated; None if that was not recorded.
         last_stop: the latest stop that a relay could record.
-        failed: what the last session stopped at; None for anything else.
-        skipped: where transactions commit that an operator has given up.
-        outage: the last time without a slot; None once an operator has accepted it.
-        has_parked: events were parked when this was written.
-        held_event: the position of one event that was parked or skipped then. A parking
-            store that cannot account for it was lost.
-        held_xid: none of these events is from an earlier transaction.
-        poll: the poll that ``end_lsn`` lies in or ends, None with a slot. When polling,
-            every LSN of a position is an event number.
-        recounts: how often deleted rows have shifted the numbers within a poll.
-        switch_epochs: the latest epochs that only ``cdc switch`` separates.
-        resnapshots: the latest that left unproven or skipped rows behind.
 
     """
 
     name: str
     term: int
     epoch: int
-    system_id: str
-    timeline: int
-    database: str
-    slot: str
-    plugin: str
     end_lsn: Lsn
     epoch_starts: tuple[Lsn, ...] = ()
     last_transaction: LastTransaction | None = None
-    horizon: int | None = None
-    covered: tuple[Covered, ...] = ()
-    additions_at_ms: int = 0
-    samples: tuple[TransactionSample, ...] = ()
-    fingerprint: Mapping[str, str] = field(default_factory=dict)
     stored_at_ms: int = 0
-    unfinished: Unfinished | None = None
-    overlap: Overlap | None = None
-    given_up: Lsn = ZERO
-    doubt: str = ""
-    recovered: tuple[str, ...] = ()
-    server_started_us: int = 0
     appends_once: bool | None = None
     last_stop: LastStop | None = None
-    failed: FailedTransaction | None = None
-    skipped: tuple[Lsn, ...] = ()
-    outage: Outage | None = None
-    has_parked: bool = False
-    held_event: str = ""
-    held_xid: int = 0
-    poll: PollId | None = None
-    recounts: int = 0
-    switch_epochs: tuple[int, ...] = ()
-    resnapshots: tuple[PastResnapshot, ...] = ()
+
+    identity: Identity
+    coverage: Coverage = Coverage()
+    parking: ParkingState = ParkingState()
+    recovery: RecoveryState = RecoveryState()
+    polling: PollingState = PollingState()
+
+    def with_identity(self, **changes: Any) -> Position:
+        """Return a copy with these fields of ``identity`` replaced."""
+        return replace(self, identity=replace(self.identity, **changes))
+
+    def with_coverage(self, **changes: Any) -> Position:
+        """Return a copy with these fields of ``coverage`` replaced."""
+        return replace(self, coverage=replace(self.coverage, **changes))
+
+    def with_parking(self, **changes: Any) -> Position:
+        """Return a copy with these fields of ``parking`` replaced."""
+        return replace(self, parking=replace(self.parking, **changes))
+
+    def with_recovery(self, **changes: Any) -> Position:
+        """Return a copy with these fields of ``recovery`` replaced."""
+        return replace(self, recovery=replace(self.recovery, **changes))
+
+    def with_polling(self, **changes: Any) -> Position:
+        """Return a copy with these fields of ``polling`` replaced."""
+        return replace(self, polling=replace(self.polling, **changes))
 
     @property
     def own_epochs(self) -> tuple[int, ...]:
         """The epochs whose transaction ids are known to be this server's."""
-        return self.switch_epochs if self.epoch in self.switch_epochs else (self.epoch,)
+        switched = self.coverage.switch_epochs
+        return switched if self.epoch in switched else (self.epoch,)
 
     def epoch_at(self, lsn: int) -> int:
         """Return the epoch of a transaction that commits at ``lsn``.
@@ -316,7 +391,7 @@ class Position:
     def document(self) -> bytes:
         """Return the record as JSON."""
         members = {"version": VERSION, **_members(self)}
-        if self.poll is None:
+        if self.polling.poll is None:
             del members["poll"], members["recounts"]
         else:
             members["version"] = POLLING_VERSION
@@ -341,8 +416,9 @@ def parse(document: bytes) -> Position:
         if found["version"] != version:
             raise ValueError(f"version {found['version']!r} is not {version}")
         position: Position = _object(Position, found)
-        if position.overlap and not _SNAPSHOT.fullmatch(position.overlap.snapshot):
-            raise ValueError(f"{position.overlap.snapshot!r} is not a snapshot")
+        overlap = position.recovery.overlap
+        if overlap and not _SNAPSHOT.fullmatch(overlap.snapshot):
+            raise ValueError(f"{overlap.snapshot!r} is not a snapshot")
     except (KeyError, TypeError, AttributeError, RecursionError) as exc:
         raise ValueError(f"{type(exc).__name__}: {exc}") from exc
     return position
@@ -356,11 +432,19 @@ def end_of(document: bytes) -> tuple[int, Lsn]:
     return found["epoch"] - later, end
 
 
-def _members(record: Position | Unfinished) -> dict[str, Any]:
-    return {
-        _OLD_NAMES.get(one.name, one.name): _plain(getattr(record, one.name))
-        for one in fields(record)
-    }
+_GROUPS: Final = (Identity, Coverage, ParkingState, RecoveryState, PollingState)
+
+
+def _members(record: Any) -> dict[str, Any]:
+    """Return the JSON members of a dataclass, with its groups flattened."""
+    members = {}
+    for one in fields(record):
+        value = getattr(record, one.name)
+        if isinstance(value, _GROUPS):
+            members.update(_members(value))
+        else:
+            members[_OLD_NAMES.get(one.name, one.name)] = _plain(value)
+    return members
 
 
 def _plain(value: Any) -> Any:
@@ -378,16 +462,14 @@ _hints: Final = cache(get_type_hints)
 
 
 def _object(kind: Any, found: dict[str, Any]) -> Any:
-    """Return a dataclass; members that are not there have its defaults."""
-    hints = _hints(kind)
-    stored = {name: _OLD_NAMES.get(name, name) for name in hints}
-    return kind(
-        **{
-            name: _value(hints[name], found[member])
-            for name, member in stored.items()
-            if member in found
-        }
-    )
+    """Build a dataclass from JSON members; missing ones take their defaults."""
+    values = {}
+    for name, hint in _hints(kind).items():
+        if hint in _GROUPS:
+            values[name] = _object(hint, found)
+        elif (member := _OLD_NAMES.get(name, name)) in found:
+            values[name] = _value(hint, found[member])
+    return kind(**values)
 
 
 def _value(kind: Any, found: Any) -> Any:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from cdc.position.horizon import horizon_at
 from cdc.position.publication_changes import has_same_filters, remembered
-from cdc.position.record import Position
+from cdc.position.record import Identity, Position
 from cdc.position.verification import MismatchCause, SourceMismatch, history_end
 from slots.lsn import ZERO
 
@@ -32,14 +32,16 @@ def first_position(
         name=name,
         term=1,
         epoch=0,
-        system_id=server.system_id,
-        timeline=server.timeline,
-        database=server.database,
-        slot=slot,
-        plugin=plugin,
         end_lsn=(server.slot and server.slot.confirmed_flush_lsn) or ZERO,
-        fingerprint=remembered({}, server.publication),
-        server_started_us=server.started_us,
+        identity=Identity(
+            system_id=server.system_id,
+            timeline=server.timeline,
+            database=server.database,
+            slot=slot,
+            plugin=plugin,
+            fingerprint=remembered({}, server.publication),
+            server_started_us=server.started_us,
+        ),
     )
 
 
@@ -52,32 +54,35 @@ def resumed(
     that point are of transactions that the new primary has never had.
     """
     end_lsn = history_end(position, server)
-    horizon, samples = position.horizon, position.samples
-    skipped, overlap = position.skipped, position.overlap
-    if server.timeline != position.timeline:
-        switch = server.switches.get(position.timeline)
+    horizon, samples = position.coverage.horizon, position.coverage.samples
+    skipped, overlap = position.recovery.skipped, position.recovery.overlap
+    if server.timeline != position.identity.timeline:
+        switch = server.switches.get(position.identity.timeline)
         samples = tuple(one for one in samples if switch is None or one.lsn <= switch)
-        horizon = horizon_at(replace(position, samples=samples), end_lsn)
+        horizon = horizon_at(position.with_coverage(samples=samples), end_lsn)
         # Where those commit that were to be left out, others may commit now.
         if switch is not None:
             skipped = tuple(one for one in skipped if one < switch)
             overlap = overlap and overlap._replace(until=min(overlap.until, switch))
     # What another filter has left out lies below the horizon, and in no gap.
-    is_sent_as_before = has_same_filters(position.fingerprint, server.publication)
-    return replace(
-        position,
-        covered=position.covered if is_sent_as_before else (),
-        term=position.term + 1,
-        system_id=server.system_id,
-        timeline=server.timeline,
-        slot=slot,
-        plugin=plugin,
-        end_lsn=end_lsn,
-        horizon=horizon,
-        samples=samples,
-        skipped=skipped,
-        overlap=overlap,
-        fingerprint=remembered(position.fingerprint, server.publication),
+    is_sent_as_before = has_same_filters(
+        position.identity.fingerprint, server.publication
+    )
+    return (
+        replace(position, term=position.term + 1, end_lsn=end_lsn)
+        .with_coverage(
+            covered=position.coverage.covered if is_sent_as_before else (),
+            horizon=horizon,
+            samples=samples,
+        )
+        .with_identity(
+            system_id=server.system_id,
+            timeline=server.timeline,
+            slot=slot,
+            plugin=plugin,
+            fingerprint=remembered(position.identity.fingerprint, server.publication),
+        )
+        .with_recovery(skipped=skipped, overlap=overlap)
     )
 
 
@@ -88,17 +93,28 @@ def after_lossy_failover(position: Position, server: ServerState) -> Position:
     there is not resent, and what may be resent keeps its ``cdc.position``. The next
     epoch begins at the switch, where LSNs are used a second time.
     """
-    switch, last = server.switches[position.timeline], position.last_transaction
-    shared = resumed(position, server, slot=position.slot, plugin=position.plugin)
+    switch, last = (
+        server.switches[position.identity.timeline],
+        position.last_transaction,
+    )
+    shared = resumed(
+        position, server, slot=position.identity.slot, plugin=position.identity.plugin
+    )
     if last is not None and last.end_lsn > switch:
-        shared = replace(shared, last_transaction=None, given_up=shared.end_lsn)
-    return replace(
-        shared,
-        epoch=position.epoch + 1,
-        epoch_starts=(*position.epoch_starts, switch),
-        failed=None,
-        # A changed publication is a gap of its own, which the next start reports.
-        fingerprint=position.fingerprint,
+        shared = replace(shared, last_transaction=None).with_recovery(
+            given_up=shared.end_lsn
+        )
+    return (
+        replace(
+            shared,
+            epoch=position.epoch + 1,
+            epoch_starts=(*position.epoch_starts, switch),
+        )
+        .with_recovery(failed=None)
+        .with_identity(
+            # A changed publication is a gap of its own, which the next start reports.
+            fingerprint=position.identity.fingerprint
+        )
     )
 
 
@@ -138,7 +154,7 @@ class ResumeFilter:
         )
         self._end_lsn = end_lsn
         self._has_new_tables = has_new_tables
-        self._overlap = position.overlap
+        self._overlap = position.recovery.overlap
         self._transaction: Begin | None = None
         self.is_open = False
         self._open(start)
@@ -166,13 +182,13 @@ class ResumeFilter:
         if self._last_transaction is not None:
             return True
         begun, overlap = self._transaction, self._overlap
-        if begun is not None and begun.commit_lsn in self._position.skipped:
+        if begun is not None and begun.commit_lsn in self._position.recovery.skipped:
             return True
         if begun is None or begun.commit_lsn >= self._end_lsn:
             return (
                 begun is not None and overlap is not None and overlap.shows(begun.xid)
             )
-        if begun.commit_lsn < self._position.given_up:
+        if begun.commit_lsn < self._position.recovery.given_up:
             return True
         if self._has_new_tables:
             return False
@@ -218,7 +234,7 @@ class ResumeFilter:
         """Open when nothing that commits from ``lsn`` on has to be judged."""
         overlap = self._overlap
         is_new = lsn >= self._end_lsn and (overlap is None or lsn >= overlap.until)
-        is_new = is_new and all(lsn > one for one in self._position.skipped)
+        is_new = is_new and all(lsn > one for one in self._position.recovery.skipped)
         is_new = is_new and all(lsn >= one for one in self._position.epoch_starts)
         if self._last_transaction is None and is_new:
             self.is_open = True

@@ -7,7 +7,7 @@ disagree an operator has to decide: the relay neither guesses nor goes on.
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from cdc.errors import OperatorNeeded
@@ -151,7 +151,7 @@ class SourceMismatch(OperatorNeeded):
     @property
     def is_same_history(self) -> bool:
         """Whether the stored horizon may be used to find what is missing."""
-        return self.cause in SAME_HISTORY and not self.position.doubt
+        return self.cause in SAME_HISTORY and not self.position.recovery.doubt
 
     def _choices(self) -> dict[str, str]:
         if self.cause is MismatchCause.UNFINISHED:
@@ -189,16 +189,16 @@ def verify(position: Position, server: ServerState) -> None:
     What only the stream can prove is left to :class:`cdc.position.ResumeFilter`.
     """
     _verify_cluster(position, server)
-    if position.doubt:
-        raise _mismatch(position, server, MismatchCause.DOUBT, position.doubt)
+    if position.recovery.doubt:
+        raise _mismatch(position, server, MismatchCause.DOUBT, position.recovery.doubt)
     _verify_history(position, server)
-    if position.unfinished is not None:
-        cut_off = f"resnapshot {position.unfinished.run_id} has not finished"
+    if position.recovery.unfinished is not None:
+        cut_off = f"resnapshot {position.recovery.unfinished.run_id} has not finished"
         raise _mismatch(position, server, MismatchCause.UNFINISHED, cut_off)
     _verify_slot(position, server)
-    if server.timeline != position.timeline:
+    if server.timeline != position.identity.timeline:
         # Behind the switch, transaction ids were given out a second time.
-        position = replace(position, horizon=None)
+        position = position.with_coverage(horizon=None)
     verify_publication(position, server.publication, goes_on_at=server.slot_at)
 
 
@@ -206,7 +206,9 @@ def verify_publication(
     position: Position, publication: Publication, *, goes_on_at: Lsn | None
 ) -> None:
     """Raise SourceMismatch when a publication may have left rows out."""
-    changed = changed_parts(position.fingerprint, publication, horizon=position.horizon)
+    changed = changed_parts(
+        position.identity.fingerprint, publication, horizon=position.coverage.horizon
+    )
     if not changed:
         return
     since = whole_until(position)
@@ -229,14 +231,14 @@ def waits_for_promotion(position: Position, server: ServerState) -> str:
     A failover may lead here before it is over. A standby with a slot of its own, which
     has all that the relay has had, can be streamed from.
     """
-    if not server.is_standby or server.system_id != position.system_id:
+    if not server.is_standby or server.system_id != position.identity.system_id:
         return ""
     if server.wal_position < position.end_lsn:
         return f"has WAL up to {server.wal_position}, and {position.end_lsn} is needed"
     if server.slot is None:
-        return f"has no slot {position.slot}"
+        return f"has no slot {position.identity.slot}"
     if server.slot.synced:
-        return f"has a copy of slot {position.slot}, which cannot be read"
+        return f"has a copy of slot {position.identity.slot}, which cannot be read"
     return ""
 
 
@@ -246,9 +248,12 @@ def on_own_timeline(position: Position, server: ServerState) -> Position:
     A standby may be promoted while a relay streams from a slot of its own: all that it
     has sent, before and since, is its history.
     """
-    if server.started_us == 0 or position.server_started_us != server.started_us:
+    if (
+        server.started_us == 0
+        or position.identity.server_started_us != server.started_us
+    ):
         return position
-    return replace(position, timeline=server.timeline)
+    return position.with_identity(timeline=server.timeline)
 
 
 def history_end(position: Position, server: ServerState) -> Lsn:
@@ -258,7 +263,8 @@ def history_end(position: Position, server: ServerState) -> Lsn:
     WAL lost behind it had no events in it, or the last transaction would not be there.
     """
     return min(
-        position.end_lsn, server.switches.get(position.timeline, position.end_lsn)
+        position.end_lsn,
+        server.switches.get(position.identity.timeline, position.end_lsn),
     )
 
 
@@ -271,28 +277,31 @@ def _mismatch(
 
 
 def _verify_cluster(position: Position, server: ServerState) -> None:
-    if server.system_id != position.system_id:
+    if server.system_id != position.identity.system_id:
         raise _mismatch(
             position,
             server,
             MismatchCause.CLUSTER,
-            f"relay {position.name} left cluster {position.system_id} at"
+            f"relay {position.name} left cluster {position.identity.system_id} at"
             f" {position.end_lsn}; this server belongs to cluster {server.system_id}",
         )
-    if server.database != position.database:
+    if server.database != position.identity.database:
         raise _mismatch(
             position,
             server,
             MismatchCause.DATABASE,
-            f"relay {position.name} reads database {position.database}, not"
+            f"relay {position.name} reads database {position.identity.database}, not"
             f" {server.database}",
         )
 
 
 def _verify_history(position: Position, server: ServerState) -> None:
     end_lsn = position.end_lsn
-    cause, switch = MismatchCause.TIMELINE, server.switches.get(position.timeline)
-    if server.timeline == position.timeline:
+    cause, switch = (
+        MismatchCause.TIMELINE,
+        server.switches.get(position.identity.timeline),
+    )
+    if server.timeline == position.identity.timeline:
         if server.wal_position >= end_lsn:
             return
         cause = MismatchCause.BEHIND
@@ -303,14 +312,14 @@ def _verify_history(position: Position, server: ServerState) -> None:
     elif switch is None:
         message = (
             f"the server is on timeline {server.timeline}, which does not descend from"
-            f" the relay's timeline {position.timeline}: the old primary, or a restored"
-            " backup"
+            f" the relay's timeline {position.identity.timeline}: the old primary, or"
+            " a restored backup"
         )
     elif lost := _published_after(switch, position, server):
         message = (
-            f"timeline {position.timeline} was left at {switch}, before the last event"
-            f" delivered ({lost}): the promoted server lacks events that consumers have"
-            " seen"
+            f"timeline {position.identity.timeline} was left at {switch}, before the"
+            f" last event delivered ({lost}): the promoted server lacks events that"
+            " consumers have seen"
         )
     else:
         return
@@ -328,11 +337,11 @@ def _published_after(switch: Lsn, position: Position, server: ServerState) -> st
 
 
 def _verify_slot(position: Position, server: ServerState) -> None:
-    slot, name, left_at = server.slot, position.slot, position.end_lsn
+    slot, name, left_at = server.slot, position.identity.slot, position.end_lsn
     wal_bytes = server.wal_position - left_at
     if slot is None:
         promoted = ""
-        if server.timeline != position.timeline:
+        if server.timeline != position.identity.timeline:
             promoted = (
                 f" (a standby without it was promoted, to timeline {server.timeline})"
             )

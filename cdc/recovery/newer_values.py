@@ -12,6 +12,7 @@ from psycopg import sql
 
 from cdc.position.gaps import NO_END
 from cdc.table.snapshot.query import in_a_gap, selected_rows
+from cdc.wal import xids
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
@@ -26,7 +27,6 @@ if TYPE_CHECKING:
     from cdc.table.snapshot.reader import Snapshot
     from slots.postgres import Connection
 
-_XID: Final = (1 << 32) - 1
 _UNKNOWN: Final = 1
 """For a record without a comparable transaction id; no real one is below 3."""
 
@@ -69,13 +69,15 @@ class NewerValues:
         self._epochs = tuple(f"{epoch:04X}-" for epoch in position.own_epochs)
         self._resnapshots = {
             one.run_id.encode(): one.follows
-            for one in position.resnapshots
+            for one in position.coverage.resnapshots
             if one.epoch in position.own_epochs
         }
         # A transaction that was given up is not pending, although it may lie ahead.
-        self._pending_from = "" if position.skipped else pending_from
+        self._pending_from = "" if position.recovery.skipped else pending_from
         # Nor is one that the publication omitted: accepting that gap moves no slot.
-        self._passed_below = (position.horizon or 0) if position.given_up else NO_END
+        self._passed_below = (
+            (position.coverage.horizon or 0) if position.recovery.given_up else NO_END
+        )
         self._skipped = {one.position: one.key for one in skipped}
         self._skipped_keys = set(self._skipped.values())
         self._newest: dict[tuple[str, bytes | None], str] = {}
@@ -124,7 +126,7 @@ class NewerValues:
 
 def _reaches(record_xid: int, xid: int) -> bool:
     """Tell whether a record, 0 for none, is from this transaction or a later one."""
-    return bool(record_xid) and (record_xid - xid) & _XID <= _XID // 2
+    return bool(record_xid) and not xids.precedes(record_xid, xid)
 
 
 async def followed_by(
@@ -163,4 +165,6 @@ async def followed_by(
     if is_exact:
         return first
     # Transactions below this had ended before any selected one began.
-    return max((one.xmin for one in position.samples if one.xmax <= first), default=0)
+    return max(
+        (one.xmin for one in position.coverage.samples if one.xmax <= first), default=0
+    )

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 from cdc.errors import SinkDenied
 from cdc.parking.outcomes import is_unique
 from cdc.sinks import RecordReader
+from cdc.wal import xids
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable
@@ -26,8 +27,6 @@ if TYPE_CHECKING:
 
 _LONG_ID: Final = 26
 """The length of a ULID. Shorter ids may be counters."""
-
-_XID: Final = (1 << 32) - 1
 
 
 class PublishedIds:
@@ -134,7 +133,7 @@ class PublishedIds:
         content = self._content(event.topic, event)
         if is_long:
             return [content]
-        streamed = b"%04X %d" % (self._epoch, xid & _XID)
+        streamed = b"%04X %d" % (self._epoch, xids.truncated(xid))
         return [(*content, streamed), (*content, self._run_id)]
 
     def _mark_of(self, topic: str, record: Record) -> Member:

@@ -121,7 +121,11 @@ class Replay:
                 remedy="their rows are read from the table",
             )
             return interrupted(
-                replace(position, horizon=min(position.horizon or 0, position.held_xid))
+                position.with_coverage(
+                    horizon=min(
+                        position.coverage.horizon or 0, position.parking.held_xid
+                    )
+                )
             )
         return position
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 from itertools import count
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import structlog
 
@@ -20,6 +20,7 @@ from cdc.parking.entry import Outcome, epoch_of
 from cdc.parking.log import RefusedEvent, refuse
 from cdc.parking.order import Keys, ParkedHead
 from cdc.parking.policy import BEHIND
+from cdc.wal import xids
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -32,7 +33,6 @@ if TYPE_CHECKING:
     from cdc.position import Gap, Position
     from slots.lsn import Lsn
 
-_XID: Final = (1 << 32) - 1
 
 _log = structlog.get_logger("cdc.recovery")
 
@@ -73,7 +73,9 @@ class Handover(NamedTuple):
         """Tell whether the stream has delivered or withheld all before an event."""
         position = self.position
         # On another history, nothing says how far the old one was acknowledged.
-        is_known = position.horizon or epoch_of(entry.position) == position.epoch
+        is_known = (
+            position.coverage.horizon or epoch_of(entry.position) == position.epoch
+        )
         return bool(is_known) and entry.position < self.passed
 
 
@@ -217,7 +219,7 @@ def _free_positions(store: ParkingStore, handover: Handover) -> Iterator[str]:
 def _refused(row: Candidate, position: str, outcome: Outcome) -> RefusedEvent:
     event = row.event
     event.headers.append(("cdc.position", position.encode()))
-    event.headers.append(("cdc.xid", b"%d" % (row.xid & _XID)))
+    event.headers.append(("cdc.xid", b"%d" % (xids.truncated(row.xid))))
     if not isinstance(event, RefusedEvent):
         event = refuse(event, row.reason, is_behind=row.reason == BEHIND)
     event.is_skipped = outcome is Outcome.SKIPPED

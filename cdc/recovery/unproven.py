@@ -6,7 +6,6 @@ They predate the relay's coverage of their table, or were skipped
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TYPE_CHECKING, TypeAlias
 
 from cdc.parking.entry import Outcome
@@ -44,7 +43,7 @@ async def publish_unproven(
     Rows that the source has yet to deliver are omitted: those in a slot's ``backlog``,
     or those that a ``polled`` snapshot does not show.
     """
-    position = replace(position, covered=run.accounted(position).covered)
+    position = position.with_coverage(covered=run.accounted(position).coverage.covered)
     bounds = Bounds(
         gaps=await unpublished_in(connection, position, tables),
         skipped={entry.event_id for entry in run.store.log.skipped.values()},

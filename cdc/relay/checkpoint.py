@@ -10,11 +10,12 @@ from __future__ import annotations
 import asyncio
 import time
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from cdc.position import acknowledged, sampled
 from cdc.relay.leadership import store_position
 from cdc.relay.supervisor import uncancelled
+from cdc.wal import xids
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -25,8 +26,6 @@ if TYPE_CHECKING:
     from cdc.relay.source import LiveSource
     from cdc.sinks import PositionStore, WriteInterval
     from slots.lsn import Lsn
-
-_XIDS: Final = 1 << 32
 
 
 class Checkpointer:
@@ -105,7 +104,9 @@ class Checkpointer:
 
         It causes one only if it moves the horizon past the last event.
         """
-        self._stored = replace(sampled(self._stored, sample), fingerprint=fingerprint)
+        self._stored = sampled(self._stored, sample).with_identity(
+            fingerprint=fingerprint
+        )
         self._changed.set()
 
     def close(self) -> None:
@@ -161,8 +162,11 @@ class Checkpointer:
         if last is None:
             return False
         before, after = (
-            horizon is not None and 0 < (horizon - last.xid) % _XIDS < _XIDS // 2
-            for horizon in (stored.horizon, acknowledged(stored, self._target).horizon)
+            horizon is not None and xids.precedes(last.xid, horizon)
+            for horizon in (
+                stored.coverage.horizon,
+                acknowledged(stored, self._target).coverage.horizon,
+            )
         )
         return after and not before
 
@@ -179,11 +183,9 @@ class Checkpointer:
         position = await uncancelled(storing, "storing the position")
         self._written_at = time.monotonic()
         # Samples may have come meanwhile.
-        self._stored = replace(
-            position,
-            samples=self._stored.samples,
-            fingerprint=self._stored.fingerprint,
-        )
+        self._stored = position.with_coverage(
+            samples=self._stored.coverage.samples
+        ).with_identity(fingerprint=self._stored.identity.fingerprint)
         self._confirm(position.end_lsn)
 
     def _confirm(self, end_lsn: Lsn) -> None:

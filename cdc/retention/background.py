@@ -69,7 +69,7 @@ class Pruning:
         """Prune a table; return for how many seconds the server has worked."""
         outcomes = self._outcomes()
         position = outcomes.position
-        if position is None or position.horizon is None:
+        if position is None or position.coverage.horizon is None:
             return 0.0
         async with await connect(self._target) as connection:
             await require_same_server(connection, position)

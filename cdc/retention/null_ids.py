@@ -44,7 +44,7 @@ async def changed_in(
     position: Position,
 ) -> list[NullIds]:
     """Return the transactions whose rows without an id are no longer all in a table."""
-    oids = [one.table for one in position.covered if one.table != table.oid]
+    oids = [one.table for one in position.coverage.covered if one.table != table.oid]
     # A name that no other table has may be this one's former name.
     others = {str(TableName(*name)) for name in await connection.rows(_NAMES, [oids])}
     ours = [one for one in held if one.first.table not in others]

@@ -138,7 +138,7 @@ async def require_same_server(connection: Connection, position: Position) -> Non
     On a promoted standby or a restored volume, unpublished rows have transaction ids
     below the horizon.
     """
-    if await server_started(connection) != position.server_started_us:
+    if await server_started(connection) != position.identity.server_started_us:
         raise ServerUnavailable(
             "this is not the server that the relay streams from; nothing is deleted"
         )
@@ -193,7 +193,7 @@ class _TablePruner:
 
     async def _rows(self, retention: Retention, position: Position) -> list[Rows]:
         """Return what holds rows, and which of them go."""
-        horizon = position.horizon or 0
+        horizon = position.coverage.horizon or 0
         ((next_xid, tracks_commits),) = await self._connection.rows(_SERVER)
         if horizon > next_xid:
             raise OperatorNeeded(

@@ -75,7 +75,7 @@ class RowChecks:
 
     def pending_topics(self) -> list[str]:
         """Return the topics of sampled rows that may not be published yet."""
-        horizon = (self._position.horizon if self._position else None) or 0
+        horizon = (self._position.coverage.horizon if self._position else None) or 0
         return sorted(
             {row.event.topic for row in self.rows if row.event and row.xid >= horizon}
         )
@@ -151,10 +151,17 @@ class RowChecks:
         position = self._position
         if position is None:
             return True
-        if position.failed or position.skipped or position.has_parked:
+        if (
+            position.recovery.failed
+            or position.recovery.skipped
+            or position.parking.has_parked
+        ):
             return False
         return row.xid >= max(
-            [position.horizon or 0, *(one.xmax for one in position.samples)]
+            [
+                position.coverage.horizon or 0,
+                *(one.xmax for one in position.coverage.samples),
+            ]
         )
 
     async def _retention(self, connection: Connection, table: Table) -> CheckResult:

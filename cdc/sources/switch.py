@@ -54,7 +54,7 @@ async def to_polling(slot: RelayConfig, polling: RelayConfig, sink: Sink) -> lis
     """Switch to polling and drop the slot; return what was done."""
     async with locked(polling, sink.positions) as (connection, _):
         stored = await stored_position(sink.positions, polling.name)
-        if stored is not None and stored.poll is not None:
+        if stored is not None and stored.polling.poll is not None:
             return await _drop_slot(connection, slot)
         await _refuse_row_filters(connection, slot)
         done = await prepare_tables(connection, polling)
@@ -91,7 +91,7 @@ async def to_slot(slot: RelayConfig, polling: RelayConfig, sink: Sink) -> list[s
     async with locked(polling, sink.positions) as (connection, lock):
         stored = await stored_position(sink.positions, polling.name)
         done = []
-        if stored.poll if stored else not await has_slot(connection, slot):
+        if stored.polling.poll if stored else not await has_slot(connection, slot):
             state = await load_state(connection, polling, sink.positions)
             lease = PollLease(state, lock, sink.positions)
             # With a stored position, the new slot cannot pass for the relay's source.
@@ -129,7 +129,9 @@ async def _hand_over_to_slot(
         raise
     overlap = Overlap(str(last.now), (await _cut(connection)).until)
     first = first_position(slot.name, server, slot=source.slot, plugin=source.plugin)
-    position = await lease.write(_succeeding(stored, replace(first, overlap=overlap)))
+    position = await lease.write(
+        _succeeding(stored, first.with_recovery(overlap=overlap))
+    )
     return [f"slot {source.slot} is ready", f"epoch {position.epoch} begins"]
 
 
@@ -139,13 +141,13 @@ def _succeeding(old: Position, new: Position) -> Position:
         new,
         term=old.term + 1,
         epoch=old.epoch + 1,
-        horizon=old.horizon,
-        covered=old.covered,
-        has_parked=old.has_parked,
-        held_event=old.held_event,
-        held_xid=old.held_xid,
-        switch_epochs=(*old.own_epochs, old.epoch + 1),
-        resnapshots=old.resnapshots,
+        coverage=replace(
+            old.coverage,
+            # Samples hold LSNs of the old source.
+            samples=(),
+            switch_epochs=(*old.own_epochs, old.epoch + 1),
+        ),
+        parking=old.parking,
     )
 
 
@@ -178,7 +180,9 @@ class _SlotDrain(Draining, BackfillingSession):
     def _resume_filter(
         self, lease: Lease, position: Position, info: SourceInfo
     ) -> CutoffFilter:
-        before = {covered.table for covered in (lease.position() or position).covered}
+        before = {
+            covered.table for covered in (lease.position() or position).coverage.covered
+        }
         has_new_tables = not before.issuperset(info.tables.values())
         self.cutoff = CutoffFilter(
             position, self._cut, start=lease.start, has_new_tables=has_new_tables

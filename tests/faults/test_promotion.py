@@ -55,7 +55,7 @@ async def test_a_promotion_under_load_loses_nothing_and_leaves_no_ghosts(
     assert load.committed.keys() - there, "nothing was lost with the old primary"
     assert set(delivered) == there
     assert not [one for one in relay.log if one.get("event") == "giving_up"]
-    assert shop.position().timeline == 2
+    assert shop.position().identity.timeline == 2
     numbers = defaultdict(list)
     for one in dict.fromkeys(delivered):
         if one in load.committed:

@@ -173,7 +173,7 @@ class StandbyPair:
 
         async def is_stored() -> bool:
             await self.write_idle(1)
-            return any(one.lsn > lsn for one in self.shop.position().samples)
+            return any(one.lsn > lsn for one in self.shop.position().coverage.samples)
 
         await eventually(is_stored, what=f"a sample from behind {lsn} is stored")
 

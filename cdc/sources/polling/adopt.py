@@ -74,13 +74,10 @@ async def adopt(
             position, lines = await _rebuild(state)
             await lock.confirm()
             await connection.run("COMMIT")
-        position = replace(
-            position,
-            term=term + 1,
-            epoch=epoch + 1,
-            horizon=None,
-            samples=(),
-            failed=None,
+        position = (
+            replace(position, term=term + 1, epoch=epoch + 1)
+            .with_coverage(horizon=None, samples=())
+            .with_recovery(failed=None)
         )
         column = config.source.time_column
         position = await cover(connection, position, state.outbox.oids, column)
@@ -125,9 +122,11 @@ async def _continue_in_place(lease: PollLease) -> list[str]:
         if oldest.confirmed > stored.end_lsn:
             position, lines = interrupted(position), [*lines, _UNPROVEN]
         # Before the commit: the old position would skip events of a shrunk poll.
-        recounts = stored.recounts + bool(shrunk)
+        recounts = stored.polling.recounts + bool(shrunk)
         await lease.write(
-            replace(position, recounts=recounts, horizon=None, samples=(), failed=None)
+            position.with_polling(recounts=recounts)
+            .with_coverage(horizon=None, samples=())
+            .with_recovery(failed=None)
         )
     return lines
 
@@ -135,7 +134,10 @@ async def _continue_in_place(lease: PollLease) -> list[str]:
 def _is_home(state: PollState) -> bool:
     """Tell whether the stored position is of this cluster and database."""
     stored, here = state.stored, (state.server.system_id, state.server.database)
-    return stored is not None and (stored.system_id, stored.database) == here
+    return (
+        stored is not None
+        and (stored.identity.system_id, stored.identity.database) == here
+    )
 
 
 def _unused_number(state: PollState, above: int) -> int:
@@ -149,7 +151,7 @@ async def _rebuild(state: PollState) -> tuple[Position, list[str]]:
     present = await state.present()
     if ends is None:
         position = await _replace_polls(state, [present])
-        return replace(position, covered=()), ["polling starts now", _UNPROVEN]
+        return position.with_coverage(covered=()), ["polling starts now", _UNPROVEN]
     oldest, newest = ends
     waiting = await state.unacknowledged(oldest)
     if newest.is_restored:
@@ -163,7 +165,7 @@ async def _rebuild(state: PollState) -> tuple[Position, list[str]]:
     lines = [
         f"{sum(poll.events for poll in waiting)} unacknowledged events are queued again"
     ]
-    return replace(position, covered=()), [*lines, _UNPROVEN]
+    return position.with_coverage(covered=()), [*lines, _UNPROVEN]
 
 
 async def _replace_polls(

@@ -44,7 +44,7 @@ class PollLease:
         """Names the period within which no two events get the same position."""
         server, stored = self.state.server, self.state.stored
         start = f"{server.system_id}.{server.timeline}.{server.started_us}"
-        return f"polling {start} {stored.recounts if stored else 0}"
+        return f"polling {start} {stored.polling.recounts if stored else 0}"
 
     def leading(self, sink: Sink) -> Sink:
         """Return the sink, ready to be opened as this relay's only publisher."""
@@ -62,7 +62,10 @@ class PollLease:
         stored, server = self.state.stored, self.state.server
         oldest, newest = await self.state.verify(is_leader=True)
         # A relay that died with its primary has published beyond what it stored.
-        if stored is not None and stored.server_started_us != server.started_us:
+        if (
+            stored is not None
+            and stored.identity.server_started_us != server.started_us
+        ):
             unused = str(EventPosition(stored.epoch, newest.end, 0))
             if await self.positions.newest_published() >= unused:
                 raise PollMismatch(LOST_HISTORY)
@@ -81,7 +84,7 @@ class PollLease:
         await state.polls.confirm(start)
         newest = await self._add_tables(last)
         position = state.position_at(start, newest)
-        known = {covered.table for covered in position.covered}
+        known = {covered.table for covered in position.coverage.covered}
         for table in state.outbox.tables:
             since = (
                 oldest.now if last.covers(str(table.name), table.oid) else BEFORE_ALL
@@ -91,9 +94,8 @@ class PollLease:
             ):
                 whole = Covered(table.oid, newest.now.xmax, ())
                 # Its queued rows may be older than the horizon.
-                position = replace(
-                    position,
-                    covered=(*position.covered, whole),
+                position = position.with_coverage(
+                    covered=(*position.coverage.covered, whole),
                     horizon=None,
                     samples=(),
                 )

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
 from cdc.position.record import PollId, TransactionSample
+from cdc.wal.xids import full_at_or_after
 from slots.lsn import Lsn
 
 if TYPE_CHECKING:
@@ -14,8 +15,6 @@ if TYPE_CHECKING:
 TIMELINE_STEP: Final = 1 << 40
 """Numbers jump by this much on a new timeline: the old primary may have used more of
 them than the promoted server knows."""
-
-_XID_RANGE: Final = 1 << 32
 
 
 class Visibility(NamedTuple):
@@ -36,7 +35,7 @@ class Visibility(NamedTuple):
 
     def including(self, xids: Collection[int]) -> Visibility:
         """Return a snapshot that also shows these later transactions (32-bit ids)."""
-        ended = {self.xmin + (xid - self.xmin) % _XID_RANGE for xid in xids}
+        ended = {full_at_or_after(xid, self.xmin) for xid in xids}
         xmax = max([self.xmax, *(xid + 1 for xid in ended)])
         running = sorted({*self.running, *range(self.xmax, xmax)} - ended)
         return Visibility(min(running, default=xmax), xmax, tuple(running))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from cdc.errors import RequirementMissing
@@ -56,4 +56,4 @@ class PollingProbe:
             if state.stored is None:
                 return None
             await state.verify(is_leader=False)
-            return replace(state.stored, server_started_us=state.server.started_us)
+            return state.stored.with_identity(server_started_us=state.server.started_us)

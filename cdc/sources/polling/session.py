@@ -98,7 +98,7 @@ class PollSession(Attempt):
             failed = FailedTransaction(
                 commit_lsn_in(exc.event_position), is_decodable=True
             )
-            await self._save(replace(position, failed=failed))
+            await self._save(position.with_recovery(failed=failed))
 
 
 class _Relations:
@@ -138,8 +138,8 @@ class _Checkpointer(Checkpointer):
         return replace(super()._pace(), idle_bytes=0)
 
     def _advanced(self, position: Position, end_lsn: Lsn) -> Position:
-        newest, samples = self._stream.newest, position.samples
+        newest, samples = self._stream.newest, position.coverage.samples
         if not samples or abs(newest.sample.at_ms - samples[-1].at_ms) >= _SAMPLE_MS:
             self.add_sample(newest.sample, {})
         position = acknowledged(sampled(position, newest.sample), end_lsn)
-        return replace(position, poll=newest.id)
+        return position.with_polling(poll=newest.id)

@@ -83,7 +83,10 @@ class PollingSetup:
             return ok(
                 name, f"{relay} has no stored position yet: this is its first start"
             )
-        if stored.failed is not None and stored.end_lsn <= stored.failed.commit_lsn:
+        if (
+            stored.recovery.failed is not None
+            and stored.end_lsn <= stored.recovery.failed.commit_lsn
+        ):
             return failure(
                 name,
                 f"{relay} has stopped at a rejected event",
@@ -113,7 +116,7 @@ class PollingSetup:
             async with lead(config, positions) as lease:
                 position, _ = await lease.next_position()
                 await lease.write(position)
-                if any(table.gaps for table in position.covered):
+                if any(table.gaps for table in position.coverage.covered):
                     done += [_EARLIER_ROWS, *await lease.state.renamed()]
         return [*done, "polling starts with the next commit", NO_DELETES]
 

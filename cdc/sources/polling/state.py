@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from psycopg import sql
 
 from cdc.errors import PollMismatch, RequirementMissing
-from cdc.position import Position
+from cdc.position import Identity, Position
 from cdc.relay.leadership import RelayConfig, WrongSource, stored_position
 from cdc.sources.polling import poll_table
 from cdc.sources.polling.messages import rows_changed
@@ -66,7 +66,7 @@ class PollState:
         Raises PollMismatch, or RequirementMissing before ``cdc init``.
         """
         stored, name = self.stored, self.config.name
-        known = stored and stored.poll
+        known = stored and stored.polling.poll
         anchor = known and await self.polls.at(known.first)
         ends = await self.polls.ends()
         if ends is None:
@@ -85,7 +85,7 @@ class PollState:
         if stored is None:
             return ends
         if oldest.confirmed > stored.end_lsn:
-            if is_leader or stored.server_started_us != self.server.started_us:
+            if is_leader or stored.identity.server_started_us != self.server.started_us:
                 raise PollMismatch(
                     f"events up to number {oldest.confirmed} are acknowledged, but the"
                     f" stored position is {stored.end_lsn:d}: it was restored, or a"
@@ -115,9 +115,9 @@ class PollState:
         """Return the polls that neither table nor position shows as published."""
         polls = [poll async for poll in self.polls.after(oldest.confirmed)]
         stored = self.stored
-        if stored is None or stored.poll is None:
+        if stored is None or stored.polling.poll is None:
             return polls
-        end, at_us = stored.end_lsn, stored.poll.at_us
+        end, at_us = stored.end_lsn, stored.polling.poll.at_us
         return [poll for poll in polls if poll.end > end or poll.at_us > at_us]
 
     async def recounted(self, poll: Poll) -> Poll:
@@ -149,29 +149,20 @@ class PollState:
     def position_at(self, number: int, newest: Poll) -> Position:
         """Return the position of the next term, on this server."""
         server, stored = self.server, self.stored
-        base = stored or Position(
-            name=self.config.name,
-            term=0,
-            epoch=0,
-            system_id="",
-            timeline=0,
-            database="",
-            slot="",
-            plugin="",
-            end_lsn=Lsn(0),
-        )
-        return replace(
-            base,
-            term=base.term + 1,
+        identity = Identity(
             system_id=server.system_id,
             timeline=server.timeline,
             database=server.database,
             server_started_us=server.started_us,
             slot=self.config.source.slot,
             plugin=self.config.source.plugin,
-            end_lsn=Lsn(number),
-            poll=newest.id,
         )
+        base = stored or Position(
+            name=self.config.name, term=0, epoch=0, end_lsn=Lsn(0), identity=identity
+        )
+        return replace(
+            base, term=base.term + 1, identity=identity, end_lsn=Lsn(number)
+        ).with_polling(poll=newest.id)
 
 
 @asynccontextmanager
@@ -189,7 +180,7 @@ async def refuse_slot_relay(
     connection: Connection, config: RelayConfig, stored: Position | None
 ) -> None:
     """Raise WrongSource if a slot holds this relay's events, even if it never ran."""
-    if stored.poll is None if stored else await has_slot(connection, config):
+    if stored.polling.poll is None if stored else await has_slot(connection, config):
         raise WrongSource(config.name, stored="slot", configured="polling")
 
 

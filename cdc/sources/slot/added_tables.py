@@ -34,7 +34,9 @@ def new_tables(
     position: Position | None, tables: Mapping[TableName, int]
 ) -> dict[TableName, int]:
     """Return the tables that earlier sessions are known not to have published."""
-    known = {covered.table for covered in position.covered} if position else set()
+    known = (
+        {covered.table for covered in position.coverage.covered} if position else set()
+    )
     return {name: oid for name, oid in tables.items() if known and oid not in known}
 
 
@@ -43,10 +45,10 @@ async def read_additions(positions: PositionStore, position: Position) -> Positi
     name = f"{position.name}+added"
     if stored := await positions.read(name):
         added = parse_stored(stored)
-        is_taken = added.stored_at_ms == position.additions_at_ms
-        if added.system_id == position.system_id and not is_taken:
+        is_taken = added.stored_at_ms == position.coverage.additions_at_ms
+        if added.identity.system_id == position.identity.system_id and not is_taken:
             return added
-    return replace(position, name=name, term=PREPARED, covered=())
+    return replace(position, name=name, term=PREPARED).with_coverage(covered=())
 
 
 async def record_additions(

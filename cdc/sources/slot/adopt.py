@@ -72,7 +72,7 @@ async def adopt(
                 position, done = _other_server(lease, known, found)
             else:
                 position, done = await _gap(lease, known, found, accept_gap)
-        await lease.write(replace(position, recovered=()))
+        await lease.write(position.with_recovery(recovered=()))
         return done
 
 
@@ -110,14 +110,15 @@ def _other_server(
         raise found
     if _has_shared_history(lease, known, found):
         position = after_lossy_failover(known, lease.server)
-        switch = f"{position.epoch_starts[-1]} on timeline {position.timeline}"
+        switch = f"{position.epoch_starts[-1]} on timeline {position.identity.timeline}"
         return position, [
-            f"epoch {known.epoch} ended with timeline {known.timeline}",
+            f"epoch {known.epoch} ended with timeline {known.identity.timeline}",
             f"epoch {position.epoch} begins at {switch}",
             "events that the old primary committed after that remain at the broker",
         ]
     position = _new_epoch(lease, term=known.term, epoch=known.epoch)
-    ended = f"epoch {known.epoch} ended at {known.end_lsn} on cluster {known.system_id}"
+    cluster = known.identity.system_id
+    ended = f"epoch {known.epoch} ended at {known.end_lsn} on cluster {cluster}"
     return position, [ended, *_begun(position)]
 
 
@@ -126,7 +127,7 @@ def _has_shared_history(lease: Lease, known: Position, found: SourceMismatch) ->
     server = lease.server
     return (
         found.cause is MismatchCause.TIMELINE
-        and known.timeline in server.switches
+        and known.identity.timeline in server.switches
         and server.slot_at is not None
         and server.slot_at <= history_end(known, server)
     )
@@ -145,7 +146,9 @@ def _new_epoch(lease: Lease, *, term: int, epoch: int) -> Position:
 
 
 def _begun(position: Position) -> list[str]:
-    now = f"cluster {position.system_id}, timeline {position.timeline}"
+    now = (
+        f"cluster {position.identity.system_id}, timeline {position.identity.timeline}"
+    )
     return [
         f"epoch {position.epoch} begins at {position.end_lsn} on {now}",
         "rows committed before that are not in the stream: cdc replay --since TIME",
@@ -163,15 +166,15 @@ async def _gap(
         named = _named(lease.resumed(known), lsn) if is_written else None
         if named is not None:
             return named
-        lsn = _behind(known.failed, lsn)
+        lsn = _behind(known.recovery.failed, lsn)
     # Asked before anything is changed: it may fail.
     position, doubt = await check_history(lease, known)
     if doubt:
         # Nobody can tell whether it is our history: its horizon is not to be used.
-        position = lease.resumed(replace(known, horizon=None, samples=()))
+        position = lease.resumed(known.with_coverage(horizon=None, samples=()))
     begins, how = await _move_slot(lease, known, lsn)
-    position = replace(
-        position, end_lsn=begins, given_up=begins, failed=None, unfinished=None
+    position = replace(position, end_lsn=begins).with_recovery(
+        given_up=begins, failed=None, unfinished=None
     )
     return interrupted(position), [how, *_given_up(known, found, begins)]
 
@@ -191,17 +194,17 @@ def _given_up(known: Position, found: SourceMismatch | None, begins: Lsn) -> lis
 
 def _named(position: Position, lsn: Lsn) -> tuple[Position, list[str]] | None:
     """Accept what the relay has named, if a position is of that; the slot stays."""
-    outage = position.outage
+    outage = position.recovery.outage
     if outage is not None and lsn == outage.until_lsn:
-        return replace(position, outage=None), [f"accepted: {outage.text}"]
+        return position.with_recovery(outage=None), [f"accepted: {outage.text}"]
     commit_lsn = _commit_named(position, lsn)
     if commit_lsn is None:
         return None
     transaction = f"the transaction that commits at {commit_lsn}"
-    if commit_lsn in position.skipped:
+    if commit_lsn in position.recovery.skipped:
         return position, [f"{transaction} is already skipped: nothing to do"]
-    ahead = [one for one in position.skipped if one >= position.end_lsn]
-    position = replace(position, failed=None, skipped=(*ahead, commit_lsn))
+    ahead = [one for one in position.recovery.skipped if one >= position.end_lsn]
+    position = position.with_recovery(failed=None, skipped=(*ahead, commit_lsn))
     return interrupted(position), [f"{transaction} is skipped, and nothing else"]
 
 
@@ -211,10 +214,10 @@ def _commit_named(position: Position, lsn: Lsn) -> Lsn | None:
     The relay may have named another one since: a command that it has printed gives up
     what it was printed for, however late and however often it is typed.
     """
-    failed = position.failed
+    failed = position.recovery.failed
     if failed is not None and _behind(failed, lsn) == failed.commit_lsn + 1:
         return failed.commit_lsn if failed.is_decodable else None
-    if lsn in position.skipped:
+    if lsn in position.recovery.skipped:
         return lsn
     # Records begin at even positions: one byte further is only where we have named the
     # transaction that commits there.

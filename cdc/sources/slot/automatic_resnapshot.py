@@ -43,7 +43,9 @@ def automatic_request(settings: Settings, exc: Exception) -> ResnapshotRequest |
         return None
     answers = f"{exc.cause}:{exc.reason}"
     # Without a reason, which older servers do not give, it may be any of those.
-    is_answered = any(one.startswith(answers) for one in exc.position.recovered)
+    is_answered = any(
+        one.startswith(answers) for one in exc.position.recovery.recovered
+    )
     if settings.on_slot_loss != "resnapshot" or is_answered:
         return None
     return ResnapshotRequest(bounds={}, is_automatic=True, answers=answers)
@@ -51,14 +53,14 @@ def automatic_request(settings: Settings, exc: Exception) -> ResnapshotRequest |
 
 def _rest_of(settings: Settings, position: Position) -> ResnapshotRequest | None:
     """Return what goes on with a resnapshot that was cut off."""
-    begun = position.unfinished
+    begun = position.recovery.unfinished
     is_first = begun is not None and FIRST in begun.bounds
     if settings.on_slot_loss != "resnapshot" and not (
         is_first and settings.snapshot == "outbox"
     ):
         return None
     # What it answers has been counted when it began.
-    answers = "".join(position.recovered[-1:])
+    answers = "".join(position.recovery.recovered[-1:])
     return ResnapshotRequest(bounds={}, is_automatic=True, answers=answers)
 
 
@@ -75,7 +77,7 @@ def report_lines(report: Report) -> list[str]:
     ]
     if report.begins_at is None:
         return lines
-    lines.append(f"slot {plan.position.slot} starts at {report.begins_at}")
+    lines.append(f"slot {plan.position.identity.slot} starts at {report.begins_at}")
     if report.outage is not None:
         lines += [f"not proven complete: {report.outage.text}", report.outage.remedy]
     return lines

@@ -49,12 +49,16 @@ class BackfillingSession(Session):
         added = await read_additions(lease.positions, known)
         # A store keeps state for the name that it has read last.
         lease = await lease.refreshed()
-        covered = tuple(one for one in added.covered if one.table in new.values())
+        covered = tuple(
+            one for one in added.coverage.covered if one.table in new.values()
+        )
         if not covered:
             return lease
         self._on_state(State.RESNAPSHOT, "publishing the rows of added tables")
         try:
-            await self._publish(lease, info, known, replace(added, covered=covered))
+            await self._publish(
+                lease, info, known, added.with_coverage(covered=covered)
+            )
         except PermissionDenied as exc:
             _log.warning("rows_not_in_stream", reason=str(exc), remedy=exc.hint)
         self._on_state(State.STARTING, "")
@@ -67,12 +71,12 @@ class BackfillingSession(Session):
         if doubt:
             return
         connection = lease.connection
-        oids = {one.table for one in added.covered}
+        oids = {one.table for one in added.coverage.covered}
         tables = {name: oid for name, oid in info.tables.items() if oid in oids}
         source = replace(self._config.source, tables=tuple(tables))
         since_init = {
             partition.oid: (Gap(max((gap.end for gap in gaps), default=0), NO_END),)
-            for table, _, gaps in added.covered
+            for table, _, gaps in added.coverage.covered
             for partition in await read_partitions(connection, table)
         }
         run = Replay(
@@ -88,12 +92,12 @@ class BackfillingSession(Session):
                 await publish_before_backlog(
                     run, snapshot, Bounds(gaps=since_init), position, backlog
                 )
-                position = replace(
-                    position,
-                    covered=(*position.covered, *added.covered),
+                position = position.with_coverage(
+                    covered=(*position.coverage.covered, *added.coverage.covered),
                     additions_at_ms=added.stored_at_ms,
+                ).with_recovery(
                     # A slot that lags behind the position resends some of these rows.
-                    given_up=position.end_lsn,
+                    given_up=position.end_lsn
                 )
                 await lease.confirm()
                 await lease.write(run.annotate(position))

@@ -86,10 +86,10 @@ async def read_backlog(
 
 
 def _is_due(begun: Begin, position: Position) -> bool:
-    lsn, overlap = begun.commit_lsn, position.overlap
+    lsn, overlap = begun.commit_lsn, position.recovery.overlap
     if overlap is not None and lsn < overlap.until and overlap.shows(begun.xid):
         return False
-    return lsn >= position.end_lsn and lsn not in position.skipped
+    return lsn >= position.end_lsn and lsn not in position.recovery.skipped
 
 
 async def _changes(

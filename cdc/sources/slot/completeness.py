@@ -69,7 +69,9 @@ async def tables_in_doubt(
     selection = await snapshot.select(config.source, config.mapping, Bounds())
     # Transactions below this had ended before any unpublished one drew a number.
     ended = (
-        one.xmin for one in position.samples if one.xmax <= (position.horizon or 0)
+        one.xmin
+        for one in position.coverage.samples
+        if one.xmax <= (position.coverage.horizon or 0)
     )
     horizon, doubts = max(ended, default=0), []
     for table in selection.tables:

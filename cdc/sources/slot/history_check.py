@@ -6,7 +6,6 @@ rows may lie below the stored horizon, where nobody would look for them.
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from psycopg import sql
@@ -15,6 +14,7 @@ from cdc.parking.outcomes import is_unique
 from cdc.position import SourceMismatch, ended_by_ms, horizon_at, verify
 from cdc.table.catalog.tables import read_tables
 from cdc.table.snapshot.reader import open_snapshot
+from cdc.wal import xids
 from slots.errors import ServerRefused
 from slots.postgres import SCAN_LIMIT_S, statement_limit
 
@@ -31,7 +31,6 @@ PROVES_ITSELF: Final = (
 """The remedy where a slot is there, and only the history is not certain."""
 
 _MS: Final = 1000
-_XID: Final = (1 << 32) - 1
 
 _MARGIN_MS: Final = 500
 """A sample's time is read just before its transactions are: one may end in between."""
@@ -65,7 +64,7 @@ async def check_history(state: RelayState, known: Position) -> tuple[Position, s
     position, doubt = await check_horizon(
         state.connection, position, state.config, started_us=started_us
     )
-    return replace(position, server_started_us=started_us), doubt
+    return position.with_identity(server_started_us=started_us), doubt
 
 
 async def find_mismatch(connection: Connection, position: Position) -> str:
@@ -76,7 +75,10 @@ async def find_mismatch(connection: Connection, position: Position) -> str:
     """
     ((next_xid, tracks),) = await connection.rows(_TRANSACTION)
     highest = max(
-        [position.horizon or 0, *(sample.xmax for sample in position.samples)]
+        [
+            position.coverage.horizon or 0,
+            *(sample.xmax for sample in position.coverage.samples),
+        ]
     )
     why = ""
     if next_xid < highest:
@@ -116,14 +118,16 @@ async def check_horizon(
 
     Takes the position as it goes on here, and returns what :func:`check_history` does.
     """
-    horizon, last = position.horizon, position.last_transaction
-    if horizon is None or started_us == position.server_started_us:
+    horizon, last = position.coverage.horizon, position.last_transaction
+    if horizon is None or started_us == position.identity.server_started_us:
         return position, ""
     if last is not None and await _last_row_exists(connection, last, config):
         # The histories part behind that event, if they do.
-        samples = tuple(one for one in position.samples if one.lsn <= last.end_lsn)
+        samples = tuple(
+            one for one in position.coverage.samples if one.lsn <= last.end_lsn
+        )
         horizon = horizon_at(position, last.end_lsn)
-        return replace(position, samples=samples, horizon=horizon), ""
+        return position.with_coverage(samples=samples, horizon=horizon), ""
     ended_ms, started_ms = ended_by_ms(position, horizon), started_us // _MS
     limit_ms = ended_ms + _MARGIN_MS
     if started_ms >= ended_ms:
@@ -170,8 +174,8 @@ async def _last_row_exists(
                 id=sql.Identifier(column),
                 value=sql.Literal(last.event_id),
                 xid=last.xid,
-                mask=_XID,
-                half=1 << 31,
+                mask=xids.MASK,
+                half=xids.HALF,
             )
             try:
                 # There may be no index.

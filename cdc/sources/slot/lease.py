@@ -99,7 +99,7 @@ class RelayState:
         promoted.
         """
         position = begun_position(self.stored)
-        if position is not None and position.poll is not None:
+        if position is not None and position.polling.poll is not None:
             raise WrongSource(position.name, stored="polling", configured="slot")
         waits = position and waits_for_promotion(position, self.server)
         if waits:
@@ -148,7 +148,7 @@ class RelayState:
         first, slot = self.first_position(), self.config.source.slot
         if self._prepared(first) is not first:
             return ""
-        before = parse_stored(self.stored).fingerprint if self.stored else {}
+        before = parse_stored(self.stored).identity.fingerprint if self.stored else {}
         if renamed := renamed_tables(before, self.server.publication):
             return (
                 f"{' and '.join(renamed)}: changed since slot {slot} was created; rows"
@@ -158,7 +158,7 @@ class RelayState:
         changed = xmin and changed_since(self.server.publication, xmin)
         if not changed:
             return ""
-        covered = (await self.cover(first, tables)).covered
+        covered = (await self.cover(first, tables)).coverage.covered
         if not any(table.gaps for table in covered):
             return ""  # there are no rows
         return (
@@ -172,13 +172,19 @@ class RelayState:
             return first
         prepared = parse_stored(self.stored)
         # Release 0.1.0 did not store table names.
-        names = {k: v for k, v in first.fingerprint.items() if k.startswith(NAME)}
-        prepared = replace(prepared, fingerprint={**names, **prepared.fingerprint})
+        names = {
+            k: v for k, v in first.identity.fingerprint.items() if k.startswith(NAME)
+        }
+        prepared = prepared.with_identity(
+            fingerprint={**names, **prepared.identity.fingerprint}
+        )
         is_same = all(
             getattr(prepared, part) == getattr(first, part)
             for part in ("system_id", "timeline", "slot", "end_lsn", "fingerprint")
         )
-        return replace(first, covered=prepared.covered) if is_same else first
+        return (
+            first.with_coverage(covered=prepared.coverage.covered) if is_same else first
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -243,7 +249,7 @@ class Lease(RelayState):
             position = self._prepared(self.first_position())
         if self.sample is not None and not server.publication.outside:
             position = sampled(position, self.sample)
-        return replace(position, server_started_us=server.started_us)
+        return position.with_identity(server_started_us=server.started_us)
 
     @property
     def start(self) -> Lsn:
@@ -255,7 +261,7 @@ class Lease(RelayState):
         known = self.position()
         if known is None:
             return None
-        before = {covered.table for covered in known.covered}
+        before = {covered.table for covered in known.coverage.covered}
         resume_filter = ResumeFilter(
             self.resumed(known),
             start=self.start,
@@ -283,12 +289,12 @@ class Lease(RelayState):
 
         Raises SlotBusy when somebody else has moved the slot since the lead was taken.
         """
-        slot = await get_slot(self.connection, position.slot)
+        slot = await get_slot(self.connection, position.identity.slot)
         at = None if slot is None else slot.confirmed_flush_lsn
         if at != self.start:
             raise SlotBusy(
-                f"slot {position.slot} was at {self.start} and is at {at} now: another"
-                " program reads from it, too",
+                f"slot {position.identity.slot} was at {self.start} and is at {at} now:"
+                " another program reads from it, too",
                 hint="the relay will check again",
             )
         position = await self.cover(position, tables)
@@ -297,9 +303,11 @@ class Lease(RelayState):
             _log.warning("rows_not_in_stream", reason=left_out, remedy=REMEDY)
         # That a new server process is on our history is proven by the stream,
         # which lets no write happen on another one: it is stored with the next.
-        proven_us = (self.position() or position).server_started_us
-        stored = await self.write(replace(position, server_started_us=proven_us))
-        return replace(stored, server_started_us=position.server_started_us)
+        proven_us = (self.position() or position).identity.server_started_us
+        stored = await self.write(position.with_identity(server_started_us=proven_us))
+        return stored.with_identity(
+            server_started_us=position.identity.server_started_us
+        )
 
 
 def slot_in_use(slot: Slot) -> SlotBusy:
@@ -457,7 +465,7 @@ async def _published(
         known = begun_position(stored)
     except UnreadablePosition:
         return None  # reported by whoever uses the position
-    if known is None or known.timeline not in server.switches:
+    if known is None or known.identity.timeline not in server.switches:
         return None
     newest = await positions.newest_published()
     if not newest:

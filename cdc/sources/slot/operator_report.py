@@ -35,7 +35,7 @@ def facts(found: SourceMismatch, now_ms: int) -> dict[str, str]:
     left_at = datetime.fromtimestamp(position.stored_at_ms / 1000, UTC)
     return {
         "relay": position.name,
-        "slot, database": f"{position.slot}, {position.database}",
+        "slot, database": f"{position.identity.slot}, {position.identity.database}",
         "last position": f"{position.end_lsn}, stored {left_at:{_TIME}}",
         "last event": _last_event(position),
         "may be missing": _window(found),

@@ -192,28 +192,30 @@ class Resnapshot:
             if self._request.is_automatic:
                 # Found out once: an operator is asked from now on.
                 known = exc.position
-                await lease.write(replace(known, term=known.term + 1, doubt=str(exc)))
+                await lease.write(
+                    replace(known, term=known.term + 1).with_recovery(doubt=str(exc))
+                )
             raise
 
     async def _replace_slot(self, run: Replay, plan: Plan, lease: Lease) -> Report:
         # Before anything is stored: an unfinished resnapshot may drop the slot unasked.
         slot = await self._wait_until_unused(plan, lease)
         is_whole = slot is not None and not slot.is_lost
-        if is_whole and plan.position.unfinished is None:
+        if is_whole and plan.position.recovery.unfinished is None:
             await wait_for_transactions(lease, timeout_s=self._request.slot_timeout_s)
         position, begun = self._begun(plan, run.run_id)
         run.run_id = begun.run_id
         position = await lease.write(position)
         await lease.confirm()
         if slot is not None:
-            await drop_slot(lease.connection, position.slot)
+            await drop_slot(lease.connection, position.identity.slot)
         async with await connect(self._config.target, replication=True) as exporter:
             begins_at, name = await create_new_slot(
                 exporter, lease, timeout_s=self._slot_timeout_s(position)
             )
             # From now on an attempt that goes on with this one knows it for its own.
             begun = replace(begun, slot_at=begins_at)
-            await lease.write(replace(position, unfinished=begun))
+            await lease.write(position.with_recovery(unfinished=begun))
             async with open_snapshot(lease.connection, name) as snapshot:
                 overlap = None if name else await overlap_of(lease.connection)
                 report = await _publish(run, plan, lease, snapshot, begins_at)
@@ -230,23 +232,23 @@ class Resnapshot:
         taken = TransactionSample(
             snapshot.xmin, snapshot.xmax, shown_until, snapshot.at_ms
         )
-        outage = position.outage and position.outage._replace(
+        outage = position.recovery.outage and position.recovery.outage._replace(
             until_lsn=begins_at, until_ms=taken.at_ms
         )
         if outage is not None and doubts is not None:
             period = {"since_ms": outage.since_ms, "until_ms": outage.until_ms}
             if await had_no_deletes(lease.connection, doubts, **period):
                 outage = None
-        position = replace(
-            republished(position, left_out, next_xid=taken.xmax),
-            end_lsn=begins_at,
-            overlap=overlap,
-            horizon=taken.xmin,
-            samples=(*position.samples, taken),
-            unfinished=None,
-            resnapshots=past,
-            doubt="",
-            outage=outage,
+        position = (
+            replace(
+                republished(position, left_out, next_xid=taken.xmax), end_lsn=begins_at
+            )
+            .with_recovery(overlap=overlap, unfinished=None, doubt="", outage=outage)
+            .with_coverage(
+                horizon=taken.xmin,
+                samples=(*position.coverage.samples, taken),
+                resnapshots=past,
+            )
         )
         await lease.confirm()
         position = await lease.write(run.annotate(position))
@@ -271,7 +273,7 @@ class Resnapshot:
         transactions are always longer.
         """
         limit_s = self._request.slot_timeout_s
-        begun = position.unfinished
+        begun = position.recovery.unfinished
         if not self._request.is_automatic or begun is None:
             return limit_s
         since_s = (time.time_ns() // _NS_PER_MS - begun.began_at_ms) / 1000
@@ -280,19 +282,18 @@ class Resnapshot:
     def _begun(self, plan: Plan, run_id: str) -> tuple[Position, Unfinished]:
         """Return the position of a resnapshot under way, and what it says of that."""
         known, request = plan.position, self._request
-        begun = known.unfinished or Unfinished(
+        begun = known.recovery.unfinished or Unfinished(
             run_id=run_id,
             bounds=plan.bounds_given,
             began_at_ms=time.time_ns() // _NS_PER_MS,
         )
         begun = begun.resumed(plan.bounds_given)
-        answered = dict.fromkeys((*known.recovered, request.answers))
-        outage = known.outage
+        answered = dict.fromkeys((*known.recovery.recovered, request.answers))
+        outage = known.recovery.outage
         if outage is None and plan.left_at_ms:
             left = plan.lost_from
             outage = Outage(left, left or ZERO, plan.left_at_ms, begun.began_at_ms)
-        position = replace(
-            known,
+        position = known.with_recovery(
             unfinished=begun,
             outage=outage,
             # An operator's command starts the count of automatic ones again.
@@ -309,7 +310,7 @@ class Resnapshot:
         Raises OperatorNeeded when nobody has said that it may be dropped.
         """
         name, request = self._config.source.slot, self._request
-        is_begun = plan.position.unfinished is not None
+        is_begun = plan.position.recovery.unfinished is not None
         wait_s = request.slot_timeout_s if is_begun else LOCK_WAIT_S
         deadline = time.monotonic() + wait_s
         while (slot := await get_slot(lease.connection, name)) is not None:
@@ -349,30 +350,32 @@ async def _with_this_run(
 ) -> tuple[PastResnapshot, ...]:
     """Return the resnapshots whose records a later replay must not overwrite."""
     position = plan.position
-    covered = republished(position, left_out, next_xid=snapshot.xmax).covered
+    covered = republished(position, left_out, next_xid=snapshot.xmax).coverage.covered
     if not run.store.log.skipped and not any(table.gaps for table in covered):
         return ()
-    unfinished = position.unfinished
+    unfinished = position.recovery.unfinished
     if unfinished and unfinished.resumed(plan.bounds_given).had_other_bounds:
-        return position.resnapshots  # the run id is on older rows, too
+        return position.coverage.resnapshots  # the run id is on older rows, too
     gaps = await unpublished_in(lease.connection, position, plan.tables)
     follows = await followed_by(
         lease.connection, snapshot, run.config, plan.bounds, position, gaps=gaps
     )
     this = PastResnapshot(run.run_id, position.epoch, follows)
-    return (*position.resnapshots, this)[-_MAX_REMEMBERED:]
+    return (*position.coverage.resnapshots, this)[-_MAX_REMEMBERED:]
 
 
 def _covers_outage(
     lease: Lease, plan: Plan, position: Position, left_out: Mapping[int, LeftOut]
 ) -> bool:
     """Tell whether all surviving rows of the outage were read, on the same server."""
-    known, outage = lease.position(), position.outage
+    known, outage = lease.position(), position.recovery.outage
     return (
         known is not None
-        and known.timeline == position.timeline
+        and known.identity.timeline == position.identity.timeline
         and outage is not None
         and plan.lost_from is not None
         and outage.since_lsn == plan.lost_from
-        and all(one.end <= (position.horizon or 0) for one in left_out.values())
+        and all(
+            one.end <= (position.coverage.horizon or 0) for one in left_out.values()
+        )
     )

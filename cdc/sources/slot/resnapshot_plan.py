@@ -60,15 +60,18 @@ class Plan:
     def reaching_back(self, position: Position) -> Plan:
         """Return the plan for a position whose horizon may be lower."""
         horizon = self.bounds.horizon
-        if horizon is not None and position.horizon != self.position.horizon:
-            horizon = min(horizon, position.horizon or 0)
+        if (
+            horizon is not None
+            and position.coverage.horizon != self.position.coverage.horizon
+        ):
+            horizon = min(horizon, position.coverage.horizon or 0)
         return replace(
             self, position=position, bounds=replace(self.bounds, horizon=horizon)
         )
 
     def refuse_drop(self, slot: Slot, *, may_drop: bool) -> None:
         """Raise OperatorNeeded when the slot may not be dropped."""
-        begun = self.position.unfinished
+        begun = self.position.recovery.unfinished
         # What an attempt that was killed is making is waited for; only one that has
         # been stored since, and that nobody has moved, is known for our own.
         is_ours = begun is not None and (
@@ -103,15 +106,15 @@ async def plan_resnapshot(state: RelayState, bounds_given: Mapping[str, str]) ->
                 hint="choose the range: cdc resnapshot --since TIME, or --all",
             )
         return _plan(state.first_position(), bounds_given)
-    if known.unfinished is not None:
-        bounds_given = bounds_given or known.unfinished.bounds
+    if known.recovery.unfinished is not None:
+        bounds_given = bounds_given or known.recovery.unfinished.bounds
     position, doubt = await check_history(state, known)
     if doubt and not bounds_given:
         raise _unbounded(known, doubt)
     return replace(
         _plan(_on_another_history(known, state) if doubt else position, bounds_given),
         lost_from=None if doubt else known.end_lsn,
-        left_at_ms=0 if known.unfinished else known.stored_at_ms,
+        left_at_ms=0 if known.recovery.unfinished else known.stored_at_ms,
         tables=tuple(table.oid or 0 for table in tables),
     )
 
@@ -128,15 +131,16 @@ def _unbounded(known: Position, doubt: str) -> SourceMismatch:
 def _on_another_history(known: Position, state: RelayState) -> Position:
     return replace(
         state.first_position(),
-        outage=known.outage and known.outage._replace(since_lsn=None),
         term=known.term + 1,
-        epoch=known.epoch + (known.unfinished is None),
-        unfinished=known.unfinished,
+        epoch=known.epoch + (known.recovery.unfinished is None),
+    ).with_recovery(
+        outage=known.recovery.outage and known.recovery.outage._replace(since_lsn=None),
+        unfinished=known.recovery.unfinished,
     )
 
 
 def _plan(position: Position, bounds_given: Mapping[str, str]) -> Plan:
-    horizon, since, since_ms = position.horizon, None, 0
+    horizon, since, since_ms = position.coverage.horizon, None, 0
     if "all" in bounds_given or FIRST in bounds_given:
         horizon = None
     elif "since" in bounds_given:

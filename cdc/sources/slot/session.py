@@ -96,7 +96,7 @@ class Session(Attempt):
             if position is None:
                 # The slot has come into being between two questions.
                 raise ServerUnavailable(f"slot {info.slot.name} was just created")
-            self._metrics.show_outage(position.outage)
+            self._metrics.show_outage(position.recovery.outage)
             if info.slot.active:
                 raise slot_in_use(info.slot)
             leader = await self._backfill(lease, info)
@@ -181,7 +181,7 @@ class Session(Attempt):
         except SourceMismatch as exc:
             if not exc.is_same_history:
                 # What the stream has shown cannot be seen from the catalog next time.
-                await self._save(replace(relay.position, doubt=str(exc)))
+                await self._save(relay.position.with_recovery(doubt=str(exc)))
             raise exc.at(relay.position) from exc
 
     async def _name_transaction(self, exc: CdcError, relay: Relay) -> None:
@@ -211,7 +211,7 @@ class Session(Attempt):
         park = self._parking.remedy(exc.event_position)
         exc.hint = "; ".join(filter(None, (exc.hint, park, adopt)))
         failed = FailedTransaction(commit_lsn, is_decodable)
-        await self._save(replace(relay.position, failed=failed))
+        await self._save(relay.position.with_recovery(failed=failed))
 
     def _status_interval_s(self, info: SourceInfo) -> float:
         interval_s, timeout_s = (

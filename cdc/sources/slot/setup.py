@@ -149,7 +149,7 @@ async def _judged_missing(
 
 
 def _slot_gone(config: RelayConfig, known: Position) -> SlotGone | WrongSource:
-    if known.poll is not None:
+    if known.polling.poll is not None:
         return WrongSource(config.name, stored="polling", configured="slot")
     return SlotGone(
         f"slot {config.source.slot} is gone, and relay {config.name} was at"
@@ -170,11 +170,14 @@ async def _agreement(config: RelayConfig, positions: PositionStore) -> CheckResu
             verify(known, state.server)
     except (CdcError, SlotError) as exc:
         return failure(name, str(exc), exc.hint)
-    if known.failed is not None and known.end_lsn <= known.failed.commit_lsn:
+    if (
+        known.recovery.failed is not None
+        and known.end_lsn <= known.recovery.failed.commit_lsn
+    ):
         return warning(
             name,
             f"relay {config.name} stopped at the transaction that commits at"
-            f" {known.failed.commit_lsn}, and has not passed it since",
+            f" {known.recovery.failed.commit_lsn}, and has not passed it since",
             "see its log for the reason and the recovery options, or rerun `cdc run` to"
             " print them",
         )

@@ -49,7 +49,8 @@ async def passed(source, position):
         await source.fetch("SELECT pg_logical_emit_message(true, 'tick', '')")
         stored = position()
         return (
-            (await stored if inspect.isawaitable(stored) else stored).horizon or 0
+            (await stored if inspect.isawaitable(stored) else stored).coverage.horizon
+            or 0
         ) > xid
 
     await eventually(is_passed)

@@ -166,7 +166,7 @@ async def test_audit_says_when_it_cannot_judge(shop):
     assert "cannot write" in await refusal("--metrics", f"{shop.path}/no/file")
     await deliver(shop)
     text = shop.sidecar.read_text()
-    shop.sidecar.write_text(text.replace(shop.position().system_id, "1"))
+    shop.sidecar.write_text(text.replace(shop.position().identity.system_id, "1"))
     assert "this server belongs to cluster" in await refusal()
 
 

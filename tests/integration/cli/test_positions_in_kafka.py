@@ -102,7 +102,7 @@ async def test_a_missing_topic_is_made_by_the_first_run_with_a_warning(
         await relay.streaming()
         assert await relay.stop() == 0
 
-    assert (await stored(positions)).system_id
+    assert (await stored(positions)).identity.system_id
     assert (await check(settings))[1].startswith("ok")
     async with RelayProcess(settings) as relay:
         await relay.streaming()

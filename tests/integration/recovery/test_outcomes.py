@@ -206,7 +206,11 @@ async def test_loss_warning_without_seq_depends_on_statistics(shop, cleanup):
     await shop.source.disconnect()
 
     is_warned = "not proven complete" in await run(shop, "resnapshot --yes")
-    assert is_warned == (shop.position().outage is not None) == (cleanup != "SELECT")
+    assert (
+        is_warned
+        == (shop.position().recovery.outage is not None)
+        == (cleanup != "SELECT")
+    )
 
 
 async def test_unproven_replay_leaves_the_backlog_to_the_stream(source, tmp_path):

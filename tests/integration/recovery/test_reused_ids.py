@@ -78,7 +78,7 @@ async def restored(
         async def has_moved() -> bool:
             # A horizon is made of a sample with an event behind it.
             await shop.has(await source.insert_event(key="lost with the volume"))
-            return (shop.position().horizon or 0) > newest + 3
+            return (shop.position().coverage.horizon or 0) > newest + 3
 
         await eventually(has_moved, 30.0, what="the horizon has moved")
         assert await relay.stop() == 0

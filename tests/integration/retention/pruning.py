@@ -8,7 +8,7 @@ from pydantic import SecretStr
 
 from cdc.outbox import TableName
 from cdc.parking.outcomes import HeldRows
-from cdc.position import Covered, Gap, Latest, Position
+from cdc.position import Coverage, Covered, Gap, Identity, Latest, Position
 from cdc.retention import Retention, prune
 from slots.lsn import ZERO
 from slots.postgres import Target, connect
@@ -36,15 +36,16 @@ async def at_horizon(source: Source, horizon: int, *gaps: Gap) -> Position:
         name="shop",
         term=1,
         epoch=0,
-        system_id="1",
-        timeline=1,
-        database=source.database,
-        slot=source.slot,
-        plugin=source.plugin,
         end_lsn=ZERO,
-        horizon=horizon,
-        covered=(Covered(oid or 0, horizon, gaps),),
-        server_started_us=await source.value(STARTED),
+        identity=Identity(
+            system_id="1",
+            timeline=1,
+            database=source.database,
+            slot=source.slot,
+            plugin=source.plugin,
+            server_started_us=await source.value(STARTED),
+        ),
+        coverage=Coverage(horizon=horizon, covered=(Covered(oid or 0, horizon, gaps),)),
     )
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import pytest
@@ -109,8 +108,8 @@ async def test_nothing_goes_on_another_server_than_the_relay_streams_from(
     source, elsewhere = await source_of("18"), await source_of("15")
     await source.create_outbox()
     await source.execute(INSERT, "2 hours", 3)
-    started_us = (await certain(elsewhere)).server_started_us
-    position = replace(await certain(source), server_started_us=started_us)
+    started_us = (await certain(elsewhere)).identity.server_started_us
+    position = (await certain(source)).with_identity(server_started_us=started_us)
 
     with capture_logs() as logs:
         async with pruning(source, HOUR, lambda: position):

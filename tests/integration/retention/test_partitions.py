@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import pytest
@@ -106,7 +105,9 @@ async def test_rows_that_came_with_an_attached_partition_stay(
     await partitioned.execute(AT, "2000-01-02")
     now = await certain(partitioned)
 
-    done = await pruned(partitioned, replace(now, covered=covered.covered))
+    done = await pruned(
+        partitioned, now.with_coverage(covered=covered.coverage.covered)
+    )
 
     assert (done.dropped, done.deleted, done.unproven) == (["outbox_old"], 1, 1)
     assert await partitioned.value("SELECT aggregateid FROM moved") == "k"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import pytest
@@ -120,7 +119,7 @@ async def test_of_a_table_that_the_relay_has_not_covered_nothing_goes(
     outbox: Source,
 ) -> None:
     await outbox.execute(INSERT, "2 hours", 3)
-    position = replace(await certain(outbox), covered=())
+    position = (await certain(outbox)).with_coverage(covered=())
 
     done = await pruned(outbox, position)
 

@@ -310,7 +310,7 @@ async def test_a_new_slot_has_the_rows_of_those_who_write_meanwhile(
         kept = await store.read(relay.name)
 
     assert kept is not None
-    assert [table.gaps for table in parse(kept.document).covered] == [()]
+    assert [table.gaps for table in parse(kept.document).coverage.covered] == [()]
 
 
 async def test_rows_that_were_given_up_stay_and_those_before_them_go(
@@ -325,7 +325,7 @@ async def test_rows_that_were_given_up_stay_and_those_before_them_go(
 
         async def is_certain() -> bool:
             await shop.source.insert_event(key="young")
-            return (shop.position().horizon or 0) > int(newest)
+            return (shop.position().coverage.horizon or 0) > int(newest)
 
         await eventually(is_certain, 30.0, what="the horizon has passed them")
         assert await relay.stop() == 0

@@ -51,7 +51,7 @@ async def test_rows_since_init_arrive_once_and_in_order(shop):
 
     assert await restart_with_both(shop) == ([passed, in_backlog], [])
     assert "restart the relay to publish the new rows of public.tenant" in out
-    assert [one.gaps for one in shop.position().covered] == [(), ()]
+    assert [one.gaps for one in shop.position().coverage.covered] == [(), ()]
 
 
 async def test_rows_before_init_are_reported_and_not_published(shop):

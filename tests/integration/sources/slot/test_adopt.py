@@ -196,7 +196,7 @@ async def test_another_cluster_under_the_same_name_begins_an_epoch(
     stored = shop.position()
     before = await elsewhere.source.insert_event(key="before")
     stderr = await elsewhere.refuses()
-    assert f"left cluster {stored.system_id} at {stored.end_lsn}" in stderr
+    assert f"left cluster {stored.identity.system_id} at {stored.end_lsn}" in stderr
     assert "CDC_NAME=..." in stderr
     # Positions of two clusters have nothing to do with each other: no gap between them.
     err = await refused(elsewhere, "--accept-gap", str(stored.end_lsn))
@@ -205,11 +205,14 @@ async def test_another_cluster_under_the_same_name_begins_an_epoch(
 
     out = await adopted(elsewhere)
 
-    assert f"epoch 0 ended at {stored.end_lsn} on cluster {stored.system_id}" in out
+    assert (
+        f"epoch 0 ended at {stored.end_lsn} on cluster {stored.identity.system_id}"
+        in out
+    )
     now = elsewhere.position()
-    assert f"epoch 1 begins at {now.end_lsn} on cluster {now.system_id}" in out
-    assert (now.epoch, now.last_transaction, now.horizon) == (1, None, None)
-    assert now.system_id != stored.system_id
+    assert f"epoch 1 begins at {now.end_lsn} on cluster {now.identity.system_id}" in out
+    assert (now.epoch, now.last_transaction, now.coverage.horizon) == (1, None, None)
+    assert now.identity.system_id != stored.identity.system_id
     await carries(elsewhere, before)
     positions = [dict(event["headers"])["cdc.position"] for event in shop.events()]
     assert [position[:4] for position in positions] == ["0000"] * 3 + ["0001"] * 2
@@ -253,7 +256,7 @@ async def test_an_automatic_answer_is_counted_anew_after_it(shop: FileRelay) -> 
     await shop.source.drop_slot()
     out = await adopted(shop, "--accept-gap", str(shop.position().end_lsn))
     assert "new slot" in out
-    assert shop.position().recovered == ()
+    assert shop.position().recovery.recovered == ()
     await shop.run_once()
 
 

@@ -256,7 +256,7 @@ async def test_a_table_that_is_not_asked_for_any_more_is_no_other_history(
 
     assert [forgetful.ids()[0], forgetful.ids()[2]] == [first, after]
     assert len(forgetful.ids()) == 3
-    assert forgetful.position().doubt == ""
+    assert forgetful.position().recovery.doubt == ""
 
 
 async def test_a_table_that_is_asked_for_from_now_on_is_no_other_history(
@@ -274,4 +274,4 @@ async def test_a_table_that_is_asked_for_from_now_on_is_no_other_history(
 
     await forgetful.run_once(1, **BOTH)
 
-    assert forgetful.position().doubt == ""
+    assert forgetful.position().recovery.doubt == ""

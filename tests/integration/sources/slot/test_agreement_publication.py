@@ -443,7 +443,7 @@ async def test_what_leaves_no_row_out_is_no_alarm_under_a_running_relay(
         stored = shop.position()
 
         def has_sampled() -> bool:
-            return shop.position().samples[-1].lsn > stored.end_lsn
+            return shop.position().coverage.samples[-1].lsn > stored.end_lsn
 
         async def looked_again() -> bool:
             await shop.source.insert_event()
@@ -466,7 +466,7 @@ async def test_a_table_may_change_to_its_schema_without_an_alarm(
 
         async def is_seen() -> bool:
             await on_18.source.insert_event()
-            return "schema public" in on_18.position().fingerprint
+            return "schema public" in on_18.position().identity.fingerprint
 
         await eventually(is_seen, 20.0, what="the schema is seen")
         await execute(on_18.source, *TAKEN_OUT)
@@ -487,7 +487,10 @@ async def test_another_publication_that_has_had_every_row_may_be_asked_for(
 
         async def has_passed() -> bool:
             await on_18.source.insert_event()
-            return on_18.sidecar.exists() and (on_18.position().horizon or 0) > made_at
+            return (
+                on_18.sidecar.exists()
+                and (on_18.position().coverage.horizon or 0) > made_at
+            )
 
         await eventually(has_passed, 20.0, what="the horizon has passed it")
         assert await relay.stop() == 0

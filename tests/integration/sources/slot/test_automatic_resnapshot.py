@@ -116,5 +116,5 @@ async def test_a_resnapshot_that_loses_its_lock_ends_at_once(
             await made.run()
 
     (kept,) = store.kept.values()
-    assert parse(kept.document).unfinished is not None
+    assert parse(kept.document).recovery.unfinished is not None
     assert missed not in [event.event_id for event in sink.events]

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 from pydantic import SecretStr
 
-from cdc.position import LastTransaction, Position, TransactionSample
+from cdc.position import Identity, LastTransaction, Position, TransactionSample
 from cdc.sources.slot.history_check import check_horizon
 from slots.lsn import Lsn
 from slots.postgres import Target, connect
@@ -45,13 +45,15 @@ class Case:
             name="relay",
             term=1,
             epoch=0,
-            system_id="1",
-            timeline=1,
-            database=source.database,
-            slot=source.slot,
-            plugin=source.plugin,
             end_lsn=Lsn(300),
-            server_started_us=THIS_PROCESS,
+            identity=Identity(
+                system_id="1",
+                timeline=1,
+                database=source.database,
+                slot=source.slot,
+                plugin=source.plugin,
+                server_started_us=THIS_PROCESS,
+            ),
         )
 
     async def passed(
@@ -64,11 +66,8 @@ class Case:
             TransactionSample(newest, newest, Lsn(250), round(at_ms)),
         )
         self.position = replace(
-            self.position,
-            horizon=newest,
-            samples=samples,
-            last_transaction=last_transaction,
-        )
+            self.position, last_transaction=last_transaction
+        ).with_coverage(horizon=newest, samples=samples)
 
     async def judged(
         self, *, started_us: int = ANOTHER_PROCESS
@@ -165,8 +164,8 @@ async def test_the_row_of_the_last_event_proves_what_was_before_it(
     position, doubt = await case.judged()
 
     assert doubt == ""
-    assert position.horizon == 3
-    assert [one.lsn for one in position.samples] == [Lsn(100)]
+    assert position.coverage.horizon == 3
+    assert [one.lsn for one in position.coverage.samples] == [Lsn(100)]
 
 
 async def test_a_number_is_no_proof_of_a_row(

@@ -55,7 +55,7 @@ async def streamed(
     async def has_horizon() -> bool:
         # It moves with an event behind a sample.
         await source.insert_event(key="on its way")
-        return stored(store).horizon is not None
+        return stored(store).coverage.horizon is not None
 
     async with running(relay, sink, store=store):
         await eventually(has_horizon, 20.0, what="a horizon")
@@ -131,14 +131,14 @@ async def test_a_crash_in_the_middle_is_gone_on_with(outbox: Source) -> None:
     broken.events = list(sink.events)
     with pytest.raises(SinkUncertain):
         await resnapshot_of(relay, broken, store).run()
-    assert stored(store).unfinished is not None
+    assert stored(store).recovery.unfinished is not None
 
     # The slot of the first attempt is ours: it is dropped without being told to.
     again = resnapshot_of(relay, broken, store, may_drop=False)
     report = await again.run()
 
     assert report.progress.published == 0  # the lost answer was of a delivery
-    assert stored(store).unfinished is None
+    assert stored(store).recovery.unfinished is None
     counts = [event.event_id for event in broken.events]
     assert sorted(counts) == sorted(await ids(outbox))
 
@@ -332,16 +332,18 @@ async def test_where_no_snapshot_can_be_exported_the_overlap_is_dropped(
         await eventually(lambda: grown(source, before + 500), 30.0)
         for _ in range(10):  # at a lucky moment the server exports one after all
             await resnapshot_of(relay, sink, store).run()
-            if stored(store).overlap is not None:
+            if stored(store).recovery.overlap is not None:
                 break
-        assert stored(store).overlap is not None, "the server always exported one"
+        assert stored(store).recovery.overlap is not None, (
+            "the server always exported one"
+        )
         async with running(relay, sink, store=store):
             more = await count(source)
             await eventually(lambda: grown(source, more + 500), 30.0)
             stopping.set()
             await asyncio.wait(writers)
             await sink.wait_for(await count(source), limit_s=30.0)
-            await eventually(lambda: stored(store).overlap is None, 10.0)
+            await eventually(lambda: stored(store).recovery.overlap is None, 10.0)
     assert sorted(event.event_id for event in sink.events) == sorted(await ids(source))
 
 

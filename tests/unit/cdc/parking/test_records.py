@@ -140,7 +140,7 @@ async def test_skip_that_cannot_be_recorded_becomes_a_gap(obstacle, monkeypatch)
 
     position = store.annotate(stored_position(covered=(Covered(1, 1, ()),)), "at")
     assert gaps_of(position, 1) == (Gap(7, NO_END),)
-    later = replace(position, samples=(TransactionSample(8, 12, Lsn(9), 500),))
+    later = position.with_coverage(samples=(TransactionSample(8, 12, Lsn(9), 500),))
     ended = Gap(7, 12, Latest("at", "1970-01-01 00:00:01+00"))
     assert gaps_of(store.annotate(later, "at"), 1) == (ended,)
 

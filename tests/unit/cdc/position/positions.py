@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import fields, replace
 from typing import Any
 
 from hypothesis import strategies as st
@@ -10,6 +11,7 @@ from cdc.position import (
     Covered,
     FailedTransaction,
     Gap,
+    Identity,
     LastTransaction,
     Latest,
     Outage,
@@ -34,8 +36,36 @@ snapshots = st.builds(
     st.lists(numbers, max_size=3),
 )
 latest = st.none() | st.builds(Latest, texts, texts)
+GROUPS = ("identity", "coverage", "parking", "recovery", "polling")
+
+
+def changed(base: Position, **changes: Any) -> Position:
+    """Return a position with these fields replaced, in whichever group they are."""
+    for name in GROUPS:
+        group = getattr(base, name)
+        own = {f.name: changes.pop(f.name) for f in fields(group) if f.name in changes}
+        changes[name] = replace(group, **own)
+    return replace(base, **changes)
+
+
+def position(end_lsn: int = 1000, **changes: Any) -> Position:
+    """Return the record of a relay that is at ``end_lsn``."""
+    identity = Identity(
+        system_id=SYSTEM,
+        timeline=1,
+        database="shop",
+        slot="walferry",
+        plugin="pgoutput",
+        fingerprint=PARTS,
+    )
+    base = Position(
+        name="shop.walferry", term=3, epoch=0, end_lsn=Lsn(end_lsn), identity=identity
+    )
+    return changed(base, **changes)
+
+
 positions = st.builds(
-    Position,
+    position,
     name=texts,
     term=numbers,
     epoch=numbers,
@@ -79,20 +109,3 @@ positions = st.builds(
     outage=st.none() | st.builds(Outage, st.none() | lsns, lsns, numbers, numbers),
 )
 """Any record there could be."""
-
-
-def position(end_lsn: int = 1000, **changes: Any) -> Position:
-    """Give the record of a relay that is at ``end_lsn``."""
-    facts: dict[str, Any] = {
-        "name": "shop.walferry",
-        "term": 3,
-        "epoch": 0,
-        "system_id": SYSTEM,
-        "timeline": 1,
-        "database": "shop",
-        "slot": "walferry",
-        "plugin": "pgoutput",
-        "end_lsn": Lsn(end_lsn),
-        "fingerprint": PARTS,
-    }
-    return Position(**facts | changes)

@@ -56,7 +56,7 @@ def test_a_table_that_was_taken_off_and_put_back_begins_anew() -> None:
 def test_what_was_given_up_is_a_gap_from_the_horizon_to_the_next_session() -> None:
     begun = covering(position(), [OUTBOX], whole=(), next_xid=800)
 
-    given_up = interrupted(position(horizon=900, covered=begun.covered))
+    given_up = interrupted(position(horizon=900, covered=begun.coverage.covered))
     assert gaps_of(given_up, OUTBOX) == (Gap(0, 800), Gap(900, NO_END))
     assert begins_anew(given_up, [OUTBOX]) == [OUTBOX]
 
@@ -73,7 +73,7 @@ def test_without_a_horizon_all_of_it_was_given_up() -> None:
 def test_rows_published_from_the_table_close_the_gaps_they_were_in() -> None:
     """Those that were left out had ids up to 849, and a gap below the horizon."""
     begun = covering(position(), [OUTBOX], whole=(), next_xid=800)
-    before = position(horizon=900, covered=begun.covered)
+    before = position(horizon=900, covered=begun.coverage.covered)
 
     some = republished(before, {OUTBOX: LeftOut(700)}, next_xid=990)
     most = republished(before, {OUTBOX: LeftOut(850)}, next_xid=990)
@@ -112,7 +112,7 @@ def test_a_gap_keeps_the_latest_time_that_its_rows_tell() -> None:
     )
     assert gaps_of(begun, OUTBOX) == (Gap(0, 800, noon),)
 
-    given_up = interrupted(position(horizon=900, covered=begun.covered))
+    given_up = interrupted(position(horizon=900, covered=begun.coverage.covered))
     apart = covering(given_up, [OUTBOX], whole=(), next_xid=950, latest={OUTBOX: one})
     assert gaps_of(apart, OUTBOX) == (Gap(0, 800, noon), Gap(900, 950, one))
 
@@ -137,7 +137,7 @@ def test_a_partition_that_is_attached_later_brings_unpublished_rows() -> None:
     assert gaps_of(begun, OUTBOX, attached=800) == (Gap(0, 801, UNCHANGED),)
 
     later = covering(
-        interrupted(position(horizon=900, covered=begun.covered)),
+        interrupted(position(horizon=900, covered=begun.coverage.covered)),
         [OUTBOX],
         whole=(),
         next_xid=950,

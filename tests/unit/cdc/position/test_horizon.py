@@ -93,24 +93,26 @@ def test_rows_of_transactions_that_are_not_acknowledged_are_candidates(
 
 
 def check(history: History, position: Position) -> None:
-    assert len(position.samples) <= MAX_SAMPLES
-    if position.horizon is None:
+    assert len(position.coverage.samples) <= MAX_SAMPLES
+    if position.coverage.horizon is None:
         return
     waiting = [
         xid for lsn, xids in history.ended if lsn > position.end_lsn for xid in xids
     ]
     waiting += [xid for xids in history.open for xid in xids]
-    assert all(xid >= position.horizon for xid in waiting)
-    since_ms = read_back_from_ms(position, position.horizon)
-    begun = [at for xid, at in history.begun_at.items() if xid >= position.horizon]
+    assert all(xid >= position.coverage.horizon for xid in waiting)
+    since_ms = read_back_from_ms(position, position.coverage.horizon)
+    begun = [
+        at for xid, at in history.begun_at.items() if xid >= position.coverage.horizon
+    ]
     assert all(at >= since_ms for at in begun)
 
 
 def test_the_horizon_never_goes_back() -> None:
     position = sampled(stored_position(0), TransactionSample(50, 60, Lsn(10), 1))
     position = acknowledged(position, Lsn(10))
-    assert position.horizon == 50
-    assert acknowledged(position, Lsn(11)).horizon == 50
+    assert position.coverage.horizon == 50
+    assert acknowledged(position, Lsn(11)).coverage.horizon == 50
 
 
 def test_a_sample_of_a_moment_before_is_left_out() -> None:
@@ -147,15 +149,17 @@ def test_the_read_back_begins_at_the_newest_sample_that_is_old_enough() -> None:
 def test_an_overlap_is_forgotten_once_it_has_been_passed() -> None:
     overlap = Overlap("1:1:", Lsn(50))
     position = stored_position(10, overlap=overlap)
-    assert acknowledged(position, Lsn(49)).overlap == overlap
-    assert acknowledged(position, Lsn(50)).overlap is None
+    assert acknowledged(position, Lsn(49)).recovery.overlap == overlap
+    assert acknowledged(position, Lsn(50)).recovery.overlap is None
 
 
 def test_all_below_a_horizon_had_ended_with_the_first_sample_that_says_so() -> None:
     samples = [
         TransactionSample(xmin, xmin, Lsn(xmin), xmin * 10) for xmin in (5, 7, 7, 9)
     ]
-    position = replace(stored_position(9), samples=tuple(samples), stored_at_ms=99)
+    position = replace(stored_position(9), stored_at_ms=99).with_coverage(
+        samples=tuple(samples)
+    )
     assert [ended_by_ms(position, horizon) for horizon in (4, 6, 7, 9)] == [
         50,
         70,

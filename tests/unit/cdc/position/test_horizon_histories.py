@@ -132,7 +132,7 @@ class Server(RuleBasedStateMachine):
 
     @invariant()
     def every_row_that_is_not_acknowledged_is_at_or_above_the_horizon(self) -> None:
-        horizon = self.position.horizon
+        horizon = self.position.coverage.horizon
         if horizon is not None:
             for one in [*self.waiting(), *self.running]:
                 if one.commit_lsn is None or one.end_lsn > self.position.end_lsn:
@@ -140,7 +140,7 @@ class Server(RuleBasedStateMachine):
 
     @invariant()
     def so_it_is_for_every_moment_that_samples_reach_back_to(self) -> None:
-        for known in self.position.samples:
+        for known in self.position.coverage.samples:
             horizon = horizon_at(self.position, known.lsn)
             assert horizon is not None
             for one in self.ended:
@@ -149,7 +149,7 @@ class Server(RuleBasedStateMachine):
 
     @invariant()
     def nothing_at_or_above_the_horizon_began_before_the_read_back(self) -> None:
-        horizon = self.position.horizon
+        horizon = self.position.coverage.horizon
         if horizon is not None:
             since_ms = read_back_from_ms(self.position, horizon)
             for one in [*self.ended, *self.running]:
@@ -158,7 +158,7 @@ class Server(RuleBasedStateMachine):
 
     @invariant()
     def samples_are_few_and_in_order(self) -> None:
-        places = [one.lsn for one in self.position.samples]
+        places = [one.lsn for one in self.position.coverage.samples]
         assert len(places) <= MAX_SAMPLES
         assert places == sorted(set(places))
 
@@ -176,7 +176,7 @@ def test_samples_are_fine_near_the_end_and_reach_back_to_the_first() -> None:
             subject, TransactionSample(number, number + 5, Lsn(number), number)
         )
 
-    places = [one.lsn for one in subject.samples]
+    places = [one.lsn for one in subject.coverage.samples]
 
     assert places[0] == 0
     assert places[-MAX_SAMPLES // 3 :] == list(range(1000 - MAX_SAMPLES // 3, 1000))

@@ -60,8 +60,8 @@ def test_acknowledged_events_before_the_switch_are_not_resent():
         position(3000, last_transaction=lost, covered=covered), PROMOTED
     )
 
-    assert (adopted.epoch, adopted.timeline, adopted.end_lsn) == (1, 2, SWITCH)
-    assert (adopted.covered, adopted.fingerprint) == (covered, PARTS)
+    assert (adopted.epoch, adopted.identity.timeline, adopted.end_lsn) == (1, 2, SWITCH)
+    assert (adopted.coverage.covered, adopted.identity.fingerprint) == (covered, PARTS)
     resume = ResumeFilter(adopted, start=Lsn(500), end_lsn=adopted.end_lsn)
     assert begin(resume, 1992) == (True, 0, False)
     assert begin(resume, 2000) == (False, None, True)

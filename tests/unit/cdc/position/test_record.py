@@ -10,9 +10,11 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from cdc.position import (
+    Coverage,
     Covered,
     FailedTransaction,
     Gap,
+    Identity,
     LastTransaction,
     Latest,
     Outage,
@@ -124,25 +126,30 @@ def test_what_the_first_relays_have_stored_is_read_to_the_last_member() -> None:
         name="shop",
         term=4,
         epoch=1,
-        system_id="73",
-        timeline=2,
-        database="shop",
-        slot="walferry",
-        plugin="pgoutput",
         end_lsn=Lsn(0x16B3748),
         last_transaction=LastTransaction(
             Lsn(0x16B3700), 740, 1_700_000_000_000_000, "id-1"
         ),
-        horizon=739,
-        samples=(TransactionSample(739, 745, Lsn(0x16B3000), 1_700_000_000_000),),
-        fingerprint=PARTS,
         stored_at_ms=1_700_000_000_001,
+        identity=Identity(
+            system_id="73",
+            timeline=2,
+            database="shop",
+            slot="walferry",
+            plugin="pgoutput",
+            fingerprint=PARTS,
+        ),
+        coverage=Coverage(
+            horizon=739,
+            samples=(TransactionSample(739, 745, Lsn(0x16B3000), 1_700_000_000_000),),
+            covered=(),
+        ),
+    ).with_recovery(
         unfinished=Unfinished(run_id="r", bounds={"since": "t"}, began_at_ms=7),
         overlap=Overlap("10:20:11", Lsn(5)),
         given_up=Lsn(3),
         doubt="d",
         recovered=("lost:",),
-        covered=(),
     )
 
 
@@ -296,7 +303,9 @@ def test_only_a_switch_keeps_the_transaction_ids_of_earlier_epochs() -> None:
 
 def test_resumed_resnapshot_remembers_that_its_bounds_have_changed():
     first = Unfinished(run_id="run", bounds={"all": ""}, began_at_ms=1)
-    second = parse(position(8, unfinished=first.resumed({})).document()).unfinished
+    second = parse(
+        position(8, unfinished=first.resumed({})).document()
+    ).recovery.unfinished
 
     assert not first.resumed({"all": ""}).had_other_bounds
     assert second.resumed({}).had_other_bounds

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
 import pytest
@@ -146,7 +145,7 @@ def test_what_an_operator_has_given_up_is_dropped_and_no_mismatch() -> None:
     last_transaction = Transaction(100, 7, has_rows=True)
     position = position_at(200, last_transaction)
     resume_filter = ResumeFilter(
-        replace(position, given_up=Lsn(150)), start=Lsn(50), end_lsn=Lsn(200)
+        position.with_recovery(given_up=Lsn(150)), start=Lsn(50), end_lsn=Lsn(200)
     )
     passes(resume_filter, last_transaction)
     assert not passes(resume_filter, Transaction(140, 8, has_rows=True))
@@ -156,7 +155,7 @@ def test_what_an_operator_has_given_up_is_dropped_and_no_mismatch() -> None:
 
 def test_a_transaction_that_was_given_up_is_dropped_and_no_other() -> None:
     """Also when what was before it has to be sent once more."""
-    position = replace(position_at(100, None), skipped=(Lsn(140),))
+    position = position_at(100, None).with_recovery(skipped=(Lsn(140),))
     resume_filter = ResumeFilter(position, start=Lsn(100), end_lsn=Lsn(100))
     history = [Transaction(at, at, has_rows=True) for at in (120, 140, 160, 180)]
 

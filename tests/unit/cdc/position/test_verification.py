@@ -211,13 +211,17 @@ def test_what_goes_on_across_a_promotion_forgets_what_was_behind_the_switch() ->
     stored = position(samples=samples, horizon=20)
     promoted = seen(timeline=2, switches={1: Lsn(950)})
     after = goes_on(stored, promoted)
-    assert (after.timeline, after.term, after.end_lsn) == (2, 2, Lsn(950))
-    assert (after.samples, after.horizon) == (samples[:1], 10)
-    assert goes_on(position(samples=samples[1:]), promoted).horizon is None
+    assert (after.identity.timeline, after.term, after.end_lsn) == (2, 2, Lsn(950))
+    assert (after.coverage.samples, after.coverage.horizon) == (samples[:1], 10)
+    assert goes_on(position(samples=samples[1:]), promoted).coverage.horizon is None
 
     same = goes_on(stored, seen())
-    assert (same.samples, same.horizon, same.end_lsn) == (samples, 20, Lsn(1000))
-    assert (same.slot, same.plugin) == ("new", "wal2json")
+    assert (same.coverage.samples, same.coverage.horizon, same.end_lsn) == (
+        samples,
+        20,
+        Lsn(1000),
+    )
+    assert (same.identity.slot, same.identity.plugin) == ("new", "wal2json")
 
 
 def test_what_was_to_be_left_out_behind_a_promotion_is_somebody_elses_now() -> None:
@@ -228,17 +232,17 @@ def test_what_was_to_be_left_out_behind_a_promotion_is_somebody_elses_now() -> N
 
     after = goes_on(stored, seen(timeline=2, switches={1: Lsn(950)}))
 
-    assert after.skipped == (Lsn(940),)
-    assert after.overlap == Overlap("700:710:", Lsn(950))
+    assert after.recovery.skipped == (Lsn(940),)
+    assert after.recovery.overlap == Overlap("700:710:", Lsn(950))
     for same in (seen(), seen(timeline=2)):  # nobody knows where that one begins
-        assert goes_on(stored, same).skipped == stored.skipped
+        assert goes_on(stored, same).recovery.skipped == stored.recovery.skipped
 
 
 def test_a_standby_that_was_promoted_while_it_was_streamed_from_is_the_same() -> None:
     """As long as it is the same process."""
     stored, promoted = position(server_started_us=7), seen(timeline=2, started_us=7)
 
-    assert on_own_timeline(stored, promoted).timeline == 2
+    assert on_own_timeline(stored, promoted).identity.timeline == 2
     assert on_own_timeline(stored, seen(timeline=2, started_us=8)) == stored
     assert on_own_timeline(position(), seen(timeline=2)) == position()
 
@@ -251,7 +255,7 @@ def test_what_is_not_acknowledged_makes_no_horizon_across_a_promotion() -> None:
     )
     stored = position(samples=samples, horizon=10)
     after = goes_on(stored, seen(timeline=2, switches={1: Lsn(1200)}))
-    assert (after.samples, after.horizon) == (samples, 10)
+    assert (after.coverage.samples, after.coverage.horizon) == (samples, 10)
     assert after.end_lsn == Lsn(1000)
 
 
@@ -314,7 +318,11 @@ def test_a_screen_without_an_event_and_without_a_rate() -> None:
 
 def test_a_relay_without_a_position_begins_where_its_slot_is() -> None:
     first = first_position("shop", seen(), slot="walferry", plugin="pgoutput")
-    assert (first.term, first.end_lsn, first.fingerprint) == (1, Lsn(1000), FINGERPRINT)
+    assert (first.term, first.end_lsn, first.identity.fingerprint) == (
+        1,
+        Lsn(1000),
+        FINGERPRINT,
+    )
     verify(first, seen())
     without = first_position("shop", seen(slot=None), slot="s", plugin="pgoutput")
     assert without.end_lsn == Lsn(0)

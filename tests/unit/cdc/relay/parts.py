@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any, cast
 
 from cdc.metrics import RelayMetrics
 from cdc.outbox import DEFAULT_TOPIC, Columns, EventMapping, TableName, Template
-from cdc.position import Position
 from cdc.relay.assembler import BATCH_BYTES, Assembler
 from cdc.relay.batching import ReplicationSource
 from cdc.relay.checkpoint import Checkpointer
@@ -18,10 +17,11 @@ from cdc.testing import MemoryPositions, ScriptedStream
 from cdc.wal import pgoutput
 from cdc.wal.frames import Keepalive, WalData
 from slots.lsn import Lsn
+from tests.unit.cdc.position import positions
 
 if TYPE_CHECKING:
     from cdc.parking.delivery import Parking
-    from cdc.position import ResumeFilter
+    from cdc.position import Position, ResumeFilter
     from cdc.sinks import Sink
     from cdc.wal.frames import Frame
 
@@ -89,9 +89,9 @@ def stored_position(end_lsn: int = 0, **changes: Any) -> Position:
         "database": "db",
         "slot": "walferry",
         "plugin": "pgoutput",
-        "end_lsn": Lsn(end_lsn),
+        "fingerprint": {},
     }
-    return Position(**facts_of | changes)
+    return positions.position(end_lsn, **facts_of | changes)
 
 
 def relay(

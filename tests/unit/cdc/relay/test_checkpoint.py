@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -246,7 +245,9 @@ async def test_a_sample_is_no_reason_to_write() -> None:
         await others_run()
 
     assert there.stored == []
-    assert there.subject.position.samples == (TransactionSample(7, 9, Lsn(150), 1),)
+    assert there.subject.position.coverage.samples == (
+        TransactionSample(7, 9, Lsn(150), 1),
+    )
 
 
 async def test_a_sample_that_comes_during_a_write_is_kept_for_the_next() -> None:
@@ -267,11 +268,11 @@ async def test_a_sample_that_comes_during_a_write_is_kept_for_the_next() -> None
         there.subject.acknowledge(Lsn(300), last_transaction(300))
         await eventually(lambda: there.stored == [200, 300])
 
-    assert there.subject.position.fingerprint == PARTS
-    assert there.written[0].samples == (first,)
-    assert there.written[0].horizon == 7
-    assert there.written[1].samples == (first, second)
-    assert there.written[1].horizon == 8
+    assert there.subject.position.identity.fingerprint == PARTS
+    assert there.written[0].coverage.samples == (first,)
+    assert there.written[0].coverage.horizon == 7
+    assert there.written[1].coverage.samples == (first, second)
+    assert there.written[1].coverage.horizon == 8
 
 
 async def test_what_is_acknowledged_during_a_write_is_in_the_next_one() -> None:
@@ -343,8 +344,14 @@ async def test_it_is_stored_whether_events_are_parked() -> None:
     there = watched()
     async with there.running():
         for number, parked in enumerate([0, 2, 0], start=2):
-            there.subject.annotate = partial(replace, has_parked=parked > 0)
+            there.subject.annotate = partial(
+                Position.with_parking, has_parked=parked > 0
+            )
             there.subject.acknowledge(Lsn(100 * number), None)
             await there.has_confirmed(100 * number)
 
-    assert [position.has_parked for position in there.written] == [False, True, False]
+    assert [position.parking.has_parked for position in there.written] == [
+        False,
+        True,
+        False,
+    ]

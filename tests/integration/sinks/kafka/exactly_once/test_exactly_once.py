@@ -16,7 +16,7 @@ from structlog.testing import capture_logs
 
 from cdc.errors import RequirementMissing, SinkUncertain
 from cdc.outbox import Event
-from cdc.position import Position
+from cdc.position import Identity, Position
 from cdc.settings import Settings
 from cdc.sinks import StoredPosition
 from cdc.sinks.kafka.client.errors import Superseded
@@ -81,12 +81,14 @@ class Relay:
             name=RELAY,
             term=self.term,
             epoch=0,
-            system_id="1",
-            timeline=1,
-            database="shop",
-            slot="walferry",
-            plugin="pgoutput",
             end_lsn=Lsn(lsn),
+            identity=Identity(
+                system_id="1",
+                timeline=1,
+                database="shop",
+                slot="walferry",
+                plugin="pgoutput",
+            ),
         )
         stored = StoredPosition(RELAY, self.term, position.document())
         await self.sink.positions.write(stored)

@@ -17,7 +17,7 @@ from aiokafka import AIOKafkaProducer
 
 from cdc.check_result import Status
 from cdc.errors import RequirementMissing, SinkUnavailable, SinkUncertain
-from cdc.position import Position
+from cdc.position import Identity, Position
 from cdc.sinks import StoredPosition
 from cdc.sinks.kafka.settings import KafkaSettings
 from slots.lsn import Lsn
@@ -160,9 +160,12 @@ async def test_a_missing_topic_is_named_with_the_command_that_makes_it(
 
 
 def position(end_lsn: int) -> StoredPosition:
-    where: dict[str, Any] = {"system_id": "1", "timeline": 1, "database": "shop"}
-    reader: dict[str, Any] = {"name": "shop", "slot": "shop", "plugin": "pgoutput"}
-    stored = Position(**where, **reader, term=1, epoch=0, end_lsn=Lsn(end_lsn))
+    identity = Identity(
+        system_id="1", timeline=1, database="shop", slot="shop", plugin="pgoutput"
+    )
+    stored = Position(
+        name="shop", term=1, epoch=0, end_lsn=Lsn(end_lsn), identity=identity
+    )
     return StoredPosition("shop", 1, stored.document())
 
 

@@ -40,7 +40,7 @@ async def test_a_relay_goes_on_by_itself_on_the_promoted_standby(
         assert shop.ids() == before + after
         assert await relay.stop() == 0
     position = shop.position()
-    assert (started.timeline, position.timeline) == (1, 2)
+    assert (started.identity.timeline, position.identity.timeline) == (1, 2)
     assert position.epoch == started.epoch
     assert position.term > started.term
 
@@ -72,7 +72,7 @@ async def test_what_a_lagging_copy_of_the_slot_sends_again_is_dropped(
 
     more = await shop.run_once()
     assert shop.ids() == before + waiting + more
-    assert shop.position().timeline == 2
+    assert shop.position().identity.timeline == 2
 
 
 @pytest.mark.parametrize("plugin", ["pgoutput", "wal2json"])
@@ -95,7 +95,7 @@ async def test_a_slot_that_a_tool_carried_over_by_hand_is_gone_on_with(
     more = await shop.run_once()
     assert shop.ids() == before + waiting + more
     position = shop.position()
-    assert (position.timeline, position.epoch) == (2, 0)
+    assert (position.identity.timeline, position.epoch) == (2, 0)
 
 
 async def test_lost_wal_without_events_concerns_nobody(
@@ -128,14 +128,14 @@ async def test_lost_wal_without_events_concerns_nobody(
         assert await relay.stop() == 0
     assert shop.ids() == before + after
     position = shop.position()
-    assert position.timeline == 2
+    assert position.identity.timeline == 2
     assert position.end_lsn < left.end_lsn
-    lost = {one for one in left.samples if one.lsn > received}
+    lost = {one for one in left.coverage.samples if one.lsn > received}
     assert lost
-    assert lost.isdisjoint(position.samples)
-    assert left.horizon is not None
+    assert lost.isdisjoint(position.coverage.samples)
+    assert left.coverage.horizon is not None
     # An older sample's, or one that the new server has given since.
-    assert position.horizon != left.horizon
+    assert position.coverage.horizon != left.coverage.horizon
 
 
 async def test_a_standby_that_is_streamed_from_may_be_promoted(
@@ -175,4 +175,4 @@ async def test_a_standby_that_is_streamed_from_may_be_promoted(
         await shop.has(last)
         assert await relay.stop() == 0
     assert shop.ids() == [before, after, last]
-    assert shop.position().timeline == 2
+    assert shop.position().identity.timeline == 2

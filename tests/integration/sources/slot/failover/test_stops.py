@@ -43,7 +43,7 @@ async def test_a_promoted_standby_without_the_slot_stops_the_relay(
     assert shop.ids() == before + after
     assert {missed, unseen}.isdisjoint(shop.ids())
     position = shop.position()
-    assert (position.timeline, position.epoch) == (2, 0)
+    assert (position.identity.timeline, position.epoch) == (2, 0)
 
 
 async def test_a_resnapshot_goes_by_what_both_histories_have_in_common(
@@ -64,7 +64,7 @@ async def test_a_resnapshot_goes_by_what_both_histories_have_in_common(
         await pair.sampled_at(received)
         await pair.passed(await pair.write_idle(1))
         assert await relay.stop() == 0
-    lost_horizon = shop.position().horizon
+    lost_horizon = shop.position().coverage.horizon
     assert lost_horizon is not None
     await pair.fail_over()
     missed = [await pair.source.insert_event() for _ in range(3)]
@@ -113,7 +113,7 @@ async def test_events_that_the_promoted_standby_never_had_stop_the_relay(
     assert shop.ids() == [*before, ghost, *after]
     newest = dict(shop.events()[-1]["headers"])
     assert newest["cdc.position"].startswith("0001-")
-    assert shop.position().timeline == 2
+    assert shop.position().identity.timeline == 2
 
 
 async def test_the_old_primary_that_comes_back_is_refused(
@@ -132,7 +132,7 @@ async def test_the_old_primary_that_comes_back_is_refused(
         before.append(await pair.source.insert_event())
         await pair.stored(before[-1])
         assert await relay.stop() == 0
-    assert shop.position().timeline == 2
+    assert shop.position().identity.timeline == 2
 
     await asyncio.to_thread(pair.primary.start)
     await pair.source.disconnect()

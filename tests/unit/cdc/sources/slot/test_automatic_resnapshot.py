@@ -12,7 +12,7 @@ from cdc.position import MismatchCause, SlotGone, SourceMismatch, Unfinished
 from cdc.settings.models import Settings
 from cdc.sources.slot.automatic_resnapshot import automatic_request
 from cdc.sources.slot.resnapshot_plan import FIRST
-from tests.unit.cdc.position.positions import position
+from tests.unit.cdc.position.positions import changed, position
 
 if TYPE_CHECKING:
     from cdc.position import Position
@@ -23,7 +23,7 @@ BEGUN = Unfinished(run_id="r", bounds={}, began_at_ms=1)
 
 
 def lost(reason: str = "wal_removed", **changes: object) -> SlotGone:
-    known = replace(LOST, **changes)  # type: ignore[arg-type]
+    known = changed(LOST, **changes)  # type: ignore[arg-type]
     return SlotGone(
         "lost", cause=MismatchCause.INVALIDATED, reason=reason, position=known
     )
@@ -46,7 +46,7 @@ def test_a_lost_slot_is_answered_once_for_each_cause() -> None:
 
 def test_one_that_was_cut_off_goes_on_and_is_not_counted_anew() -> None:
     answered = ("dropped:", "invalidated:wal_removed")
-    known = replace(LOST, unfinished=BEGUN, recovered=answered)
+    known = LOST.with_recovery(unfinished=BEGUN, recovered=answered)
     request = automatic_request(
         RESNAPSHOT, mismatch(known, MismatchCause.UNFINISHED, "cut")
     )
@@ -56,7 +56,9 @@ def test_one_that_was_cut_off_goes_on_and_is_not_counted_anew() -> None:
 
 def test_a_first_snapshot_that_was_cut_off_goes_on_where_one_is_wanted() -> None:
     begun = replace(BEGUN, bounds={FIRST: ""})
-    cut = mismatch(replace(LOST, unfinished=begun), MismatchCause.UNFINISHED, "cut")
+    cut = mismatch(
+        LOST.with_recovery(unfinished=begun), MismatchCause.UNFINISHED, "cut"
+    )
     assert automatic_request(Settings(), cut) is None
     request = automatic_request(Settings(snapshot="outbox"), cut)
     assert request is not None
