@@ -178,9 +178,9 @@ class RelayState:
         prepared = prepared.with_identity(
             fingerprint={**names, **prepared.identity.fingerprint}
         )
-        is_same = all(
-            getattr(prepared, part) == getattr(first, part)
-            for part in ("system_id", "timeline", "slot", "end_lsn", "fingerprint")
+        is_same = prepared.end_lsn == first.end_lsn and all(
+            getattr(prepared.identity, part) == getattr(first.identity, part)
+            for part in ("system_id", "timeline", "slot", "fingerprint")
         )
         return (
             first.with_coverage(covered=prepared.coverage.covered) if is_same else first
