@@ -50,12 +50,16 @@ class Debezium:
     Args:
         is_tuned: whether batches, queue and producer are larger than they come.
 
+    Attributes:
+        snapshot_query: if set, it starts with a snapshot of these rows.
+
     Raises what the fetching of its jars raises, from the constructor.
 
     """
 
     writes_to_kafka = True
     markers = 0
+    snapshot_query = ""
 
     def __init__(self, *, is_tuned: bool) -> None:
         self.name = "Debezium, tuned" if is_tuned else "Debezium"
@@ -77,6 +81,14 @@ class Debezium:
         if self._is_tuned:
             worker |= _TUNED_WORKER
             connector |= _TUNED_CONNECTOR
+        if self.snapshot_query:
+            connector |= {
+                "snapshot.mode": "initial",
+                "snapshot.select.statement.overrides": "public.outbox",
+                "snapshot.select.statement.overrides.public.outbox": (
+                    self.snapshot_query
+                ),
+            }
         files = [
             _written(lane.folder / "worker.properties", worker),
             _written(lane.folder / "connector.properties", connector),

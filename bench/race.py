@@ -230,6 +230,20 @@ class _Track:
         if seconds - self.moved_at > _STALL_S:
             raise TimeoutError
 
+    def run(self, contestant: str, events: int, done: int, *, rest_bytes: int) -> Run:
+        """Summarize the readings; ``done`` records arrived for these events."""
+        return Run(
+            contestant=contestant,
+            events=events,
+            repeated=done - events,
+            seconds=self.points[-1].seconds,
+            cpu_s=grown(self.before, self.latest),
+            walsender_cpu_s=grown(self.walsender_before, self.walsender_latest),
+            rss_peak_bytes=self.latest.rss_peak_bytes if self.latest else 0,
+            rss_rest_bytes=rest_bytes,
+            points=tuple(self.points),
+        )
+
 
 async def race(
     contestant: Contestant, source: Source, lane: Lane, ends: Ends, events: int
@@ -258,17 +272,37 @@ async def race(
         raise _failure(contestant, "ended early", program) from exc
     finally:
         await asyncio.to_thread(program.stop)
-    return Run(
-        contestant=contestant.name,
-        events=events,
-        repeated=done - events,
-        seconds=track.points[-1].seconds,
-        cpu_s=grown(track.before, track.latest),
-        walsender_cpu_s=grown(track.walsender_before, track.walsender_latest),
-        rss_peak_bytes=track.latest.rss_peak_bytes if track.latest else 0,
-        rss_rest_bytes=rest,
-        points=tuple(track.points),
-    )
+    return track.run(contestant.name, events, done, rest_bytes=rest)
+
+
+async def whole_command(
+    contestant: Contestant, lane: Lane, ends: Ends, events: int, *, exits: bool
+) -> Run:
+    """Time a program from its launch until it exits, or has added all events.
+
+    Raises:
+        RaceFailed: it failed, or took longer than its deadline.
+
+    """
+    before = await ends.total() + contestant.markers * ends.partitions
+    program = Child(contestant.command(lane), lane.folder)
+    track = _Track(program.pid, walsender=0)
+    try:
+        async with asyncio.timeout(_START_DEADLINE_S + events / _SLOWEST_PER_S):
+            done = await _until_published(program, ends, track, events, before)
+            while exits and program.is_running:
+                track.note(done)
+                await asyncio.sleep(_POLL_S)
+            done = await ends.total() - before
+    except TimeoutError as exc:
+        raise _failure(contestant, "took too long", program) from exc
+    except EOFError as exc:
+        raise _failure(contestant, "ended early", program) from exc
+    finally:
+        code = await asyncio.to_thread(program.stop)
+    if exits and code:
+        raise _failure(contestant, f"exited with {code}", program)
+    return track.run(contestant.name, events, done, rest_bytes=0)
 
 
 async def first_reader(program: Child, source: Source, lane: Lane) -> int:
@@ -291,13 +325,13 @@ async def _until_published(
     program: Child, ends: Ends, track: _Track, events: int, markers: int
 ) -> int:
     while True:
-        used = time.process_time()
+        used, was_running = time.process_time(), program.is_running
         # A marker has an offset and is no record.
         count = max(0, await ends.total() - markers)
         track.note(count)
         if count >= events:
             return count
-        if not program.is_running:
+        if not was_running:
             raise EOFError
         cost = time.process_time() - used
         await asyncio.sleep(max(_POLL_S, cost / _POLLS_SHARE))

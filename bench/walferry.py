@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from bench.process import Child, Command, fresh_folder, python
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from bench.race import Lane
 
@@ -19,21 +19,29 @@ _INIT_DEADLINE_S: Final = 60.0
 
 
 class Walferry:
-    """``cdc run``, into Kafka with acks=all.
+    """``cdc run`` or another command, into Kafka with acks=all.
 
     Args:
         name: what it is called in the results.
         settings: further ``CDC_`` variables.
+        arguments: of ``cdc``.
+        markers: how many its fences leave in each partition.
 
     """
 
     writes_to_kafka = True
-    markers = 1  # of its fence
 
     def __init__(
-        self, name: str = "walferry", settings: Mapping[str, str] | None = None
+        self,
+        name: str = "walferry",
+        settings: Mapping[str, str] | None = None,
+        *,
+        arguments: Sequence[str] = ("run",),
+        markers: int = 1,
     ) -> None:
         self.name = name
+        self.markers = markers
+        self._arguments = list(arguments)
         self._settings = dict(settings or {})
 
     def command(self, lane: Lane) -> Command:
@@ -47,7 +55,7 @@ class Walferry:
             "CDC_OUTBOX__TOPIC": f"{lane.prefix}.{{aggregatetype}}",
             **self._settings,
         }
-        return cdc(["run"], settings)
+        return cdc(self._arguments, settings)
 
 
 def _source(plugin: str) -> dict[str, str]:
