@@ -27,6 +27,7 @@ from bench.machine import machine
 from bench.peers import peers
 from bench.polling import polling
 from bench.rabbitmq import rabbitmq
+from bench.recovery import recovery
 from bench.report import Report
 from bench.session import Options, Session
 from bench.source import SETTINGS
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
 
 SCENARIOS: Final[Mapping[str, Callable[[Session], Awaitable[None]]]] = {
     "headline": headline,
+    "recovery": recovery,
     "polling": polling,
     "library": library,
     "catch-up": catch_up,

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from cdc.check_result import CheckResult
-    from cdc.recovery.republishing import Progress
+    from cdc.recovery.progress import Progress
 
 
 def as_text(value: Any) -> str:
@@ -51,7 +51,7 @@ def progress_bar(what: str) -> Iterator[Callable[[Progress], None]]:
         with _bar(what) as update:
             yield update
         return
-    from cdc.recovery.progress_log import ProgressLog
+    from cdc.recovery.progress import ProgressLog
 
     yield ProgressLog()
 

@@ -30,8 +30,8 @@ from slots.text import printable
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from cdc.recovery.progress import Progress
     from cdc.recovery.replay import ReplayRequest
-    from cdc.recovery.republishing import Progress
     from cdc.settings import Settings
 
 commands = typer.Typer()

@@ -15,7 +15,7 @@ import structlog
 from cdc.errors import SettingsError
 from cdc.parking.entry import Outcome
 from cdc.position import horizon_at
-from cdc.recovery.run import Replay, offering_to_park
+from cdc.recovery.publisher import RowPublisher, offering_to_park
 from cdc.relay.leadership import stored_position
 from cdc.table.snapshot.bounds import Bounds, parse_range
 from cdc.table.snapshot.reader import open_snapshot
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
     from cdc.position import Position
-    from cdc.recovery.republishing import Progress
+    from cdc.recovery.progress import Progress
     from cdc.relay.leadership import RelayConfig
     from cdc.sinks import Sink
     from cdc.table.snapshot.reader import Snapshot
@@ -91,14 +91,14 @@ async def replay(
     sink: Sink,
     request: ReplayRequest,
     on_progress: Callable[[Progress], None],
-    unproven: Callable[[Replay], Awaitable[Progress]],
+    unproven: Callable[[RowPublisher], Awaitable[Progress]],
 ) -> tuple[str, Progress]:
     """Publish rows again; return the run's id, which the events carry, and the counts.
 
     The relay may keep running, except for ``unproven``, which the source supplies.
     """
     config = config if request.table is None else _only(request.table, config)
-    run = Replay(
+    run = RowPublisher(
         config=config, sink=sink, on_progress=on_progress, dry_run=request.dry_run
     )
     if request.unproven:
@@ -134,7 +134,9 @@ def _only(table: str, config: RelayConfig) -> RelayConfig:
     return replace(config, source=replace(config.source, tables=chosen))
 
 
-async def _absent_ids(run: Replay, snapshot: Snapshot, ids: Sequence[str]) -> list[str]:
+async def _absent_ids(
+    run: RowPublisher, snapshot: Snapshot, ids: Sequence[str]
+) -> list[str]:
     """Return the ids that no table has; raise SettingsError for one in two tables."""
     tables: dict[str, str] = {}
     async for piece in run.pieces(snapshot, Bounds(ids=ids)):
@@ -154,7 +156,7 @@ def _as_uuid(text: str) -> str:
     return text
 
 
-async def _bounds(run: Replay, request: ReplayRequest) -> Bounds:
+async def _bounds(run: RowPublisher, request: ReplayRequest) -> Bounds:
     bounds = parse_range(request.since, request.until)
     bounds = replace(bounds, key=request.key, ids=request.ids)
     if bounds.since is None or not isinstance(bounds.since.value, Lsn):

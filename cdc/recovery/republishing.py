@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import aclosing
-from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from cdc.errors import SinkUncertain
 from cdc.outbox import batch_of
 from cdc.position.window import Window
+from cdc.recovery.progress import Progress
 from cdc.relay.pump import Pump
 
 if TYPE_CHECKING:
@@ -27,47 +27,6 @@ if TYPE_CHECKING:
 DELIVERY_LIMIT_S: Final = 600.0
 """An event for a topic that does not exist would be waited for without end, and with it
 the snapshot that is read from, for which VACUUM has to keep every old row."""
-
-
-@dataclass(slots=True, kw_only=True)
-class Progress:
-    """How far a republishing is.
-
-    Attributes:
-        total: rows that have to be looked at; 0 while unknown.
-        rows: looked at so far.
-        present: of these, what the sink had already.
-        published: acknowledged by the sink; what else was looked at is under way.
-        size_bytes: of what was published.
-        began_at: by a monotonic clock, in seconds.
-        withheld: rows that were not published, by outcome.
-        disorder: why the order is only approximate; empty if it is not.
-
-    """
-
-    total: int = 0
-    rows: int = 0
-    present: int = 0
-    published: int = 0
-    size_bytes: int = 0
-    began_at: float = 0.0
-    withheld: dict[str, int] = field(default_factory=dict)
-    disorder: str = ""
-    is_dry_run: bool = False
-
-    def facts(self) -> dict[str, object]:
-        """Return the counts as JSON members."""
-        return {
-            "present": self.present,
-            "published": self.published,
-            "withheld": self.withheld,
-            "approximate_order": self.disorder or None,
-            "bytes": self.size_bytes,
-        }
-
-    def rate(self) -> float:
-        """Return rows looked at in a second, since the beginning."""
-        return self.rows / max(time.monotonic() - self.began_at, 1e-9)
 
 
 class Republisher:

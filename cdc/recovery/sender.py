@@ -20,15 +20,15 @@ if TYPE_CHECKING:
     from cdc.parking.outcomes import Outcomes
     from cdc.parking.store import ParkingStore
     from cdc.recovery.disk_set import DiskSet
+    from cdc.recovery.progress import Progress
     from cdc.recovery.published_ids import PublishedIds
-    from cdc.recovery.republishing import Progress
     from cdc.relay.leadership import RelayConfig
     from cdc.sinks import Delivery, Sink
     from cdc.table.snapshot.reader import Piece, Survey
 
 
 class Run(Protocol):
-    """What is needed of :class:`cdc.recovery.run.Replay`."""
+    """What is needed of :class:`cdc.recovery.publisher.RowPublisher`."""
 
     config: RelayConfig
     sink: Sink

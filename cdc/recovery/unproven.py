@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection
 
     from cdc.position import Position
-    from cdc.recovery.republishing import Progress
-    from cdc.recovery.run import Replay
+    from cdc.recovery.progress import Progress
+    from cdc.recovery.publisher import RowPublisher
     from cdc.table.snapshot.reader import Snapshot
     from slots.postgres import Connection
 
@@ -30,7 +30,7 @@ BacklogReader: TypeAlias = "Callable[[DiskSet], Awaitable[None]]"
 
 
 async def publish_unproven(
-    run: Replay,
+    run: RowPublisher,
     connection: Connection,
     position: Position,
     tables: Collection[int],
@@ -62,7 +62,7 @@ async def publish_unproven(
 
 
 async def publish_before_backlog(
-    run: Replay,
+    run: RowPublisher,
     snapshot: Snapshot,
     bounds: Bounds,
     position: Position,

@@ -12,8 +12,8 @@ if TYPE_CHECKING:
 
     from cdc.metrics import RelayMetrics
     from cdc.parking.delivery import Parking
-    from cdc.recovery.republishing import Progress
-    from cdc.recovery.run import Replay
+    from cdc.recovery.progress import Progress
+    from cdc.recovery.publisher import RowPublisher
     from cdc.relay.attempt import Attempt
     from cdc.relay.monitoring import Monitoring, SourceWatch
     from cdc.relay.source_probe import SourceProbe
@@ -65,7 +65,7 @@ class SourceKind(ABC):
         """Run ``cdc adopt``, and return a line for each action."""
 
     @abstractmethod
-    async def replay_unproven(self, run: Replay) -> Progress:
+    async def replay_unproven(self, run: RowPublisher) -> Progress:
         """Publish the rows that are not proven to be published."""
 
     def automatic_recovery(self, sink: Sink, failure: Exception) -> Recovery | None:

@@ -6,8 +6,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from cdc.position import covering
-from cdc.recovery.progress_log import ProgressLog
-from cdc.recovery.run import Replay
+from cdc.recovery.progress import ProgressLog
+from cdc.recovery.publisher import RowPublisher
 from cdc.recovery.triage import Handover
 from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.reader import open_snapshot
@@ -25,7 +25,7 @@ async def publish_existing_rows(lease: PollLease, sink: Sink) -> PollLease:
     state = lease.state
     if state.stored is not None or await state.polls.ends() is not None:
         return lease
-    run = Replay(
+    run = RowPublisher(
         config=state.config, sink=sink, on_progress=ProgressLog(), leading=lease.leading
     )
     async with run, open_snapshot(state.connection, None) as snapshot:

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
     from cdc.metrics import RelayMetrics
     from cdc.parking.delivery import Parking
-    from cdc.recovery.republishing import Progress
-    from cdc.recovery.run import Replay
+    from cdc.recovery.progress import Progress
+    from cdc.recovery.publisher import RowPublisher
     from cdc.relay.attempt import Attempt
     from cdc.relay.monitoring import Monitoring, SourceWatch
     from cdc.relay.source_probe import SourceProbe
@@ -65,5 +65,5 @@ class PollingSource(SourceKind):
         return await adopt(self.config, positions, accept_gap=accept_gap)
 
     @override
-    async def replay_unproven(self, run: Replay) -> Progress:
+    async def replay_unproven(self, run: RowPublisher) -> Progress:
         return await replay_unproven(run)

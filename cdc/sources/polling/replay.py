@@ -14,8 +14,8 @@ from cdc.sources.polling.poll import Poll, Visibility
 from slots.postgres import SCAN_LIMIT_S, statement_limit
 
 if TYPE_CHECKING:
-    from cdc.recovery.republishing import Progress
-    from cdc.recovery.run import Replay
+    from cdc.recovery.progress import Progress
+    from cdc.recovery.publisher import RowPublisher
     from cdc.sources.polling.state import PollState
 
 _QUEUED: Final = """
@@ -26,7 +26,7 @@ SELECT txid::text::int8
 """
 
 
-async def replay_unproven(run: Replay) -> Progress:
+async def replay_unproven(run: RowPublisher) -> Progress:
     """Publish the unproven rows that polling will not, and store what is proven now."""
     async with lead(run.config, run.sink.positions) as lease:
         state = lease.state

@@ -11,7 +11,7 @@ from cdc.sources.slot.resnapshot_plan import FIRST
 
 if TYPE_CHECKING:
     from cdc.position import Position
-    from cdc.recovery.republishing import Progress
+    from cdc.recovery.progress import Progress
     from cdc.settings import Settings
     from cdc.sources.slot.resnapshot import Report
 

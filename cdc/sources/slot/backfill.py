@@ -10,8 +10,8 @@ import structlog
 
 from cdc.position import Gap
 from cdc.position.gaps import NO_END
-from cdc.recovery.progress_log import ProgressLog
-from cdc.recovery.run import Replay, offering_to_park
+from cdc.recovery.progress import ProgressLog
+from cdc.recovery.publisher import RowPublisher, offering_to_park
 from cdc.recovery.unproven import publish_before_backlog
 from cdc.relay_states import State
 from cdc.sources.slot.added_tables import (
@@ -79,7 +79,7 @@ class BackfillingSession(Session):
             for table, _, gaps in added.coverage.covered
             for partition in await read_partitions(connection, table)
         }
-        run = Replay(
+        run = RowPublisher(
             config=replace(self._config, source=source),
             sink=self._sink,
             on_progress=ProgressLog(),

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from typing_extensions import override
 
-from cdc.recovery.progress_log import ProgressLog
+from cdc.recovery.progress import ProgressLog
 from cdc.sources.kind import SourceKind
 from cdc.sources.slot.adopt import adopt
 from cdc.sources.slot.automatic_resnapshot import automatic_request
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
     from cdc.metrics import RelayMetrics
     from cdc.parking.delivery import Parking
-    from cdc.recovery.republishing import Progress
-    from cdc.recovery.run import Replay
+    from cdc.recovery.progress import Progress
+    from cdc.recovery.publisher import RowPublisher
     from cdc.relay.attempt import Attempt
     from cdc.relay.monitoring import Monitoring, SourceWatch
     from cdc.relay.source_probe import SourceProbe
@@ -69,7 +69,7 @@ class SlotSource(SourceKind):
         return await adopt(self.config, positions, accept_gap=accept_gap)
 
     @override
-    async def replay_unproven(self, run: Replay) -> Progress:
+    async def replay_unproven(self, run: RowPublisher) -> Progress:
         return await replay_unproven(run)
 
     @override

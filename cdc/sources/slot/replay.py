@@ -16,12 +16,12 @@ from cdc.sources.slot.requirements import require
 
 if TYPE_CHECKING:
     from cdc.position import Position
-    from cdc.recovery.republishing import Progress
-    from cdc.recovery.run import Replay
+    from cdc.recovery.progress import Progress
+    from cdc.recovery.publisher import RowPublisher
     from cdc.sources.slot.lease import Lease
 
 
-async def replay_unproven(run: Replay) -> Progress:
+async def replay_unproven(run: RowPublisher) -> Progress:
     """Take the place of a relay with a slot, publish, and store what is proven now."""
     async with lead(run.config, run.sink.positions) as lease:
         connection, position = lease.connection, await _verified(lease)

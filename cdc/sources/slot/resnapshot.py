@@ -29,7 +29,7 @@ from cdc.position import (
     verify,
 )
 from cdc.recovery.newer_values import followed_by
-from cdc.recovery.run import Replay, offering_to_park
+from cdc.recovery.publisher import RowPublisher, offering_to_park
 from cdc.recovery.triage import Handover
 from cdc.relay.leadership import LOCK_WAIT_S
 from cdc.retention import unpublished_in
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from cdc.position import LeftOut
-    from cdc.recovery.republishing import Progress
+    from cdc.recovery.progress import Progress
     from cdc.relay.leadership import RelayConfig
     from cdc.sinks import Sink
     from cdc.sources.slot.lease import Lease
@@ -154,7 +154,7 @@ class Resnapshot:
         async with AsyncExitStack() as stack:
             lease = await self._lead(stack)
             plan = await self._plan(lease)
-            run = Replay(
+            run = RowPublisher(
                 config=self._config,
                 sink=self._sink,
                 on_progress=self._on_progress,
@@ -197,7 +197,9 @@ class Resnapshot:
                 )
             raise
 
-    async def _replace_slot(self, run: Replay, plan: Plan, lease: Lease) -> Report:
+    async def _replace_slot(
+        self, run: RowPublisher, plan: Plan, lease: Lease
+    ) -> Report:
         # Before anything is stored: an unfinished resnapshot may drop the slot unasked.
         slot = await self._wait_until_unused(plan, lease)
         is_whole = slot is not None and not slot.is_lost
@@ -328,7 +330,7 @@ class Resnapshot:
 
 
 async def _publish(
-    run: Replay, plan: Plan, lease: Lease, snapshot: Snapshot, stream_at: Lsn
+    run: RowPublisher, plan: Plan, lease: Lease, snapshot: Snapshot, stream_at: Lsn
 ) -> Report:
     began_at, gaps = time.monotonic(), None
     if plan.bounds.horizon is not None:
@@ -342,7 +344,7 @@ async def _publish(
 
 
 async def _with_this_run(
-    run: Replay,
+    run: RowPublisher,
     plan: Plan,
     lease: Lease,
     snapshot: Snapshot,

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
     from pathlib import Path
 
-    from cdc.recovery.republishing import Progress
+    from cdc.recovery.progress import Progress
     from tests.servers.postgres import Source
 
 PRUNING: dict[str, Any] = {

@@ -1,7 +1,6 @@
 from structlog.testing import capture_logs
 
-from cdc.recovery.progress_log import ProgressLog
-from cdc.recovery.republishing import Progress
+from cdc.recovery.progress import Progress, ProgressLog
 
 
 def test_final_counts_are_logged_once():

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from cdc.parking.entry import Entry
     from cdc.position import Position
-    from cdc.recovery.republishing import Progress
+    from cdc.recovery.progress import Progress
     from cdc.recovery.triage import Handover
     from cdc.relay.leadership import RelayConfig
     from cdc.sinks import Sink
@@ -64,7 +64,7 @@ def offering_to_park(command: str) -> Iterator[None]:
 
 
 @dataclass(slots=True, kw_only=True)
-class Replay:
+class RowPublisher:
     """Publishes rows of snapshots. Entering it enters the sink and its parking store.
 
     Attributes:

@@ -1,0 +1,80 @@
+"""Reports progress in the log, where there is no terminal for a progress bar."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass, field
+from typing import Final
+
+import structlog
+
+_EVERY_S: Final = 5.0
+
+_log = structlog.get_logger("cdc.recovery")
+
+
+@dataclass(slots=True, kw_only=True)
+class Progress:
+    """How far a republishing is.
+
+    Attributes:
+        total: rows that have to be looked at; 0 while unknown.
+        rows: looked at so far.
+        present: of these, what the sink had already.
+        published: acknowledged by the sink; what else was looked at is under way.
+        size_bytes: of what was published.
+        began_at: by a monotonic clock, in seconds.
+        withheld: rows that were not published, by outcome.
+        disorder: why the order is only approximate; empty if it is not.
+
+    """
+
+    total: int = 0
+    rows: int = 0
+    present: int = 0
+    published: int = 0
+    size_bytes: int = 0
+    began_at: float = 0.0
+    withheld: dict[str, int] = field(default_factory=dict)
+    disorder: str = ""
+    is_dry_run: bool = False
+
+    def facts(self) -> dict[str, object]:
+        """Return the counts as JSON members."""
+        return {
+            "present": self.present,
+            "published": self.published,
+            "withheld": self.withheld,
+            "approximate_order": self.disorder or None,
+            "bytes": self.size_bytes,
+        }
+
+    def rate(self) -> float:
+        """Return rows looked at in a second, since the beginning."""
+        return self.rows / max(time.monotonic() - self.began_at, 1e-9)
+
+
+class ProgressLog:
+    """Logs the progress of a resnapshot, a line every five seconds."""
+
+    def __init__(self) -> None:
+        self._logged_at = time.monotonic()
+        self._counts: tuple[int, int] | None = None
+
+    def __call__(self, progress: Progress) -> None:
+        """Log it, unless that was done just now."""
+        now = time.monotonic()
+        if now - self._logged_at < _EVERY_S and progress.rows < progress.total:
+            return
+        counts = progress.rows, progress.published
+        if now - self._logged_at < _EVERY_S and counts == self._counts:
+            return
+        self._logged_at, self._counts = now, counts
+        _log.info(
+            "resnapshot",
+            rows=progress.rows,
+            of=progress.total,
+            published=0 if progress.is_dry_run else progress.published,
+            bytes=progress.size_bytes,
+            rows_per_s=round(progress.rate()),
+        )
