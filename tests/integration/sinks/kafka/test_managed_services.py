@@ -214,8 +214,8 @@ async def test_no_request_lets_a_broker_recreate_a_topic(gateway, topics, topic)
         await topics.delete(topic)
 
         async def is_missed():
-            await sink._producer.connections.force_metadata_update()
-            return sink._topics.known(topic) is None
+            await sink._session.sender.producer.connections.force_metadata_update()
+            return sink._session.sender.topics.known(topic) is None
 
         await eventually(is_missed)
 

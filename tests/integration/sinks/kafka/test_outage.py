@@ -185,7 +185,7 @@ async def test_leaving_takes_no_longer_than_it_may_whatever_the_broker_does(
         for _ in ("on its way", "in the queue")
     ]
 
-    transports = sink._producer.connections.transports()
+    transports = sink._session.sender.producer.connections.transports()
     assert any(one.get_write_buffer_size() for one in transports) is (
         trouble == "stall with full buffers"
     )

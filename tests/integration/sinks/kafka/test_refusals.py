@@ -225,14 +225,14 @@ async def test_a_batch_that_is_too_large_is_sent_again_in_smaller_ones(
         with pytest.raises(SinkUncertain, match="too large"):
             await delivery
 
-    limit = sink._learned.batch_limits[topic]
+    limit = sink._state.learned.batch_limits[topic]
     assert limit < sum(len(one.event_id) for one in given)
     assert await resend(sink, given, attempts=2) == 1
     produce_proxy.fail_produce(code)
     async with entered(sink):
         with pytest.raises(SinkUncertain):
             await (await sink.publish(batch(given)))
-    assert sink._learned.batch_limits[topic] < limit
+    assert sink._state.learned.batch_limits[topic] < limit
 
 
 async def test_splitting_ends_with_the_one_record_that_is_refused(

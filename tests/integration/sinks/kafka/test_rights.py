@@ -176,7 +176,7 @@ async def test_the_reason_is_told_at_any_moment_while_rights_are_asked_for_again
 
     async with entered(KafkaSink(relay)) as sink:
         await sink.publish(batch(event(topic)))
-        looking = asyncio.create_task(sink._topics.find([topic]))
+        looking = asyncio.create_task(sink._session.sender.topics.find([topic]))
         while not looking.done():
             assert "may not be used" in sink.troubles[0]
             await asyncio.sleep(0)

@@ -171,7 +171,7 @@ async def test_partitions_that_are_added_are_used(
 
 
 async def _refreshed(sink: KafkaSink, topic: str, partitions: int) -> None:
-    client = sink._producer.connections
+    client = sink._session.sender.producer.connections
 
     async def grown() -> bool:
         await client.force_metadata_update()
@@ -201,7 +201,9 @@ async def test_sequence_numbers_begin_again_at_zero(
     sink = KafkaSink(options(kafka.bootstrap_servers, batch_bytes=400))
 
     async with entered(sink):
-        sink._producer._next_sequence[TopicPartition(topic, 0)] = SEQUENCE_NUMBERS - 3
+        sink._session.sender.producer._next_sequence[TopicPartition(topic, 0)] = (
+            SEQUENCE_NUMBERS - 3
+        )
         await (await sink.publish(batch(events(topic, 10))))
 
     numbers = [b"%d" % number for number in range(10)]

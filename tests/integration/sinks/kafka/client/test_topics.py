@@ -100,7 +100,7 @@ async def test_asking_for_a_topic_does_not_make_it(
 
     async with entered(KafkaSink(options(broker.bootstrap_servers))) as sink:
         await sink.publish(batch(events(topic, 2)))
-        client = sink._producer.connections
+        client = sink._session.sender.producer.connections
 
         async def made_by_asking() -> bool:
             answer = await client.send(
@@ -110,7 +110,7 @@ async def test_asking_for_a_topic_does_not_make_it(
             return bool(answer.topics[0][0] == 0)
 
         await eventually(made_by_asking, what="this broker makes what it is asked for")
-        await sink._topics.find([topic])
+        await sink._session.sender.topics.find([topic])
         assert topic not in await client.all_topics()
         assert len(sink.troubles) == 1
 
@@ -177,7 +177,7 @@ async def test_a_topic_that_is_deleted_and_made_again_gets_what_comes_later(
     async with entered(KafkaSink(options(kafka.bootstrap_servers))) as sink:
         await (await sink.publish(batch(event(topic, b"k", b"0"))))
         await topics._admin.delete_topics([topic])
-        client = sink._producer.connections
+        client = sink._session.sender.producer.connections
 
         async def is_gone() -> bool:
             await client.force_metadata_update()
@@ -233,7 +233,7 @@ async def test_what_was_sent_to_a_partition_that_is_gone_does_not_wait_for_more(
 
 async def deliver_in_turn(sink: KafkaSink, given: list[Event]) -> None:
     """Publish the second once the client knows how many partitions there are now."""
-    client = sink._producer.connections
+    client = sink._session.sender.producer.connections
     first = await sink.publish(batch(given[0]))
 
     async def is_known() -> bool:

@@ -21,7 +21,8 @@ from cdc.settings import Settings
 from cdc.sinks import StoredPosition
 from cdc.sinks.kafka.client.errors import Superseded
 from cdc.sinks.kafka.exactly_once.takeover import TAKE_OVER_LIMIT_S
-from cdc.sinks.kafka.sink import PATIENCE_S, KafkaSink
+from cdc.sinks.kafka.session import PATIENCE_S
+from cdc.sinks.kafka.sink import KafkaSink
 from cdc.sinks.kafka.stores.positions import KafkaPositions
 from slots.lsn import Lsn
 from tests.conftest import KAFKA_VERSION
@@ -217,7 +218,10 @@ async def test_a_broker_that_does_not_know_all_partitions_yet_is_asked_again(
     await topics.create(topic, partitions=3)
     async with Relay(settings).leading() as sink:
         await (await sink.publish(batch(event(topic, 100))))
-        known, once = sink._topics.known(topic), sink._once
+        known, once = (
+            sink._session.sender.topics.known(topic),
+            sink._session.sender.once,
+        )
         assert known is not None
         assert once is not None
         once._covered.clear()
@@ -230,7 +234,7 @@ async def test_a_broker_that_does_not_know_all_partitions_yet_is_asked_again(
 
 
 async def _grown(sink: KafkaSink, topic: str) -> bool:
-    client = sink._producer.connections
+    client = sink._session.sender.producer.connections
     await client.force_metadata_update()
     return len(client.cluster.partitions_for_topic(topic)) == 4
 
@@ -348,7 +352,8 @@ async def test_a_log_that_takes_long_to_read_back_is_read_on_and_not_again(
             await (await sink.publish(batch(one)))
 
     monkeypatch.setattr("cdc.sinks.kafka.exactly_once.read_back._PARTITION_BYTES", 1)
-    monkeypatch.setattr("cdc.sinks.kafka.sink.COVER_LIMIT_S", 1.0)
+    monkeypatch.setattr("cdc.sinks.kafka.session.FENCE_LIMIT_S", 1.0)
+    monkeypatch.setattr("cdc.sinks.kafka.waiting_topics.FENCE_LIMIT_S", 1.0)
     through = settings.model_copy(update={"bootstrap_servers": kafka_proxy.address})
     kafka_proxy.delay(0.05)
     async with Relay(through).leading() as sink:
@@ -407,9 +412,9 @@ async def test_a_topic_is_stored_before_its_first_event_also_beside_another(
     """One task stores a topic while another adds one, and is given up."""
     names = [await topics.create(f"{topic}.{name}") for name in ("first", "second")]
     async with Relay(settings).leading() as sink:
-        await sink._topics.find(names)
-        first, second = (sink._topics.known(name) for name in names)
-        once = sink._once
+        await sink._session.sender.topics.find(names)
+        first, second = (sink._session.sender.topics.known(name) for name in names)
+        once = sink._session.sender.once
         assert once is not None
         assert first is not None
         assert second is not None
@@ -536,7 +541,7 @@ async def test_events_wait_for_a_fence_that_is_not_written_while_others_flow(
         (trouble,) = sink.troubles
         assert f"topic '{second}' is not fenced yet" in trouble
         await (await sink.publish(batch(event(first, 300))))
-        sink._once._fence._client = sink._producer  # type: ignore[union-attr]
+        sink._session.sender.once._fence._client = sink._session.sender.producer  # type: ignore[union-attr]
         async with asyncio.timeout(20):
             await held
 
@@ -557,14 +562,14 @@ async def test_a_transaction_that_was_left_open_is_soon_ended(
 
     async with Relay(settings).leading() as sink:
         await (await sink.publish(batch(event(topic, 100))))
-        end = await sink._producer.high_watermark(topic, 0)
+        end = await sink._session.sender.producer.high_watermark(topic, 0)
         _cut_coordinator(sink)
         await sink.publish(batch(event(gone, 200)))
         await topics._admin.delete_topics([gone])
-        sink._once._fence._client = sink._producer  # type: ignore[union-attr]
+        sink._session.sender.once._fence._client = sink._session.sender.producer  # type: ignore[union-attr]
 
         async def grown() -> bool:
-            return await sink._producer.high_watermark(topic, 0) > end
+            return await sink._session.sender.producer.high_watermark(topic, 0) > end
 
         await eventually(grown, what="another transaction has ended")
 
@@ -579,8 +584,8 @@ def _cut_coordinator(sink: KafkaSink) -> None:
     class Client:
         connections = Silent()
 
-    assert sink._once is not None
-    sink._once._fence._client = Client()  # type: ignore[assignment]
+    assert sink._session.sender.once is not None
+    sink._session.sender.once._fence._client = Client()  # type: ignore[assignment]
 
 
 async def test_a_topic_that_is_deleted_keeps_no_other_from_being_renewed(
@@ -593,16 +598,16 @@ async def test_a_topic_that_is_deleted_keeps_no_other_from_being_renewed(
         await (await sink.publish(batch(event(kept, 100), event(gone, 101))))
         await topics._admin.delete_topics([gone])
         await eventually(lambda: _is_unknown(sink, gone), what="the deletion is known")
-        end = await sink._producer.high_watermark(kept, 0)
+        end = await sink._session.sender.producer.high_watermark(kept, 0)
 
         async def grown() -> bool:
-            return await sink._producer.high_watermark(kept, 0) > end + 1
+            return await sink._session.sender.producer.high_watermark(kept, 0) > end + 1
 
         await eventually(grown, what="two more markers are written")
 
 
 async def _is_unknown(sink: KafkaSink, topic: str) -> bool:
-    client = sink._producer.connections
+    client = sink._session.sender.producer.connections
     await client.force_metadata_update()
     return not client.cluster.partitions_for_topic(topic)
 
@@ -616,11 +621,15 @@ async def test_a_producer_is_renewed_before_a_broker_forgets_it(
     async with Relay(settings).leading() as sink:
         for lsn in (100, 200):
             await (await sink.publish(batch(event(topic, lsn))))
-        end = await sink._producer.high_watermark(topic, 0)
+        end = await sink._session.sender.producer.high_watermark(topic, 0)
 
         async def grown() -> bool:
-            return await sink._producer.high_watermark(topic, 0) > end + 1
+            return (
+                await sink._session.sender.producer.high_watermark(topic, 0) > end + 1
+            )
 
         await eventually(grown, what="two more markers are written")
         await (await sink.publish(batch(event(topic, 300))))
-        assert sink._producer._next_sequence[TopicPartition(topic, 0)] == 3
+        assert (
+            sink._session.sender.producer._next_sequence[TopicPartition(topic, 0)] == 3
+        )

@@ -1,0 +1,216 @@
+"""Tracks record batches from submission until they are acknowledged or time out."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from cdc.errors import CdcError, RecordTooLarge, SinkUncertain
+from cdc.sinks.interface import Taken
+from cdc.sinks.kafka.client.batches import now_ms
+from cdc.sinks.kafka.held_topics import fail
+from cdc.sinks.kafka.refusals import larger_records
+from slots.text import counted
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from cdc.sinks.kafka.client.batches import RecordBatch
+    from cdc.sinks.kafka.client.producer import Producer
+    from cdc.sinks.kafka.client.topics import Topic, TopicDirectory
+    from cdc.sinks.kafka.state import SinkState
+    from cdc.sinks.kafka.stores.published_offsets import PublishedOffsets
+
+ANSWER_GRACE_S: Final = 2.0
+"""After a rejection, wait this long for the responses of other brokers. What they
+acknowledge need not be resent."""
+
+SILENCE_S: Final = 4.0
+"""Report a cluster that has acknowledged nothing for this long."""
+
+_log = structlog.get_logger("cdc.sinks.kafka")
+
+
+class InFlight:
+    """The unacknowledged batches of one producer. The first failure ends it.
+
+    Args:
+        offsets: receives the end of each acknowledged batch; None without a fence.
+
+    Attributes:
+        error: the first failure. Nothing may be submitted once it is set.
+        on_failure: called with that error on every failure.
+        unsubmitted: events that wait for room in the producer's queues.
+
+    """
+
+    def __init__(
+        self,
+        state: SinkState,
+        producer: Producer,
+        topics: TopicDirectory,
+        offsets: PublishedOffsets | None,
+    ) -> None:
+        self._state = state
+        self._producer = producer
+        self._topics = topics
+        self._offsets = offsets
+        self._batches: dict[asyncio.Future[None], RecordBatch] = {}
+        self._acknowledged_at = 0.0
+        self._deadline_timer: asyncio.TimerHandle | None = None
+        self._grace_timer: asyncio.TimerHandle | None = None
+        self.error: CdcError | None = None
+        self.on_failure: Callable[[CdcError], None] = lambda _: None
+        self.unsubmitted = 0
+
+    async def submit(self, batch: RecordBatch) -> None:
+        """Queue a batch at the producer, waiting while its partition is busy."""
+        batch.outcome = asyncio.get_running_loop().create_future()
+        await self._producer.submit(batch, self._on_response)
+        self._batches[batch.outcome] = batch
+        self.unsubmitted -= batch.count
+        if self._deadline_timer is None:
+            self._schedule_check(batch.deadline)
+
+    def fail(self, error: CdcError) -> CdcError:
+        """Record a failure, and return the first one.
+
+        Batches that were already sent still get their own outcomes.
+        """
+        if self.error is None:
+            self.error = error
+        self.on_failure(self.error)
+        return self.error
+
+    def abort(self, error: CdcError) -> None:
+        """Stop the producer at once, and fail every unacknowledged batch."""
+        first = self.fail(error)
+        self._producer.halt()
+        self._fail_batches(first)
+
+    def close(self) -> None:
+        """Fail whatever is still unacknowledged."""
+        for timer in (self._deadline_timer, self._grace_timer):
+            if timer is not None:
+                timer.cancel()
+        closed = SinkUncertain("closed before the broker had answered")
+        self.on_failure(closed)
+        self._fail_batches(closed)
+
+    def silence(self) -> str:
+        """Describe for how long nothing was acknowledged; empty if all is well."""
+        oldest = next(iter(self._batches.values()), None)
+        if oldest is None:
+            return ""
+        settings = self._state.settings
+        submitted_at = oldest.deadline - settings.delivery_timeout_s
+        since = max(submitted_at, self._acknowledged_at)
+        silent_s = asyncio.get_running_loop().time() - since
+        if silent_s < SILENCE_S:
+            return ""
+        error = self._producer.error_messages.get(oldest.place)
+        events = self.unsubmitted + sum([one.count for one in self._batches.values()])
+        return (
+            f"Kafka at {settings.bootstrap_servers} has acknowledged nothing for"
+            f" {silent_s:.0f} s: {error or 'no answer'}; at least"
+            f" {counted(events, 'event waits', 'events wait')}"
+        )
+
+    def require_partitions(self, topic: Topic) -> None:
+        """Raise SinkUncertain if a batch is addressed to a partition that is gone.
+
+        Later events of its keys would go to another partition and overtake it.
+        """
+        for batch in self._batches.values():
+            if batch.topic == topic.name and batch.partition >= topic.partitions:
+                self._producer.stop_sending()
+                self._producer.fail_queued()
+                raise SinkUncertain(
+                    f"{batch.where}: the topic was recreated with fewer partitions"
+                    f" ({topic.partitions}) while events were in flight",
+                    hint="none needed: they are sent again, in order",
+                )
+
+    def _on_response(self, batch: RecordBatch, response: int | Exception) -> None:
+        outcome = batch.outcome
+        if outcome.done():
+            return  # it was failed when the session ended
+        self._batches.pop(outcome, None)
+        if isinstance(response, int):
+            self._acknowledge(batch, response)
+            return
+        error = self._state.learned.verdict(batch, response, now_ms())
+        if error is not response:
+            error.__cause__ = response
+        if isinstance(error, RecordTooLarge):
+            limit = batch.max_message_bytes
+            error.hint = larger_records(error, self._state.settings, limit)
+        first = self.fail(error)
+        fail(outcome, first)
+        if self._grace_timer is None:
+            # The producer has already stopped sending.
+            self._producer.fail_queued()
+            self._grace_timer = asyncio.get_running_loop().call_later(
+                ANSWER_GRACE_S, self._fail_batches, first
+            )
+
+    def _acknowledge(self, batch: RecordBatch, offset: int) -> None:
+        state = self._state
+        if self._offsets is not None:
+            end = offset + batch.count
+            self._offsets.acknowledged(batch.topic, batch.partition, end)
+        batch.outcome.set_result(None)
+        before = state.taken.get(batch.topic)
+        events = batch.count + (before.events if before else 0)
+        state.taken[batch.topic] = Taken(events, time.time())
+        self._acknowledged_at = asyncio.get_running_loop().time()
+        if state.is_silent:
+            _log.info("broker_answers")
+            state.is_silent = False
+        learned = state.learned
+        if learned.unexplained or learned.unproven:
+            learned.unproven.discard(batch.where)
+            learned.unexplained.discard(batch.where)
+
+    def _schedule_check(self, deadline: float) -> None:
+        loop = asyncio.get_running_loop()
+        due = min(deadline, loop.time() + SILENCE_S)
+        self._deadline_timer = loop.call_at(due, self._check_oldest)
+
+    def _check_oldest(self) -> None:
+        """One timer serves all batches, because they are kept in deadline order."""
+        self._deadline_timer = None
+        oldest = next(iter(self._batches.values()), None)
+        if oldest is None:
+            return
+        if asyncio.get_running_loop().time() >= oldest.deadline:
+            self._time_out(oldest)
+            return
+        if topic := self._topics.known(oldest.topic):
+            try:
+                self.require_partitions(topic)
+            except SinkUncertain as exc:
+                self.fail(exc)
+        silence = self.silence()
+        if silence and not self._state.is_silent:
+            _log.warning("broker_silent", trouble=silence)
+        self._state.is_silent = bool(silence)
+        self._schedule_check(oldest.deadline)
+
+    def _time_out(self, oldest: RecordBatch) -> None:
+        learned, errors = self._state.learned, self._producer.error_messages
+        limit_s = self._state.settings.delivery_timeout_s
+        if self._acknowledged_at > oldest.deadline - limit_s:
+            # Other partitions made progress, so the overdue topics are at fault.
+            for batch in self._batches.values():
+                if batch.deadline < oldest.deadline + limit_s / 2:
+                    learned.stall(batch, errors.get(batch.place))
+        self.abort(learned.silence(oldest, limit_s, errors.get(oldest.place)))
+
+    def _fail_batches(self, error: CdcError) -> None:
+        for outcome in self._batches:
+            fail(outcome, error)
+        self._batches.clear()

@@ -1,0 +1,114 @@
+"""Packs the events of a topic into record batches, and submits them to one producer."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+from cdc.errors import RecordTooLarge, SinkUncertain
+from cdc.sinks.kafka.client.batches import ANY_TIME, PartitionMissing, now_ms, pack
+from cdc.sinks.kafka.in_flight import InFlight
+from cdc.sinks.kafka.refusals import larger_records
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from cdc.outbox import Event
+    from cdc.sinks.kafka.client.batches import KafkaDelivery
+    from cdc.sinks.kafka.client.producer import Producer
+    from cdc.sinks.kafka.client.topics import Topic, TopicDirectory
+    from cdc.sinks.kafka.exactly_once.takeover import ExactlyOnce
+    from cdc.sinks.kafka.state import SinkState
+
+
+class Sender:
+    """Sends events to topics that are ready for them.
+
+    Attributes:
+        once: None under at-least-once delivery.
+        lock: hold it around :meth:`send`, so that calls do not interleave.
+
+    """
+
+    def __init__(
+        self,
+        state: SinkState,
+        producer: Producer,
+        topics: TopicDirectory,
+        once: ExactlyOnce | None,
+    ) -> None:
+        self.state = state
+        self.producer = producer
+        self.topics = topics
+        self.once = once
+        offsets = None if once is None else once.offsets
+        self.in_flight = InFlight(state, producer, topics, offsets)
+        self.lock = asyncio.Lock()
+        self._partition_counts: dict[str, int] = {}
+
+    def ready_topic(self, name: str) -> Topic | None:
+        """Return the topic if it exists, is writable and needs no more fencing."""
+        topic = self.topics.known(name)
+        if topic is None or self.once is None or self.once.covers(topic):
+            return topic
+        return None
+
+    async def fence(self, names: Iterable[str], *, limit_s: float) -> None:
+        """Fence and read back the topics that exist, under exactly-once delivery."""
+        if self.once is not None:
+            topics = list(filter(None, map(self.topics.known, names)))
+            await self.once.cover(topics, limit_s=limit_s)
+
+    async def send(
+        self, topic: Topic, events: Sequence[Event], delivery: KafkaDelivery
+    ) -> None:
+        """Submit each record batch as soon as it is full."""
+        producer, in_flight, state = self.producer, self.in_flight, self.state
+        settings, learned = state.settings, state.learned
+        if self.once is not None:
+            events = self.once.unsent(topic, events)
+        state.max_message_bytes[topic.name] = topic.limit_bytes
+        if self._partition_counts.get(topic.name) != topic.partitions:
+            in_flight.require_partitions(topic)
+            self._partition_counts[topic.name] = topic.partitions
+        limit = learned.batch_limit(
+            topic.name,
+            settings.batch_bytes,
+            settings.max_request_bytes,
+            topic.limit_bytes,
+        )
+        batches = pack(
+            events,
+            topic,
+            lambda partition: producer.new_batch(topic.name, partition, limit),
+            max_record_bytes=settings.max_request_bytes,
+            now_ms=now_ms(),
+            clock_limit_ms=learned.clock_limits.get(topic.name, ANY_TIME),
+        )
+        try:
+            for batch in batches:
+                batch.max_message_bytes = topic.limit_bytes
+                await in_flight.submit(batch)
+                delivery.sent.append(batch.outcome)
+        except RecordTooLarge as exc:
+            exc.hint = larger_records(exc, settings, topic.limit_bytes)
+            raise
+        except PartitionMissing as exc:
+            # Cached metadata may be minutes old, which is no reason to reject an event.
+            if await self._has_same_partitions(topic.name):
+                raise
+            raise SinkUncertain(
+                f"the partition count of topic {topic.name} may have changed",
+                hint="none needed: its events are sent again",
+            ) from exc
+
+    async def _has_same_partitions(self, name: str) -> bool:
+        if not await self.producer.connections.force_metadata_update():
+            return False
+        topic = self.topics.known(name)
+        return topic is not None and topic.partitions == self._partition_counts[name]
+
+    async def close(self) -> None:
+        """Fail what is unacknowledged, and disconnect."""
+        self.in_flight.close()
+        await self.producer.discard()

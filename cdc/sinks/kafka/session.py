@@ -1,0 +1,177 @@
+"""One session of the Kafka sink: one producer, from connecting until it is discarded.
+
+A batch that fails or times out ends the session, because later batches would overtake
+it. Every pending delivery then fails, and so does every further ``publish()``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from cdc.errors import CdcError, SinkDenied, SinkUnavailable
+from cdc.outbox.event import reference_of
+from cdc.sinks.kafka.client.batches import KafkaDelivery, spread
+from cdc.sinks.kafka.client.producer import Producer
+from cdc.sinks.kafka.client.topics import IllegalTopic, TopicDirectory
+from cdc.sinks.kafka.exactly_once.takeover import ExactlyOnce
+from cdc.sinks.kafka.sender import Sender
+from cdc.sinks.kafka.stores.published_offsets import PublishedOffsets
+from cdc.sinks.kafka.waiting_topics import FENCE_LIMIT_S, WaitingTopics
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from cdc.outbox import Event, EventBatch
+    from cdc.sinks.kafka.state import SinkState
+    from cdc.sinks.kafka.stores.positions import KafkaPositions
+
+PATIENCE_S: Final = 40.0
+"""Fall back to at-least-once if the transaction coordinator is unavailable for this
+long. Kafka replaces a frozen one within 30 s. With one more attempt, this must stay
+below ``CDC_STARTUP_TIMEOUT_S``, or the relay would exit first."""
+
+_INLINE_FENCE_LIMIT_S: Final = 1.0
+"""Fencing a new topic delays all others, so it then continues in the background."""
+
+_log = structlog.get_logger("cdc.sinks.kafka")
+
+
+class Session:
+    """Routes each topic's events to the sender, or queues them until it is ready."""
+
+    def __init__(self, sender: Sender) -> None:
+        self.sender = sender
+        self._waiting = WaitingTopics(sender)
+        self._tasks: list[asyncio.Task[None]] = []
+        if sender.once is not None:
+            renewing = self._renew_producer(sender.once)
+            self._tasks.append(asyncio.create_task(renewing, name="producer-renewal"))
+
+    @classmethod
+    async def open(
+        cls,
+        state: SinkState,
+        required_topics: Sequence[str],
+        positions: KafkaPositions | None,
+    ) -> Session:
+        """Connect. Only the leader passes ``positions``, and fences earlier starts."""
+        producer = Producer(state.settings, state.client_id)
+        producer.before_send = state.before_send
+        await producer.start()
+        topics, once = TopicDirectory(producer), None
+        try:
+            await topics.require(required_topics)
+            if positions is not None:
+                once = await _take_over(state, producer, topics, positions)
+                if once is None:
+                    # Stale offsets would make a later start read back all since then.
+                    positions.offsets = PublishedOffsets()
+        except BaseException:
+            await producer.discard()
+            raise
+        return cls(Sender(state, producer, topics, once))
+
+    async def close(self) -> None:
+        """Fail every pending delivery, and disconnect."""
+        tasks = [*self._tasks, *self._waiting.tasks]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        await self.sender.close()
+
+    @property
+    def appends_once(self) -> bool:
+        """Whether every topic is fenced and can be read back."""
+        return self.sender.once is not None and not self.sender.once.unreadable
+
+    def troubles(self) -> list[str]:
+        """Return a line for each waiting topic, and one for a silent cluster."""
+        lines, silence = self._waiting.troubles(), self.sender.in_flight.silence()
+        return [*lines, silence] if silence else lines
+
+    async def publish(self, batch: EventBatch) -> KafkaDelivery:
+        """Queue a batch, waiting while the producer's queues are full."""
+        sender = self.sender
+        in_flight = sender.in_flight
+        if in_flight.error is not None:
+            raise in_flight.error
+        delivery = KafkaDelivery()
+        try:
+            async with sender.lock:
+                if sender.once is not None:
+                    sender.once.accept(batch)
+                in_flight.unsubmitted = len(batch.events)
+                await self._route(spread(batch.events), delivery)
+                in_flight.unsubmitted = 0
+        except CdcError as exc:
+            first = in_flight.fail(exc)
+            # Let the events before a rejected one arrive before the session ends.
+            await delivery.answers()
+            raise first from exc.__cause__
+        return delivery
+
+    async def _route(
+        self, by_topic: dict[str, list[Event]], delivery: KafkaDelivery
+    ) -> None:
+        sender, waiting = self.sender, self._waiting
+        if not all(map(sender.ready_topic, by_topic)):
+            await self._prepare(by_topic)
+        for name, events in by_topic.items():
+            if sender.in_flight.error is not None:
+                # Events that were queued after the failure would never be failed.
+                raise sender.in_flight.error
+            # Checked for each topic in turn, because sending may suspend.
+            must_wait = name in waiting or sender.state.learned.is_apart(name)
+            topic = None if must_wait else sender.ready_topic(name)
+            if topic is None:
+                waiting.add(name, events, delivery)
+            else:
+                await sender.send(topic, events, delivery)
+
+    async def _prepare(self, by_topic: dict[str, list[Event]]) -> None:
+        """Look up and fence the topics that are new to this session."""
+        topics = self.sender.topics
+        names = [name for name in by_topic if name not in self._waiting]
+        try:
+            await topics.find([name for name in names if topics.known(name) is None])
+        except IllegalTopic as exc:
+            exc.event_position = reference_of(by_topic[exc.name][0].headers)
+            raise
+        await self.sender.fence(names, limit_s=_INLINE_FENCE_LIMIT_S)
+
+    async def _renew_producer(self, once: ExactlyOnce) -> None:
+        try:
+            await once.touch()
+        except CdcError as exc:
+            self.sender.in_flight.abort(exc)
+
+
+async def _take_over(
+    state: SinkState,
+    producer: Producer,
+    topics: TopicDirectory,
+    positions: KafkaPositions,
+) -> ExactlyOnce | None:
+    """Fence earlier starts. Return None if delivery is to be at-least-once."""
+    if state.settings.delivery != "exactly_once":
+        return None
+    once = ExactlyOnce(producer, positions, state.client_id)
+    clock = asyncio.get_running_loop().time
+    state.unfenced_since = state.unfenced_since or clock()
+    try:
+        state.learned.require_working_fence()
+        await once.take_over()
+        stored = await topics.existing(list(positions.offsets.topics))
+        await once.cover(stored, limit_s=FENCE_LIMIT_S)
+    except (SinkDenied, SinkUnavailable) as exc:
+        is_early = clock() - state.unfenced_since < PATIENCE_S
+        is_worth_retrying = isinstance(exc, SinkUnavailable) and is_early
+        if state.settings.require_exactly_once or is_worth_retrying:
+            raise
+        _log.warning("delivery_at_least_once", reason=str(exc), remedy=exc.hint)
+        return None
+    state.unfenced_since = None
+    return once

@@ -1,0 +1,39 @@
+"""What the Kafka sink remembers from one session to the next."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from cdc.sinks.kafka.refusals import LearnedLimits
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from cdc.sinks.interface import Taken
+    from cdc.sinks.kafka.settings import KafkaSettings
+
+
+@dataclass(slots=True)
+class SinkState:
+    """Lives as long as the sink, and is shared by the parts of each session.
+
+    Attributes:
+        client_id: shown in the broker's logs and quotas; also the transactional id.
+        before_send: raises if another relay may have taken over.
+        learned: limits learned from rejections, so that a retry gets further.
+        taken: acknowledged events by topic.
+        max_message_bytes: by topic; 0 if the topic's settings cannot be read.
+        is_silent: ``broker_silent`` was logged, and nothing was acknowledged since.
+        unfenced_since: loop time of the first failed attempt to fence, if any.
+
+    """
+
+    settings: KafkaSettings
+    client_id: str
+    before_send: Callable[[], None]
+    learned: LearnedLimits = field(default_factory=LearnedLimits)
+    taken: dict[str, Taken] = field(default_factory=dict)
+    max_message_bytes: dict[str, int] = field(default_factory=dict)
+    is_silent: bool = False
+    unfenced_since: float | None = None

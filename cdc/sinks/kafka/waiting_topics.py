@@ -1,0 +1,204 @@
+"""Polls for topics that cannot be used yet, and then sends their events in order.
+
+A topic waits while it is missing, forbidden or not fenced. It also waits if it stalled
+and thereby ended a session. Other topics are not delayed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import ChainMap
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from cdc.errors import CdcError, SinkDenied, SinkUnavailable, SinkUncertain
+from cdc.sinks.kafka.client.batches import KafkaDelivery
+from cdc.sinks.kafka.client.producer import Producer
+from cdc.sinks.kafka.client.topics import TopicDirectory, lacking
+from cdc.sinks.kafka.held_topics import HeldTopics, pauses_s
+from cdc.sinks.kafka.sender import Sender
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from cdc.outbox import Event
+
+FENCE_LIMIT_S: Final = 10.0
+"""Time limit of one attempt to fence and read back topics."""
+
+TRIAL_LIMIT_S: Final = 3600.0
+"""Delivery timeout of a trial. It is long because the broker deduplicates retries
+within one trial, but not those of the next."""
+
+_TRIAL_WAIT_S: Final = 1.0
+"""A topic that has recovered usually acknowledges within this time."""
+
+_PAUSE_PER_TOPIC_S: Final = 0.001
+"""Keeps polling at a constant share of the CPU, however many topics are missing."""
+
+_log = structlog.get_logger("cdc.sinks.kafka")
+
+
+class WaitingTopics:
+    """The topics of one session whose events are queued instead of sent."""
+
+    def __init__(self, sender: Sender) -> None:
+        self._sender = sender
+        self._learned = sender.state.learned
+        self._held = HeldTopics(sender.state.settings.bootstrap_servers)
+        self._poller: asyncio.Task[None] | None = None
+        self._trials: dict[str, asyncio.Task[bool]] = {}
+        sender.in_flight.on_failure = self._held.fail
+
+    def __contains__(self, topic: str) -> bool:
+        return topic in self._held
+
+    @property
+    def tasks(self) -> list[asyncio.Task[None] | asyncio.Task[bool]]:
+        """Background tasks, which the session cancels when it ends."""
+        return [*filter(None, [self._poller]), *self._trials.values()]
+
+    def troubles(self) -> list[str]:
+        """Return one line for each topic: why it waits, and with how many events."""
+        return self._held.lines(self._reasons()) if self._held else []
+
+    def add(self, topic: str, events: list[Event], delivery: KafkaDelivery) -> None:
+        """Queue events after those that already wait for the topic."""
+        is_new = topic not in self._held
+        self._held.hold(topic, events, delivery)
+        if is_new:
+            line = self._held.line(topic, self._reasons())
+            _log.warning(self._log_event(topic), topic=topic, trouble=line)
+        if self._poller is None or self._poller.done():
+            self._poller = asyncio.create_task(self._poll(), name="topic-poller")
+
+    def _log_event(self, topic: str) -> str:
+        once = self._sender.once
+        if topic in self._sender.topics.denied or topic in self._learned.denied:
+            return "topic_denied"
+        if topic in self._learned.stalled:
+            return "topic_stalled"
+        if once is not None and topic in once.reasons:
+            return "topic_not_fenced"
+        return "topic_missing"
+
+    def _reasons(self) -> Mapping[str, str]:
+        """Return why each topic waits. A topic that is merely missing has no entry."""
+        sender, learned = self._sender, self._learned
+        settings = sender.state.settings
+        denied = {name: lacking(settings, name, "Write") for name in learned.denied}
+        unfenced = {} if sender.once is None else sender.once.reasons
+        return ChainMap(learned.stalled, unfenced, sender.topics.reasons, denied)
+
+    async def _poll(self) -> None:
+        """Look the topics up with backoff, which restarts when another one waits."""
+        sender, held = self._sender, self._held
+        polled = 0
+        pauses = pauses_s()
+        try:
+            while held and sender.in_flight.error is None:
+                if len(held) > polled:
+                    pauses = pauses_s()
+                await asyncio.sleep(max(next(pauses), polled * _PAUSE_PER_TOPIC_S))
+                polled = len(held)
+                await sender.topics.find(held.topics)
+                await sender.fence(held.topics, limit_s=FENCE_LIMIT_S)
+                for topic in held.topics:
+                    await self._release(topic)
+        except CdcError as exc:
+            sender.in_flight.fail(exc)
+        except Exception as exc:  # noqa: BLE001 - a bug, reported through the deliveries
+            sender.in_flight.fail(CdcError(f"held events cannot be sent: {exc!r}"))
+
+    async def _release(self, name: str) -> None:
+        sender = self._sender
+        if self._learned.is_apart(name) and not await self._has_recovered(name):
+            return
+        while sender.in_flight.error is None:
+            async with sender.lock:
+                topic = sender.ready_topic(name)
+                if topic is None:
+                    return
+                held = self._held.first(name)
+                if held is None:
+                    _log.info("topic_found", topic=name)
+                    return
+                sender.in_flight.unsubmitted = len(held.events)
+                await sender.send(topic, held.events, held.delivery)
+                sender.in_flight.unsubmitted = 0
+                self._held.release(name, held)
+
+    async def _has_recovered(self, name: str) -> bool:
+        """Start or check the trial of a topic that has ended a session.
+
+        Raises RecordRefused.
+        """
+        held = self._held.first(name)
+        if held is None or self._sender.ready_topic(name) is None:
+            return False
+        trial = self._trials.get(name)
+        if trial is None:
+            sending = _send_in_isolation(self._sender, name, held.events)
+            self._trials[name] = trial = asyncio.create_task(
+                sending, name="topic-trial"
+            )
+            await asyncio.wait([trial], timeout=_TRIAL_WAIT_S)
+        if not trial.done():
+            return False
+        del self._trials[name]
+        if not trial.result():
+            return False
+        self._learned.is_taken(name)
+        self._held.release(name, held)
+        return True
+
+
+async def _send_in_isolation(main: Sender, name: str, events: list[Event]) -> bool:
+    """Run a trial: send events with a separate producer, and return if they arrived.
+
+    A failure ends only that producer, so the events of other topics are not resent.
+    """
+    limit = {"delivery_timeout_s": TRIAL_LIMIT_S}
+    state = replace(
+        main.state,
+        settings=main.state.settings.model_copy(update=limit),
+        learned=replace(main.state.learned, denied=set(), stalled={}),
+        is_silent=False,
+    )
+    producer = Producer(state.settings, state.client_id)
+    producer.before_send = state.before_send
+    try:
+        await producer.start()
+        sender = Sender(state, producer, TopicDirectory(producer), main.once)
+        try:
+            if main.once is not None:
+                producer.continue_as(main.producer)
+            return await _deliver(sender, name, events)
+        finally:
+            await sender.close()
+    except (SinkDenied, SinkUnavailable):
+        main.producer.forget(name)
+        return False
+    except SinkUncertain:
+        if main.once is not None:
+            raise  # only a new read-back can tell whether they were appended
+        return False
+
+
+async def _deliver(sender: Sender, name: str, events: list[Event]) -> bool:
+    await sender.topics.find([name])
+    await sender.fence([name], limit_s=_TRIAL_WAIT_S)
+    topic = sender.ready_topic(name)
+    if topic is None:
+        return False
+    delivery = KafkaDelivery()
+    try:
+        await sender.send(topic, events, delivery)
+    except CdcError as exc:
+        first = sender.in_flight.fail(exc)
+        await delivery.answers()
+        raise first from exc.__cause__
+    await delivery
+    return True
