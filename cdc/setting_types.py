@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import csv
 import re
+from dataclasses import dataclass
 from typing import (
     TYPE_CHECKING,
     Annotated,
@@ -35,16 +36,12 @@ from cdc.outbox.headers import is_reserved
 from slots.state.limits import parse_bytes, parse_seconds
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Callable, Collection, Iterable, Iterator
 
 _HAS_UNIT: Final = re.compile(r"\s*\d.*[A-Za-z]\s*")
 _SLOT_NAME: Final = re.compile(r"[a-z0-9_]{1,63}")
-SINK_NAMES: Final = ("kafka", "jsonl", "rabbitmq")
 _FACTORY: Final = re.compile(r"[A-Za-z_][\w.]*:[A-Za-z_]\w*")
-_BROKER: Final = re.compile(r"(\[[^\s/@\]]+\]|[^\s/@:]*)(:\d{1,5})?|[0-9A-Fa-f:.]+")
 _NAME_FIELDS: Final = frozenset({"database", "slot"})
-_SHORT: Final = 255
-"""Bytes of a name in AMQP."""
 
 _HEADERS: Final = (
     'must be a JSON object of strings, such as {"eventType": "{event_type}"}, or a'
@@ -78,22 +75,9 @@ def _slot_name(text: str) -> None:
         raise ValueError("must be 1 to 63 of a-z, 0-9 and _, as Postgres requires")
 
 
-def _sink(text: str) -> None:
-    if text not in SINK_NAMES and not _FACTORY.fullmatch(text):
-        raise ValueError(f"must be {', '.join(SINK_NAMES)} or module:factory")
-
-
 def _factory(text: str) -> None:
     if not _FACTORY.fullmatch(text):
         raise ValueError("must be module:callable")
-
-
-def _brokers(text: str) -> None:
-    if not all(_BROKER.fullmatch(one.strip()) for one in text.split(",")):
-        raise ValueError(
-            "must be host:port, comma-separated, without scheme, user and password (set"
-            " those in CDC_KAFKA__SECURITY_PROTOCOL and CDC_KAFKA__SASL__...)"
-        )
 
 
 def _login(value: str | SecretStr) -> None:
@@ -103,11 +87,6 @@ def _login(value: str | SecretStr) -> None:
             "ends with a line break, as secrets written with `echo` do: write"
             " it with `printf %s`"
         )
-
-
-def _short_text(text: str) -> None:
-    if len(text.encode()) > _SHORT:
-        raise ValueError(f"must have at most {_SHORT} bytes")
 
 
 def _relay_name(text: str) -> None:
@@ -247,7 +226,7 @@ def _alternatives(annotation: Any) -> Iterator[Any]:
         yield from _alternatives(argument)
 
 
-_LIST: Final = BeforeValidator(_joined)
+LIST: Final = BeforeValidator(_joined)
 
 UNSET: Final = BeforeValidator(_unset)
 """Takes empty text for no value, as ``${NAME:-}`` in a compose file gives it."""
@@ -264,23 +243,44 @@ Seconds: TypeAlias = Annotated[float, Field(ge=0, allow_inf_nan=False), _TIME]
 Bytes: TypeAlias = Annotated[int, Field(gt=0), _SIZE]
 RelayName: TypeAlias = Annotated[str, checked(_relay_name)]
 SlotName: TypeAlias = Annotated[str, checked(_slot_name)]
-Columns: TypeAlias = Annotated[str, _LIST, checked(column_names)]
-RequiredColumns: TypeAlias = Annotated[str, _LIST, checked(_some_column)]
-Tables: TypeAlias = Annotated[str, _LIST, checked(parse_tables)]
+Columns: TypeAlias = Annotated[str, LIST, checked(column_names)]
+RequiredColumns: TypeAlias = Annotated[str, LIST, checked(_some_column)]
+Tables: TypeAlias = Annotated[str, LIST, checked(parse_tables)]
 Topic: TypeAlias = Annotated[str, checked(_template)]
 TopicName: TypeAlias = Annotated[str, checked(_topic_name)]
 Headers: TypeAlias = Annotated[
     dict[str, Any], BeforeValidator(_json_object), checked(_headers)
 ]
 Factory: TypeAlias = Annotated[str, checked(_factory)]
-Brokers: TypeAlias = Annotated[str, _LIST, checked(_brokers)]
-SinkName: TypeAlias = Annotated[
-    str, BeforeValidator(lambda name: _choice(name, SINK_NAMES)), checked(_sink)
-]
 UserName: TypeAlias = Annotated[str, checked(_login)]
 Password: TypeAlias = Annotated[SecretStr, checked(_login)]
-ShortText: TypeAlias = Annotated[str, checked(_short_text)]
 Listen: TypeAlias = Annotated[str, checked(_listen)]
+
+
+def sink_name(built_in: Collection[str]) -> BeforeValidator:
+    """Accept one of these names in any case, or ``module:factory``."""
+
+    def validate(value: Any) -> Any:
+        name = _choice(value, built_in)
+        if isinstance(name, str) and not (name in built_in or _FACTORY.fullmatch(name)):
+            raise ValueError(f"must be {', '.join(built_in)} or module:factory")
+        return name
+
+    return BeforeValidator(validate)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PartlySecret:
+    """Annotates a ``SecretStr`` setting that is only secret in part, such as a URL.
+
+    Attributes:
+        shown: returns the value as ``cdc config`` prints it.
+        secrets: returns the parts of a non-empty value that logs must mask.
+
+    """
+
+    shown: Callable[[str], str]
+    secrets: Callable[[str], list[str]]
 
 
 class Group(BaseModel):

@@ -12,9 +12,9 @@ from cdc.outbox.mapping import Encoding
 from cdc.relay.leadership import PollingConfig, RelayConfig
 from cdc.retention import Retention
 from cdc.settings import column_names
-from cdc.sinks import BUILT_IN
-from cdc.sinks.custom import OwnSink
-from cdc.sinks.interface import OutboxNaming
+from cdc.sinks import BUILT_IN, custom
+from cdc.sinks.kind import OutboxNaming
+from cdc.sinks.registry import sink_kinds
 from cdc.table.catalog.source_config import NO_PLUGIN, SourceConfig
 from slots.errors import BadConnectionSettings
 from slots.postgres import Target
@@ -22,8 +22,6 @@ from slots.postgres.target import defaults, is_whole_dsn, parse
 from slots.state.limits import parse_age_threshold
 
 if TYPE_CHECKING:
-    from types import ModuleType
-
     from cdc.settings import Settings
     from cdc.sinks import Naming, Sink
 
@@ -121,10 +119,18 @@ def constant_topics(settings: Settings) -> list[str]:
 def sink_of(settings: Settings) -> Sink:
     """Return where events and positions go; raise SettingsError if that fails."""
     schemas = [table.schema for table in parse_tables(settings.outbox.tables)]
-    if settings.sink not in BUILT_IN:
-        return OwnSink(settings.sink, target_of(settings), schemas)
-    sink: Sink = _sink_module(settings).from_settings(
-        getattr(settings, settings.sink),
+    kind = sink_kinds().get(settings.sink)
+    if kind is None:
+        return custom.OwnSink(settings.sink, target_of(settings), schemas)
+    try:
+        module = importlib.import_module(BUILT_IN[settings.sink])
+    except ModuleNotFoundError as exc:
+        raise SettingsError(
+            f"CDC_SINK={settings.sink} needs the package {exc.name}",
+            hint=f"pip install 'walferry[{settings.sink}]'",
+        ) from exc
+    sink: Sink = module.from_settings(
+        getattr(settings, kind.group),
         relay=relay_name(settings),
         constant_topics=constant_topics(settings),
         source=target_of(settings),
@@ -133,21 +139,12 @@ def sink_of(settings: Settings) -> Sink:
     return sink
 
 
-def _sink_module(settings: Settings) -> ModuleType:
-    try:
-        return importlib.import_module(BUILT_IN.get(settings.sink, OwnSink.__module__))
-    except ModuleNotFoundError as exc:
-        raise SettingsError(
-            f"CDC_SINK={settings.sink} needs the package {exc.name}",
-            hint=f"pip install 'walferry[{settings.sink}]'",
-        ) from exc
-
-
 def _naming(settings: Settings) -> Naming:
-    group = getattr(settings, settings.sink, settings.sink)
     names = OutboxNaming(settings.outbox.topic, bool(settings.outbox.columns.headers))
-    naming: Naming = _sink_module(settings).naming(group, names)
-    return naming
+    kind = sink_kinds().get(settings.sink)
+    if kind is None:
+        return custom.naming(settings.sink, names)
+    return kind.naming(getattr(settings, kind.group), names)
 
 
 def _plugin(settings: Settings) -> str:

@@ -22,6 +22,7 @@ from cdc.errors import ExitCode
 from cdc.metrics import RelayMetrics
 from cdc.settings import Settings
 from cdc.settings.models import setting_name
+from cdc.sinks.registry import sink_kinds
 from slots.metrics import SlotMetrics
 from slots.state import History, Limits
 from tests.unit.slots.readings import idle, reading
@@ -68,7 +69,9 @@ def _groups(model: type[BaseModel], path: tuple[str, ...]) -> Iterator[str]:
             _table("setting|default|meaning", own),
         ]
         yield "\n\n".join(part for part in parts if part)
-    for kind, place in inner:
+    # Pydantic lists inherited fields first, and the sinks' groups are inherited.
+    sinks = {one.settings for one in sink_kinds().values()}
+    for kind, place in sorted(inner, key=lambda group: group[0] in sinks):
         yield from _groups(kind, place)
 
 

@@ -10,6 +10,7 @@ import re
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
+from cdc.sinks.registry import sink_kinds
 from slots.state.limits import show_bytes, show_seconds
 from slots.text import printable
 
@@ -29,7 +30,6 @@ STATES: Final[Mapping[str, str]] = {
 """Sentences for the event ``state``; one that is empty is not shown."""
 
 _TRIED_AGAIN: Final = "{reason}; retrying in {retry_in_s}"
-_TOPIC: Final = "Delivery delayed: {trouble}"
 
 SENTENCES: Final[Mapping[str, str]] = {
     # The run
@@ -67,22 +67,13 @@ SENTENCES: Final[Mapping[str, str]] = {
     "standby_awaited": "Delivery delayed: Postgres is waiting for a standby: {reason}",
     # The sink
     "position_store_made": "Position store: {what}",
-    "broker_host_names_unchecked": "The broker's host name is not verified",
-    "delivery_at_least_once": "A crash may duplicate the latest events: {reason}",
-    "start_at_least_once": "This start may duplicate the latest events: {reason}",
-    "topic_at_least_once": "A crash may duplicate events in topic {topic}: {reason}",
-    "producer_not_renewed": "Kafka did not renew the relay's producer; retrying in"
-    " {retry_in_s}",
-    "records_deleted": "Records of topic {topic}, partition {partition} were deleted",
     "broker_silent": "{trouble}",
     "broker_answers": "The broker is responding again",
-    "topic_missing": _TOPIC,
-    "topic_denied": _TOPIC,
-    "topic_stalled": _TOPIC,
-    "topic_not_fenced": _TOPIC,
-    "topic_found": "Delivery resumed for topic {topic}",
-    "route_held": _TOPIC,
-    "route_found": "Delivery resumed for routing key {topic}",
+    **{
+        event: sentence
+        for kind in sink_kinds().values()
+        for event, sentence in kind.sentences.items()
+    },
     # Old rows, and rows that are published from the table
     "pruned": "Deleted {deleted} published rows of {table}",
     "prune_failed": "Old rows of {table} could not be deleted: {reason}",

@@ -10,37 +10,29 @@ import asyncio
 import shutil
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import psycopg
-from pydantic import SecretStr
 from rich.console import Console
 
 from cdc.app.diagnostics import AuditRequest, audit_outbox
 from cdc.app.logs import set_up_logs
 from cdc.app.service import Service
 from cdc.demo.picture import Picture
-from cdc.demo.reader import (
-    Received,
-    make_topic,
-    read_jsonl,
-    read_kafka,
-    read_rabbitmq,
-)
-from cdc.demo.servers import demo_servers
+from cdc.demo.reader import Received
+from cdc.demo.servers import Servers, demo_servers
 from cdc.demo.writer import BUSINESS_TABLE, Written, total_events, write
 from cdc.errors import ExitCode
 from cdc.metrics import RelayMetrics
 from cdc.outbox import IS_COMPILED
-from cdc.settings import Settings
+from cdc.settings.loading import validated
 from cdc.setup.init import make_source
 from cdc.wiring import sink_of
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine
+    from cdc.demo.sinks import DemoSink
+    from cdc.settings import Settings
 
-TOPIC: Final = "outbox.event.order"
-QUEUE: Final = "orders"
 _REFRESH_S: Final = 0.1
 _PATIENCE_S: Final = 120.0
 _LAG: Final = """
@@ -52,52 +44,34 @@ SELECT pg_catalog.pg_wal_lsn_diff(pg_catalog.pg_current_wal_lsn(), confirmed_flu
 def run_demo(sink: str, source: str = "slot") -> int:
     """Run it; return 0 when every committed event arrived intact, 1 otherwise.
 
-    Args:
-        sink: ``kafka``, ``rabbitmq`` or ``jsonl``.
-        source: ``slot`` or ``polling``.
-
     Raises:
-        SettingsError: the sink or the source is none of them.
+        SettingsError: the sink or the source is unknown.
         RequirementMissing: a server can neither be found nor fetched.
 
     """
     picture = Picture(Console())
     folder = Path(tempfile.mkdtemp(prefix="walferry-demo-"))
     try:
-        with demo_servers(sink, picture.say, source) as (dsn, broker):
-            settings = _settings(dsn, source, sink, broker, folder)
-            return asyncio.run(_Demo(settings, dsn, picture).run())
+        with demo_servers(sink, picture.say, source) as servers:
+            return asyncio.run(_run(servers, folder, picture))
     finally:
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def _settings(dsn: str, source: str, sink: str, broker: str, folder: Path) -> Settings:
-    # Not read from anywhere: a user's own .env and cdc.toml are not for the demo.
-    defaults = Settings.model_construct()
-    changes = {
-        "postgres": {"dsn": SecretStr(dsn)},
-        "log": {"level": "warning"},
-        sink: {
-            "kafka": {"bootstrap_servers": broker},
-            "rabbitmq": {"url": SecretStr(broker)},
-            "jsonl": {"path": str(folder / "events.jsonl")},
-        }[sink],
-    }
-    groups = {
-        name: getattr(defaults, name).model_copy(update=update)
-        for name, update in changes.items()
-    }
-    return defaults.model_copy(
-        update={**groups, "source": source, "sink": sink, "status_interval_s": 1.0}
-    )
+async def _run(servers: Servers, folder: Path, picture: Picture) -> int:
+    # The user's own .env and cdc.toml are deliberately not read.
+    quiet = {"CDC_LOG__LEVEL": "warning", "CDC_STATUS_INTERVAL_S": "1"}
+    settings = validated(servers.variables | await servers.sink.prepare(folder) | quiet)
+    return await _Demo(settings, servers.sink, picture).run()
 
 
 class _Demo:
     """One run of the demo on servers that are up."""
 
-    def __init__(self, settings: Settings, dsn: str, picture: Picture) -> None:
+    def __init__(self, settings: Settings, sink: DemoSink, picture: Picture) -> None:
         self._settings = settings
-        self._dsn = dsn
+        self._dsn = settings.postgres.dsn.get_secret_value()
+        self._sink = sink
         self._picture = picture
         self._metrics = RelayMetrics()
         self._written = Written()
@@ -108,13 +82,8 @@ class _Demo:
         set_up_logs(self._settings, name="demo")
         core = "the compiled core" if IS_COMPILED else "pure Python (no compiled core)"
         self._picture.say(f"source: {self._settings.source}; the relay uses {core}")
-        queues = [QUEUE] if self._settings.sink == "rabbitmq" else []
-        for line in await make_source(self._settings, queues):
+        for line in await make_source(self._settings, self._sink.queues):
             self._picture.say(line)
-        if self._settings.sink == "kafka":
-            await make_topic(self._settings.kafka.bootstrap_servers, TOPIC)
-        elif self._settings.sink == "jsonl":
-            await asyncio.to_thread(Path(self._settings.jsonl.path).touch)
         async with await psycopg.AsyncConnection.connect(
             self._dsn, autocommit=True
         ) as connection:
@@ -124,7 +93,7 @@ class _Demo:
             async with asyncio.TaskGroup() as group:
                 relay = group.create_task(service.run(), name="relay")
                 writer = group.create_task(write(self._dsn, self._written))
-                reader = group.create_task(self._reader())
+                reader = group.create_task(self._sink.read(self._received))
                 with self._picture:
                     await self._watch(connection, relay)
                 service.supervisor.stop()
@@ -148,15 +117,6 @@ class _Demo:
         for line in report.lines():
             self._picture.say(line)
         return not report.violations
-
-    def _reader(self) -> Coroutine[Any, Any, None]:
-        if self._settings.sink == "kafka":
-            servers = self._settings.kafka.bootstrap_servers
-            return read_kafka(servers, TOPIC, self._received)
-        if self._settings.sink == "rabbitmq":
-            url = self._settings.rabbitmq.url.get_secret_value()
-            return read_rabbitmq(url, QUEUE, self._received)
-        return read_jsonl(Path(self._settings.jsonl.path), self._received)
 
     async def _watch(
         self, connection: psycopg.AsyncConnection, relay: asyncio.Task[ExitCode]

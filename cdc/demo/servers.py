@@ -7,9 +7,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from shlex import quote
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from cdc.demo.sinks import DEMO_SINKS, DemoSink
 from cdc.errors import SettingsError
-from cdc.local import LocalKafka, LocalPostgres, LocalRabbitmq
-from cdc.sinks import BUILT_IN
+from cdc.local import LocalPostgres
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -20,17 +20,17 @@ _SETTINGS: Final = {
 }
 
 
-class Addresses(NamedTuple):
-    """Where the servers are; ``broker`` is empty where the sink needs none."""
+class Servers(NamedTuple):
+    """The running servers, and the settings that point a relay at them."""
 
-    postgres: str
-    broker: str
+    variables: dict[str, str]
+    sink: DemoSink
 
 
 @contextmanager
 def demo_servers(
     sink: str, say: Callable[[str], None], source: str = "slot"
-) -> Iterator[Addresses]:
+) -> Iterator[Servers]:
     """Run the servers until the end of the block, and remove their data.
 
     Raises:
@@ -38,8 +38,8 @@ def demo_servers(
         RequirementMissing: a server can neither be found nor fetched.
 
     """
-    if sink not in BUILT_IN:
-        known = ", ".join(sorted(BUILT_IN))
+    if sink not in DEMO_SINKS:
+        known = ", ".join(sorted(DEMO_SINKS))
         raise SettingsError(f"--sink: {sink!r} is not one of {known}")
     if source not in _SETTINGS:
         raise SettingsError(
@@ -50,34 +50,19 @@ def demo_servers(
         postgres = servers.enter_context(
             LocalPostgres("18", settings=_SETTINGS[source], progress=say)
         )
-        broker = ""
-        if sink == "kafka":
-            say("starting Kafka")
-            kafka = servers.enter_context(LocalKafka(progress=say))
-            broker = kafka.bootstrap_servers
-        elif sink == "rabbitmq":
-            say("starting RabbitMQ")
-            broker = servers.enter_context(LocalRabbitmq()).url
-        yield Addresses(postgres.dsn(), broker)
+        variables = {"CDC_POSTGRES__DSN": postgres.dsn(), "CDC_SINK": sink}
+        if source != "slot":
+            variables["CDC_SOURCE"] = source
+        demo_sink = DEMO_SINKS[sink]()
+        yield Servers(variables | demo_sink.start(servers, say), demo_sink)
 
 
 def keep_servers(sink: str, say: Callable[[str], None], source: str = "slot") -> None:
     """Run the servers until Ctrl-C; print the relay's settings for them."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with suppress(KeyboardInterrupt), demo_servers(sink, say, source) as addresses:
+    with suppress(KeyboardInterrupt), demo_servers(sink, say, source) as servers:
         say("Ctrl-C stops them and deletes their data. In another terminal, run:")
-        for name, value in _variables(sink, source, addresses).items():
+        for name, value in servers.variables.items():
             print(f"export {name}={quote(value)}", flush=True)  # noqa: T201 - to copy
         while True:
             signal.pause()
-
-
-def _variables(sink: str, source: str, addresses: Addresses) -> dict[str, str]:
-    shared = {"CDC_POSTGRES__DSN": addresses.postgres, "CDC_SINK": sink}
-    if source != "slot":
-        shared["CDC_SOURCE"] = source
-    if sink == "kafka":
-        return shared | {"CDC_KAFKA__BOOTSTRAP_SERVERS": addresses.broker}
-    if sink == "rabbitmq":
-        return shared | {"CDC_RABBITMQ__URL": addresses.broker}
-    return shared

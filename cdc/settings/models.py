@@ -15,6 +15,7 @@ from pydantic import (
     PositiveInt,
     SecretStr,
     ValidationInfo,
+    create_model,
     field_validator,
     model_validator,
 )
@@ -39,16 +40,13 @@ from cdc.setting_types import (
     RelayName,
     RequiredColumns,
     Seconds,
-    SinkName,
     SlotName,
     Tables,
     Topic,
-    check_topic_template,
+    sink_name,
 )
 from cdc.settings.polling import PollingSettings
-from cdc.sinks.jsonl.settings import JsonlSettings
-from cdc.sinks.kafka.settings import KafkaSettings
-from cdc.sinks.rabbitmq.settings import RabbitmqSettings
+from cdc.sinks.registry import BUILT_IN, sink_kinds
 from slots.settings_files import PREFIX
 from slots.state import LIMIT_NAMES, Limits
 
@@ -310,7 +308,17 @@ class LogSettings(Group):
     )
 
 
-class Settings(BaseSettings, Group):
+if TYPE_CHECKING:
+    _SinkGroups = Group
+else:
+    _SinkGroups = create_model(
+        "SinkGroups",
+        __base__=Group,
+        **{one.group: (one.settings, one.settings()) for one in sink_kinds().values()},
+    )
+
+
+class Settings(BaseSettings, _SinkGroups):
     """The relay."""
 
     model_config = SettingsConfigDict(
@@ -336,14 +344,11 @@ class Settings(BaseSettings, Group):
     polling: PollingSettings = PollingSettings()
     outbox: OutboxSettings = OutboxSettings()
     record: RecordSettings = RecordSettings()
-    sink: SinkName = Field(
+    sink: Annotated[str, sink_name(BUILT_IN)] = Field(
         "kafka",
-        description="where events go: `kafka`, `rabbitmq`, `jsonl`, or `module:factory`"
+        description=f"where events go: `{'`, `'.join(BUILT_IN)}`, or `module:factory`"
         " for a custom sink",
     )
-    kafka: KafkaSettings = KafkaSettings()
-    jsonl: JsonlSettings = JsonlSettings()
-    rabbitmq: RabbitmqSettings = RabbitmqSettings()
     snapshot: Literal["never", "outbox"] = Field(
         "never",
         description="`outbox`: the first start also publishes the rows that are already"
@@ -387,10 +392,10 @@ class Settings(BaseSettings, Group):
 
     @model_validator(mode="after")
     def _topic_is_legal(self) -> Self:
-        # Other sinks have naming rules of their own.
-        if self.sink in {"kafka", "jsonl"}:
+        kind = sink_kinds().get(self.sink)
+        if kind is not None and kind.check_topic is not None:
             try:
-                check_topic_template(self.outbox.topic)
+                kind.check_topic(self.outbox.topic)
             except ValueError as exc:
                 raise ValueError(f"CDC_OUTBOX__TOPIC: {exc}") from None
         return self

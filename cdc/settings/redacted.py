@@ -11,15 +11,15 @@ from psycopg import ProgrammingError
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from pydantic import BaseModel, SecretStr
 
+from cdc.setting_types import PartlySecret
 from cdc.settings.models import setting_name
-from cdc.sinks.rabbitmq.address import parse_url
 from slots.errors import BadConnectionSettings
 from slots.postgres.target import parse, secrets
 from slots.postgres.urls import libpq_form
 from slots.redaction import MASK, SECRET_OPTIONS, forms_of, redacted
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Iterator, Mapping
 
     from cdc.settings.models import Settings
 
@@ -34,55 +34,42 @@ def effective(settings: Settings) -> dict[str, Any]:
     program's name. What cannot be read is masked whole.
     """
     return {
-        setting_name(path): _PARTLY.get(path, _hidden)(value.get_secret_value())
+        setting_name(path): masking.shown(value.get_secret_value())
         if isinstance(value, SecretStr)
         else _shown(value)
-        for path, value in _leaves(settings, ())
+        for path, value, masking in _leaves(settings, ())
     }
 
 
 def by_name(settings: Settings) -> dict[str, Any]:
     """Return every setting by variable name; secrets remain ``SecretStr``."""
-    return {setting_name(path): value for path, value in _leaves(settings, ())}
+    return {setting_name(path): value for path, value, _ in _leaves(settings, ())}
 
 
 def secrets_of(settings: Settings) -> list[str]:
     """List every secret in every form in which it could be quoted, longest first."""
     forms = {
         form
-        for path, value in _leaves(settings, ())
-        if isinstance(value, SecretStr)
-        for form in _secret_forms(path, value)
+        for _, value, masking in _leaves(settings, ())
+        if isinstance(value, SecretStr) and value.get_secret_value()
+        for form in masking.secrets(value.get_secret_value())
         if len(form) >= _SHORTEST_SECRET
     }
     return sorted(forms, key=len, reverse=True)
 
 
-def _secret_forms(path: tuple[str, ...], secret: SecretStr) -> list[str]:
-    """Return what to mask: of a server's address the credentials, else everything."""
-    text = secret.get_secret_value()
-    if path == ("postgres", "dsn"):
-        try:
-            return secrets(parse(secret))
-        except BadConnectionSettings:
-            return secrets({"password": text})
-    if path == ("rabbitmq", "url") and text:
-        broker = parse_url(text)
-        # By default both are "guest": a mask would hide the user's name as well.
-        return [] if broker.password == broker.user else forms_of([broker.password])
-    return forms_of([text])
-
-
 def _leaves(
     model: BaseModel, path: tuple[str, ...]
-) -> Iterator[tuple[tuple[str, ...], Any]]:
-    for name in type(model).model_fields:
+) -> Iterator[tuple[tuple[str, ...], Any, PartlySecret]]:
+    """Yield each setting's path and value, and how to mask it if it is a secret."""
+    for name, field in type(model).model_fields.items():
         value = getattr(model, name)
         here = (*path, name)
         if isinstance(value, BaseModel):
             yield from _leaves(value, here)
         else:
-            yield here, value
+            own = (one for one in field.metadata if isinstance(one, PartlySecret))
+            yield here, value, next(own, _POSTGRES.get(here, _WHOLE))
 
 
 def _shown(value: Any) -> Any:
@@ -93,8 +80,15 @@ def _shown(value: Any) -> Any:
     return redacted(str(value))
 
 
-def _hidden(_secret: str) -> str:
-    return MASK
+def _every_form(secret: str) -> list[str]:
+    return forms_of([secret])
+
+
+def _dsn_secrets(dsn: str) -> list[str]:
+    try:
+        return secrets(parse(SecretStr(dsn)))
+    except BadConnectionSettings:
+        return secrets({"password": dsn})
 
 
 def _dsn(dsn: str) -> str:
@@ -122,9 +116,8 @@ def _command(command: str) -> str:
     return " ".join([PurePath(program).name, *([MASK] if arguments else [])])
 
 
-_PARTLY: Final[Mapping[tuple[str, ...], Callable[[str], str]]] = {
-    ("postgres", "dsn"): _dsn,
-    ("postgres", "password_command"): _command,
-    ("rabbitmq", "url"): redacted,
+_WHOLE: Final = PartlySecret(shown=lambda _secret: MASK, secrets=_every_form)
+_POSTGRES: Final[Mapping[tuple[str, ...], PartlySecret]] = {
+    ("postgres", "dsn"): PartlySecret(shown=_dsn, secrets=_dsn_secrets),
+    ("postgres", "password_command"): PartlySecret(shown=_command, secrets=_every_form),
 }
-"""Secrets of which a part may be seen."""

@@ -14,6 +14,7 @@ from cdc.errors import SettingsError
 from cdc.settings.loading import DSN, validated
 from cdc.settings.models import all_names, setting_path
 from cdc.settings.redacted import by_name
+from cdc.sinks.registry import sink_kinds
 from slots.postgres.target import parse
 from slots.redaction import SECRET_OPTIONS
 from slots.settings_files import key_name, read_text, read_toml
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
 
     from cdc.settings.loading import Given
 
-_ADDRESSES: Final = (DSN, "CDC_KAFKA__BOOTSTRAP_SERVERS")
+_ADDRESSES: Final = {DSN, *(one.address_setting for one in sink_kinds().values())}
 """A connector may reach the same servers under other names."""
 
 

@@ -10,6 +10,7 @@ from cdc.outbox import TableName, parse_tables
 from cdc.settings import column_names
 from cdc.settings.loading import validated
 from cdc.settings.redacted import by_name
+from cdc.sinks.registry import sink_kinds
 from cdc.table.catalog.discovery import read_event_tables, read_table_names
 from cdc.table.catalog.tables import read_tables
 from cdc.table.requirements.proposal import REQUIRED, looks_like_outbox, propose
@@ -26,7 +27,6 @@ if TYPE_CHECKING:
     from cdc.table.catalog.tables import Table
 
 TABLES: Final = "CDC_OUTBOX__TABLES"
-_CREATE_TOPICS: Final = "CDC_KAFKA__CREATE_TOPICS"
 _ALWAYS: Final = ("id", "aggregate_type", "key", "type", "payload")
 _SETTINGS: Final = {
     role: f"CDC_OUTBOX__COLUMNS__{role.upper()}"
@@ -109,15 +109,16 @@ def settings_for(
     possible values; for all that it leaves open, one SettingsError is raised.
     """
     names, current = dict(_SETTINGS), by_name(settings)
-    if settings.sink == "rabbitmq":
-        names["topic"] = "CDC_RABBITMQ__ROUTING_KEY"
+    sink = sink_kinds().get(settings.sink)
+    if sink is not None:
+        names["topic"] = sink.topic_setting
     kept = {role: current[name] for role, name in names.items() if name in given}
     roles = _roles(table, names, kept, ask)
     values = {role: _value(role, column) for role, column in roles.items() if column}
     if roles.get("headers") == "headers":
         del values["headers"]  # detected by default, and then never stops the relay
-    if settings.sink == "rabbitmq" and not roles.get("type"):
-        values.setdefault("topic", "{aggregatetype}")
+    if sink is not None and sink.topic_without_type and not roles.get("type"):
+        values.setdefault("topic", sink.topic_without_type)
     is_listed = table.table_name in parse_tables(settings.outbox.tables)
     proposed: dict[str, Any] = {
         TABLES: settings.outbox.tables if is_listed else str(table.table_name),
@@ -126,8 +127,12 @@ def settings_for(
             for role, value in (dict.fromkeys(_ALWAYS, "") | values | kept).items()
         },
     }
-    if settings.sink == "kafka" and _CREATE_TOPICS not in given:
-        proposed[_CREATE_TOPICS] = True
+    if sink is not None:
+        proposed |= {
+            name: value
+            for name, value in sink.table_defaults.items()
+            if name not in given
+        }
     # A view, or a column that the user has mapped wrongly, must not be saved.
     source = relay_of(validated({**given, **proposed})).source
     refuse_failures(table_requirements([table], source))

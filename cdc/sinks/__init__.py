@@ -1,10 +1,10 @@
-"""Where events go, and where positions are kept: one object for each broker.
+"""Sinks publish events, and store the relay's position and parked events.
 
-:mod:`cdc.sinks.interface` says what a sink has to do. A new one is a module with the
-functions ``from_settings`` and ``naming``, a line in ``BUILT_IN`` and a settings group.
+Start at ``interface``, which defines what a sink must do; this package exports it for
+custom sinks. A built-in sink is one folder plus its name in ``registry``; ``jsonl`` is
+the smallest example. ``stores`` has the Postgres tables that a sink can use if its
+broker cannot store state.
 """
-
-from typing import Final
 
 from cdc.sinks.deprecated import (
     AppendsOnce,
@@ -34,6 +34,7 @@ from cdc.sinks.interface import (
     remedies_of,
 )
 from cdc.sinks.reader import Record, RecordReader, Retained
+from cdc.sinks.registry import BUILT_IN
 
 # Deprecated aliases.
 Kept = StoredPosition
@@ -72,11 +73,3 @@ __all__ = [
     "WriteInterval",
     "remedies_of",
 ]
-
-BUILT_IN: Final = {
-    "kafka": "cdc.sinks.kafka.sink",
-    "jsonl": "cdc.sinks.jsonl.sink",
-    "rabbitmq": "cdc.sinks.rabbitmq.sink",
-}
-"""What ``CDC_SINK`` may name, and the module of that sink. Its ``from_settings`` makes
-it of the settings group of the same name."""

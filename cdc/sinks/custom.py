@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 
     from cdc.check_result import CheckResult
     from cdc.outbox import EventBatch
-    from cdc.sinks.interface import Delivery, OutboxNaming
+    from cdc.sinks.interface import Delivery
+    from cdc.sinks.kind import OutboxNaming
     from slots.postgres import Target
 
 _HINT: Final = (

@@ -78,13 +78,6 @@ class Connectable(Protocol):
         ...
 
 
-class OutboxNaming(NamedTuple):
-    """The outbox settings that a sink needs to name an event's destination."""
-
-    topic: str
-    has_headers_column: bool
-
-
 class Naming(NamedTuple):
     """How a sink names the destination of a row. Known before the sink is created.
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from cdc.errors import SettingsError
 from cdc.sinks import remedies_of
-from cdc.sinks.stores.position_file import NoPositions
+from cdc.sinks.stores.no_positions import NoPositions
 from cdc.sources import switch
 from cdc.sources.polling.kind import PollingSource
 from cdc.sources.slot.kind import SlotSource

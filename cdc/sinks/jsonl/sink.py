@@ -30,13 +30,13 @@ import orjson
 
 from cdc.check_result import CheckResult, failure, ok
 from cdc.errors import CdcError, ExitCode, SettingsError, SinkUnavailable, SinkUncertain
-from cdc.outbox import check_topic
 from cdc.outbox.json_values import as_json, dump_chunks
-from cdc.sinks.interface import Naming, Sink
+from cdc.sinks.interface import Sink
+from cdc.sinks.jsonl.disk import sync_folder
+from cdc.sinks.jsonl.parking import FileParking
+from cdc.sinks.jsonl.positions import SidecarPositions
 from cdc.sinks.jsonl.reader import JsonlReadBack
-from cdc.sinks.stores.disk import sync_folder
-from cdc.sinks.stores.parking_file import FileParking
-from cdc.sinks.stores.position_file import NoPositions, SidecarPositions
+from cdc.sinks.stores.no_positions import NoPositions
 from cdc.wal.large_strings import LARGE_BYTES
 
 if TYPE_CHECKING:
@@ -45,7 +45,6 @@ if TYPE_CHECKING:
 
     from cdc.outbox import Event, EventBatch
     from cdc.sinks import Delivery, ParkingPlace, PositionStore
-    from cdc.sinks.interface import OutboxNaming
     from cdc.sinks.jsonl.settings import JsonlSettings
     from slots.postgres import Target
 
@@ -76,11 +75,6 @@ def from_settings(
     """Return the sink; lines carry any topic, and a file any relay's position."""
     del relay, constant_topics, source, schemas
     return JsonlSink(settings.path)
-
-
-def naming(_settings: JsonlSettings, outbox: OutboxNaming) -> Naming:
-    """Use Kafka's rule: this sink previews what a relay to Kafka would publish."""
-    return Naming(outbox.topic, check_topic)
 
 
 class JsonlSink(Sink):

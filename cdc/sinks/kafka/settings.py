@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal, TypeAlias
 
 from pydantic import BeforeValidator, Field, PositiveInt, SecretStr
 
 from cdc.setting_types import (
+    LIST,
     UNSET,
-    Brokers,
     Bytes,
     Factory,
     Group,
@@ -18,7 +18,21 @@ from cdc.setting_types import (
     PositiveSeconds,
     TopicName,
     UserName,
+    checked,
 )
+
+_BROKER: Final = re.compile(r"(\[[^\s/@\]]+\]|[^\s/@:]*)(:\d{1,5})?|[0-9A-Fa-f:.]+")
+
+
+def _brokers(text: str) -> None:
+    if not all(_BROKER.fullmatch(one.strip()) for one in text.split(",")):
+        raise ValueError(
+            "must be host:port, comma-separated, without scheme, user and password (set"
+            " those in CDC_KAFKA__SECURITY_PROTOCOL and CDC_KAFKA__SASL__...)"
+        )
+
+
+Brokers: TypeAlias = Annotated[str, LIST, checked(_brokers)]
 
 
 def oauth_extensions(text: str) -> dict[str, str]:

@@ -15,8 +15,7 @@ from cdc.errors import (
     SinkUnavailable,
     SinkUncertain,
 )
-from cdc.outbox import EventBatch, check_topic
-from cdc.sinks.interface import NO_TASKS, Naming, Sink
+from cdc.sinks.interface import Sink
 from cdc.sinks.kafka.checks import check_cluster, check_exactly_once
 from cdc.sinks.kafka.client.options import (
     HOST_NAME_REMEDY,
@@ -36,9 +35,8 @@ if TYPE_CHECKING:
     from typing import Self
 
     from cdc.check_result import CheckResult
-    from cdc.outbox import Event
+    from cdc.outbox import Event, EventBatch
     from cdc.sinks import ParkingPlace, PublishedIdReader
-    from cdc.sinks.interface import OutboxNaming
     from cdc.sinks.kafka.client.batches import KafkaDelivery
     from cdc.sinks.kafka.settings import KafkaSettings
     from slots.postgres import Target
@@ -62,11 +60,6 @@ def from_settings(
             hint="set it to host:port of a broker, or CDC_SINK=jsonl",
         )
     return KafkaSink(settings, f"walferry-{relay}", constant_topics)
-
-
-def naming(_settings: KafkaSettings, outbox: OutboxNaming) -> Naming:
-    """Return how a row's topic is named."""
-    return Naming(outbox.topic, check_topic, NO_TASKS)
 
 
 class KafkaSink(Sink):

@@ -9,11 +9,10 @@ import structlog
 from cdc.errors import RecordTooLarge
 from cdc.outbox.event import without_detected_headers
 from cdc.outbox.headers import FINISHED
-from cdc.sinks.interface import Naming, Sink
+from cdc.sinks.interface import Sink
 from cdc.sinks.rabbitmq.access import Broker
-from cdc.sinks.rabbitmq.destination import check_destination
+from cdc.sinks.rabbitmq.kind import naming_of
 from cdc.sinks.rabbitmq.message import RAISE_LIMIT
-from cdc.sinks.rabbitmq.names import check_routing_key
 from cdc.sinks.rabbitmq.scope import OrderScopes
 from cdc.sinks.stores.source_table import setup_sql_of
 
@@ -27,13 +26,6 @@ if TYPE_CHECKING:
 
 _Encoded = TypeVar("_Encoded")
 _log = structlog.get_logger("cdc.sinks.rabbitmq")
-
-
-def naming_of(settings: RabbitmqSettings) -> Naming:
-    """Return the routing key, prefixed with the exchange if rows name that too."""
-    if settings.own_exchange:
-        return Naming(settings.routing_key, check_routing_key)
-    return Naming(settings.routing_key, check_destination, prefix=settings.exchange)
 
 
 class BrokerSink(Sink):

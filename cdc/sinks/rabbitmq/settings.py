@@ -12,12 +12,13 @@ from cdc.setting_types import (
     UNSET,
     Bytes,
     Group,
+    PartlySecret,
     PositiveSeconds,
-    ShortText,
     checked,
 )
 from cdc.sinks.rabbitmq.address import parse_url
-from cdc.sinks.rabbitmq.names import check_exchange, check_routing_key
+from cdc.sinks.rabbitmq.names import MAX_SHORT, check_exchange, check_routing_key
+from slots.redaction import forms_of, redacted
 
 if TYPE_CHECKING:
     from cdc.outbox.topic import NameRule
@@ -28,7 +29,21 @@ def _amqp_url(url: SecretStr) -> None:
         parse_url(text)
 
 
-AmqpUrl: TypeAlias = Annotated[SecretStr, checked(_amqp_url)]
+def _url_secrets(url: str) -> list[str]:
+    broker = parse_url(url)
+    # By default both are "guest", and a mask would hide the user name as well.
+    return [] if broker.password == broker.user else forms_of([broker.password])
+
+
+def _short_text(text: str) -> None:
+    if len(text.encode()) > MAX_SHORT:
+        raise ValueError(f"must have at most {MAX_SHORT} bytes")
+
+
+AmqpUrl: TypeAlias = Annotated[
+    SecretStr, checked(_amqp_url), PartlySecret(shown=redacted, secrets=_url_secrets)
+]
+ShortText: TypeAlias = Annotated[str, checked(_short_text)]
 
 
 def _template(rule: NameRule) -> AfterValidator:

@@ -15,9 +15,8 @@ from typing import TYPE_CHECKING, Final
 
 from cdc.errors import RecordRefused, SettingsError
 from cdc.outbox.event import reference_of, without_detected_headers
-from cdc.sinks.interface import NO_TASKS, Naming
 from cdc.sinks.rabbitmq.access import queue_of
-from cdc.sinks.rabbitmq.broker_sink import BrokerSink, naming_of, without_headers
+from cdc.sinks.rabbitmq.broker_sink import BrokerSink, without_headers
 from cdc.sinks.rabbitmq.checks import check_broker
 from cdc.sinks.rabbitmq.dry_run import first_rejected
 from cdc.sinks.rabbitmq.message import MessageEncoder
@@ -35,7 +34,6 @@ if TYPE_CHECKING:
     from cdc.check_result import CheckResult
     from cdc.outbox import Event, EventBatch
     from cdc.sinks import ParkingPlace, PositionStore
-    from cdc.sinks.interface import OutboxNaming
     from cdc.sinks.rabbitmq.backlog import Message
     from cdc.sinks.rabbitmq.connection import Connection
     from cdc.sinks.rabbitmq.settings import RabbitmqSettings
@@ -79,19 +77,6 @@ def from_settings(
             )
         return StreamSink(settings, relay, *kept)
     return RabbitmqSink(settings, relay, *kept)
-
-
-def naming(settings: RabbitmqSettings, outbox: OutboxNaming) -> Naming:
-    """Return how a row's exchange and routing key are named."""
-    no_finished = ""
-    if settings.stream:
-        no_finished = NO_TASKS
-    elif not outbox.has_headers_column:
-        no_finished = (
-            "it is a prebuilt AMQP message, such as a Celery task: set"
-            " CDC_OUTBOX__COLUMNS__HEADERS=headers"
-        )
-    return naming_of(settings)._replace(no_finished=no_finished)
 
 
 class RabbitmqSink(BrokerSink):

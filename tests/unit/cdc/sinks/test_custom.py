@@ -13,7 +13,7 @@ from cdc.outbox import EventBatch, check_topic
 from cdc.settings import Settings
 from cdc.sinks import AsksBeforeSending, Sink, Taken, remedies_of
 from cdc.sinks.custom import OwnSink, naming
-from cdc.sinks.interface import OutboxNaming
+from cdc.sinks.kind import OutboxNaming
 from cdc.sinks.stores.position_table import TablePositions
 from cdc.testing import MemoryPositions, MemorySink
 from slots.postgres import Target

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cdc.sinks.rabbitmq.backlog import Message
-from cdc.sinks.rabbitmq.broker_sink import naming_of
+from cdc.sinks.rabbitmq.kind import naming_of
 from cdc.sinks.rabbitmq.routes import Routes
 from cdc.sinks.rabbitmq.scope import OrderScopes
 from cdc.sinks.rabbitmq.settings import RabbitmqSettings

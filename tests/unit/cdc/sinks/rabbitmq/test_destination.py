@@ -7,13 +7,13 @@ import pytest
 from cdc.errors import MappingError
 from cdc.outbox import TableName, Template
 from cdc.outbox.topic import RowTemplate, any_name
-from cdc.sinks.rabbitmq.broker_sink import naming_of
 from cdc.sinks.rabbitmq.destination import (
     described,
     destination,
     named_exchange,
     parts_of,
 )
+from cdc.sinks.rabbitmq.kind import naming_of
 from cdc.sinks.rabbitmq.settings import RabbitmqSettings
 
 

@@ -13,7 +13,8 @@ import pytest
 from cdc.check_result import Status
 from cdc.errors import CdcError, OperatorNeeded, RequirementMissing, SinkUnavailable
 from cdc.sinks import StoredPosition
-from cdc.sinks.stores.position_file import NoPositions, SidecarPositions
+from cdc.sinks.jsonl.positions import SidecarPositions
+from cdc.sinks.stores.no_positions import NoPositions
 from tests.waiting import eventually
 
 if TYPE_CHECKING:

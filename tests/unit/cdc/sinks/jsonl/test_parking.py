@@ -11,7 +11,7 @@ import pytest
 
 from cdc.check_result import Status
 from cdc.errors import SinkUnavailable, StreamLost
-from cdc.sinks.stores.parking_file import FileParking
+from cdc.sinks.jsonl.parking import FileParking
 
 if TYPE_CHECKING:
     from pathlib import Path

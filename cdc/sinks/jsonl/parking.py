@@ -21,7 +21,7 @@ import orjson
 from cdc.check_result import failure, ok
 from cdc.errors import SinkUnavailable
 from cdc.sinks.interface import ParkedRecords
-from cdc.sinks.stores.disk import DiskWork, let_in, sync_folder
+from cdc.sinks.jsonl.disk import DiskWork, let_in, sync_folder
 from cdc.wal.large_strings import abridged
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 
-from cdc.check_result import failure, ok, warning
+from cdc.check_result import failure, ok
 from cdc.errors import (
     CdcError,
     OperatorNeeded,
@@ -26,15 +26,14 @@ from cdc.errors import (
     SettingsError,
     SinkUnavailable,
 )
-from cdc.sinks import PositionStore, StoredPosition, WriteInterval
+from cdc.sinks import StoredPosition, WriteInterval
+from cdc.sinks.jsonl.disk import DiskWork, let_in, sync_folder
+from cdc.sinks.jsonl.parking import FileParking
 from cdc.sinks.jsonl.reader import newest_position
-from cdc.sinks.stores.disk import DiskWork, let_in, sync_folder
 from cdc.sinks.stores.newest_parked import newest_parked
-from cdc.sinks.stores.parking_file import FileParking
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from typing import Self
 
     from cdc.check_result import CheckResult
 
@@ -162,47 +161,6 @@ class SidecarPositions(DiskWork):
             os.close(descriptor)
         fresh.replace(self._path)
         sync_folder(self._path)
-
-
-class NoPositions(PositionStore):
-    """The store of a sink that cannot keep positions: the slot alone remembers.
-
-    Attributes:
-        pace: that in which the slot is confirmed anyway.
-
-    """
-
-    pace = WriteInterval(events_s=0.1, idle_s=0.1, idle_bytes=0)
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *exc: object) -> None:
-        return
-
-    async def read(self, name: str) -> StoredPosition | None:
-        """Nothing is known of anybody."""
-        del name
-        return None
-
-    async def write(self, kept: StoredPosition) -> None:
-        """Nothing is kept."""
-        del kept
-
-    async def check(self) -> list[CheckResult]:
-        """Say what is missing."""
-        return [
-            warning(
-                _NAME,
-                "stdout stores no position: a slot that is lost or moved goes"
-                " unnoticed",
-                "if that matters, set CDC_JSONL__PATH to a file",
-            )
-        ]
-
-    async def make(self) -> list[str]:
-        """There is nothing to make."""
-        return []
 
 
 def _entries(path: Path) -> dict[str, Any]:

@@ -1,0 +1,152 @@
+"""The demo's server and consumer for each built-in sink."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from typing import TYPE_CHECKING, Any, Final
+
+import orjson
+from aiokafka import AIOKafkaConsumer
+from aiokafka.admin import AIOKafkaAdminClient, NewTopic
+from pamqp import commands
+from pamqp.header import ContentHeader
+from typing_extensions import override
+
+from cdc.local import LocalKafka, LocalRabbitmq
+from cdc.sinks.rabbitmq.address import parse_url
+from cdc.sinks.rabbitmq.connection import connect
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+    from contextlib import ExitStack
+    from pathlib import Path
+
+    from cdc.demo.reader import Received
+
+TOPIC: Final = "outbox.event.order"
+_POLL_S: Final = 0.05
+_PARTITIONS: Final = 3
+
+
+class DemoSink(ABC):
+    """Starts what a sink publishes to, and reads the events back.
+
+    Attributes:
+        queues: the queues that ``cdc init`` must create.
+
+    """
+
+    queues: Sequence[str] = ()
+
+    def start(self, servers: ExitStack, say: Callable[[str], None]) -> dict[str, str]:
+        """Start the server, if there is one; return the settings that locate it."""
+        del servers, say
+        return {}
+
+    async def prepare(self, folder: Path) -> dict[str, str]:
+        """Do what an operator does before the first run; return further settings."""
+        del folder
+        return {}
+
+    @abstractmethod
+    async def read(self, received: Received) -> None:
+        """Consume all events from the beginning, until cancelled."""
+
+
+class _Kafka(DemoSink):
+    @override
+    def start(self, servers: ExitStack, say: Callable[[str], None]) -> dict[str, str]:
+        say("starting Kafka")
+        self._brokers = servers.enter_context(
+            LocalKafka(progress=say)
+        ).bootstrap_servers
+        return {"CDC_KAFKA__BOOTSTRAP_SERVERS": self._brokers}
+
+    @override
+    async def prepare(self, folder: Path) -> dict[str, str]:
+        admin = AIOKafkaAdminClient(bootstrap_servers=self._brokers)
+        await admin.start()
+        try:
+            await admin.create_topics([NewTopic(TOPIC, _PARTITIONS, 1)])
+        finally:
+            await admin.close()
+        return {}
+
+    @override
+    async def read(self, received: Received) -> None:
+        async with AIOKafkaConsumer(
+            TOPIC,
+            bootstrap_servers=self._brokers,
+            auto_offset_reset="earliest",
+            enable_auto_commit=False,
+            isolation_level="read_committed",
+        ) as consumer:
+            async for record in consumer:
+                headers = {
+                    name: value.decode() for name, value in record.headers if value
+                }
+                received.add(headers, (record.key or b"").decode())
+
+
+class _Rabbitmq(DemoSink):
+    queues = ("orders",)
+
+    @override
+    def start(self, servers: ExitStack, say: Callable[[str], None]) -> dict[str, str]:
+        say("starting RabbitMQ")
+        self._url = servers.enter_context(LocalRabbitmq()).url
+        return {"CDC_RABBITMQ__URL": self._url}
+
+    @override
+    async def read(self, received: Received) -> None:
+        connection = await connect(parse_url(self._url))
+        try:
+            channel = await connection.open_channel()
+
+            def take(found: Any) -> None:
+                if isinstance(found, ContentHeader):
+                    headers: dict[str, Any] = dict(found.properties.headers or {})
+                    received.add(headers, headers["cdc.key"])
+                elif isinstance(found, commands.Basic.Deliver):
+                    connection.send(
+                        channel, commands.Basic.Ack(found.delivery_tag or 0)
+                    )
+
+            connection.on_frame = take
+            await connection.ask(channel, commands.Basic.Consume(queue=self.queues[0]))
+            await asyncio.get_running_loop().create_future()
+        finally:
+            await connection.close()
+
+
+class _Jsonl(DemoSink):
+    @override
+    async def prepare(self, folder: Path) -> dict[str, str]:
+        self._path = folder / "events.jsonl"
+        await asyncio.to_thread(self._path.touch)
+        return {"CDC_JSONL__PATH": str(self._path)}
+
+    @override
+    async def read(self, received: Received) -> None:
+        with self._path.open("rb") as lines:
+            rest = b""
+            while True:
+                chunk = lines.read()
+                if not chunk:
+                    await asyncio.sleep(_POLL_S)
+                    continue
+                *whole, rest = (rest + chunk).split(b"\n")
+                for line in whole:
+                    record = orjson.loads(line)
+                    headers = {
+                        name: value for name, value in record["headers"] if value
+                    }
+                    received.add(headers, record["key"] or "")
+
+
+DEMO_SINKS: Final[Mapping[str, type[DemoSink]]] = {
+    "kafka": _Kafka,
+    "rabbitmq": _Rabbitmq,
+    "jsonl": _Jsonl,
+}

@@ -1,0 +1,27 @@
+"""The descriptor of the JSON lines sink."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from cdc.outbox import check_topic
+from cdc.setting_types import check_topic_template
+from cdc.sinks.interface import Naming
+from cdc.sinks.jsonl.settings import JsonlSettings
+from cdc.sinks.kind import SinkKind
+
+if TYPE_CHECKING:
+    from cdc.sinks.kind import OutboxNaming
+
+
+def _naming(_settings: JsonlSettings, outbox: OutboxNaming) -> Naming:
+    # Kafka's rule applies, because this sink previews what would be published there.
+    return Naming(outbox.topic, check_topic)
+
+
+KIND: Final = SinkKind(
+    group="jsonl",
+    settings=JsonlSettings,
+    naming=_naming,
+    check_topic=check_topic_template,
+)

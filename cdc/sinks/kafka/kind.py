@@ -1,0 +1,45 @@
+"""The descriptor of the Kafka sink."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from cdc.outbox import check_topic
+from cdc.setting_types import check_topic_template
+from cdc.sinks.interface import NO_TASKS, Naming
+from cdc.sinks.kafka.settings import KafkaSettings
+from cdc.sinks.kind import SinkKind
+
+if TYPE_CHECKING:
+    from cdc.sinks.kind import OutboxNaming
+
+_DELAYED: Final = "Delivery delayed: {trouble}"
+_SENTENCES: Final = {
+    "broker_host_names_unchecked": "The broker's host name is not verified",
+    "delivery_at_least_once": "A crash may duplicate the latest events: {reason}",
+    "start_at_least_once": "This start may duplicate the latest events: {reason}",
+    "topic_at_least_once": "A crash may duplicate events in topic {topic}: {reason}",
+    "producer_not_renewed": "Kafka did not renew the relay's producer; retrying in"
+    " {retry_in_s}",
+    "records_deleted": "Records of topic {topic}, partition {partition} were deleted",
+    "topic_missing": _DELAYED,
+    "topic_denied": _DELAYED,
+    "topic_stalled": _DELAYED,
+    "topic_not_fenced": _DELAYED,
+    "topic_found": "Delivery resumed for topic {topic}",
+}
+
+
+def _naming(_settings: KafkaSettings, outbox: OutboxNaming) -> Naming:
+    return Naming(outbox.topic, check_topic, NO_TASKS)
+
+
+KIND: Final = SinkKind(
+    group="kafka",
+    settings=KafkaSettings,
+    naming=_naming,
+    check_topic=check_topic_template,
+    address_setting="CDC_KAFKA__BOOTSTRAP_SERVERS",
+    table_defaults={"CDC_KAFKA__CREATE_TOPICS": True},
+    sentences=_SENTENCES,
+)

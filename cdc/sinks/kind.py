@@ -1,0 +1,55 @@
+"""The descriptor through which a built-in sink plugs into the rest of the relay."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
+
+from cdc.setting_types import Group
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from cdc.sinks.interface import Naming
+
+GroupT = TypeVar("GroupT", bound=Group)
+
+
+class OutboxNaming(NamedTuple):
+    """The outbox settings that a sink needs to name an event's destination."""
+
+    topic: str
+    has_headers_column: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SinkKind(Generic[GroupT]):
+    """What the relay knows about a built-in sink before it creates one.
+
+    Every command loads all descriptors, so their modules must not import a broker
+    client: it may not be installed.
+
+    Attributes:
+        group: the name of its settings group; ``kafka`` gives ``CDC_KAFKA__...``.
+        settings: the model of that group.
+        naming: returns how a row's destination is named.
+        topic_setting: the setting that holds the destination's template.
+        check_topic: raises ValueError for a ``CDC_OUTBOX__TOPIC`` that can never give
+            a legal name.
+        address_setting: the setting that locates the broker, if it is not a secret.
+        table_defaults: settings that ``cdc init --table`` proposes for any table.
+        topic_without_type: the template that it proposes for a table without a type
+            column, if the default template needs one.
+        sentences: console sentences for the sink's log events.
+
+    """
+
+    group: str
+    settings: type[GroupT]
+    naming: Callable[[GroupT, OutboxNaming], Naming]
+    topic_setting: str = "CDC_OUTBOX__TOPIC"
+    check_topic: Callable[[str], None] | None = None
+    address_setting: str = ""
+    table_defaults: Mapping[str, object] = field(default_factory=dict)
+    topic_without_type: str = ""
+    sentences: Mapping[str, str] = field(default_factory=dict)

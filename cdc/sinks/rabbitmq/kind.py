@@ -1,0 +1,48 @@
+"""The descriptor of the RabbitMQ sink."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from cdc.sinks.interface import NO_TASKS, Naming
+from cdc.sinks.kind import SinkKind
+from cdc.sinks.rabbitmq.destination import check_destination
+from cdc.sinks.rabbitmq.names import check_routing_key
+from cdc.sinks.rabbitmq.settings import RabbitmqSettings
+
+if TYPE_CHECKING:
+    from cdc.sinks.kind import OutboxNaming
+
+_SENTENCES: Final = {
+    "route_held": "Delivery delayed: {trouble}",
+    "route_found": "Delivery resumed for routing key {topic}",
+}
+
+
+def naming_of(settings: RabbitmqSettings) -> Naming:
+    """Return the routing key, prefixed with the exchange if rows name that too."""
+    if settings.own_exchange:
+        return Naming(settings.routing_key, check_routing_key)
+    return Naming(settings.routing_key, check_destination, prefix=settings.exchange)
+
+
+def _naming(settings: RabbitmqSettings, outbox: OutboxNaming) -> Naming:
+    no_finished = ""
+    if settings.stream:
+        no_finished = NO_TASKS
+    elif not outbox.has_headers_column:
+        no_finished = (
+            "it is a prebuilt AMQP message, such as a Celery task: set"
+            " CDC_OUTBOX__COLUMNS__HEADERS=headers"
+        )
+    return naming_of(settings)._replace(no_finished=no_finished)
+
+
+KIND: Final = SinkKind(
+    group="rabbitmq",
+    settings=RabbitmqSettings,
+    naming=_naming,
+    topic_setting="CDC_RABBITMQ__ROUTING_KEY",
+    topic_without_type="{aggregatetype}",
+    sentences=_SENTENCES,
+)

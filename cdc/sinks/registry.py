@@ -1,0 +1,25 @@
+"""The list of built-in sinks."""
+
+from __future__ import annotations
+
+from functools import cache
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from cdc.sinks.kind import SinkKind
+
+_FOLDERS: Final = ("kafka", "jsonl", "rabbitmq")
+"""Each is a value of ``CDC_SINK``. The folder's module ``kind`` defines ``KIND``, and
+its module ``sink`` defines ``from_settings``."""
+
+BUILT_IN: Final = {name: f"cdc.sinks.{name}.sink" for name in _FOLDERS}
+"""The module that creates each sink; it is imported only when the sink is used."""
+
+
+@cache
+def sink_kinds() -> Mapping[str, SinkKind[Any]]:
+    """Return the descriptor of each built-in sink, by name."""
+    return {name: import_module(f"cdc.sinks.{name}.kind").KIND for name in _FOLDERS}

@@ -1,0 +1,54 @@
+"""The position store of a sink that has nowhere to keep one."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from cdc.check_result import warning
+from cdc.sinks import PositionStore, StoredPosition, WriteInterval
+
+if TYPE_CHECKING:
+    from typing import Self
+
+    from cdc.check_result import CheckResult
+
+
+class NoPositions(PositionStore):
+    """The store of a sink that cannot keep positions: the slot alone remembers.
+
+    Attributes:
+        pace: that in which the slot is confirmed anyway.
+
+    """
+
+    pace = WriteInterval(events_s=0.1, idle_s=0.1, idle_bytes=0)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exc: object) -> None:
+        return
+
+    async def read(self, name: str) -> StoredPosition | None:
+        """Nothing is known of anybody."""
+        del name
+        return None
+
+    async def write(self, kept: StoredPosition) -> None:
+        """Nothing is kept."""
+        del kept
+
+    async def check(self) -> list[CheckResult]:
+        """Say what is missing."""
+        return [
+            warning(
+                "jsonl.position",
+                "stdout stores no position: a slot that is lost or moved goes"
+                " unnoticed",
+                "if that matters, set CDC_JSONL__PATH to a file",
+            )
+        ]
+
+    async def make(self) -> list[str]:
+        """There is nothing to make."""
+        return []
