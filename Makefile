@@ -9,7 +9,7 @@ WORKERS := -p xdist -n 3 --dist worksteal
 # Without its cache pytest compiles all tests again for each worker.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup check test test-matrix faults soak fuzz bench bench-peers demo shop docs site clean
+.PHONY: help setup check test test-matrix faults soak fuzz bench bench-peers demo shop docs manifests site clean
 
 help: ## Show the verbs
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):[^#]*## /\1\t/' | expand -t 14
@@ -51,6 +51,9 @@ shop: $(BIN)/.for-dev ## Run the sample service of examples/shop, and kill its p
 
 docs: $(BIN)/.for-dev ## Write the lists in docs/ (settings, commands, metrics) from the code
 	$(BIN)/python -m docs.lists
+
+manifests: $(BIN)/.for-dev ## Generate deploy/kubernetes from the Helm chart
+	$(BIN)/python -m deploy.helm.plain_manifests
 
 site: $(BIN)/.for-dev ## Build the manual into build/site; a broken link or anchor fails
 	$(BIN)/python -m zensical build --clean --strict

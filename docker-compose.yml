@@ -8,9 +8,11 @@
 version: "3.8"
 
 x-relay: &relay
+  # No `image`: services are built in parallel, and a shared tag makes the builds collide.
   build: .
-  image: walferry
   read_only: true
+  # A resnapshot keeps the ids of published events here.
+  tmpfs: [/tmp]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   environment:

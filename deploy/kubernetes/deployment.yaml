@@ -1,64 +1,100 @@
-# Two relays: the leader publishes, and the standby takes over when it exits.
+# Generated from the Helm chart by `make manifests`. Edit your own copy.
+# The leader publishes, and the standby takes over when it exits.
+# Set `image`. Secret settings go into the Secret walferry-settings.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: walferry
-  labels: {app: walferry}
+  name: "walferry"
+  labels:
+    app: "walferry"
+    app.kubernetes.io/name: walferry
+    app.kubernetes.io/instance: "walferry"
+    walferry/relay: "walferry"
 spec:
   replicas: 2
   selector:
-    matchLabels: {app: walferry}
+    matchLabels: {app: "walferry"}
   strategy:
     # A new relay is ready as a standby before an old one is stopped.
     rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
   template:
     metadata:
-      labels: {app: walferry}
+      labels:
+        app: walferry
+        app.kubernetes.io/instance: walferry
+        app.kubernetes.io/name: walferry
+        walferry/relay: walferry
     spec:
       automountServiceAccountToken: false
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: 30
       securityContext:
+        fsGroup: 10001
+        runAsGroup: 10001
         runAsNonRoot: true
         runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        seccompProfile: {type: RuntimeDefault}
+        seccompProfile:
+          type: RuntimeDefault
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           # Two relays on one node are better than one relay.
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
-            matchLabels: {app: walferry}
+            matchLabels: {app: "walferry"}
       containers:
         - name: relay
-          image: walferry # replace with your image
+          image: "walferry"
+          args:
+            - "run"
           envFrom:
-            - configMapRef: {name: walferry}
-            # CDC_KAFKA__SASL__PASSWORD and other secret settings.
-            - secretRef: {name: walferry-settings, optional: true}
+            - configMapRef:
+                name: walferry
+            - secretRef:
+                name: walferry-settings
+                optional: true
           ports:
             - {name: http, containerPort: 8080}
+          startupProbe:
+            failureThreshold: 60
+            httpGet:
+              path: /livez
+              port: http
+            periodSeconds: 2
+            timeoutSeconds: 3
           livenessProbe:
-            httpGet: {path: /livez, port: http}
+            httpGet:
+              path: /livez
+              port: http
             timeoutSeconds: 3
           readinessProbe:
-            httpGet: {path: /readyz, port: http}
+            httpGet:
+              path: /readyz
+              port: http
             periodSeconds: 5
             timeoutSeconds: 3
           resources:
-            requests: {cpu: 100m, memory: 128Mi}
-            limits: {memory: 512Mi}
+            limits:
+              memory: 512Mi
+            requests:
+              cpu: 100m
+              memory: 128Mi
           securityContext:
             allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
             readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           volumeMounts:
-            - {name: secrets, mountPath: /run/secrets/walferry, readOnly: true}
             - {name: tmp, mountPath: /tmp}
+            - mountPath: /run/secrets/walferry
+              name: secrets
+              readOnly: true
       volumes:
-        # A mounted password can be rotated without a restart.
-        - name: secrets
-          secret: {secretName: walferry, defaultMode: 0440}
         # A resnapshot keeps the ids of published events here.
         - name: tmp
           emptyDir: {}
+        - name: secrets
+          secret:
+            defaultMode: 288
+            secretName: walferry

@@ -53,3 +53,12 @@ def test_compose_init_waits_for_both_servers():
             assert services[init]["depends_on"][server] == {
                 "condition": "service_healthy"
             }
+
+
+def test_compose_relays_share_no_tag_and_can_write_to_tmp():
+    services = yaml.safe_load((ROOT / "docker-compose.yml").read_bytes())["services"]
+    built = [service for service in services.values() if "build" in service]
+    tags = [service["image"] for service in built if "image" in service]
+
+    assert len(tags) == len(set(tags))
+    assert {tuple(service["tmpfs"]) for service in built} == {("/tmp",)}  # noqa: S108

@@ -57,8 +57,15 @@ def test_the_settings_and_the_pods_agree(settings: Settings) -> None:
         (container,) = pod(path)["containers"]
         mounts = {one["name"]: one["mountPath"] for one in container["volumeMounts"]}
         assert str(settings.postgres.password_file).startswith(mounts["secrets"] + "/")
+        assert mounts["tmp"] == "/tmp"  # noqa: S108
     (relay,) = pod("deployment.yaml")["containers"]
     assert settings.http.listen == f"0.0.0.0:{relay['ports'][0]['containerPort']}"
+
+
+def test_relay_keeps_the_default_identity(settings: Settings) -> None:
+    default = Settings()
+
+    assert (settings.name, settings.slot) == (default.name, default.slot)
 
 
 def test_the_pods_run_as_the_user_of_the_image() -> None:
@@ -77,6 +84,12 @@ def test_everything_finds_the_pods_and_an_update_needs_none_to_go_first() -> Non
     (spread,) = spec["template"]["spec"]["topologySpreadConstraints"]
 
     for selector in (spec["selector"], budget["selector"], spread["labelSelector"]):
-        assert selector == {"matchLabels": labels}
+        # A Deployment's selector is immutable, and this one is released.
+        assert selector == {"matchLabels": {"app": "walferry"}}
+    assert labels["app"] == "walferry"
+    assert (
+        "app"
+        not in manifest("command/job.yaml")["spec"]["template"]["metadata"]["labels"]
+    )
     assert spec["strategy"]["rollingUpdate"]["maxUnavailable"] == 0
     assert f"deployment/{deployment['metadata']['name']})" in STOP_ALL

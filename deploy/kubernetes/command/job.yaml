@@ -1,39 +1,69 @@
-# Runs a one-off command with the relay's settings. Put it into `args`, with --yes if it
-# asks for confirmation ([prune, --keep, 7d, --yes]), then
+# Generated from the Helm chart by `make manifests`. Edit your own copy.
+# Runs a one-off command with the relay's settings. Set `image`, and put the
+# command into `args`, with --yes if it asks for confirmation. Then:
 # kubectl create -f deploy/kubernetes/command/job.yaml
 apiVersion: batch/v1
 kind: Job
 metadata:
   generateName: walferry-command-
+  labels:
+    app.kubernetes.io/name: walferry
+    app.kubernetes.io/instance: "walferry"
+    walferry/relay: "walferry"
 spec:
   backoffLimit: 0
   ttlSecondsAfterFinished: 86400
   template:
+    metadata:
+      labels:
+        app.kubernetes.io/instance: walferry
+        app.kubernetes.io/name: walferry
+        walferry/relay: walferry
     spec:
-      restartPolicy: Never
       automountServiceAccountToken: false
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: 30
       securityContext:
+        fsGroup: 10001
+        runAsGroup: 10001
         runAsNonRoot: true
         runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        seccompProfile: {type: RuntimeDefault}
+        seccompProfile:
+          type: RuntimeDefault
+      restartPolicy: Never
       containers:
         - name: cdc
-          image: walferry # replace with your image
-          args: [check]
+          image: "walferry"
+          args:
+            - "check"
           envFrom:
-            - configMapRef: {name: walferry}
-            - secretRef: {name: walferry-settings, optional: true}
+            - configMapRef:
+                name: walferry
+            - secretRef:
+                name: walferry-settings
+                optional: true
+          resources:
+            limits:
+              memory: 512Mi
+            requests:
+              cpu: 100m
+              memory: 128Mi
           securityContext:
             allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
             readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           volumeMounts:
-            - {name: secrets, mountPath: /run/secrets/walferry, readOnly: true}
             - {name: tmp, mountPath: /tmp}
+            - mountPath: /run/secrets/walferry
+              name: secrets
+              readOnly: true
       volumes:
-        - name: secrets
-          secret: {secretName: walferry, defaultMode: 0440}
+        # A resnapshot keeps the ids of published events here.
         - name: tmp
           emptyDir: {}
+        - name: secrets
+          secret:
+            defaultMode: 288
+            secretName: walferry

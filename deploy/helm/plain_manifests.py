@@ -1,0 +1,53 @@
+"""Generates deploy/kubernetes/ from the Helm chart: ``make manifests``."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from tests.servers.helm import render
+
+VALUES = Path(__file__).with_name("plain-values.yaml")
+FOLDER = Path(__file__).parents[1] / "kubernetes"
+
+_GENERATED = (
+    "# Generated from the Helm chart by `make manifests`. Edit your own copy.\n"
+)
+_TEMPLATES = {
+    "configmap.yaml": "configmap.yaml",
+    "deployment.yaml": "deployment.yaml",
+    "disruption-budget.yaml": "disruption-budget.yaml",
+    "command/job.yaml": "command.yaml",
+}
+_USAGE = {
+    "configmap.yaml": (
+        "# Any setting in docs/settings.md can go here. After a change:\n"
+        "# kubectl rollout restart deployment/walferry\n"
+    ),
+    "deployment.yaml": (
+        "# The leader publishes, and the standby takes over when it exits.\n"
+        "# Set `image`. Secret settings go into the Secret walferry-settings.\n"
+    ),
+    "command/job.yaml": (
+        "# Runs a one-off command with the relay's settings. Set `image`, and put the\n"
+        "# command into `args`, with --yes if it asks for confirmation. Then:\n"
+        "# kubectl create -f deploy/kubernetes/command/job.yaml\n"
+    ),
+}
+# Without Helm, nothing updates the checksum when the ConfigMap is edited.
+_HELM_ONLY = re.compile(r"\A---\n# Source: .*\n+| +annotations:\n +checksum/.*\n")
+
+
+def manifests() -> dict[Path, str]:
+    """Return the text that each file should have."""
+    texts = {}
+    for name, template in _TEMPLATES.items():
+        rendered = render("--values", VALUES, "--show-only", f"templates/{template}")
+        body = _HELM_ONLY.sub("", rendered).rstrip()
+        texts[FOLDER / name] = f"{_GENERATED}{_USAGE.get(name, '')}{body}\n"
+    return texts
+
+
+if __name__ == "__main__":
+    for path, text in manifests().items():
+        path.write_text(text, "utf-8")

@@ -1,0 +1,103 @@
+{{/*
+A JSON list with the effective values of each relay. Other templates read this list
+instead of .Values.relays, so that inheritance and validation are in one place.
+*/}}
+{{- define "walferry.relays" -}}
+{{- $shared := omit .Values "relays" "command" "podMonitor" "prometheusRule" "dashboards" "global" -}}
+{{- range $name := list "CDC_NAME" "CDC_SLOT__NAME" "CDC_SLOT__PUBLICATION" -}}
+  {{- range $kind := list "settings" "secretSettings" -}}
+    {{- if hasKey (get $shared $kind | default dict) $name -}}
+      {{- fail (printf "%s identifies one relay and cannot be shared: move it into the `settings` of an entry of `relays`" $name) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- $relays := list -}}
+{{- $owners := dict -}}
+{{- range $entry := .Values.relays -}}
+  {{- $relay := mergeOverwrite (deepCopy $shared) (omit (deepCopy $entry) "settings" "secretSettings" "secretFiles") -}}
+  {{- $fullname := $entry.fullnameOverride | default (printf "%s-%s" $.Release.Name $entry.name | replace "." "-") -}}
+  {{- $slot := printf "walferry_%s" $entry.name | replace "-" "_" -}}
+  {{- $identity := dict "settings" (dict "CDC_NAME" $entry.name "CDC_SLOT__NAME" $slot "CDC_SLOT__PUBLICATION" $slot) -}}
+  {{- $layers := list $shared $identity $entry -}}
+  {{- $initLayers := concat $layers (list $shared.init ($entry.init | default dict)) -}}
+  {{- $_ := set $relay "env" (include "walferry.environment" $layers | fromJson) -}}
+  {{- $_ := set $relay "initEnv" (include "walferry.environment" $initLayers | fromJson) -}}
+  {{- $_ := set $relay "fullname" $fullname -}}
+  {{- $_ := set $relay "release" $.Release.Name -}}
+
+  {{- if not $relay.image -}}
+    {{- fail (printf "relay %s has no image: build the Dockerfile, push it, and set the value `image`" $entry.name) -}}
+  {{- end -}}
+  {{- /* A Job's name becomes a label value: 63 characters, 14 of them for the suffix. */ -}}
+  {{- if gt (len $fullname) 49 -}}
+    {{- fail (printf "relay %s: the name %s is longer than 49 characters; set a shorter `fullnameOverride` in its entry" $entry.name $fullname) -}}
+  {{- end -}}
+  {{- if not (regexMatch ":[0-9]+$" ($relay.env.settings.CDC_HTTP__LISTEN | default "")) -}}
+    {{- fail (printf "relay %s: the probes need CDC_HTTP__LISTEN in `settings`, such as 0.0.0.0:8080" $entry.name) -}}
+  {{- end -}}
+  {{- range $what, $value := dict "name" $entry.name "fullnameOverride" $fullname "CDC_NAME" $relay.env.settings.CDC_NAME -}}
+    {{- $key := printf "%s %s" $what $value -}}
+    {{- if and $value (hasKey $owners $key) -}}
+      {{- fail (printf "relays %s and %s both have the %s; give each its own" (get $owners $key) $entry.name $key) -}}
+    {{- end -}}
+    {{- $_ := set $owners $key $entry.name -}}
+  {{- end -}}
+  {{- $relays = append $relays $relay -}}
+{{- end -}}
+{{- toJson $relays -}}
+{{- end -}}
+
+{{/*
+Merges a list of layers into {settings, secretSettings, secretFiles}. The last layer that
+names a variable wins, whichever of the three maps it uses.
+*/}}
+{{- define "walferry.environment" -}}
+{{- $merged := dict "settings" dict "secretSettings" dict "secretFiles" dict -}}
+{{- range $layer := . -}}
+  {{- range $kind := keys $merged -}}
+    {{- range $name, $_ := get $layer $kind | default dict -}}
+      {{- range $variables := $merged }}{{ $_ := unset $variables $name }}{{ end -}}
+    {{- end -}}
+  {{- end -}}
+  {{- range $kind, $variables := $merged -}}
+    {{- range $name, $value := get $layer $kind | default dict -}}
+      {{- if not (kindIs "invalid" $value) }}{{ $_ := set $variables $name $value }}{{ end -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- range $name, $value := $merged.settings -}}
+  {{- $text := include "walferry.text" $value -}}
+  {{- /* YAML reads an unquoted on or off as a boolean. */ -}}
+  {{- if and (hasPrefix "CDC_ALARMS__" $name) (kindIs "bool" $value) -}}
+    {{- $text = ternary "on" "off" $value -}}
+  {{- end -}}
+  {{- if and $text (or (hasSuffix "PASSWORD" $name) (regexMatch "://[^/@:\\s]*:[^/@\\s]+@|(^|[\\s?&])password\\s*=" $text)) -}}
+    {{- fail (printf "%s contains a password, which would be stored in a ConfigMap; put it into a Secret, and name that in `secretSettings`" $name) -}}
+  {{- end -}}
+  {{- $_ := set $merged.settings $name $text -}}
+{{- end -}}
+{{- range $name, $_ := $merged.secretFiles -}}
+  {{- $_ := set $merged.settings $name (printf "%s/%s" (include "walferry.secretFolder" .) $name) -}}
+{{- end -}}
+{{- toJson $merged -}}
+{{- end -}}
+
+{{/* A YAML value as text. toString would print 33554432 as 3.3554432e+07. */}}
+{{- define "walferry.text" -}}
+{{- if kindIs "string" . }}{{ . }}
+{{- else if kindIs "slice" . }}{{ join "," . }}
+{{- else }}{{ toRawJson . }}
+{{- end -}}
+{{- end -}}
+
+{{- define "walferry.secretFolder" }}/run/secrets/settings{{ end -}}
+
+{{- define "walferry.releaseLabels" -}}
+app.kubernetes.io/name: walferry
+app.kubernetes.io/instance: {{ quote . }}
+{{- end -}}
+
+{{- define "walferry.labels" -}}
+{{ include "walferry.releaseLabels" .release }}
+walferry/relay: {{ quote .name }}
+{{- end -}}

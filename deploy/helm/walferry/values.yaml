@@ -1,0 +1,111 @@
+# One entry per outbox. An entry named "orders" gets
+#   CDC_NAME               orders
+#   CDC_SLOT__NAME         walferry_orders
+#   CDC_SLOT__PUBLICATION  walferry_orders
+# so renaming it starts a different relay. An entry can override those three in its
+# `settings`, the name of its objects (RELEASE-NAME) with `fullnameOverride`, and every
+# value from `image` to `volumeMounts`. Maps are merged; lists are replaced.
+relays: []
+#  - name: orders
+#    settings:
+#      CDC_POSTGRES__DSN: postgresql://relay@orders-db:5432/orders
+#    secretFiles:
+#      CDC_POSTGRES__PASSWORD_FILE: {name: orders-db, key: password}
+
+# Required: the image that you built from the Dockerfile, with its tag.
+image: ""
+imagePullPolicy: ""
+imagePullSecrets: []
+
+# Environment variables; docs/settings.md lists walferry's. A list is joined with commas,
+# a map becomes JSON, and null in an entry removes an inherited setting.
+settings:
+  # Also determines the port of the probes. For IPv6: "[::]:8080".
+  CDC_HTTP__LISTEN: 0.0.0.0:8080
+
+# Settings whose values come from Secrets. Restart the relay after changing one.
+secretSettings: {}
+#  CDC_KAFKA__SASL__PASSWORD: {name: kafka, key: password}
+
+# Settings that name a file. The Secret's key is mounted, and the setting is its path.
+# A password file can be rotated without a restart.
+secretFiles: {}
+#  CDC_KAFKA__SSL__CAFILE: {name: kafka-ca, key: ca.crt}
+
+# A Job that creates the outbox table, publication, slot and position store if they are
+# missing. It runs again whenever its image or settings change.
+init:
+  enabled: true
+  args: [init, --yes]
+  # Overrides for this Job and for `cdc destroy`, such as the login of the table's owner.
+  settings: {}
+  secretSettings: {}
+  secretFiles: {}
+
+# One relay leads; the others stand by.
+replicas: 2
+disruptionBudget:
+  enabled: true
+# Keep it above CDC_GRACE_S.
+terminationGracePeriodSeconds: 30
+resources:
+  requests: {cpu: 100m, memory: 128Mi}
+  limits: {memory: 512Mi}
+
+startupProbe:
+  httpGet: {path: /livez, port: http}
+  periodSeconds: 2
+  timeoutSeconds: 3
+  failureThreshold: 60
+livenessProbe:
+  httpGet: {path: /livez, port: http}
+  timeoutSeconds: 3
+readinessProbe:
+  httpGet: {path: /readyz, port: http}
+  periodSeconds: 5
+  timeoutSeconds: 3
+
+# These meet the "restricted" Pod Security Standard. On OpenShift, set the ids to null.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  seccompProfile: {type: RuntimeDefault}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+
+# An existing ServiceAccount, for IAM authentication. The relay never calls Kubernetes.
+serviceAccountName: ""
+priorityClassName: ""
+podLabels: {}
+podAnnotations: {}
+nodeSelector: {}
+affinity: {}
+tolerations: []
+# Do not repeat a variable of `settings` here.
+envFrom: []
+volumes: []
+volumeMounts: []
+
+# These two need the Prometheus Operator, which selects them by their labels.
+podMonitor:
+  enabled: false
+  interval: 15s
+  labels: {}
+prometheusRule:
+  enabled: false
+  labels: {}
+
+# A ConfigMap for Grafana's dashboard sidecar.
+dashboards:
+  enabled: false
+  labels: {grafana_dashboard: "1"}
+  annotations: {}
+
+# A one-off command. Set this only for `helm template --show-only templates/command.yaml`.
+command:
+  relay: ""
+  args: [check]

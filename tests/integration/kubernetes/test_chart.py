@@ -1,0 +1,211 @@
+"""What the Helm chart renders, and which values it refuses."""
+
+import json
+import re
+import shutil
+
+import kubernetes_validate
+import pytest
+import yaml
+
+from cdc.settings.loading import unknown_names, validated
+from deploy.helm.plain_manifests import FOLDER, manifests
+from tests.integration.kubernetes.pods import (
+    arguments,
+    container,
+    destroy_job,
+    variables,
+)
+from tests.servers.helm import CHART, HelmFailed, helm, objects, of_relay, render
+
+DEPLOY = CHART.parents[1]
+VALUES = """
+image: walferry:1
+settings:
+  CDC_KAFKA__BOOTSTRAP_SERVERS: [a:9092, b:9092]
+  CDC_KAFKA__CREATE_TOPICS: true
+  CDC_WINDOW__BYTES: 67108864
+  CDC_ALARMS__LAG: off
+  CDC_RECORD__HEADERS: {price: "$$5 $(CDC_NAME) <é>"}
+secretFiles:
+  CDC_POSTGRES__PASSWORD_FILE: {name: shared, key: password}
+relays:
+  - name: orders-eu
+    settings: {CDC_POSTGRES__DSN: "postgresql://relay@eu/orders"}
+    init:
+      secretSettings: {CDC_POSTGRES__DSN: {name: owner, key: dsn}}
+      secretFiles: {CDC_POSTGRES__PASSWORD_FILE: null}
+  - name: "2024"
+    image: walferry:2
+    replicas: 0
+    init: {enabled: false}
+    disruptionBudget: {enabled: false}
+    podSecurityContext: {runAsUser: null}
+    resources: {limits: {memory: 1Gi}}
+    settings: {CDC_WINDOW__BYTES: null, CDC_HTTP__LISTEN: "[::]:9090"}
+command: {relay: orders-eu, args: [trace, $(CDC_NAME), 10000000]}
+"""
+SECRETS = {"shared": {"password": "p"}, "owner": {"dsn": "postgresql://owner:o@eu/x"}}
+MINIMAL = {"image": "walferry:1", "relays": [{"name": "orders"}]}
+
+
+@pytest.fixture(scope="module")
+def rendered():
+    return objects(render(values=VALUES))
+
+
+@pytest.fixture
+def settings_of(rendered, tmp_path):
+    def settings(workload):
+        found = variables(workload, rendered, SECRETS, tmp_path)
+        assert unknown_names(found) == []
+        return validated(found)
+
+    return settings
+
+
+def job(rendered, command):
+    jobs = of_relay(rendered, "Job", "orders-eu")
+    (found,) = (one for one in jobs if arguments(one)[0] == command)
+    return found
+
+
+def test_plain_manifests_are_generated_from_the_chart():
+    committed = {path: path.read_text("utf-8") for path in FOLDER.rglob("*.yaml")}
+
+    assert committed == manifests(), "run `make manifests` and commit what it changes"
+
+
+def test_objects_match_the_kubernetes_schema(rendered):
+    for one in [*rendered, destroy_job(rendered, "orders-eu")]:
+        kubernetes_validate.validate(
+            one, kubernetes_validate.latest_version(), strict=True
+        )
+
+
+def test_each_entry_has_its_own_identity(rendered, settings_of):
+    for name, slot in ("orders-eu", "walferry_orders_eu"), ("2024", "walferry_2024"):
+        (deployment,) = of_relay(rendered, "Deployment", name)
+        for workload in deployment, destroy_job(rendered, name):
+            settings = settings_of(workload)
+            assert settings.name == name
+            assert (settings.slot.name, settings.slot.publication) == (slot, slot)
+
+
+def test_yaml_values_reach_relay_and_jobs_unchanged(rendered, settings_of):
+    (deployment,) = of_relay(rendered, "Deployment", "orders-eu")
+    typed = validated(
+        {
+            "CDC_KAFKA__BOOTSTRAP_SERVERS": "a:9092,b:9092",
+            "CDC_KAFKA__CREATE_TOPICS": "true",
+            "CDC_WINDOW__BYTES": "64MB",
+            "CDC_ALARMS__LAG": "off",
+            "CDC_RECORD__HEADERS": '{"price": "$$5 $(CDC_NAME) <é>"}',
+        }
+    )
+
+    for workload in deployment, job(rendered, "init"), job(rendered, "trace"):
+        settings = settings_of(workload)
+        for group in "kafka", "window", "alarms", "record":
+            assert getattr(settings, group) == getattr(typed, group)
+    assert arguments(job(rendered, "trace")) == ["trace", "$(CDC_NAME)", "10000000"]
+
+
+def test_only_init_and_destroy_get_the_owners_login(rendered, tmp_path):
+    (deployment,) = of_relay(rendered, "Deployment", "orders-eu")
+
+    for workload in job(rendered, "init"), destroy_job(rendered, "orders-eu"):
+        found = variables(workload, rendered, SECRETS, tmp_path)
+        assert found["CDC_POSTGRES__DSN"] == SECRETS["owner"]["dsn"]
+        assert "CDC_POSTGRES__PASSWORD_FILE" not in found
+    for workload in deployment, job(rendered, "trace"):
+        found = variables(workload, rendered, SECRETS, tmp_path)
+        assert found["CDC_POSTGRES__DSN"] == "postgresql://relay@eu/orders"
+        assert (tmp_path / found["CDC_POSTGRES__PASSWORD_FILE"]).read_text() == "p"
+
+
+def test_an_entry_overrides_shared_values_for_itself_only(rendered, settings_of):
+    (changed,) = of_relay(rendered, "Deployment", "2024")
+    (other,) = of_relay(rendered, "Deployment", "orders-eu")
+
+    assert (changed["spec"]["replicas"], other["spec"]["replicas"]) == (0, 2)
+    assert container(changed)["image"] == "walferry:2"
+    assert container(changed)["ports"][0]["containerPort"] == 9090
+    assert container(changed)["resources"] == container(other)["resources"] | {
+        "limits": {"memory": "1Gi"}
+    }
+    assert "runAsUser" not in changed["spec"]["template"]["spec"]["securityContext"]
+    assert settings_of(changed).window == validated({}).window
+    assert of_relay(rendered, "Job", "2024") == []
+    assert of_relay(rendered, "PodDisruptionBudget", "2024") == []
+
+
+def test_packaged_chart_ships_the_alert_rules_and_every_dashboard(tmp_path):
+    helm("package", CHART, "--destination", tmp_path)
+    (archive,) = tmp_path.glob("*.tgz")
+    parts = {name: {"enabled": True} for name in ("prometheusRule", "dashboards")}
+
+    dashboards, rules = objects(render(chart=archive, values=parts))
+
+    expected = yaml.safe_load((DEPLOY / "prometheus-alerts.yml").read_bytes())
+    assert rules["spec"] == expected
+    assert {name: json.loads(text) for name, text in dashboards["data"].items()} == {
+        f"walferry-{path.name}": json.loads(path.read_bytes())
+        for path in DEPLOY.glob("grafana-*.json")
+    }, f"link each dashboard from {CHART / 'files'}"
+
+
+def test_links_that_were_checked_out_as_text_are_refused(tmp_path):
+    chart = shutil.copytree(CHART, tmp_path / "chart")
+    (chart / "files/grafana-slots.json").write_text("../../../grafana-slots.json")
+
+    with pytest.raises(HelmFailed, match="symbolic link: clone"):
+        render(chart=chart, values={"dashboards": {"enabled": True}})
+
+
+def test_values_in_the_manual_render():
+    manual = (DEPLOY.parent / "docs" / "deploy.md").read_text("utf-8")
+    examples = re.findall(r"(?ms)^```yaml\n(.*?)^```", manual)
+
+    assert examples
+    for example in examples:
+        values = MINIMAL | yaml.safe_load(example)
+        assert "Deployment" in {one["kind"] for one in objects(render(values=values))}
+
+
+def relays(*entries):
+    return {"relays": list(entries)}
+
+
+@pytest.mark.parametrize(
+    ("values", "named"),
+    [
+        ({"image": ""}, "image"),
+        ({"replica": 3}, "replica"),
+        (relays({"name": "a", "setings": {}}), "setings"),
+        (relays({"name": "Orders_EU"}), "Orders_EU"),
+        (relays({"settings": {}}), "name"),
+        (relays({"name": "a"}, {"name": "a"}), "both have"),
+        (
+            relays({"name": "a"}, {"name": "b", "settings": {"CDC_NAME": "a"}}),
+            "CDC_NAME",
+        ),
+        (relays({"name": "a", "fullnameOverride": "a" * 50}), "fullnameOverride"),
+        ({"settings": {"CDC_SLOT__NAME": "one"}}, "CDC_SLOT__NAME"),
+        ({"settings": {"kafka": {"bootstrap_servers": "a"}}}, "kafka"),
+        ({"settings": {"CDC_HTTP__LISTEN": ""}}, "CDC_HTTP__LISTEN"),
+        ({"settings": {"CDC_KAFKA__SASL__PASSWORD": "hunter2"}}, "secretSettings"),
+        ({"settings": {"CDC_RABBITMQ__URL": "amqp://u:hunter2@h"}}, "secretSettings"),
+        (
+            {"settings": {"CDC_POSTGRES__DSN": "user=u password=hunter2"}},
+            "secretSettings",
+        ),
+        ({"secretSettings": {"CDC_RABBITMQ__URL": {"name": "a"}}}, "key"),
+        ({"command": {"relay": "ordres"}}, "have: orders"),
+    ],
+)
+def test_wrong_values_are_refused(values, named):
+    with pytest.raises(HelmFailed, match=named) as refusal:
+        render(values=MINIMAL | values)
+
+    assert "hunter2" not in str(refusal.value)
