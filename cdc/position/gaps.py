@@ -21,7 +21,7 @@ from cdc.position.record import Covered, Gap, Latest
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
 
-    from cdc.position.record import Position
+    from cdc.position.record import Copies, Position
 
 NO_END: Final = (1 << 63) - 1
 """Above every transaction id: the end of a gap that lasts."""
@@ -51,19 +51,32 @@ EVERYTHING: Final = (Gap(0, NO_END),)
 NOTHING_TOLD: Final[Mapping[int, Latest]] = {}
 
 
-def gaps_of(position: Position, table: int, *, attached: int = 0) -> tuple[Gap, ...]:
-    """Return the gaps of a table, or of the partition that a transaction attached.
+def gaps_of(
+    position: Position, table: int, *, attached: int = 0, is_changed: bool = False
+) -> tuple[Gap, ...]:
+    """Return the gaps of a table, or of one of its partitions.
 
-    A partition goes by the oid of its root.
+    Args:
+        position: as stored.
+        table: the oid of the table; for a partition, that of its root.
+        attached: the transaction that attached the partition.
+        is_changed: rows that the partition brought along may have a new ``xmin``.
+
     """
     covered = _known(position, table)
     if covered is None:
         return EVERYTHING
     if attached < covered.since:
         return covered.gaps
-    # With it, for its rows may have come in the same transaction. Most partitions are
-    # new and empty: to doubt later rows, too, would be too much.
-    return _joined([*covered.gaps, Gap(0, attached + 1, UNCHANGED)])
+    # The attaching transaction is included, because it may have written the rows.
+    brought = Gap(0, attached + 1, None if is_changed else UNCHANGED)
+    return _joined([*covered.gaps, brought])
+
+
+def copies_of(position: Position) -> Copies | None:
+    """Return what identifies rows with a copied ``txid``, if it is of this history."""
+    copies = position.coverage.copies
+    return copies if copies and copies.epoch in position.own_epochs else None
 
 
 def begins_anew(position: Position, tables: Iterable[int]) -> list[int]:
@@ -125,6 +138,12 @@ def looked_through(
 
     """
     proven = covering(position, tables, whole=tables, next_xid=next_xid)
+    if copies := copies_of(position):
+        # Above the horizon, a copy cannot be told from a row of a savepoint yet.
+        checked = max(copies.updated_before, position.coverage.horizon or 0)
+        proven = proven.with_coverage(
+            copies=copies._replace(since=xmin, updated_before=checked)
+        )
     return proven.with_coverage(
         covered=tuple(
             covered._replace(

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple, get_args, get_origin, get_type_hints
 
 from cdc.wal import xids
 from slots.lsn import ZERO, Lsn
+from slots.text import counted
 
 VERSION: Final = 1
 POLLING_VERSION: Final = 2
@@ -122,6 +123,97 @@ class Covered(NamedTuple):
     gaps: tuple[Gap, ...]
 
 
+class Copies(NamedTuple):
+    """Identifies rows that brought their own ``txid``, which polling never selects.
+
+    Such a row has an ``xmin`` far from its ``txid``. So has one that was updated, or
+    inserted in a savepoint, and these limits exclude both. All ids are full ones.
+
+    Attributes:
+        epoch: in which the ids are valid.
+        since: row versions of older transactions are described by the gaps alone.
+        end: the first transaction after a switch to a slot, which publishes copies.
+        updated_before: row versions of older transactions may be updates.
+        savepoint_lead: the largest ``xmin - txid`` of a polled row.
+        updates: a digest that changes when an outbox table is updated or rewritten.
+
+    """
+
+    epoch: int
+    since: int
+    end: int
+    updated_before: int
+    savepoint_lead: int
+    updates: str
+
+
+class WriteCounters(NamedTuple):
+    """The server's cumulative statistics, summed over the outbox tables.
+
+    Attributes:
+        scope: counters are only comparable while this digest stays the same.
+        inserted: includes rollbacks, as do ``updated`` and ``deleted``.
+        committed: committed inserts, updates and deletes since the last ANALYZE.
+
+    """
+
+    scope: str
+    inserted: int
+    updated: int
+    deleted: int
+    committed: int
+
+
+class Tally(NamedTuple):
+    """Compares polled rows with the inserts that the server has counted.
+
+    Attributes:
+        counters: as last read.
+        number: the next event number at that time.
+        credit: polled rows that the counters do not include yet, because sessions
+            report their statistics with a delay.
+        old_credit: the same for the previous period; it expires with this one.
+        period_ms: when this period began, in milliseconds since 1970.
+
+    """
+
+    counters: WriteCounters
+    number: int
+    credit: int
+    old_credit: int
+    period_ms: int
+
+
+class DeletedRows(NamedTuple):
+    """Rows that were deleted before a poll saw them; milliseconds since 1970."""
+
+    rows: int
+    since_ms: int
+    until_ms: int
+
+    @property
+    def text(self) -> str:
+        """Describe the loss."""
+        rows = counted(self.rows, "outbox row was", "outbox rows were")
+        return (
+            f"at least {rows} deleted before being polled, and never published (noticed"
+            f" between {_utc(self.since_ms)} and {_utc(self.until_ms)})"
+        )
+
+    @property
+    def remedy(self) -> str:
+        """Say what an operator can do."""
+        return (
+            "reconcile your consumers, and let only walferry delete outbox rows"
+            " (CDC_RETENTION__KEEP_S); if the application must delete them, stop the"
+            " relay and run: cdc switch slot"
+        )
+
+
+def _utc(at_ms: int) -> str:
+    return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Unfinished:
     """A resnapshot under way.
@@ -205,10 +297,7 @@ class Outage(NamedTuple):
         )
 
     def __str__(self) -> str:
-        since, until = (
-            f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
-            for at_ms in (self.since_ms, self.until_ms)
-        )
+        since, until = _utc(self.since_ms), _utc(self.until_ms)
         begins = "an unknown position" if self.since_lsn is None else self.since_lsn
         return f"{begins}, {since}, and {self.until_lsn}, {until}"
 
@@ -251,6 +340,7 @@ class Coverage:
         additions_at_ms: identifies the last record of added tables that was applied.
         switch_epochs: the latest epochs that only ``cdc switch`` separates.
         resnapshots: the latest resnapshots that left unproven or skipped rows behind.
+        copies: None if the relay has never polled.
 
     """
 
@@ -260,6 +350,7 @@ class Coverage:
     additions_at_ms: int = 0
     switch_epochs: tuple[int, ...] = ()
     resnapshots: tuple[PastResnapshot, ...] = ()
+    copies: Copies | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -313,11 +404,15 @@ class PollingState:
     Attributes:
         poll: the poll that ``end_lsn`` lies in or ends; None with a slot.
         recounts: how often deleted rows have shifted the numbers within a poll.
+        tally: None until the first session.
+        deleted_rows: a recent loss; None if there was none.
 
     """
 
     poll: PollId | None = None
     recounts: int = 0
+    tally: Tally | None = None
+    deleted_rows: DeletedRows | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -392,7 +487,8 @@ class Position:
         """Return the record as JSON."""
         members = {"version": VERSION, **_members(self)}
         if self.polling.poll is None:
-            del members["poll"], members["recounts"]
+            for one in fields(PollingState):
+                del members[one.name]
         else:
             members["version"] = POLLING_VERSION
         return json.dumps(members, separators=(",", ":")).encode()

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from hypothesis import given
 from hypothesis import strategies as st
 
 from cdc.position import (
     UNCHANGED,
+    Copies,
     Covered,
     Gap,
     Latest,
     LeftOut,
     begins_anew,
+    copies_of,
     covering,
     gaps_of,
     interrupted,
@@ -177,3 +181,27 @@ def test_of_too_many_gaps_the_latest_become_one() -> None:
     found = gaps_of(interrupted(known), OUTBOX)
 
     assert found == (*given_up[: MAX_GAPS - 1], Gap(700, NO_END))
+
+
+def test_changed_partition_casts_doubt_on_later_rows():
+    begun = covering(position(), [OUTBOX], whole=[OUTBOX], next_xid=800)
+
+    assert gaps_of(begun, OUTBOX, attached=850, is_changed=True) == (Gap(0, 851),)
+    assert gaps_of(begun, OUTBOX, attached=799, is_changed=True) == ()
+
+
+def test_copies_apply_to_their_own_epoch_only():
+    copies = Copies(position().epoch, 700, NO_END, 700, 0, "")
+    polled = position().with_coverage(copies=copies)
+
+    assert copies_of(polled) == copies
+    assert copies_of(replace(polled, epoch=polled.epoch + 1)) is None
+
+
+def test_replay_releases_copies_below_the_horizon():
+    copies = Copies(position().epoch, 700, NO_END, 700, 0, "")
+    polled = position().with_coverage(copies=copies, horizon=780)
+
+    proven = looked_through(polled, [OUTBOX], written=[], xmin=790, next_xid=800)
+
+    assert copies_of(proven) == copies._replace(since=790, updated_before=780)
