@@ -32,6 +32,7 @@ from pydantic import (
 )
 
 from cdc.outbox import Template, check_topic, parse_tables
+from cdc.outbox.envelope import PAYLOAD
 from cdc.outbox.headers import is_reserved
 from slots.state.limits import parse_bytes, parse_seconds
 
@@ -45,7 +46,7 @@ _NAME_FIELDS: Final = frozenset({"database", "slot"})
 
 _HEADERS: Final = (
     'must be a JSON object of strings, such as {"eventType": "{event_type}"}, or a'
-    " table [record.headers] in cdc.toml"
+    " table such as [record.headers] in cdc.toml"
 )
 
 
@@ -154,6 +155,15 @@ def _headers(value: dict[str, Any]) -> None:
             raise ValueError(f"header {name!r} is reserved by walferry")
 
 
+def _members(value: dict[str, Any]) -> None:
+    for name, template in value.items():
+        if not isinstance(template, str):
+            raise ValueError(f"member {name!r} must be a string")  # noqa: TRY004 - as above
+        Template.parse(template)
+    if PAYLOAD in value:
+        raise ValueError(f"the member {PAYLOAD!r} is always the payload column")
+
+
 def _unset(value: Any) -> Any:
     return None if value == "" else value
 
@@ -250,6 +260,9 @@ Topic: TypeAlias = Annotated[str, checked(_template)]
 TopicName: TypeAlias = Annotated[str, checked(_topic_name)]
 Headers: TypeAlias = Annotated[
     dict[str, Any], BeforeValidator(_json_object), checked(_headers)
+]
+Members: TypeAlias = Annotated[
+    dict[str, Any], BeforeValidator(_json_object), checked(_members)
 ]
 Factory: TypeAlias = Annotated[str, checked(_factory)]
 UserName: TypeAlias = Annotated[str, checked(_login)]

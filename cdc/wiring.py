@@ -56,13 +56,17 @@ def mapping_of(settings: Settings) -> EventMapping:
             }
         ),
         topic=_naming(settings).topic,
-        record_headers=tuple(
-            (name, Template.parse(text))
-            for name, text in settings.record.headers.items()
-        ),
+        record_headers=_templates(settings.record.headers),
+        envelope=_templates(settings.record.envelope),
         no_finished=_naming(settings).no_finished,
-        encoding=Encoding(**settings.record.model_dump(exclude={"headers"})),
+        encoding=Encoding(
+            **settings.record.model_dump(exclude={"headers", "envelope"})
+        ),
     )
+
+
+def _templates(texts: dict[str, str]) -> tuple[tuple[str, Template], ...]:
+    return tuple((name, Template.parse(text)) for name, text in texts.items())
 
 
 def relay_of(settings: Settings) -> RelayConfig:

@@ -24,6 +24,7 @@ def import_connector(
     given: Given,
     converters: dict[str, str | None],
     *,
+    plain_headers: bool,
     may_ask: bool,
     err: bool,
 ) -> dict[str, Any]:
@@ -42,6 +43,7 @@ def import_connector(
             worker_text=worker_text,
             key_converter=converters["key"],
             value_converter=converters["value"],
+            plain_headers=plain_headers,
         )
         try:
             translation = run_to_end(_with_catalog(translator, given))

@@ -46,7 +46,7 @@ def init(
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="Translate a connector's JSON or properties, and save the settings.",
+            help="Translate the connector in this file, and save the settings.",
         ),
     ] = None,
     worker: Annotated[
@@ -61,6 +61,13 @@ def init(
         str | None,
         typer.Option(metavar="NAME", help="Debezium: the worker's value converter."),
     ] = None,
+    plain_headers: Annotated[
+        bool,
+        typer.Option(
+            "--plain-headers",
+            help="Debezium: accept plain-text headers where it writes them as JSON.",
+        ),
+    ] = False,
     upgrade: Annotated[
         bool,
         typer.Option(
@@ -95,7 +102,9 @@ def init(
         raise SettingsError(
             "--table and --from-debezium are mutually exclusive", hint="use one"
         )
-    if not from_debezium and (worker or key_converter or value_converter):
+    if not from_debezium and (
+        worker or key_converter or value_converter or plain_headers
+    ):
         raise SettingsError(
             "--worker and the converter options apply only to a Debezium import",
             hint="add --from-debezium FILE",
@@ -111,7 +120,13 @@ def init(
     elif from_debezium:
         converters = {"key": key_converter, "value": value_converter}
         proposed = import_connector(
-            from_debezium, worker, given, converters, may_ask=may_ask, err=print_only
+            from_debezium,
+            worker,
+            given,
+            converters,
+            plain_headers=plain_headers,
+            may_ask=may_ask,
+            err=print_only,
         )
     new = additions(proposed, given) if proposed else {}
     settings = validated(proposed | given.values)

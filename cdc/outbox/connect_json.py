@@ -12,6 +12,7 @@ import math
 import re
 from contextlib import suppress
 from decimal import Decimal
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import orjson
@@ -57,7 +58,11 @@ def compact_schema(text: str) -> str:
 
 
 def encoder(
-    column_type: ColumnType, *, schema: str = "", expands: bool = False
+    column_type: ColumnType,
+    *,
+    schema: str = "",
+    expands: bool = False,
+    keeps_nulls: bool = False,
 ) -> Callable[[bytes | None], bytes]:
     """Return the encoder of a column's values.
 
@@ -65,9 +70,12 @@ def encoder(
         column_type: a ``bytea`` value is expected as raw bytes.
         schema: JSON for the envelope of ``schemas.enable``; empty for no envelope.
         expands: embed a JSON object instead of quoting it.
+        keeps_nulls: an embedded object keeps its null members.
 
     """
-    encode: Callable[[bytes], bytes] = _expanded if expands else _string
+    encode: Callable[[bytes], bytes] = (
+        partial(_expanded, keeps_nulls=keeps_nulls) if expands else string
+    )
     if column_type in _INTEGERS:
         encode = bytes
     elif column_type is ColumnType.BYTEA:
@@ -85,7 +93,8 @@ def _base64(value: bytes) -> bytes:
     return b'"%b"' % base64.b64encode(value)
 
 
-def _string(value: bytes) -> bytes:
+def string(value: bytes) -> bytes:
+    """Return UTF-8 text as a JSON string."""
     return _dump(value.decode(errors="replace"))
 
 
@@ -104,26 +113,26 @@ def _escape(match: re.Match[bytes]) -> bytes:
     return found.upper().replace(b"U", b"u")
 
 
-def _expanded(value: bytes) -> bytes:
+def _expanded(value: bytes, *, keeps_nulls: bool) -> bytes:
     """Follow ``table.expand.json.payload``; what has no schema stays a string."""
     if not value.startswith(b"{"):
-        return _string(value)
+        return string(value)
     try:
         members = json.loads(value, parse_float=_double)
-        _align([members])
+        _align([members], ([],) if keeps_nulls else ([], None))
         return _dump(members)
     except (ValueError, RecursionError, orjson.JSONEncodeError):
-        return _string(value)
+        return string(value)
 
 
-def _align(values: list[Any]) -> None:
+def _align(values: list[Any], untyped: tuple[object, ...]) -> None:
     """Give objects that share one inferred schema the same members, in place.
 
-    A member that is only ever null or ``[]`` has no schema, and is dropped.
+    A member whose values are all among ``untyped`` has no schema, and is dropped.
     """
     objects = [one for one in values if isinstance(one, dict)]
     names = dict.fromkeys(
-        name for one in objects for name in one if one[name] not in (None, [])
+        name for one in objects for name in one if one[name] not in untyped
     )
     if len(names) * len(objects) > _MAX_PADDING * (
         len(objects) + sum(map(len, objects))
@@ -135,16 +144,17 @@ def _align(values: list[Any]) -> None:
         one.update(members)
     for name in names:
         if nested := [one[name] for one in objects if type(one[name]) in (dict, list)]:
-            _align(nested)
+            _align(nested, untyped)
     if arrays := [one for one in values if isinstance(one, list) and one]:
-        _align([item for array in arrays for item in _uniform(array)])
+        items = [item for array in arrays for item in _uniform(array, untyped)]
+        _align(items, untyped)
 
 
-def _uniform(array: list[Any]) -> list[Any]:
+def _uniform(array: list[Any], untyped: tuple[object, ...]) -> list[Any]:
     """Return the non-null items; raise ValueError if they have no common schema."""
     items = [item for item in array if item is not None]
     kinds = {(type(item), type(item) is int and item in _INT32) for item in items}
-    if len(kinds) != 1 or items[0] == []:
+    if len(kinds) > 1 or next(iter(items), None) in untyped:
         raise ValueError("not a homogeneous array")
     return items
 

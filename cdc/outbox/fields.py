@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from cdc.errors import ColumnMissing, MappingError
 from cdc.outbox import connect_json, times
+from cdc.outbox.envelope import PAYLOAD, Envelope, Member
 from cdc.outbox.topic import RowTemplate, sent
 from cdc.wal.changes import ColumnType
 
@@ -123,6 +124,36 @@ class Binder:
         """Return the templates of the configured headers."""
         return tuple(self._header(*one) for one in self._mapping.record_headers)
 
+    def envelope(self) -> Envelope | None:
+        """Return the encoder that wraps the payload, if the mapping has an envelope."""
+        mapping, encoding = self._mapping, self._mapping.encoding
+        if not mapping.envelope:
+            return None
+        payload = self._tombstoned(self._binary(mapping.columns.payload))
+        return Envelope(
+            [
+                Member(PAYLOAD, self._columns[payload.at].type, payload.read),
+                *(self._member(*one) for one in mapping.envelope),
+            ],
+            value_format=encoding.value_format,
+            schema=encoding.value_schema,
+            route=self._header("", mapping.schema_route).render,
+            keeps_nulls=encoding.keep_nulls,
+            has_tombstones=encoding.tombstone_on_empty,
+        )
+
+    def _member(self, name: str, template: Template) -> Member:
+        """Bind a member: a lone column keeps its type, any other template is text."""
+        header = self._header(name, template)
+        match header.parts:
+            case (Field(at, _, convert),) if convert is times.epoch_microseconds:
+                return Member(name, ColumnType.BIGINT, Field(at, convert=_micros).read)
+            case (Field(at, _, None),):
+                kind = self._columns[at].type
+                return Member(name, kind, Field(at, kind is ColumnType.BYTEA).read)
+            case _:
+                return Member(name, ColumnType.TEXT, header.render)
+
     def _header(self, header: str, template: Template) -> HeaderTemplate:
         parts: list[bytes | Field] = []
         for literal, name in self._of_table(template).parts:
@@ -145,10 +176,14 @@ class Binder:
 
     def _payload(self) -> Field:
         names, encoding = self._mapping.columns.payload, self._mapping.encoding
-        field = self._encoded(
-            names, encoding.value_format, encoding.value_schema, is_optional=True
-        )
-        if not encoding.tombstone_on_empty:
+        if self._mapping.envelope:
+            return self._binary(names)
+        form, schema = encoding.value_format, encoding.value_schema
+        return self._tombstoned(self._encoded(names, form, schema, is_optional=True))
+
+    def _tombstoned(self, field: Field) -> Field:
+        """Make an empty payload read as None, if tombstones are configured."""
+        if not self._mapping.encoding.tombstone_on_empty:
             return field
 
         def convert(value: bytes | None) -> Any:
@@ -171,6 +206,7 @@ class Binder:
             column_type,
             schema=schema if form == "json_schema" else "",
             expands=form == "json_expanded",
+            keeps_nulls=self._mapping.encoding.keep_nulls,
         )
         return field._replace(convert=convert)
 
@@ -198,6 +234,17 @@ def _unhex(value: bytes) -> bytes:
         return unhexlify(memoryview(value)[2:])
     except HexError as exc:
         raise MappingError(f"a bytea value is not valid hex ({exc})") from exc
+
+
+def _micros(value: bytes | None) -> bytes | None:
+    """Like ``times.epoch_microseconds``, but the result must be a JSON number."""
+    number = times.epoch_microseconds(value)
+    if number is not None and number == value:
+        raise MappingError(
+            f"the time {number.decode(errors='replace')!r} in its envelope is outside"
+            " the years 1 to 9999"
+        )
+    return number
 
 
 def _partition(value: bytes | None) -> int | None:

@@ -6,13 +6,14 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
+from cdc.outbox.envelope import ROUTE
 from cdc.outbox.row import RowMapper
+from cdc.outbox.topic import Template
 from cdc.wal.changes import Column, ColumnType
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
-    from cdc.outbox.topic import Template
     from cdc.wal.changes import Relation
 
 DEFAULT_TOPIC: Final = "outbox.event.{aggregatetype}"
@@ -55,6 +56,7 @@ class Encoding:
     value_schema: str = ""
     tombstone_on_empty: bool = False
     time_format: str = "postgres"
+    keep_nulls: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,6 +71,7 @@ class EventMapping:
         no_finished: why a row with a finished message for RabbitMQ cannot be published;
             empty where it can.
         encoding: of keys, values and times.
+        envelope: members that wrap the payload, name and template, in order.
 
     """
 
@@ -78,6 +81,13 @@ class EventMapping:
     epoch: int = 0
     no_finished: str = ""
     encoding: Encoding = Encoding()
+    envelope: tuple[tuple[str, Template], ...] = ()
+
+    @property
+    def schema_route(self) -> Template:
+        """The placeholder in the envelope's schema; empty if it has none."""
+        is_used = self.envelope and ROUTE in self.encoding.value_schema
+        return Template.parse(ROUTE if is_used else "")
 
     @property
     def detects_headers(self) -> bool:
@@ -139,7 +149,8 @@ class EventMapping:
         return tuple(dict.fromkeys((name, *roles.get(name, ()))))
 
     def _placeholders(self) -> list[tuple[Template, str]]:
-        templates = [self.topic, *(template for _, template in self.record_headers)]
+        named = (template for _, template in (*self.record_headers, *self.envelope))
+        templates = [self.topic, *named, self.schema_route]
         return [(one, name) for one in templates for name in one.columns]
 
     @property

@@ -32,6 +32,7 @@ except ImportError:  # without a C compiler at hand, Python does it all
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from cdc.outbox.envelope import Envelope
     from cdc.outbox.mapping import EventMapping, TableName
     from cdc.wal.changes import Relation, Value
 
@@ -83,12 +84,15 @@ class RowMapper:
             first = 1 + self._has_type + len(self._templates)
             self._with_headers = with_detected_headers(first)
         self._pick = itemgetter(*(field.at for field in fields))
-        self._converted = [
+        self._converted: list[tuple[int, Field | Envelope]] = [
             (role, field)
             for role, field in enumerate(fields)
             if field.at >= 0 and field != Field(field.at)
         ]
-        self.plain = self._plan(relation)
+        if envelope := binder.envelope():
+            self._converted.append((fields._fields.index("payload"), envelope))
+        # The compiled core reads each role from a single column.
+        self.plain = None if envelope else self._plan(relation)
 
     @property
     def forged_headers(self) -> int:

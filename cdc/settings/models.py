@@ -36,6 +36,7 @@ from cdc.setting_types import (
     Group,
     Headers,
     Listen,
+    Members,
     PositiveSeconds,
     RelayName,
     RequiredColumns,
@@ -172,12 +173,21 @@ class RecordSettings(Group):
     value_schema: str = Field(
         "", description="the same for values. By default that of a nullable column"
     )
+    keep_nulls: bool = Field(
+        default=False,
+        description="with `json_expanded`: keep the payload's null members",
+    )
+    envelope: Annotated[Members, NoDecode] = Field(
+        {},
+        description='wrap each value as `{"payload": ...}` with these further members,'
+        ' as JSON: `{"eventType": "{type}"}`. `{name}` stands for a column',
+    )
     tombstone_on_empty: bool = Field(
         default=False,
         description="publish a NULL or blank payload as a null value in every format",
     )
     time_format: Literal["postgres", "rfc3339", "debezium"] = Field(
-        "postgres", description="the format of time columns in `CDC_RECORD__HEADERS`"
+        "postgres", description="the format of time columns in headers and the envelope"
     )
 
     @field_validator("key_schema", "value_schema")

@@ -7,7 +7,8 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from cdc.outbox.connect_json import schema_of
-from cdc.setup.debezium.router import PLACEMENT
+from cdc.outbox.envelope import PAYLOAD, ROUTE, struct_schema
+from cdc.setup.debezium.router import PLACEMENT, SCHEMA_VERSION
 from cdc.wal.changes import ColumnType
 
 if TYPE_CHECKING:
@@ -26,7 +27,12 @@ _BY_CONVERTER: Final = {
     "json_schema": _WITH_SCHEMA | {"bytea"},
     "bytes": frozenset({"bytea"}),
 }
+_TIMES: Final = {
+    "timestamp": ("int64", "io.debezium.time.MicroTimestamp"),
+    "timestamptz": ("string", "io.debezium.time.ZonedTimestamp"),
+}
 _LITERAL: Final = re.compile(r"'([^']*)'::[\w ]+|(\d+)")
+_NOW: Final = re.compile(r"now\(\)|CURRENT_TIMESTAMP")
 _ZERO_UUID: Final = "00000000-0000-0000-0000-000000000000"
 
 
@@ -37,16 +43,33 @@ def check_columns(
     if not tables or not {"ID", "KEY", "PAYLOAD"} <= router.columns.keys():
         return
     _require(report, router.option_of("ID"), tables, router.columns["ID"], _VERBATIM)
-    for name in router.headers.values():
-        types = _VERBATIM | {"timestamp", "timestamptz"}
-        _require(report, router.prefix + PLACEMENT, tables, name, types)
+    _check_placed(report, router, tables, converters["value"])
     for side, role in (("key", "KEY"), ("value", "PAYLOAD")):
         name, converter = router.columns[role], converters[side]
         if converter:
             types = _BY_CONVERTER[converter]
             _require(report, router.option_of(role), tables, name, types)
-        if converter == "json_schema":
-            _set_schema(report, side, {table.columns[name] for table in tables})
+        if converter != "json_schema":
+            continue
+        if side == "value" and router.envelope:
+            schemas = {_envelope_schema(report, router, table) for table in tables}
+        else:
+            schemas = {_schema(table.columns[name]) for table in tables}
+        _set_schema(report, side, schemas)
+
+
+def _check_placed(
+    report: Report, router: Router, tables: Sequence[Table], converter: str
+) -> None:
+    placement = router.prefix + PLACEMENT
+    for name in router.headers.values():
+        _require(report, placement, tables, name, _VERBATIM | _TIMES.keys())
+    if router.envelope and converter == "bytes":
+        report.reject(placement, "the binary converter cannot encode an envelope")
+    elif converter:
+        types = _BY_CONVERTER[converter] | _TIMES.keys()
+        for name in router.envelope.values():
+            _require(report, placement, tables, name, types)
 
 
 def _require(
@@ -71,10 +94,9 @@ def _require(
             report.reject(mode, f"column {name} needs `{same[0]}`")
 
 
-def _set_schema(report: Report, side: str, columns: set[Column]) -> None:
+def _set_schema(report: Report, side: str, schemas: set[str]) -> None:
     """Nullability and default are part of each record, and the WAL has neither."""
     option, setting = f"{side} schema", f"CDC_RECORD__{side.upper()}_SCHEMA"
-    schemas = {_schema(column) for column in columns}
     if len(schemas) > 1:
         report.reject(option, "it differs between the tables: use a relay for each")
     elif schema := schemas.pop():
@@ -88,14 +110,41 @@ def _set_schema(report: Report, side: str, columns: set[Column]) -> None:
         )
 
 
+def _envelope_schema(report: Report, router: Router, table: Table) -> str:
+    """Return the schema of a table's envelope; empty if a member's is unknown."""
+    version = router.prefix + SCHEMA_VERSION
+    if report.get(version):
+        report.reject(version, "walferry does not put a version into the schema")
+    columns = {PAYLOAD: router.columns["PAYLOAD"]} | router.envelope
+    members = {
+        member: _schema(table.columns[name])
+        for member, name in columns.items()
+        if name in table.columns
+    }
+    prefix = report.get("topic.prefix") or report.get("database.server.name")
+    name = f"{prefix}.{table.identifier}"
+    # Debezium 1 adjusts names for Avro by default.
+    default = "none" if "topic.prefix" in report.options else "avro"
+    if report.choice("schema.name.adjustment.mode", default, "none", "avro") == "avro":
+        name = re.sub(r"^\d|[^\w.]", "_", name, flags=re.ASCII)
+    is_known = all(members.values())
+    return struct_schema(members, f"{name}.{ROUTE}.Value") if is_known else ""
+
+
 def _schema(column: Column) -> str:
     """Return a column's Connect schema; empty if its default is not understood."""
     plain = schema_of(ColumnType.of(column.type), is_optional=column.is_nullable)
+    if column.type in _TIMES:
+        kind, name = _TIMES[column.type]
+        logical = {"type": kind, "name": name, "version": 1}
+        plain = json.dumps(json.loads(plain) | logical, separators=(",", ":"))
     if column.default is None:
         return plain
     literal = _LITERAL.fullmatch(column.default)
     default: str | int
-    if literal and column.type != "bytea":
+    if column.type in _TIMES and _NOW.fullmatch(column.default):
+        default = 0 if column.type == "timestamp" else "1970-01-01T00:00:00.000000Z"
+    elif literal and column.type not in ("bytea", *_TIMES):
         text = literal[2] or literal[1]
         default = int(text) if column.type in _INTEGERS else text
     elif column.type == "uuid" and column.default.endswith("()"):

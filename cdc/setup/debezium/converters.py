@@ -15,13 +15,14 @@ FORMATS: Final = {
     "json_schema": "json_schema",
     "bytes": "raw",
 }
-_JSON: Final = "org.apache.kafka.connect.json.JsonConverter"
-_STRING: Final = "org.apache.kafka.connect.storage.StringConverter"
+JSON: Final = "org.apache.kafka.connect.json.JsonConverter"
+STRING: Final = "org.apache.kafka.connect.storage.StringConverter"
+BYTES: Final = "io.debezium.converters.BinaryDataConverter"
 _SIMPLE: Final = "org.apache.kafka.connect.storage.SimpleHeaderConverter"
 _KINDS: Final = {
-    _STRING: "string",
+    STRING: "string",
     "org.apache.kafka.connect.converters.ByteArrayConverter": "bytes",
-    "io.debezium.converters.BinaryDataConverter": "bytes",
+    BYTES: "bytes",
     "io.debezium.converters.ByteArrayConverter": "bytes",
     "io.debezium.converters.ByteBufferConverter": "bytes",
 }
@@ -49,8 +50,9 @@ class ConverterUnknown(SettingsError):
 
 
 def is_class(value: str, java_class: str) -> bool:
-    """Tell whether a value names a class; Connect also accepts its simple name."""
-    return value in (java_class, java_class.rpartition(".")[2])
+    """Return whether a value names a class, or is one of Connect's aliases for it."""
+    simple = java_class.rpartition(".")[2]
+    return value in (java_class, simple, simple.removesuffix("Connector"))
 
 
 def converter_of(
@@ -65,7 +67,7 @@ def converter_of(
         kind = chosen if chosen in FORMATS else _kind_of(answer or "")
         if not kind:
             raise ConverterUnknown(side)
-    elif is_class(name, _JSON):
+    elif is_class(name, JSON):
         schemas = f"{option}.schemas.enable"
         kind = "json_schema" if report.flag(schemas, default=True) else "json"
         report.translate(schemas, **{setting: kind})
@@ -78,14 +80,22 @@ def converter_of(
     return kind
 
 
-def check_header_converter(report: Report, worker: dict[str, str]) -> None:
-    """Reject a converter that does not write headers as plain text."""
+def check_header_converter(
+    report: Report, worker: dict[str, str], *, accepts_plain: bool
+) -> None:
+    """Reject a converter that encodes headers, unless the user accepts plain text."""
     option = _inherit(report, "header.converter", worker)
     name = report.get(option, _SIMPLE)
-    if is_class(name, _SIMPLE) or is_class(name, _STRING):
+    if is_class(name, _SIMPLE) or is_class(name, STRING):
         report.omit(option, "headers are plain text")
+    elif accepts_plain:
+        report.differ(option, "headers become plain text")
     else:
-        report.reject(option, "walferry writes headers as plain text")
+        report.reject(
+            option,
+            "it encodes header values, and walferry writes them as plain text (the id"
+            ' 1, not "1"); if consumers accept that, add --plain-headers',
+        )
     _translate_properties(report, option)
 
 
@@ -98,7 +108,7 @@ def _inherit(report: Report, option: str, worker: dict[str, str]) -> str:
     if option in report.options:
         return option
     for ignored in report.undecided(f"{option}."):
-        report.omit(ignored, f"Connect ignores it unless the connector sets {option}")
+        report.ignore(ignored, f"it only applies if the connector sets {option}")
     if option not in worker:
         return option
     report.options |= {

@@ -1,48 +1,183 @@
-"""Parses Kafka Connect configuration: JSON of the REST API, or Java properties."""
+"""Reads a connector's or a worker's options from the files that people keep them in.
+
+Errors never quote a file: it may contain passwords.
+"""
 
 from __future__ import annotations
 
 import json
-from typing import Final
+import re
+from typing import TYPE_CHECKING, Any, Final
 
 import javaproperties
+import yaml
 
 from cdc.errors import SettingsError
+from cdc.setup.debezium import embedded
 
-EXPORT: Final = "export it: curl http://CONNECT:8083/connectors/NAME/config"
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+Options = dict[str, str]
+
+CLASS: Final = "connector.class"
+SERVER_CLASS: Final = f"debezium.source.{CLASS}"
+EXPORT: Final = "export the connector: curl http://CONNECT:8083/connectors/NAME/config"
+_MAX_CHARACTERS: Final = 1_000_000
+_MAX_NODES: Final = 100_000
+"""YAML aliases can make a small file expand exponentially."""
+
+_JSON: Final = re.compile(r"\s*(?:\[|\{(?!\{))")
+_YAML: Final = re.compile(r"""(?m)^[\w.-]+:[ \t]*\r?$|^connector\.class: ["']""")
+_QUOTED_CLASS: Final = re.compile(r'"connector\.class\\?"\s*:')
+_STRIMZI_WORKER: Final = {
+    f"{side}.converter": "org.apache.kafka.connect.json.JsonConverter"
+    for side in ("key", "value")
+}
 
 
-def parse_options(text: str, what: str) -> dict[str, str]:
-    """Return the options of a file. Errors never quote it: it may hold passwords."""
-    text = text.removeprefix("\ufeff")
-    try:
-        is_json = text.lstrip().startswith(("{", "["))
-        found = json.loads(text) if is_json else javaproperties.loads(text)
-    except json.JSONDecodeError as exc:
+def read_connectors(text: str) -> list[Options]:
+    """Return the options of every connector or Debezium Server in a file."""
+    found = [
+        options
+        for document in _documents(text, "connector")
+        for options in map(_connector, _mappings(document))
+        if options
+    ]
+    if not found:
+        is_mentioned = re.search("(?i)connector.class|PostgresConnector", text)
         raise SettingsError(
-            f"the {what} file is not valid JSON: {exc}", hint=EXPORT
-        ) from None
+            "the connector file is in a format that cannot be read; these can: JSON,"
+            " properties, a curl script, a KafkaConnector, Debezium Server's properties"
+            if is_mentioned
+            else f"the file has no {CLASS}, and so not the options of one connector",
+            hint=EXPORT,
+        )
+    return found
+
+
+def read_worker(text: str) -> Options:
+    """Return a worker's options: its properties, or a Strimzi ``KafkaConnect``."""
+    documents = _documents(text, "worker")
+    for node in (one for document in documents for one in _mappings(document)):
+        spec = node.get("spec")
+        if node.get("kind") == "KafkaConnect" and isinstance(spec, dict):
+            brokers = {"bootstrap.servers": spec.get("bootstrapServers")}
+            return _STRIMZI_WORKER | _flat(brokers) | _flat(spec.get("config"))
+    return _flat(next(iter(documents), {}))
+
+
+def items(text: str) -> list[str]:
+    """Split a comma-separated option."""
+    return [item.strip() for item in text.split(",") if item.strip()]
+
+
+def _documents(text: str, what: str) -> list[Any]:
+    if len(text) > _MAX_CHARACTERS:
+        raise SettingsError(f"the {what} file is larger than 1 MB", hint=EXPORT)
+    try:
+        return _parse(text.removeprefix("\ufeff"))
+    except json.JSONDecodeError as exc:
+        problem = f"has invalid JSON in line {exc.lineno}: {exc.msg}"
+    except yaml.YAMLError as exc:
+        mark = getattr(exc, "problem_mark", None)
+        problem = "has invalid YAML" + (f" in line {mark.line + 1}" if mark else "")
     except (ValueError, RecursionError):
         raise SettingsError(
             f"the {what} file has a malformed \\u escape or number, or is nested too"
             " deeply",
             hint="in a properties file, write a backslash as \\\\",
         ) from None
-    if isinstance(found, dict) and isinstance(found.get("config"), dict):
-        found = found["config"]
-    if not isinstance(found, dict) or any(
-        isinstance(value, dict | list) for value in found.values()
-    ):
+    if re.search(r"\{\{|\{%", text):
         raise SettingsError(
-            f"the {what} file must hold the options of one {what}", hint=EXPORT
+            f"the {what} file is a template with unresolved placeholders ({{{{ }}}})",
+            hint=f"render it first, for example with `helm template`, or {EXPORT}",
         )
-    return {
-        name: value.strip() if isinstance(value, str) else json.dumps(value)
-        for name, value in found.items()
-        if value is not None
+    raise SettingsError(f"the {what} file {problem}", hint=f"correct it, or {EXPORT}")
+
+
+def _parse(text: str) -> list[Any]:
+    if _QUOTED_CLASS.search(text) and (found := list(embedded.embedded_objects(text))):
+        return found
+    if _JSON.match(text):
+        return [embedded.loads(text)]
+    if _YAML.search(text):
+        # BaseLoader constructs only strings, lists and dicts, so `no` stays text.
+        return list(yaml.load_all(_quote_templates(text), yaml.BaseLoader))
+    return [javaproperties.loads(text)]
+
+
+def _quote_templates(text: str) -> str:
+    """YAML would take a value that starts with ``{{`` for a mapping."""
+    return re.sub(
+        r"(?m)(?<=: )\{\{[^\r\n]*", lambda match: json.dumps(match[0].strip()), text
+    )
+
+
+def _mappings(document: Any) -> Iterator[dict[str, Any]]:
+    """Yield every mapping, also those of a properties file inside a ConfigMap."""
+    pending = [document]
+    for _ in range(_MAX_NODES):
+        if not pending:
+            return
+        node = pending.pop()
+        if isinstance(node, dict):
+            yield node
+            pending += reversed(node.values())
+        elif isinstance(node, list):
+            pending += reversed(node)
+            if pairs := _environment(node):
+                yield pairs
+        elif isinstance(node, str) and re.search(rf"(?m)^[\w.]*{CLASS} *=", node):
+            yield javaproperties.loads(node) if "\n" in node.strip() else {}
+    raise SettingsError("the file has too many values", hint=EXPORT)
+
+
+def _environment(entries: list[Any]) -> dict[str, Any]:
+    """Read the ``NAME=value`` list of Compose, or the ``env`` list of a container."""
+    pairs: dict[str, Any] = {}
+    for entry in entries:
+        if isinstance(entry, str) and "=" in entry:
+            pairs |= dict([entry.split("=", 1)])
+        elif isinstance(entry, dict) and isinstance(entry.get("name"), str):
+            pairs[entry["name"]] = entry.get("value", "${valueFrom}")
+    return pairs
+
+
+def _connector(node: dict[str, Any]) -> Options:
+    """Return the options of the connector that a mapping describes, if any."""
+    if CLASS in node:
+        return _flat(node)
+    # The spec of Strimzi's KafkaConnector, or of Confluent's Connector.
+    if "class" in node and (config := node.get("config") or node.get("configs")):
+        return _flat({CLASS: node["class"]}) | _flat(config)
+    own = {
+        name.lower().replace("_", ".") if name.startswith("DEBEZIUM_") else name: value
+        for name, value in node.items()
+        if name.lower().startswith("debezium")
     }
+    options = _flat(own)
+    return options if SERVER_CLASS in options else {}
 
 
-def items(text: str) -> list[str]:
-    """Split a comma-separated option."""
-    return [item.strip() for item in text.split(",") if item.strip()]
+def _flat(mapping: Any) -> Options:
+    """Return a mapping as Java sees it: dotted names, and text values."""
+    options: Options = {}
+    pending = list(reversed(mapping.items())) if isinstance(mapping, dict) else []
+    for _ in range(_MAX_NODES):
+        if not pending:
+            return options
+        name, value = pending.pop()
+        if isinstance(value, dict):
+            # In Quarkus' YAML, the key ~ holds the value of its parent.
+            pending += [
+                (f"{name}.{key}".removesuffix(".~"), value[key])
+                for key in reversed(value)
+            ]
+        elif isinstance(value, list):
+            options[name] = ",".join(one for one in value if isinstance(one, str))
+        elif value is not None:
+            options[name] = (
+                value.strip() if isinstance(value, str) else json.dumps(value)
+            )
+    raise SettingsError("the file has too many values", hint=EXPORT)

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import json
-import re
-from typing import Final, NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from cdc.errors import SettingsError
+from cdc.setup.debezium.placeholders import unresolved
 
 Value: TypeAlias = "str | bool | int | dict[str, str]"
-
-PLACEHOLDER: Final = re.compile(r"\$\{[^{}]*\}")
-"""Filled in by a config provider or a deployment script, so its value is unknown."""
 
 
 class Translation(NamedTuple):
@@ -40,10 +37,18 @@ class Unsupported(SettingsError):
 
 
 class Report:
-    """A translation in progress. Verdicts show settings, never an option's value."""
+    """A translation in progress. Verdicts show settings, never an option's value.
+
+    Attributes:
+        options: by the names that Kafka Connect uses.
+        spellings: the names in the file, where they differ.
+        settings: the result so far.
+
+    """
 
     def __init__(self, options: dict[str, str]) -> None:
         self.options = options
+        self.spellings: dict[str, str] = {}
         self.settings: dict[str, Value] = {}
         self._verdicts: dict[str, str] = {}
         self._errors: dict[str, str] = {}
@@ -51,17 +56,22 @@ class Report:
     def get(self, option: str, default: str = "") -> str:
         """Return the value of an option that the records depend on."""
         value = self.options.get(option, default)
-        if PLACEHOLDER.search(value):
-            self.reject(option, "replace its ${...} placeholder with the value")
+        if reason := unresolved(value):
+            self.reject(option, reason)
             return default
         return value
 
     def flag(self, option: str, *, default: bool = False) -> bool:
-        """Return a boolean option, likewise."""
-        value = self.get(option, str(default)).lower()
-        if value not in ("true", "false"):
-            self.reject(option, "it must be true or false")
-        return value == "true"
+        """Return a boolean option that the records depend on."""
+        values = ("true", "false") if default else ("false", "true")
+        return self.choice(option, *values) == "true"
+
+    def choice(self, option: str, default: str, *others: str) -> str:
+        """Return an option that has a fixed set of values, in lower case."""
+        value = self.get(option, default).lower()
+        if value not in (default, *others):
+            self.reject(option, f"it must be {' or '.join(sorted({default, *others}))}")
+        return value
 
     def translate(self, option: str, **settings: Value) -> None:
         """Record the settings that an option, or its default, becomes."""
@@ -81,6 +91,15 @@ class Report:
         """Record an option that is not carried over, and does not affect records."""
         self._verdicts[option] = f"unsupported (records are unaffected): {advice}"
 
+    def ignore(self, option: str, reason: str) -> None:
+        """Record an option, if it is set, that has no effect in Debezium either."""
+        if option in self.options:
+            self._verdicts[option] = f"warning: ignored, as in Debezium: {reason}"
+
+    def differ(self, option: str, difference: str) -> None:
+        """Record a difference in the records that the user has accepted."""
+        self._verdicts[option] = f"warning: records differ: {difference}"
+
     def defer(self, option: str, advice: str) -> None:
         """Record an option whose setting the user has to supply, such as a secret."""
         self._verdicts[option] = f"translated, but not written: {advice}"
@@ -96,15 +115,24 @@ class Report:
             one for one in self.options if one.startswith(prefix) and one not in decided
         ]
 
+    def raise_rejections(self) -> None:
+        """Raise Unsupported if an option that the next step needs was rejected."""
+        if self._errors:
+            self.finish()
+
     def finish(self) -> Translation:
         """Return the result; raise Unsupported, naming every rejected option."""
         errors = self._errors.items()
         verdicts = self._verdicts | {one: f"unsupported: {why}" for one, why in errors}
         lines = [
-            f"{one}{'' if one in self.options else ' (not set)'}: {verdicts[one]}"
+            f"{self.spellings.get(one, one)}"
+            f"{'' if one in self.options else ' (not set)'}: {verdicts[one]}"
             for one in self.options | verdicts
+            if one in verdicts
         ]
         if errors:
-            listed = "; ".join(f"{one}: {why}" for one, why in errors)
+            listed = "; ".join(
+                f"{self.spellings.get(one, one)}: {why}" for one, why in errors
+            )
             raise Unsupported(f"unsupported Debezium options: {listed}", lines)
         return Translation(self.settings, lines)

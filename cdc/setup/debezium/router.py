@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field
+from difflib import get_close_matches
 from typing import TYPE_CHECKING, Final
 
 from cdc.errors import SettingsError
 from cdc.outbox import check_topic
+from cdc.outbox.envelope import PAYLOAD
 from cdc.outbox.headers import is_reserved
 from cdc.outbox.topic import TABLE_FIELDS
 from cdc.setup.debezium.converters import is_class
 from cdc.setup.debezium.files import items
+from cdc.setup.debezium.placeholders import unresolved
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -19,7 +22,7 @@ if TYPE_CHECKING:
     from cdc.setup.debezium.report import Report, Value
 
 PLACEMENT: Final = "table.fields.additional.placement"
-_ROUTER: Final = "io.debezium.transforms.outbox.EventRouter"
+ROUTER: Final = "io.debezium.transforms.outbox.EventRouter"
 _COLUMNS: Final = {
     "ID": ("table.field.event.id", "id"),
     "AGGREGATE_TYPE": ("route.by.field", "aggregatetype"),
@@ -28,13 +31,24 @@ _COLUMNS: Final = {
     "TIMESTAMP": ("table.field.event.timestamp", ""),
 }
 _WHOLE_VALUE: Final = re.compile(r"\^?\((?:\?P?<(\w+)>)?\.[*+]\)\$?")
-_UNUSED: Final = {
-    "type": "walferry is an outbox router",
-    "table.field.event.type": "the router does not publish it without a placement",
-    "table.field.event.schema.version": "it only applies to envelopes",
-    "table.op.invalid.behavior": "updates are not published",
-    "debezium.op.invalid.behavior": "updates are not published",
+SCHEMA_VERSION: Final = "table.field.event.schema.version"
+_MISSING: Final = "table.field.additional.missing"
+_OLD_MISSING: Final = "table.fields.additional.error.on.missing"
+_NULLS: Final = "table.json.payload.null.behavior"
+_EXPAND: Final = "table.expand.json.payload"
+_TOMBSTONES: Final = "route.tombstone.on.empty.payload"
+_ON_UPDATE: Final = ("table.op.invalid.behavior", "debezium.op.invalid.behavior")
+_RENAMED: Final = {
+    "table.field.event.payload.id": _COLUMNS["KEY"],
+    "debezium.expand.json.payload": (_EXPAND, "false"),
 }
+"""Options of Debezium 1, each with its successor and the successor's default."""
+
+_KNOWN: Final = (
+    *(option for option, _ in _COLUMNS.values()),
+    *(PLACEMENT, SCHEMA_VERSION, _MISSING, _NULLS, _EXPAND, _TOMBSTONES, _ON_UPDATE[0]),
+    *("route.topic.regex", "route.topic.replacement"),
+)
 
 
 @dataclass(slots=True)
@@ -45,12 +59,14 @@ class Router:
         prefix: of its options.
         columns: by role, as the settings name it.
         headers: column by header name.
+        envelope: column by the name of the envelope's member.
 
     """
 
     prefix: str
     columns: dict[str, str] = field(default_factory=dict)
     headers: dict[str, str] = field(default_factory=dict)
+    envelope: dict[str, str] = field(default_factory=dict)
 
     def option_of(self, role: str) -> str:
         """Return the option that names a column."""
@@ -64,38 +80,64 @@ def translate_router(report: Report) -> Router:
         column = report.get(router.prefix + option, default)
         if column:
             router.columns[role] = column
-            setting = {f"CDC_OUTBOX__COLUMNS__{role}": _quoted(column)}
+            setting = {f"CDC_OUTBOX__COLUMNS__{role}": quoted_column(column)}
             report.translate(router.prefix + option, **setting)
         elif default:
             report.reject(router.prefix + option, "it must name a column")
         else:
             report.omit(router.prefix + option, "it is empty")
-    for option, reason in _UNUSED.items():
-        report.omit(router.prefix + option, reason)
-    old_key, key = (
-        router.prefix + "table.field.event.payload.id",
-        router.option_of("KEY"),
+    report.omit(router.prefix + "type", "walferry is an outbox router")
+    report.ignore(
+        router.prefix + "table.field.event.type",
+        f"the type is only published through {PLACEMENT}",
     )
-    if key in report.options or report.get(old_key, "aggregateid") == "aggregateid":
-        report.omit(old_key, "table.field.event.key names the key")
-    else:
-        report.reject(old_key, f"only old releases use it as the key: set {key}")
+    for option in (router.prefix + one for one in _ON_UPDATE):
+        if report.options.get(option, "").lower() == "fatal":
+            report.warn(option, "walferry skips an UPDATE, and does not stop")
+        else:
+            report.omit(option, "updates are not published")
+    _check_renamed(report, router)
     _translate_topic(report, router)
     return router
 
 
+def _check_renamed(report: Report, router: Router) -> None:
+    # Only Debezium 2 and later have topic.prefix.
+    is_recent = "topic.prefix" in report.options
+    for name, (successor, default) in _RENAMED.items():
+        old, new = router.prefix + name, router.prefix + successor
+        if is_recent or new in report.options or report.get(old, default) == default:
+            report.ignore(old, f"{successor} has replaced it")
+        else:
+            report.reject(old, f"only old releases use it: set {new} to what applies")
+
+
+def ignore_unknown(report: Report, router: Router) -> None:
+    """Warn of the router's remaining options, which are usually misspelled."""
+    for option in report.undecided(router.prefix):
+        name = option.removeprefix(router.prefix)
+        if name.startswith("tracing."):
+            report.reject(option, "write trace context to a headers column instead")
+            continue
+        near = get_close_matches(name, _KNOWN, n=1, cutoff=0.9)
+        advice = f"; it has {near[0]}" if near else ""
+        report.ignore(option, f"the router has no such option{advice}")
+
+
 def _find(report: Report) -> Router:
     prefixes = [f"transforms.{name}." for name in items(report.get("transforms"))]
-    routers = [one for one in prefixes if is_class(report.get(one + "type"), _ROUTER)]
+    routers = [one for one in prefixes if is_class(report.get(one + "type"), ROUTER)]
     if not routers:
+        report.raise_rejections()
         raise SettingsError(
-            f"unsupported connector: `transforms` does not include {_ROUTER}",
-            hint="walferry replaces outbox connectors, not general change data capture",
+            f"unsupported connector: `transforms` does not include {ROUTER}",
+            hint="walferry replaces connectors with that router, not general change"
+            " data capture; to publish an outbox table anyway: cdc init --table NAME",
         )
     report.omit("transforms", "each transformation has its own line")
     for option in report.undecided("transforms."):
         if not option.startswith(tuple(prefixes)):
-            report.omit(option, "`transforms` does not list it")
+            report.ignore(option, "`transforms` does not list it")
         elif not option.startswith(routers[0]):
             report.reject(option, "only one EventRouter is supported as transformation")
     return Router(routers[0])
@@ -111,9 +153,12 @@ def _translate_topic(report: Report, router: Router) -> None:
         return
     report.omit(regex, "it captures the whole value")
     replacement = report.options.get(option, "outbox.event.${routedByValue}")
-    parts = re.split(rf"\$(?:[01]|\{{{whole[1]}\}})", replacement)
+    # Compose, Terraform and Quarkus need the dollar sign escaped.
+    parts = re.split(rf"[$\\]{{0,3}}\$(?:[01]|\{{{whole[1]}\}})", replacement)
     literals = [part.replace("\\.", ".") for part in parts]
-    if wrong := check_topic("x".join(literals)):
+    if reason := next(filter(None, map(unresolved, literals)), ""):
+        report.reject(option, reason)
+    elif wrong := check_topic("x".join(literals)):
         report.reject(option, f"apart from the regex's group, {wrong}")
     column = _field(report, option, router.columns.get("AGGREGATE_TYPE", ""))
     report.translate(option, CDC_OUTBOX__TOPIC=column.join(literals))
@@ -121,25 +166,31 @@ def _translate_topic(report: Report, router: Router) -> None:
 
 def translate_payload(report: Report, router: Router, converter: str) -> None:
     """Translate tombstones and the expansion of JSON."""
-    option = router.prefix + "route.tombstone.on.empty.payload"
+    option = router.prefix + _TOMBSTONES
     if option in report.options:
         report.translate(option, CDC_RECORD__TOMBSTONE_ON_EMPTY=report.flag(option))
-    expand = router.prefix + "table.expand.json.payload"
-    is_expanded = report.flag(expand)
-    if not is_expanded or converter == "bytes":
-        report.omit(expand, "the payload is published as it is")
-    elif converter == "json":
+    expand, nulls = router.prefix + _EXPAND, router.prefix + _NULLS
+    adjustment = router.prefix + "field.name.adjustment.mode"
+    if not report.flag(expand) or converter == "bytes":
+        for option in (expand, nulls, adjustment):
+            report.omit(option, "the payload is not expanded")
+        return
+    if converter == "json":
         report.translate(expand, CDC_RECORD__VALUE_FORMAT="json_expanded")
+    elif converter:
+        effect = "prints Struct{...}" if converter == "string" else "infers a schema"
+        report.reject(
+            expand,
+            f"with this value.converter Debezium {effect} for each payload; only"
+            " JsonConverter with schemas.enable=false is supported",
+        )
+    if report.choice(nulls, "ignore", "optional_bytes") == "optional_bytes":
+        report.translate(nulls, CDC_RECORD__KEEP_NULLS=True)
     else:
-        report.reject(expand, "it needs JsonConverter with schemas.enable=false")
-    for name, default in (
-        ("table.json.payload.null.behavior", "ignore"),
-        ("field.name.adjustment.mode", "none"),
-    ):
-        option = router.prefix + name
-        if is_expanded and report.get(option, default).lower() != default:
-            report.reject(option, f"only `{default}` is supported")
-        report.omit(option, "it has no effect here")
+        report.omit(nulls, "json_expanded omits null members by default")
+    if report.get(adjustment, "none").lower() != "none":
+        report.reject(adjustment, "only `none` is supported")
+    report.omit(adjustment, "members keep their names")
 
 
 def translate_placements(
@@ -147,26 +198,54 @@ def translate_placements(
 ) -> None:
     """Translate additional fields, given the columns that exist if they are known."""
     option = router.prefix + PLACEMENT
-    strict = router.prefix + "table.field.additional.missing"
-    is_strict = report.flag(strict, default=True)
-    report.omit(strict, "the import checks the table's columns")
+    is_strict = _requires_placed_columns(report, router)
     # Debezium sends only the headers that are placed.
     settings: dict[str, Value] = {
         "CDC_OUTBOX__COLUMNS__TYPE": "",
         "CDC_OUTBOX__COLUMNS__HEADERS": "",
     }
+    places = {"header": router.headers, "envelope": router.envelope}
     for entry in items(report.get(option)):
         column, place, alias, *_ = map(str.strip, f"{entry}::".split(":"))
-        if existing is not None and column not in existing:
-            if is_strict:
+        place, alias = place.lower(), alias or column
+        if place not in (*places, "partition"):
+            report.reject(option, f"{entry} must name header, envelope or partition")
+        elif existing is not None and column not in existing:
+            # Debezium needs the column for the envelope's schema in any case.
+            if is_strict or place == "envelope":
                 report.reject(option, f"there is no column {column}")
-        elif place.lower() == "partition":
-            settings["CDC_OUTBOX__COLUMNS__PARTITION"] = _quoted(column)
-        elif place.lower() != "header":
-            report.reject(option, f"{entry}: only header and partition are supported")
-        elif router.headers.setdefault(alias or column, column) != column:
-            report.reject(option, f"two columns share the header {alias or column}")
-    report.translate(option, **settings | _header_settings(report, router))
+        elif place == "partition":
+            settings["CDC_OUTBOX__COLUMNS__PARTITION"] = quoted_column(column)
+        elif places[place].setdefault(alias, column) != column:
+            report.reject(option, f"two columns share the name {alias} in the {place}")
+    settings |= _header_settings(report, router) | _envelope_settings(report, router)
+    report.translate(option, **settings)
+
+
+def _requires_placed_columns(report: Report, router: Router) -> bool:
+    new, old = router.prefix + _MISSING, router.prefix + _OLD_MISSING
+    for option in (new, old):
+        report.omit(option, "the import checks the table's columns")
+    if new not in report.options:
+        return report.flag(old, default=True)
+    # walferry 0.2 took a boolean under the new name.
+    value = report.get(new, "error").lower()
+    if value in ("true", "false"):
+        return value == "true"
+    return report.choice(new, "error", "ignore") == "error"
+
+
+def _envelope_settings(report: Report, router: Router) -> dict[str, Value]:
+    option = router.prefix + PLACEMENT
+    report.omit(router.prefix + SCHEMA_VERSION, "records have no envelope schema")
+    if not router.envelope:
+        return {}
+    if PAYLOAD in router.envelope:
+        report.reject(option, f"the envelope's member {PAYLOAD} is the payload column")
+    members = {
+        name: _field(report, option, column) for name, column in router.envelope.items()
+    }
+    return {"CDC_RECORD__ENVELOPE": members, "CDC_RECORD__TIME_FORMAT": "debezium"}
 
 
 def _header_settings(report: Report, router: Router) -> dict[str, Value]:
@@ -175,7 +254,7 @@ def _header_settings(report: Report, router: Router) -> dict[str, Value]:
     templates = {}
     for name, column in router.headers.items():
         if name == "type":
-            settings["CDC_OUTBOX__COLUMNS__TYPE"] = _quoted(column)
+            settings["CDC_OUTBOX__COLUMNS__TYPE"] = quoted_column(column)
         elif not is_reserved(name):
             templates[name] = _field(report, option, column)
         elif (name, column) != ("id", router.columns.get("ID")):
@@ -192,6 +271,7 @@ def _field(report: Report, option: str, column: str) -> str:
     return f"{{{column}}}"
 
 
-def _quoted(column: str) -> str:
+def quoted_column(column: str) -> str:
+    """Return a column's name as a column setting spells it."""
     escaped = column.replace('"', '""')
     return f'"{escaped}"' if re.search('[",]', column) else column

@@ -6,7 +6,7 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from cdc.setup.debezium.files import items
-from cdc.setup.debezium.report import PLACEHOLDER
+from cdc.setup.debezium.placeholders import unresolved
 
 if TYPE_CHECKING:
     from cdc.setup.debezium.report import Report
@@ -29,8 +29,8 @@ _HARMLESS: Final = {
     "partitioner.class": r"|org\.apache\.kafka\.[\w.]+\.DefaultPartitioner",
     "partitioner.ignore.keys": "(?i)false",
     "interceptor.classes": r"|io\.confluent\.[\w.]+\.MonitoringProducerInterceptor",
-    "key.serializer": ".*ByteArraySerializer",
-    "value.serializer": ".*ByteArraySerializer",
+    "key.serializer": ".*(ByteArray|String)Serializer",
+    "value.serializer": ".*(ByteArray|String)Serializer",
 }
 """With any other value, these change records or their partitions."""
 
@@ -38,13 +38,14 @@ _HARMLESS: Final = {
 def translate_database(report: Report) -> None:
     """Translate the connection to Postgres."""
     given = {one: report.options[one] for one in _LIBPQ if one in report.options}
-    is_known = not any(PLACEHOLDER.search(value) for value in given.values())
+    unknown = next(filter(None, map(unresolved, given.values())), "")
     dsn = " ".join(f"{_LIBPQ[one]}={_quoted(value)}" for one, value in given.items())
-    for option in given:
-        if is_known:
-            report.translate(option, CDC_POSTGRES__DSN=dsn)
+    for option, value in given.items():
+        if unknown:
+            reason = unresolved(value) or unknown
+            report.defer(option, f"set CDC_POSTGRES__DSN, or {reason}")
         else:
-            report.defer(option, "there are placeholders, so set CDC_POSTGRES__DSN")
+            report.translate(option, CDC_POSTGRES__DSN=dsn)
     for option in report.undecided("database.password"):
         report.defer(option, "set PGPASSWORD or CDC_POSTGRES__PASSWORD_FILE")
 
@@ -101,7 +102,9 @@ def _translate_producer_option(report: Report, name: str, option: str) -> None:
         setting = f"CDC_KAFKA__{suffix}"
         # Java accepts a listener name in front of each broker.
         value = ",".join(one.rpartition("://")[2] for one in items(value))
-        if re.fullmatch(accepted, value):
+        if reason := unresolved(report.options[option]):
+            report.defer(option, f"set {setting}, or {reason}")
+        elif re.fullmatch(accepted, value):
             report.translate(option, **{setting: value})
         else:
             report.warn(option, f"choose a value for {setting}")
@@ -136,6 +139,6 @@ def translate_topic_creation(report: Report) -> None:
             report.settings["CDC_KAFKA__CREATE_TOPICS"] = True
             report.defer(option, f"set {counts[option]} to the brokers' default")
         elif option == "topic.creation.enable":
-            report.omit(option, "it is an option of the worker")
+            report.ignore(option, "it is an option of the worker")
         else:
             report.warn(option, "create new topics that need it yourself")

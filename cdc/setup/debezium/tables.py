@@ -22,6 +22,10 @@ _FILTERS: Final = (
     *("schema.include.list", "schema.whitelist"),
     *("schema.exclude.list", "schema.blacklist"),
 )
+_COLUMN_FILTERS: Final = (
+    *("column.include.list", "column.whitelist"),
+    *("column.exclude.list", "column.blacklist"),
+)
 _TOPIC_MATCHES: Final = (
     "org.apache.kafka.connect.transforms.predicates.TopicNameMatches"
 )
@@ -63,10 +67,9 @@ def _outboxes(report: Report, router: Router, tables: Sequence[Table]) -> list[T
     option = next((one for one in _FILTERS if one in report.options), _INCLUDE)
     publication = report.settings.get("CDC_SLOT__PUBLICATION")
     published = [table for table in tables if publication in table.publications]
+    captured = [table for table in published or tables if _is_captured(report, table)]
     outboxes, others = [], []
-    for table in published or tables:
-        if not _is_captured(report, table):
-            continue
+    for table in (_without_excluded_columns(report, one) for one in captured):
         missing = sorted(set(router.columns.values()) - table.columns.keys())
         if not missing and _is_routed(report, router, table):
             outboxes.append(table)
@@ -83,14 +86,28 @@ def _outboxes(report: Report, router: Router, tables: Sequence[Table]) -> list[T
     return outboxes
 
 
+def _without_excluded_columns(report: Report, table: Table) -> Table:
+    columns = {
+        name: column
+        for name, column in table.columns.items()
+        if all(
+            _passes(report, option, f"{table.identifier}.{name}")
+            for option in _COLUMN_FILTERS
+        )
+    }
+    return table._replace(columns=columns)
+
+
 def _is_captured(report: Report, table: Table) -> bool:
-    for option in _FILTERS:
-        text = table.identifier if option.startswith("table") else table.name.schema
-        patterns = items(report.get(option))
-        is_match = any(_matches(report, option, f"(?i){one}", text) for one in patterns)
-        if patterns and is_match != option.endswith(("include.list", "whitelist")):
-            return False
-    return True
+    texts = {"table": table.identifier, "schema": table.name.schema}
+    return all(_passes(report, one, texts[one.partition(".")[0]]) for one in _FILTERS)
+
+
+def _passes(report: Report, option: str, text: str) -> bool:
+    """Return whether an include or exclude list lets a name through."""
+    patterns = items(report.get(option))
+    is_match = any(_matches(report, option, f"(?i){one}", text) for one in patterns)
+    return not patterns or is_match == option.endswith(("include.list", "whitelist"))
 
 
 def _is_routed(report: Report, router: Router, table: Table) -> bool:

@@ -9,9 +9,18 @@ from cdc.errors import SettingsError
 from cdc.setup.debezium import servers
 from cdc.setup.debezium.columns import check_columns
 from cdc.setup.debezium.converters import check_header_converter, converter_of, is_class
-from cdc.setup.debezium.files import EXPORT, items, parse_options
+from cdc.setup.debezium.debezium_server import server_report
+from cdc.setup.debezium.files import (
+    CLASS,
+    SERVER_CLASS,
+    items,
+    read_connectors,
+    read_worker,
+)
 from cdc.setup.debezium.report import Report
 from cdc.setup.debezium.router import (
+    ROUTER,
+    ignore_unknown,
     translate_payload,
     translate_placements,
     translate_router,
@@ -35,9 +44,22 @@ _RULES: Final = (
         slot.stream.params""",
     ),
     (
-        Report.reject,
-        "write trace context to a headers column instead",
-        "transforms.*.tracing.*",
+        Report.warn,
+        (
+            "walferry runs no such SQL: schedule it yourself if it does more than keep"
+            " the slot moving"
+        ),
+        "heartbeat.action.query database.initial.statements",
+    ),
+    (
+        Report.warn,
+        "the slot advances without heartbeats, and the heartbeat topic gets no records",
+        "heartbeat.interval.ms",
+    ),
+    (
+        Report.warn,
+        "only rows are published, not the messages of pg_logical_emit_message()",
+        "message.prefix.include.list",
     ),
     (
         Report.omit,
@@ -94,8 +116,35 @@ _RULES: Final = (
         "the __debezium.context.* headers are never sent",
         "extended.headers.enabled",
     ),
-    (Report.reject, "unknown option, which may change records", "*"),
+    (
+        Report.ignore,
+        (
+            "it is an option of the worker; a connector's would begin with"
+            " producer.override."
+        ),
+        "bootstrap.servers producer.*",
+    ),
+    (Report.ignore, "Debezium 3.6 has no such option for Postgres", "*"),
 )
+_EFFECTS: Final = (
+    (
+        "snapshot.mode",
+        "always|initial_only|when_needed|custom|configuration_based",
+        (
+            "walferry republishes existing rows only through cdc resnapshot,"
+            " CDC_SNAPSHOT or CDC_ON_SLOT_LOSS"
+        ),
+    ),
+    (
+        "exactly.once.support",
+        "required",
+        "for the same guarantee, set CDC_KAFKA__REQUIRE_EXACTLY_ONCE=true",
+    ),
+    ("flush.lsn.source", "false", "walferry always advances its slot"),
+    ("lsn.flush.mode", "manual", "walferry always advances its slot"),
+    ("extended.headers.enabled", "true", "the cdc.* headers replace __debezium.*"),
+)
+"""Options with an effect that walferry lacks, if they have one of these values."""
 
 
 def translate(
@@ -105,33 +154,29 @@ def translate(
     key_converter: str | None = None,
     value_converter: str | None = None,
     tables: Sequence[Table] | None = None,
+    plain_headers: bool = False,
 ) -> Translation:
     """Return the settings that publish the same records as a connector.
 
     Args:
-        connector_text: its JSON or properties.
+        connector_text: a file that contains its options.
         worker_text: the properties of its worker.
         key_converter: the worker's, if neither file names one.
         value_converter: likewise.
         tables: the database's. Without them the result is only good for connecting.
+        plain_headers: accept plain-text headers where the connector encodes them.
 
     Raises ConverterUnknown, Unsupported, or SettingsError for another kind of file.
 
     """
-    report = Report(parse_options(connector_text, "connector"))
-    worker = parse_options(worker_text or "", "worker")
-    if not is_class(report.get("connector.class"), _CONNECTOR):
-        raise SettingsError(
-            f"unsupported connector: connector.class is not {_CONNECTOR}",
-            hint="YAML and Debezium Server files are not read;"
-            f" for a connector, {EXPORT}",
-        )
+    report = _outbox_connector(read_connectors(connector_text))
+    worker = read_worker(worker_text or "")
     router = translate_router(report)
     converters = {
         "key": converter_of(report, "key", worker, key_converter),
         "value": converter_of(report, "value", worker, value_converter),
     }
-    check_header_converter(report, worker)
+    check_header_converter(report, worker, accepts_plain=plain_headers)
     servers.translate_database(report)
     servers.translate_slot(report)
     servers.translate_producer(report, worker)
@@ -142,8 +187,37 @@ def translate(
     translate_payload(report, router, converters["value"])
     check_columns(report, router, outboxes, converters)
     _reject_by_value(report, has_schemas="json_schema" in converters.values())
+    ignore_unknown(report, router)
     _judge_rest(report)
     return report.finish()
+
+
+def _outbox_connector(found: list[dict[str, str]]) -> Report:
+    """Begin the report of the file's one Postgres outbox connector."""
+    reports = [
+        server_report(one) if SERVER_CLASS in one else Report(one) for one in found
+    ]
+    postgres = [one for one in reports if is_class(one.get(CLASS), _CONNECTOR)]
+    if not postgres:
+        name = reports[0].get(CLASS).rpartition(".")[2]
+        if not name:
+            reports[0].raise_rejections()
+        raise SettingsError(
+            f"unsupported connector: {CLASS} is {name or 'empty'}, not {_CONNECTOR}",
+            hint="walferry replaces only Debezium's connector for Postgres",
+        )
+    routing = {
+        frozenset(one.options.items()): one
+        for one in postgres
+        if any(is_class(value, ROUTER) for value in one.options.values())
+    }
+    if len(routing) > 1:
+        raise SettingsError(
+            f"the file has {len(routing)} outbox connectors, and a relay replaces one",
+            hint="copy each into a file of its own, and import it with its own"
+            " --config FILE",
+        )
+    return next(iter(routing.values()), postgres[0])
 
 
 def _reject_by_value(report: Report, *, has_schemas: bool) -> None:
@@ -160,6 +234,9 @@ def _reject_by_value(report: Report, *, has_schemas: bool) -> None:
 
 
 def _judge_rest(report: Report) -> None:
+    for option, values, advice in _EFFECTS:
+        if report.options.get(option, "").lower() in values.split("|"):
+            report.warn(option, advice)
     for option in report.undecided():
         judge, reason = next(
             (judge, reason)

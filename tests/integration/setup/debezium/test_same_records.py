@@ -23,6 +23,15 @@ JSON = {
 BINARY = {"value.converter": "io.debezium.converters.BinaryDataConverter"}
 KEY, PAYLOAD = R + "table.field.event.key", R + "table.field.event.payload"
 TIMESTAMP = R + "table.field.event.timestamp"
+PLACEMENT, EXPAND = (
+    R + "table.fields.additional.placement",
+    R + "table.expand.json.payload",
+)
+ENVELOPE = {
+    PLACEMENT: "type:envelope:eventType,id:envelope,n:envelope,note:envelope,"
+    "at:envelope,zoned:envelope,extra:envelope,made:envelope,local:envelope,n:header"
+}
+NULLS = {EXPAND: "true", R + "table.json.payload.null.behavior": "optional_bytes"}
 CONNECTORS = {
     "strings": STRING
     | {
@@ -38,6 +47,23 @@ CONNECTORS = {
     "schemas-uuid": {KEY: "id", PAYLOAD: "raw"},
     "schemas-serial": {KEY: "n", PAYLOAD: "extra"},
     "schemas-nullable": {KEY: "note", PAYLOAD: "type"},
+    "nulls": JSON | NULLS,
+    "envelope": JSON | {PLACEMENT: ENVELOPE[PLACEMENT] + ",raw:envelope,mood:envelope"},
+    "envelope-expanded": JSON | ENVELOPE | {EXPAND: "true"},
+    "envelope-schemas": ENVELOPE,
+    "envelope-strings": STRING | ENVELOPE,
+    "envelope-tombstones": JSON
+    | ENVELOPE
+    | {R + "route.tombstone.on.empty.payload": "true", PAYLOAD: "note"},
+    "ignored": JSON
+    | {
+        PLACEMENT: "absent:header,type:header:eventType",
+        R + "table.field.additional.missing": "ignore",
+        R + "table.field.event.payload.id": "type",
+        R + "table.field.event.topic": "type",
+        R + "debezium.expand.json.payload": "true",
+        "table.expand.json.payload": "true",
+    },
     "binary": STRING | BINARY | {PAYLOAD: "raw", KEY: "note"},
 }
 TABLE = """
@@ -47,7 +73,8 @@ CREATE TABLE outbox (
     aggregatetype text NOT NULL, aggregateid varchar(255) NOT NULL,
     type varchar(50) DEFAULT 'Placed', mood mood DEFAULT 'good', payload jsonb,
     extra jsonb NOT NULL DEFAULT '{}', headers jsonb DEFAULT '{"tenant": "a"}',
-    note text, raw bytea, part integer, at timestamp, zoned timestamptz)
+    note text, raw bytea, part integer, at timestamp, zoned timestamptz,
+    made timestamptz NOT NULL DEFAULT now(), local timestamp DEFAULT CURRENT_TIMESTAMP)
 """
 INSERT = """
 INSERT INTO outbox (aggregatetype, aggregateid, payload, note, raw, part, at, zoned)
@@ -76,12 +103,13 @@ PAYLOADS = [
     '{"numbers": [2.5, 1]}',
     '{"matrix": [[1], [2, 3]]}',
     '{"nulls": [null]}',
+    '{"deep": {"a": {"b": null}, "c": [{"d": null}], "e": []}}',
 ]
 
 
 def normalised(value):
     """Debezium merges the members of an array's objects in the order of a hash set."""
-    return json.loads(value) if value and value.startswith(b'{"lines":[') else value
+    return json.loads(value) if value and b'{"lines":[' in value else value
 
 
 def comparable(records, options):
@@ -120,14 +148,18 @@ async def test_records_equal_debeziums(worker, source_of, topics, topic, options
     code, *output = await cdc("init", "--yes", settings=settings)
     assert code == 0, output
 
-    for n, payload in enumerate(PAYLOADS):
+    payloads = PAYLOADS
+    if EXPAND in options and "envelope" in options.get(PLACEMENT, ""):
+        # Debezium's task fails on an array in an expanded envelope.
+        payloads = [one for one in PAYLOADS if one != "[]"]
+    for n, payload in enumerate(payloads):
         key, note, time = (one[n % len(one)] for one in (KEYS, NOTES, TIMES))
         raw = payload and b"\0\xff" + payload.encode()
         await source.execute(INSERT, key, payload, note, raw, n % 4 or None, time)
     async with RelayProcess(settings) as relay:
         await relay.streaming()
         theirs, ours = [
-            comparable(await topics.read(name, len(PAYLOADS), 60), options)
+            comparable(await topics.read(name, len(payloads), 60), options)
             for name in names
         ]
 

@@ -30,6 +30,12 @@ CONNECTOR = {
     "transforms": "outbox",
     R + "type": "io.debezium.transforms.outbox.EventRouter",
 }
+DEBEZIUM_1 = {"topic.prefix": None, "database.server.name": "my-shop"}
+EXPANDED = {
+    "value.converter": JSON,
+    "value.converter.schemas.enable": False,
+    R + "table.expand.json.payload": True,
+}
 
 
 def table(name="outbox", **columns):
@@ -92,19 +98,44 @@ def test_properties_and_rest_json_give_the_same_result():
             None,
         ),
         (
+            {PLACEMENT: "x:header", R + "table.field.additional.missing": "IGNORE"},
+            "RECORD__HEADERS",
+            None,
+        ),
+        (
+            {
+                PLACEMENT: "x:header",
+                R + "table.fields.additional.error.on.missing": False,
+            },
+            "RECORD__HEADERS",
+            None,
+        ),
+        (
+            {PLACEMENT: "type:envelope:eventType,at:ENVELOPE"},
+            "RECORD__ENVELOPE",
+            {"eventType": "{type}", "at": "{at}"},
+        ),
+        (
+            EXPANDED | {R + "table.json.payload.null.behavior": "optional_bytes"},
+            "RECORD__KEEP_NULLS",
+            True,
+        ),
+        (
+            {R + "route.topic.replacement": "a.$${routedByValue}"},
+            "OUTBOX__TOPIC",
+            "a.{aggregatetype}",
+        ),
+        (
+            {"producer.override.bootstrap.servers": "${BROKERS}"},
+            "KAFKA__BOOTSTRAP_SERVERS",
+            None,
+        ),
+        (
             {"key.converter": JSON, "transforms.off.type": "X"},
             "RECORD__KEY_FORMAT",
             "json_schema",
         ),
-        (
-            {
-                "value.converter": JSON,
-                "value.converter.schemas.enable": False,
-                R + "table.expand.json.payload": True,
-            },
-            "RECORD__VALUE_FORMAT",
-            "json_expanded",
-        ),
+        (EXPANDED, "RECORD__VALUE_FORMAT", "json_expanded"),
         (
             {"topic.creation.default.partitions": 9, "topic.creation.enable": True},
             "KAFKA__TOPIC_PARTITIONS",
@@ -137,14 +168,27 @@ def test_option_becomes_setting(changes, setting, value):
         {R + "route.topic.replacement": "${STAGE}.${routedByValue}"},
         {R + "table.expand.json.payload": True},
         {R + "table.expand.json.payload": "yes"},
-        {
-            R + "table.json.payload.null.behavior": "optional_bytes",
-            R + "table.expand.json.payload": True,
-        },
+        {R + "route.topic.replacement": "a/${routedByValue}"},
+        {R + "table.json.payload.null.behavior": "keep"} | EXPANDED,
+        {R + "field.name.adjustment.mode": "avro"} | EXPANDED,
+        {R + "table.field.additional.missing": "skip"},
+        {R + "tracing.span.context.field": "span"},
+        {"value.converter": "AvroConverter", R + "table.expand.json.payload": True},
         {R + "table.field.event.key": "flag"},
         {R + "table.field.event.key": ""},
-        {R + "table.field.event.payload.id": "type"},
-        {PLACEMENT: "type:envelope"},
+        {R + "table.field.event.payload.id": "type"} | DEBEZIUM_1,
+        {R + "debezium.expand.json.payload": True} | DEBEZIUM_1,
+        {PLACEMENT: "type:footer"},
+        {PLACEMENT: "type:envelope:payload"},
+        {PLACEMENT: "flag:envelope"},
+        {PLACEMENT: "x:envelope", R + "table.field.additional.missing": "ignore"},
+        {PLACEMENT: "type:envelope", "value.converter": "BinaryDataConverter"},
+        {
+            R + "table.field.event.schema.version": "id",
+            PLACEMENT: "type:envelope",
+            "value.converter": JSON,
+        },
+        {PLACEMENT: "type:header", "column.exclude.list": "public.outbox.type"},
         {PLACEMENT: "flag:header"},
         {PLACEMENT: "absent:header"},
         {PLACEMENT: "table:header"},
@@ -162,7 +206,6 @@ def test_option_becomes_setting(changes, setting, value):
         {"slot.drop.on.stop": True},
         {"skipped.operations": "u,c"},
         {"provide.transaction.metadata": True},
-        {"option.of.tomorrow": "1"},
     ],
     ids=str,
 )
@@ -173,6 +216,82 @@ def test_option_that_would_change_records_is_an_error(changes):
         translated(changes)
 
     assert any(one.startswith(f"{option}: unsupported:") for one in error.value.lines)
+
+
+def verdict(option, value):
+    lines = translated({option: value}).lines
+    return next(one for one in lines if one.startswith(f"{option}: "))
+
+
+@pytest.mark.parametrize(
+    "option",
+    [
+        R + "table.field.event.topic",
+        R + "table.field.event.payload.id",
+        R + "table.field.additional.placement",
+        "table.expand.json.payload",
+        "bootstrap.servers",
+    ],
+)
+def test_option_that_debezium_ignores_is_a_warning(option):
+    assert ": warning: " in verdict(option, "type")
+    assert translated({option: "type"}).settings == translated({}).settings
+
+
+@pytest.mark.parametrize(
+    ("option", "value"),
+    [
+        (R + "table.op.invalid.behavior", "fatal"),
+        ("heartbeat.action.query", "DELETE FROM outbox"),
+        ("snapshot.mode", "always"),
+        ("exactly.once.support", "required"),
+        ("message.prefix.include.list", "outbox"),
+    ],
+)
+def test_option_whose_effect_is_missing_is_reported_as_unsupported(option, value):
+    assert ": unsupported " in verdict(option, value)
+
+
+@pytest.mark.parametrize(
+    ("value", "shown"),
+    [
+        ("${env:SLOT}", "${env:SLOT}"),
+        ("a_$SLOT", "$SLOT"),
+        ("{{ .Values.slot }}", "{{ .Values.slot }}"),
+        ("${SLOT:-hunter2}", "${SLOT}"),
+        ("<slot>", "<slot>"),
+    ],
+)
+@pytest.mark.parametrize(
+    "option",
+    ["slot.name", "connector.class", "transforms", R + "route.topic.replacement"],
+)
+def test_unresolved_placeholder_is_named(option, value, shown):
+    with pytest.raises(Unsupported) as error:
+        translated({option: value})
+
+    assert f"{option}: replace the unresolved placeholder {shown} " in str(error.value)
+
+
+def test_json_headers_are_imported_only_on_request():
+    lines = translated({"header.converter": JSON}, plain_headers=True).lines
+
+    assert any(one.startswith("header.converter: warning") for one in lines)
+
+
+@pytest.mark.parametrize(("changes", "prefix"), [({}, "shop"), (DEBEZIUM_1, "my_shop")])
+def test_envelope_schema_is_named_after_table_and_route(changes, prefix):
+    tables = [table(at=Column("timestamp", default="now()"))]
+    changes = changes | {"value.converter": JSON, PLACEMENT: "at:envelope:time"}
+
+    settings = translated(changes, tables).settings
+
+    schema = json.loads(settings["CDC_RECORD__VALUE_SCHEMA"])
+    assert schema["name"] == prefix + ".public.outbox.{aggregatetype}.Value"
+    assert [(one["field"], one["type"]) for one in schema["fields"]] == [
+        ("payload", "string"),
+        ("time", "int64"),
+    ]
 
 
 def test_inherited_converter_is_asked_for_and_ignores_the_connectors_properties():
@@ -260,8 +379,16 @@ def test_key_schema_is_not_guessed(others):
         ('{"database.password": "hunter2",', "line 1"),
         ("database.password=\\uhunter2", "escape"),
         ("[]", "one connector"),
+        ('{"connector.class": "hunter2",', "line 1"),
         ("", "connector.class"),
         ("connector.class=PostgresConnector", "EventRouter"),
+        ("connector.class=io.debezium.connector.mysql.MySqlConnector", "is MySql"),
+        ("connector.class=", "is empty"),
+        ("resource { 'connector.class' => 'hunter2' }", "format"),
+        ("spec:\n  password: 'hunter2\n", "YAML"),
+        ("spec:\n{{- if .Values.x }}\n  class: x", "template"),
+        ("""\n\ncurl -d '{"connector.class": "x",\n"hunter2"}'""", "line 4"),
+        pytest.param("#" * 1_000_001, "1 MB", id="large"),
     ],
 )
 def test_other_file_is_rejected_with_its_cause(text, cause):

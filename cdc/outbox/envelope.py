@@ -1,0 +1,111 @@
+"""Wraps the payload and other columns in one value, like Debezium's envelope."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from cdc.outbox import connect_json
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from cdc.wal.changes import ColumnType, Value
+
+    Reader = Callable[[Sequence[Value]], bytes | None]
+
+PAYLOAD: Final = "payload"
+ROUTE: Final = "{aggregatetype}"
+"""Debezium puts the routed value into the name of an envelope's schema."""
+
+
+class Member(NamedTuple):
+    """A member of the envelope: its name, its type, and how to read it from a row."""
+
+    name: str
+    type: ColumnType
+    read: Reader
+
+
+class Envelope:
+    """Encodes the members of one table layout. The payload is the first member.
+
+    Args:
+        members: in the order of the output.
+        value_format: as in ``CDC_RECORD__VALUE_FORMAT``.
+        schema: the Connect schema for ``json_schema``; empty to derive one.
+        route: reads the aggregate type.
+        keeps_nulls: an expanded payload keeps its null members.
+        has_tombstones: a row whose payload reads as None gets a null value.
+
+    """
+
+    def __init__(
+        self,
+        members: Sequence[Member],
+        *,
+        value_format: str,
+        schema: str,
+        route: Reader,
+        keeps_nulls: bool,
+        has_tombstones: bool,
+    ) -> None:
+        self._members = members
+        self._is_raw = value_format == "raw"
+        self._route = route
+        self._has_tombstones = has_tombstones
+        self._names = [connect_json.string(one.name.encode()) for one in members]
+        self._encoders = [
+            connect_json.encoder(
+                one.type,
+                expands=value_format == "json_expanded" and one is members[0],
+                keeps_nulls=keeps_nulls,
+            )
+            for one in members
+        ]
+        self._schema = b""
+        if value_format == "json_schema":
+            schema = schema or _default_schema(members)
+            self._schema = connect_json.compact_schema(schema).encode()
+
+    def read(self, values: Sequence[Value]) -> bytes | None:
+        """Return the record's value for a row."""
+        found = [member.read(values) for member in self._members]
+        if self._has_tombstones and found[0] is None:
+            return None
+        if self._is_raw:
+            # StringConverter prints Connect's Struct, which omits null members.
+            return b"Struct{%b}" % b",".join(
+                b"%b=%b" % (member.name.encode(), value)
+                for member, value in zip(self._members, found, strict=True)
+                if value is not None
+            )
+        body = b"{%b}" % b",".join(
+            b"%b:%b" % (name, encode(value))
+            for name, encode, value in zip(
+                self._names, self._encoders, found, strict=True
+            )
+        )
+        if not self._schema:
+            return body
+        route = connect_json.string(self._route(values) or b"")[1:-1]
+        schema = self._schema.replace(ROUTE.encode(), route)
+        return b'{"schema":%b,"payload":%b}' % (schema, body)
+
+
+def struct_schema(members: dict[str, str], name: str = "") -> str:
+    """Return the Connect schema of an envelope, given the schema of each member."""
+    fields = [json.loads(schema) | {"field": one} for one, schema in members.items()]
+    struct = {"type": "struct", "fields": fields, "optional": False}
+    return connect_json.compact_schema(
+        json.dumps(struct | {"name": name} if name else struct)
+    )
+
+
+def _default_schema(members: Sequence[Member]) -> str:
+    return struct_schema(
+        {
+            one.name: connect_json.schema_of(one.type, is_optional=True)
+            for one in members
+        }
+    )

@@ -1,0 +1,23 @@
+"""Finds values that a config provider, a shell or a template engine fills in later."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+PLACEHOLDER: Final = re.compile(
+    r"\$\{[^{}]*\}|\{\{[^{}]*\}\}|\$\([^()]*\)|\$[A-Z][A-Z0-9_]+\b|^<[^<>]+>$"
+)
+SHELL: Final = "${shell:%s}"
+"""Stands for a variable that the shell expands, even one that Debezium would know."""
+
+
+def unresolved(value: str) -> str:
+    """Return why a value cannot be used; empty if it has no placeholder."""
+    found = PLACEHOLDER.search(value)
+    if found is None:
+        return ""
+    # A default or a command line may contain a secret.
+    name = re.sub(r"(?s):[-=].*(?=\})|(?<=\$\().*(?=\))", "", found[0], count=1)
+    name = re.sub(r"^\$\{shell:(.*)\}", r"${\1} (which the shell expands)", name)
+    return f"replace the unresolved placeholder {name} with its value"
