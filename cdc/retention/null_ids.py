@@ -12,7 +12,7 @@ from psycopg import sql
 
 from cdc.outbox import TableName
 from cdc.parking.entry import Outcome
-from cdc.table.catalog.row_transactions import ROW_XID
+from cdc.table.catalog.row_transactions import ROW_XID, has_txid
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -50,7 +50,7 @@ async def changed_in(
     ours = [one for one in held if one.first.table not in others]
     writer = sql.SQL("CASE WHEN {} THEN txid::xid ELSE xmin END").format(_HAS_TXID)
     query = _STILL_NULL.format(
-        writer=writer if _has_txid(table) else sql.SQL("xmin"),
+        writer=writer if has_txid(table) else sql.SQL("xmin"),
         table=sql.Identifier(table.schema, table.name),
         id=sql.Identifier(id_column),
         xids=[one.first.xid for one in ours],
@@ -64,7 +64,7 @@ def may_be_one_of(changed: Sequence[NullIds], table: Table) -> sql.Composable:
     if not changed:
         return sql.SQL("false")
     is_later = sql.SQL("{} >= {}").format(ROW_XID, min(one.since for one in changed))
-    if not _has_txid(table):
+    if not has_txid(table):
         return is_later
     return sql.SQL(
         "CASE WHEN {} THEN txid::xid::text::int8 = ANY ({}::int8[]) ELSE {} END"
@@ -74,7 +74,7 @@ def may_be_one_of(changed: Sequence[NullIds], table: Table) -> sql.Composable:
 def warning_for(changed: NullIds, table: Table) -> str:
     """Say which rows stay, and how to release them."""
     entry = changed.first
-    rows = "the rows of its transaction" if _has_txid(table) else "all later rows"
+    rows = "the rows of its transaction" if has_txid(table) else "all later rows"
     option = " --skipped" if entry.outcome is Outcome.SKIPPED else ""
     return (
         f"{table.table_name}: {rows} stay, because event {entry.position} is"
@@ -82,7 +82,3 @@ def warning_for(changed: NullIds, table: Table) -> str:
         " an id now, publish it: cdc replay --id ID --yes; then: cdc parked"
         f" discard{option} {entry.position} --yes"
     )
-
-
-def _has_txid(table: Table) -> bool:
-    return "txid" in table.columns and table.columns["txid"].type == "xid8"

@@ -20,6 +20,7 @@ from psycopg import sql
 from cdc.errors import OperatorNeeded, RequirementMissing
 from cdc.position import gaps_of
 from cdc.retention.null_ids import changed_in, may_be_one_of, warning_for
+from cdc.retention.other_relays import OtherRelay, other_relays
 from cdc.retention.partitions import LOCK_LIMIT_S, drop_partition, may_be_dropped
 from cdc.retention.result import TablePruned
 from cdc.retention.rows import (
@@ -30,8 +31,13 @@ from cdc.retention.rows import (
     Rows,
 )
 from cdc.table.catalog.history import server_started
-from cdc.table.catalog.partitions import read_partitions
-from cdc.table.catalog.row_transactions import SNAPSHOT_XMAX
+from cdc.table.catalog.partitions import Partition, read_partitions
+from cdc.table.catalog.row_transactions import (
+    SNAPSHOT_XMAX,
+    has_txid,
+    is_copied,
+    is_in_a_gap,
+)
 from cdc.table.catalog.statements import statement
 from cdc.table.catalog.tables import TIME_TYPES, read_tables, require_rights
 from cdc.table.catalog.time_zones import read_zones
@@ -149,11 +155,30 @@ async def unpublished_in(
 ) -> dict[int, tuple[Gap, ...]]:
     """Return the gaps of tables, by the oid of each partition that has any."""
     found = {
-        partition.oid: gaps_of(position, table, attached=partition.attached)
+        partition.oid: _gaps(position, partition)
         for table in tables
         for partition in await read_partitions(connection, table)
     }
     return {partition: gaps for partition, gaps in found.items() if gaps}
+
+
+def _gaps(position: Position, partition: Partition) -> tuple[Gap, ...]:
+    return gaps_of(
+        position,
+        partition.root,
+        attached=partition.attached,
+        is_changed=partition.is_changed,
+    )
+
+
+def _is_unproven(
+    position: Position, table: Table, partition: Partition, time_column: str | None
+) -> sql.Composable:
+    with_txid = has_txid(table)
+    in_gap = is_in_a_gap(_gaps(position, partition), time_column, with_txid=with_txid)
+    if not with_txid:
+        return in_gap
+    return sql.SQL("({} OR {})").format(in_gap, is_copied(position))
 
 
 class _TablePruner:
@@ -167,6 +192,7 @@ class _TablePruner:
         self._table = table
         self._done = TablePruned(table=str(table))
         self._paused_s = 0.0
+        self._lagging: list[OtherRelay] = []
 
     async def run(
         self, retention: Retention, position: Position, *, dry_run: bool
@@ -187,6 +213,11 @@ class _TablePruner:
         if self._done.ageless:
             self._done.warn(
                 f"{self._table}: {self._done.ageless} rows have no age; they stay"
+            )
+        for relay in self._lagging if self._done.unacknowledged else ():
+            self._done.warn(
+                f"{self._table}: rows stay until {relay.description} has published"
+                f" them; {relay.remedy}"
             )
         self._done.worked_s = time.monotonic() - began_at - self._paused_s
         return self._done
@@ -230,6 +261,8 @@ class _TablePruner:
         )
         if changed:
             self._done.warn(warning_for(changed[0], table))
+        others = await other_relays(self._connection, table, position)
+        self._lagging = [relay for relay in others if relay.horizon < horizon]
         return [
             Rows(
                 partition=partition,
@@ -240,8 +273,8 @@ class _TablePruner:
                 was_without_id=may_be_one_of(changed, table),
                 id_column=ids[0] if ids else None,
                 keep_s=retention.keep_s,
-                horizon=horizon,
-                gaps=gaps_of(position, table.oid, attached=partition.attached),
+                horizon=min([horizon, *(relay.horizon for relay in others)]),
+                is_unproven=_is_unproven(position, table, partition, column),
                 row_filter=table.row_filter,
                 limit=retention.batch_rows,
             )

@@ -14,14 +14,13 @@ from typing import TYPE_CHECKING, Final
 
 from psycopg import sql
 
-from cdc.table.catalog.row_transactions import COMMIT_TIME, ROW_XID, is_in_a_gap
+from cdc.table.catalog.row_transactions import COMMIT_TIME, ROW_XID
 from cdc.table.catalog.time_zones import earliest_local
 
 if TYPE_CHECKING:
     from typing import Any
 
     from cdc.parking.outcomes import HeldRows
-    from cdc.position import Gap
     from cdc.table.catalog.partitions import Partition
 
 # Whatever these are given stands in the text: a name may have a % in it, which the
@@ -116,8 +115,8 @@ class Rows:
         time_type: of that.
         zones: that its values may be in; empty if they have one.
         keep_s: rows that are younger stay.
-        horizon: a full transaction id.
-        gaps: of the partition.
+        horizon: every relay that reads the table has passed all older transactions.
+        is_unproven: the condition for a row that the source may never have selected.
         held: rows of parked and skipped events.
         was_without_id: the condition for such rows that may have been given an id.
         id_column: None if the table has none of the mapped names.
@@ -132,7 +131,7 @@ class Rows:
     zones: tuple[str, ...]
     keep_s: float
     horizon: int
-    gaps: tuple[Gap, ...]
+    is_unproven: sql.Composable
     held: HeldRows
     was_without_id: sql.Composable
     id_column: str | None
@@ -149,7 +148,7 @@ class Rows:
         # Printed by the server, for a session with our search_path.
         is_in_filter = sql.SQL(f"({self.row_filter or 'true'}) IS TRUE")
         is_sent = sql.SQL("({} AND {})").format(is_in_filter, is_ours)
-        is_in_gap, is_held = is_in_a_gap(self.gaps, column), self._is_held()
+        is_in_gap, is_held = self.is_unproven, self._is_held()
         return template.format(
             table=sql.Identifier(self.partition.schema, self.partition.name),
             age=age,

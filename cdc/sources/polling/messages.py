@@ -22,6 +22,9 @@ ROW_HEAD: Final = struct.Struct("!6xqqq4xI")
 """A row of binary COPY, before its Insert message: the events of the whole poll, those
 up to the end of the row's transaction, those of that transaction, and its id."""
 
+_LEAD: Final = struct.Struct("!30xI")
+"""Within that head: the largest ``xmin - txid`` of the whole poll."""
+
 _BEGIN: Final = struct.Struct("!cQqI")
 _COMMIT: Final = struct.Struct("!cxQQq")
 _POSTGRES_EPOCH_US: Final = 946_684_800_000_000
@@ -60,12 +63,14 @@ class Framer:
 
     Attributes:
         done: how many of the poll's events have been framed, or were acknowledged.
+        savepoint_lead: the largest ``xmin - txid`` among its rows.
 
     """
 
     def __init__(self, poll: Poll, start: int) -> None:
         self._poll = poll
         self.done = max(0, start - poll.first)
+        self.savepoint_lead = 0
         self._index: int | None = None
 
     def restart(self) -> None:
@@ -83,6 +88,7 @@ class Framer:
                 if total != poll.events:
                     raise rows_changed(poll, total)
                 index = begin
+                (self.savepoint_lead,) = _LEAD.unpack_from(row)
             index += 1
             if index <= self.done:
                 continue

@@ -122,8 +122,8 @@ def committed_between(prev: Visibility, now: sql.Composable) -> sql.Composed:
 def rows_between(
     tables: Iterable[PolledTable], prev: Visibility, now: sql.Composable
 ) -> sql.Composed:
-    """Return the query for ``txid`` and ``seq`` of those rows, in one table or more."""
-    select = sql.SQL("SELECT txid, seq FROM {} WHERE {}")
+    """Return the query for ``txid``, ``seq`` and ``xmin`` of those rows."""
+    select = sql.SQL("SELECT txid, seq, xmin FROM {} WHERE {}")
     condition = committed_between(prev, now)
     return sql.SQL(" UNION ALL ").join(
         select.format(table.source, condition) for table in tables

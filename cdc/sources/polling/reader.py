@@ -34,10 +34,14 @@ SELECT FROM {tables} LIMIT 0;
 COPY (
 SELECT t.head || o.message
   FROM (SELECT txid, last, int8send(total::int8) || int8send(upto::int8)
-                           || int8send(events) || xid8send(txid) AS head
+                           || int8send(events) || int4send(lead)
+                           || xidsend(txid::xid) AS head
           FROM (SELECT txid, max(seq) AS last, count(*) AS events,
                        sum(count(*)) OVER (ORDER BY max(seq), txid) AS upto,
-                       sum(count(*)) OVER () AS total
+                       sum(count(*)) OVER () AS total,
+                       greatest(0, max(max(
+                           (xmin::text::int8 - txid::xid::text::int8)::bit(32)::int4)
+                           FILTER (WHERE xmin <> txid::xid)) OVER ()) AS lead
                   FROM ({rows}) AS polled GROUP BY txid) AS counted
          WHERE upto > {done} OR upto = total ORDER BY last, txid OFFSET 0) AS t,
        LATERAL ({messages} OFFSET 0) AS o

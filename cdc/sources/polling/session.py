@@ -16,6 +16,7 @@ from cdc.relay.checkpoint import Checkpointer
 from cdc.sinks import PositionStore, WriteInterval, remedies_of
 from cdc.sources.polling.first_snapshot import publish_existing_rows
 from cdc.sources.polling.lease import PollLease, lead
+from cdc.sources.polling.statistics import Statistics
 from cdc.sources.polling.stream import PollStream
 from cdc.wal import pgoutput
 
@@ -63,11 +64,12 @@ class PollSession(Attempt):
         async with lease.leading(self._sink), self._parking.for_history(lease.history):
             self._sink.before_send = lease.lock.check
             self._parking.ask_before_writing(lease.lock.check)
-            position = await lease.write(position)
+            statistics = await Statistics.resume(lease.state, position, newest)
+            position = await lease.write(statistics.annotate(position))
             await lease.lock.announce()
             self._metrics.sessions.inc()
             self._metrics.confirmed(position.end_lsn)
-            stream = PollStream(lease, position.end_lsn, newest, interval_s)
+            stream = PollStream(lease, position.end_lsn, newest, statistics, interval_s)
             mapping = replace(self._config.mapping, epoch=position.epoch)
             relations = _Relations(mapping)
             refusals = self._parking.refusals(position.end_lsn, position)
@@ -142,4 +144,4 @@ class _Checkpointer(Checkpointer):
         if not samples or abs(newest.sample.at_ms - samples[-1].at_ms) >= _SAMPLE_MS:
             self.add_sample(newest.sample, {})
         position = acknowledged(sampled(position, newest.sample), end_lsn)
-        return position.with_polling(poll=newest.id)
+        return self._stream.statistics.annotate(position.with_polling(poll=newest.id))

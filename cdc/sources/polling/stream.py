@@ -20,6 +20,7 @@ from slots.errors import SlotError
 if TYPE_CHECKING:
     from cdc.sources.polling.lease import PollLease
     from cdc.sources.polling.poll import Poll
+    from cdc.sources.polling.statistics import Statistics
     from slots.lsn import Lsn
 
 STALL_S: Final = 5.0
@@ -41,13 +42,21 @@ class PollStream:
         lease: of the leader.
         start: events below this number are acknowledged and stored.
         newest: the last poll in the table.
+        statistics: is told of every poll.
         interval_s: between two polls; None reads only those that are recorded.
 
     """
 
     def __init__(
-        self, lease: PollLease, start: Lsn, newest: Poll, interval_s: float | None
+        self,
+        lease: PollLease,
+        start: Lsn,
+        newest: Poll,
+        statistics: Statistics,
+        interval_s: float | None,
     ) -> None:
+        self.statistics = statistics
+        self._must_store = False
         self._lease = lease
         self._state = state = lease.state
         self._reader = PollReader(state.config.target)
@@ -122,12 +131,11 @@ class PollStream:
             began = time.monotonic()
             self.check_held()
             try:
-                poll = await self._poll()
+                poll = await self._poll_and_compare()
             except SlotError as exc:
                 _unless_locked(exc)
                 poll = None
             if poll is not None:
-                self.newest = poll
                 await self._emit(poll)
             elif began - self._read_at > _READER_IDLE_S:
                 await self._reader.close()
@@ -135,10 +143,22 @@ class PollStream:
                 await self._record_confirmed()
             await asyncio.sleep(max(0.0, began + interval_s - time.monotonic()))
 
+    async def _poll_and_compare(self) -> Poll | None:
+        """Poll, and now and then compare the result with the server's statistics."""
+        reading = await self.statistics.read_if_due()
+        poll = await self._poll()
+        if poll is not None:
+            self.newest, self._must_store = poll, False
+            self.statistics.note_poll(poll)
+        if reading is not None and self.statistics.compare(reading, self.newest):
+            # A position is only stored when it advances, which takes a poll.
+            self._must_store = poll is None
+        return poll
+
     async def _poll(self) -> Poll | None:
         """Record a poll if there is news; while idle, a read-only probe goes first."""
-        state, last, settles = self._state, self.newest, False
-        if self._probe:
+        state, last, settles = self._state, self.newest, self._must_store
+        if self._probe and not settles:
             ((has_rows, have_ended),) = await state.connection.script(self._probe)
             # One empty poll moves the horizon past events that overlapped with other
             # transactions, so that retention and audits can count them as published.
@@ -183,6 +203,7 @@ class PollStream:
                     except TimeoutError:
                         return
                     self._frames += framer.frames(rows)
+                    self.statistics.note_lead(framer.savepoint_lead)
                     rows.clear()
                     self._taken.clear()
                     self._arrived.set()

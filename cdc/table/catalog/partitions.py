@@ -15,6 +15,10 @@ if TYPE_CHECKING:
 
 # A bound is a time only where the parent is partitioned by a single column of such a
 # type: of a partition that is divided further the leaves have bounds of their own.
+#
+# ATTACH updates every row of pg_attribute but those of the system columns, whereas
+# CREATE TABLE ... PARTITION OF writes them all in one command. A rewrite gives a table
+# another file, and its rows a new xmin.
 _PARTITIONS: Final = sql.SQL("""
 SELECT n.nspname::text AS schema, c.relname::text AS name, c.oid::int8 AS oid,
        %(root)s::int8 AS root,
@@ -22,6 +26,15 @@ SELECT n.nspname::text AS schema, c.relname::text AS name, c.oid::int8 AS oid,
                    FROM pg_catalog.pg_partition_ancestors(c.oid) AS a
                    JOIN pg_catalog.pg_inherits i ON i.inhrelid = a.relid), 0)
            AS attached,
+       (pg_catalog.pg_stat_get_tuples_updated(c.oid) > 0 OR c.relfilenode <> c.oid)
+       AND EXISTS (
+           SELECT FROM pg_catalog.pg_partition_ancestors(c.oid) AS a
+            WHERE a.relid <> %(root)s::oid AND NOT EXISTS (
+                SELECT FROM pg_catalog.pg_attribute own
+                  JOIN pg_catalog.pg_attribute system USING (attrelid)
+                 WHERE attrelid = a.relid AND own.attnum > 0 AND system.attnum = -1
+                   AND own.xmin = system.xmin AND own.cmin = system.cmin))
+           AS is_changed,
        (SELECT bound[1]
           FROM pg_catalog.pg_inherits i
           JOIN pg_catalog.pg_partitioned_table p ON p.partrelid = i.inhparent
@@ -54,6 +67,8 @@ class Partition:
         root: the oid of the table that it is a partition of, or its own.
         attached: the transaction that made it a partition, or one above it; 0 for any
             other table. Rows of older ones may come from before.
+        is_changed: it existed before it was attached, and has been updated or
+            rewritten, so ``xmin`` no longer tells which rows it brought along.
         upper: its upper bound as text, where it is a partition by time; None for one
             without an end (DEFAULT, MAXVALUE) and for any other table.
         row_estimate: of the server's statistics.
@@ -67,6 +82,7 @@ class Partition:
     oid: int
     root: int
     attached: int
+    is_changed: bool
     upper: str | None
     row_estimate: int
     may_drop: bool

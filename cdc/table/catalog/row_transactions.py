@@ -12,12 +12,13 @@ from typing import TYPE_CHECKING, Final
 
 from psycopg import sql
 
-from cdc.position import UNCHANGED
+from cdc.position import UNCHANGED, copies_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from cdc.position import Gap
+    from cdc.position import Gap, Position
+    from cdc.table.catalog.tables import Table
 
 COMMIT_TIME: Final = sql.SQL("pg_catalog.pg_xact_commit_timestamp(xmin)")
 """Of the row's transaction, where ``track_commit_timestamp`` is on and was then."""
@@ -41,16 +42,61 @@ def full_xid(
 ROW_XID: Final = full_xid(sql.SQL("xmin"))
 """The full id of the transaction that wrote a row."""
 
+_TXID: Final = sql.SQL("txid::text::numeric")
 
-def is_in_a_gap(gaps: Iterable[Gap], time_column: str | None) -> sql.Composed:
-    """Return the condition for a row that may never have been published.
+# Rows that predate the column have 0, and `cdc adopt` gives restored rows 0 or 1. An id
+# above the row's own is from another cluster.
+_IS_IN_BY_TXID: Final = """(
+CASE WHEN {txid} BETWEEN 2 AND {xid}
+     THEN {txid} >= {first} AND {txid} < {end} OR {written} ELSE {without_txid} END)"""
 
-    Retention keeps such rows, and ``cdc replay --unproven`` publishes them. The gaps
-    are of the table that holds the row; the column tells when the row was written.
+# Above the horizon, the position may not know the rows' savepoints and updates yet.
+_IS_COPIED: Final = """((
+xmin <> txid::xid AND {xid} >= {since} AND {xid} < {end}
+AND (txid = '0' OR {txid} > {xid}
+     OR {xid} >= {updated_before} AND {xid} < {horizon}
+        AND {xid} - {txid} > {savepoint_lead})) IS TRUE)"""
+
+
+def has_txid(table: Table) -> bool:
+    """Tell whether a table records the transaction that inserted each row."""
+    return "txid" in table.columns and table.columns["txid"].type == "xid8"
+
+
+def is_in_a_gap(
+    gaps: Iterable[Gap], time_column: str | None, *, with_txid: bool = False
+) -> sql.Composed:
+    """Return the condition for a row in a range that the relay may have missed.
+
+    Retention keeps such rows, and ``cdc replay --unproven`` publishes them. An UPDATE
+    gives a row a new ``xmin``; it stays in its gap by ``txid``, or else by its time.
+
+    Args:
+        gaps: of the table or partition that holds the row.
+        time_column: tells when the row was written.
+        with_txid: the table has that column.
+
     """
-    conditions = [_is_in(gap, time_column) for gap in gaps]
+    is_in = _is_in_by_txid if with_txid else _is_in
+    conditions = [is_in(gap, time_column) for gap in gaps]
     return sql.SQL("({})").format(
         sql.SQL(" OR ").join(conditions or [sql.SQL("false")])
+    )
+
+
+def is_copied(position: Position) -> sql.Composable:
+    """Return the condition for a row that polling has passed without selecting it.
+
+    Its ``txid`` is 0, or was copied from another row. The table must have that column.
+    """
+    copies = copies_of(position)
+    if copies is None:
+        return sql.SQL("false")
+    return sql.SQL(_IS_COPIED).format(
+        xid=ROW_XID,
+        txid=_TXID,
+        horizon=position.coverage.horizon or 0,
+        **copies._asdict(),
     )
 
 
@@ -63,6 +109,20 @@ def _is_in(gap: Gap, time_column: str | None) -> sql.Composable:
         return began
     return sql.SQL("({} AND NOT ({} AND ({} > {}) IS TRUE))").format(
         began, ended, sql.Identifier(gap.latest.column), gap.latest.time
+    )
+
+
+def _is_in_by_txid(gap: Gap, time_column: str | None) -> sql.Composable:
+    # A txid may have been copied, so the row's time is still used where it is known.
+    is_timed = gap.latest is not None and gap.latest.column == time_column
+    written = gap if is_timed else gap._replace(latest=UNCHANGED)
+    return sql.SQL(_IS_IN_BY_TXID).format(
+        txid=_TXID,
+        xid=ROW_XID,
+        first=gap.first,
+        end=gap.end,
+        written=_is_in(written, time_column),
+        without_txid=_is_in(gap, time_column),
     )
 
 

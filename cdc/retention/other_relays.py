@@ -1,0 +1,146 @@
+"""Finds the other relays that read a table, and how far each of them has published.
+
+Their positions are in their own sinks, out of reach. What the database knows is enough,
+whether they run or not: a polling relay's polls, and the slot of any other.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from psycopg import sql
+
+from cdc.outbox import TableName
+from cdc.position import horizon_at
+from cdc.table.catalog.row_transactions import full_xid, has_txid
+from cdc.table.catalog.statements import statement
+from slots.lsn import Lsn
+from slots.text import shell_command
+
+if TYPE_CHECKING:
+    from cdc.position import Position
+    from cdc.table.catalog.tables import Table
+    from slots.postgres import Connection
+
+# Of a poll table that we may not read, only those matter whose writers can read the
+# outbox. Its owner does not count as a writer once it has granted that to another role.
+_POLL_TABLES: Final = """
+SELECT n.nspname::text, c.relname::text, CURRENT_USER::text,
+       pg_catalog.has_schema_privilege(n.oid, 'USAGE')
+       AND pg_catalog.has_table_privilege(c.oid, 'SELECT'),
+       pg_catalog.pg_relation_size(c.oid) > 0 AND COALESCE(
+           (SELECT pg_catalog.bool_or(grantee = 0
+                       OR pg_catalog.has_table_privilege(grantee, %(oid)s, 'SELECT'))
+              FROM pg_catalog.aclexplode(c.relacl)
+             WHERE privilege_type = 'INSERT' AND grantee <> c.relowner),
+           pg_catalog.has_table_privilege(c.relowner, %(oid)s, 'SELECT'))
+  FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+ WHERE c.relname = 'walferry_poll' AND c.relkind = 'r' ORDER BY 1
+"""
+# A relay reads the table if its newest poll does. Polls that came with a dump have the
+# transaction ids of another cluster, and prove nothing.
+_POLLING: Final = sql.SQL("""
+SELECT name, pg_catalog.min(CASE
+           WHEN is_restored THEN 0
+           WHEN events > 0 AND confirmed < first + events
+           THEN pg_catalog.pg_snapshot_xmin(prev)::text::int8
+           WHEN first = newest THEN pg_catalog.pg_snapshot_xmin(now)::text::int8 END)
+  FROM (SELECT name, first, events, confirmed, prev, now, tables,
+               xmin <> txid::xid AS is_restored,
+               pg_catalog.max(first) OVER (PARTITION BY name) AS newest
+          FROM {polls} WHERE name <> {relay}) AS polls
+ WHERE tables ? {name} OR pg_catalog.jsonb_path_exists(tables, {has_oid}::jsonpath)
+ GROUP BY name HAVING pg_catalog.bool_or(first = newest) ORDER BY name
+""")
+# A slot does not record its publication; a relay gives both the same name by default.
+_SLOTS: Final = sql.SQL("""
+SELECT s.slot_name::text, COALESCE({catalog_xmin}, 0), s.confirmed_flush_lsn::text
+  FROM pg_catalog.pg_replication_slots s
+ WHERE s.database = pg_catalog.current_database() AND s.slot_name <> %(own)s
+   AND NOT s.temporary
+   AND EXISTS (SELECT FROM pg_catalog.pg_publication_tables t
+                WHERE t.schemaname = %(schema)s AND t.tablename = %(name)s
+                  AND t.pubname = s.slot_name)
+ ORDER BY 1
+""").format(catalog_xmin=full_xid(sql.SQL("s.catalog_xmin")))
+
+
+class OtherRelay(NamedTuple):
+    """Another relay that reads a table.
+
+    Attributes:
+        description: names it in a message.
+        horizon: it has published what it selected of all older transactions.
+        remedy: how to release the rows that stay for it.
+
+    """
+
+    description: str
+    horizon: int
+    remedy: str
+
+
+async def other_relays(
+    connection: Connection, table: Table, position: Position
+) -> list[OtherRelay]:
+    """Return the relays that read a table, apart from the one with this position."""
+    polling = await _polling(connection, table, position) if has_txid(table) else []
+    return [*polling, *await _streaming(connection, table, position)]
+
+
+async def _polling(
+    connection: Connection, table: Table, position: Position
+) -> list[OtherRelay]:
+    found = []
+    poll_tables = await connection.rows(_POLL_TABLES, {"oid": table.oid})
+    for schema, name, role, is_readable, may_matter in poll_tables:
+        polls = TableName(schema, name)
+        if is_readable:
+            query = _POLLING.format(
+                polls=sql.Identifier(schema, name),
+                relay=position.name,
+                name=str(table.table_name),
+                has_oid=f"$.* ? (@ == {table.oid})",
+            )
+            found += [
+                OtherRelay(
+                    f"relay {relay}",
+                    horizon,
+                    "start that relay, or remove it for good with its settings:"
+                    f" CDC_NAME={shell_command(relay)} cdc destroy",
+                )
+                for relay, horizon in await connection.rows(query)
+            ]
+        elif may_matter:
+            names = sql.Identifier(schema), sql.Identifier(role)
+            grants = (
+                statement("GRANT USAGE ON SCHEMA {} TO {}", *names),
+                statement("GRANT SELECT ON {} TO {}", polls, names[1]),
+            )
+            remedy = f"let this role see its progress: {' '.join(grants)}"
+            found.append(OtherRelay(f"a relay that uses {polls}", 0, remedy))
+    return found
+
+
+async def _streaming(
+    connection: Connection, table: Table, position: Position
+) -> list[OtherRelay]:
+    has_slot = position.polling.poll is None
+    own = position.identity.slot if has_slot else ""
+    slots = await connection.rows(
+        _SLOTS, {"own": own, "schema": table.schema, "name": table.name}
+    )
+    found = []
+    for slot, catalog_xmin, confirmed in slots:
+        # catalog_xmin lags on a quiet server, where our own samples may prove more.
+        at = Lsn.parse(confirmed or "0/0")
+        sampled = horizon_at(position, at) if has_slot else None
+        found.append(
+            OtherRelay(
+                f"the relay of slot {slot}",
+                max(catalog_xmin, sampled or 0),
+                "start that relay, or remove it for good with its settings:"
+                f" CDC_SLOT__NAME={slot} cdc destroy",
+            )
+        )
+    return found

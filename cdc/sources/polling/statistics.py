@@ -1,0 +1,164 @@
+"""Follows the server's statistics of the outbox, to learn what polls cannot see.
+
+They reveal rows that were deleted too early (:mod:`cdc.sources.polling.tally`), and
+whether a row with a late ``xmin`` may be an update rather than a copy.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Final, NamedTuple, Self
+
+from psycopg import sql
+
+from cdc.position import Copies, copies_of
+from cdc.position.gaps import NO_END
+from cdc.position.record import Tally, WriteCounters
+from cdc.sources.polling.poll import TIMELINE_STEP
+from cdc.sources.polling.tally import tallied, with_loss
+
+if TYPE_CHECKING:
+    from cdc.position import DeletedRows, Position
+    from cdc.sources.polling.poll import Poll
+    from cdc.sources.polling.state import PollState
+
+_INTERVAL_S: Final = 1.0
+_PAUSE_FACTOR: Final = 50
+"""With many tables, a pause is this many times as long as the reading before it."""
+
+_FIRST_CREDIT: Final = 100_000
+"""At most this many existing rows are assumed to be missing from a first reading."""
+
+_READ: Final = """
+SELECT md5(concat_ws(' ', string_agg(oid::text, ',' ORDER BY oid),
+           pg_postmaster_start_time(),
+           (SELECT pg_stat_get_db_stat_reset_time(d.oid) FROM pg_database d
+             WHERE datname = current_database()))),
+       coalesce(sum(pg_stat_get_tuples_inserted(oid)), 0)::int8,
+       coalesce(sum(pg_stat_get_tuples_updated(oid)), 0)::int8,
+       coalesce(sum(pg_stat_get_tuples_deleted(oid)), 0)::int8,
+       coalesce(sum(pg_stat_get_mod_since_analyze(oid)), 0)::int8,
+       coalesce(sum(relfilenode::int8) FILTER (WHERE relfilenode <> oid), 0)::int8,
+       pg_snapshot_xmax(pg_current_snapshot())::text::int8
+  FROM pg_class
+ WHERE oid = ANY ({plain}::oid[] || ARRAY(
+           SELECT relid::oid FROM unnest({partitioned}::oid[]) AS root,
+                  pg_partition_tree(root) WHERE isleaf))
+"""
+_DIGEST_LENGTH: Final = 8
+
+
+class Reading(NamedTuple):
+    """The counters, a digest of updates and rewrites, and the next transaction id."""
+
+    counters: WriteCounters
+    updates: str
+    next_xid: int
+
+
+class Statistics:
+    """Turns readings into the parts of a position that describe unpolled rows.
+
+    Attributes:
+        deleted_rows: the current loss, if any.
+
+    """
+
+    _tally: Tally
+    _copies: Copies
+
+    def __init__(self, state: PollState) -> None:
+        self._connection = state.connection
+        tables = state.outbox.tables
+        self._query = (
+            sql.SQL(_READ)
+            .format(
+                plain=[one.oid for one in tables if not one.is_partitioned],
+                partitioned=[one.oid for one in tables if one.is_partitioned],
+            )
+            .as_bytes(state.connection)
+        )
+        self._due = 0.0
+        self._polled = 0
+        self.deleted_rows: DeletedRows | None = None
+
+    @classmethod
+    async def resume(cls, state: PollState, position: Position, newest: Poll) -> Self:
+        """Continue from a stored position, or take a first reading."""
+        self = cls(state)
+        reading, tally = await self._read(), position.polling.tally
+        if tally is None or not 0 <= newest.end - tally.number < TIMELINE_STEP // 2:
+            credit = await _count_rows(state)
+            tally = Tally(reading.counters, int(newest.end), credit, 0, _now_ms())
+        self._tally, self._polled = tally, newest.end - tally.number
+        self.deleted_rows = position.polling.deleted_rows
+        xid = reading.next_xid
+        first = Copies(position.epoch, xid, NO_END, xid, 0, reading.updates)
+        self._copies = (copies_of(position) or first)._replace(end=NO_END)
+        self._note_updates(reading)
+        self._due = 0.0
+        return self
+
+    async def read_if_due(self) -> Reading | None:
+        """Take a reading, unless the last one is recent."""
+        return await self._read() if time.monotonic() >= self._due else None
+
+    def note_poll(self, poll: Poll) -> None:
+        """Count the rows of a new poll."""
+        self._polled += poll.events
+
+    def note_lead(self, lead: int) -> None:
+        """Record the largest ``xmin - txid`` among the rows of a poll."""
+        if lead > self._copies.savepoint_lead:
+            self._copies = self._copies._replace(savepoint_lead=lead)
+
+    def compare(self, reading: Reading, newest: Poll) -> bool:
+        """Apply a reading from before the latest poll; tell whether to store it now."""
+        before, now_ms = (self.deleted_rows, self._copies), _now_ms()
+        self._tally, lost = tallied(
+            self._tally,
+            reading.counters,
+            polled=self._polled,
+            number=int(newest.end),
+            now_ms=now_ms,
+        )
+        self._polled = 0
+        self.deleted_rows = with_loss(self.deleted_rows, lost, now_ms)
+        self._note_updates(reading)
+        return (self.deleted_rows, self._copies) != before
+
+    def annotate(self, position: Position) -> Position:
+        """Return a position with all that is known by now."""
+        return position.with_coverage(copies=self._copies).with_polling(
+            tally=self._tally, deleted_rows=self.deleted_rows
+        )
+
+    def _note_updates(self, reading: Reading) -> None:
+        if reading.updates != self._copies.updates:
+            self._copies = self._copies._replace(
+                updated_before=reading.next_xid, updates=reading.updates
+            )
+
+    async def _read(self) -> Reading:
+        began = time.monotonic()
+        ((scope, *counts, files, next_xid),) = await self._connection.script(
+            self._query
+        )
+        ended = time.monotonic()
+        self._due = ended + max(_INTERVAL_S, _PAUSE_FACTOR * (ended - began))
+        counters = WriteCounters(scope[:_DIGEST_LENGTH], *counts)
+        return Reading(counters, f"{counters.updated}/{files}", next_xid)
+
+
+async def _count_rows(state: PollState) -> int:
+    rows = sql.SQL(" UNION ALL ").join(
+        sql.SQL("SELECT txid FROM {} WHERE txid > '0'").format(table.source)
+        for table in state.outbox.tables
+    )
+    query = sql.SQL("SELECT count(*) FROM ({} LIMIT {}) AS existing")
+    ((count,),) = await state.connection.rows(query.format(rows, _FIRST_CREDIT))
+    return int(count)
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000

@@ -1,0 +1,63 @@
+"""Detects rows that were deleted before a poll saw them. Pure.
+
+Such a row leaves no trace in the table, but the server's statistics count its insert.
+Committed inserts in excess of the polled rows are therefore lost events. The result is
+a lower bound: whatever the statistics leave uncertain counts as polled.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from cdc.position.record import DeletedRows, Tally
+
+if TYPE_CHECKING:
+    from cdc.position.record import WriteCounters
+
+CREDIT_PERIOD_MS: Final = 600_000
+"""A session normally reports its statistics within a minute. Credit that is not used up
+after one or two periods was for inserts that a reset of the counters has hidden."""
+
+ALARM_MS: Final = 3_600_000
+"""How long a loss is reported after it was last noticed."""
+
+
+def committed_inserts(before: WriteCounters, after: WriteCounters) -> int:
+    """Return a lower bound of the inserts that committed between two readings.
+
+    Only ``committed`` excludes rollbacks, and it includes updates and deletes.
+    Subtracting all attempted ones, and a reset by ANALYZE, can only lower the result.
+    """
+    updated, deleted = after.updated - before.updated, after.deleted - before.deleted
+    if after.scope != before.scope or min(updated, deleted) < 0:
+        return 0
+    inserted = after.committed - before.committed - updated - deleted
+    return max(0, min(inserted, after.inserted - before.inserted))
+
+
+def tallied(
+    tally: Tally, counters: WriteCounters, *, polled: int, number: int, now_ms: int
+) -> tuple[Tally, int]:
+    """Return the next tally, and how many rows were lost since the previous one.
+
+    Args:
+        tally: the previous one.
+        counters: read before the latest poll, so that they include no later row.
+        polled: how many rows were polled since the previous tally.
+        number: the next event number.
+        now_ms: the current time.
+
+    """
+    old = tally.old_credit - committed_inserts(tally.counters, counters)
+    new = tally.credit + polled + min(0, old)
+    lost = max(0, min(-new, counters.deleted - tally.counters.deleted))
+    if now_ms - tally.period_ms >= CREDIT_PERIOD_MS:
+        return Tally(counters, number, 0, max(0, new), now_ms), lost
+    return Tally(counters, number, max(0, new), max(0, old), tally.period_ms), lost
+
+
+def with_loss(known: DeletedRows | None, lost: int, now_ms: int) -> DeletedRows | None:
+    """Add newly lost rows to a known loss, or let that expire."""
+    if known is None or now_ms - known.until_ms >= ALARM_MS:
+        return DeletedRows(lost, now_ms, now_ms) if lost else None
+    return DeletedRows(known.rows + lost, known.since_ms, now_ms) if lost else known
