@@ -35,20 +35,20 @@ _ANSWER_LIMIT_S: Final = 10.0
 than what the server waits before it gives the lock up."""
 
 # pg_locks shows the halves of the key as oids. A relay that polls also locks the halves
-# as a pair (objsubid 2) once it publishes.
+# as a pair (objsubid 2) once it publishes. Its locks move between two sessions, so
+# pg_locks is read only once.
 _HOLDER: Final = """
+WITH locks AS MATERIALIZED (
+    SELECT pid, objsubid FROM pg_catalog.pg_locks
+     WHERE locktype = 'advisory' AND granted AND classid = %s::oid AND objid = %s::oid
+       AND database = (SELECT oid FROM pg_catalog.pg_database
+                        WHERE datname = pg_catalog.current_database()))
 SELECT l.pid, a.application_name, a.client_addr::text AS address,
        EXISTS (SELECT FROM pg_catalog.pg_replication_slots s
                 WHERE s.active_pid = l.pid)
-       OR EXISTS (SELECT FROM pg_catalog.pg_locks p
-                   WHERE (p.locktype, p.pid, p.classid, p.objid, p.objsubid)
-                       = (l.locktype, l.pid, l.classid, l.objid, 2)) AS streams
-  FROM pg_catalog.pg_locks l
-  LEFT JOIN pg_catalog.pg_stat_activity a ON a.pid = l.pid
- WHERE l.locktype = 'advisory' AND l.granted AND l.objsubid = 1
-   AND l.classid = %s::oid AND l.objid = %s::oid
-   AND l.database = (SELECT oid FROM pg_catalog.pg_database
-                      WHERE datname = pg_catalog.current_database())
+       OR EXISTS (SELECT FROM locks WHERE objsubid = 2) AS streams
+  FROM locks l LEFT JOIN pg_catalog.pg_stat_activity a ON a.pid = l.pid
+ WHERE l.objsubid = 1 ORDER BY l.pid
 """
 
 

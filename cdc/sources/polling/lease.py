@@ -144,8 +144,12 @@ async def locked(
 
     A relay passes ``on_state`` and waits as a standby. A command gets SlotBusy.
     """
-    async with open_connection(config) as connection, open_connection(config) as holder:
-        lock = TransactionLock(holder, config.name, config.polling.lease_s)
+    async with (
+        open_connection(config) as connection,
+        open_connection(config) as one,
+        open_connection(config) as other,
+    ):
+        lock = TransactionLock(one, other, config.name, config.polling.lease_s)
 
         async def require() -> None:
             async with positions:

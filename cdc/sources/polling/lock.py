@@ -1,27 +1,45 @@
-"""A relay's lock, held by an open transaction so that it works through a pooler.
+"""A relay's lock, held by short transactions so that it works through a pooler.
 
-It has the key of :mod:`cdc.relay.lock`, so it also excludes a relay that reads a slot.
-No statement in the transaction has parameters: their portal would keep a snapshot, and
-hold back VACUUM for as long as the relay runs.
+A pooler in transaction mode rules out a session lock, and one long transaction would
+block its ``PAUSE``. So two connections take turns: each begins a transaction with the
+lock in shared mode before the other one commits. Every relay, of any release or source,
+first needs the same key exclusively, which it cannot get while the turns overlap.
+
+No statement in these transactions has parameters: their portal would keep a snapshot.
 """
 
 from __future__ import annotations
 
 import asyncio
+import random
 import struct
 import time
 from typing import TYPE_CHECKING, Final
 
 from cdc.errors import StreamLost
-from cdc.relay.lock import confirm_lock, key_of
+from cdc.relay.lock import key_of
 from cdc.relay.slot_ownership import HeldSlot
+from slots.errors import ServerUnavailable, SlotError
 
 if TYPE_CHECKING:
     from slots.postgres.pooled import PooledConnection
 
+TURN_S: Final = 1.0
+"""How long each transaction lasts, at most a third of the lease."""
+
+POOL_WAIT_S: Final = 3.0
+"""The lock is given up when a pooler has no connection for the next turn for so long.
+A pooler that is being paused waits for the current turn, and so do all its clients."""
+
 _RETRY_S: Final = 0.2
-_HEARTBEATS: Final = 6
-"""Per lease period."""
+_ANSWER_LIMIT_S: Final = 10.0
+
+# Rolling back to a savepoint is the only way to release a transaction's lock early.
+_BEGIN: Final = b"BEGIN ISOLATION LEVEL READ COMMITTED"
+_IS_FREE: Final = b"SELECT pg_try_advisory_xact_lock(%d), pg_backend_pid()"
+_SHARE: Final = b"SELECT pg_try_advisory_xact_lock_shared(%d)"
+_ANNOUNCE: Final = b", pg_try_advisory_xact_lock_shared(%d, %d)"
+_ONLY_SHARE: Final = b"ROLLBACK TO exclusive"
 
 
 class TransactionLock:
@@ -29,48 +47,68 @@ class TransactionLock:
 
     _held: HeldSlot
 
-    def __init__(self, connection: PooledConnection, name: str, lease_s: float) -> None:
-        self._connection = connection
+    def __init__(
+        self, one: PooledConnection, other: PooledConnection, name: str, lease_s: float
+    ) -> None:
+        self._holder, self._spare = one, other
         self._key = key_of(name)
+        self._share = _SHARE % self._key
         self._lease_s = lease_s
+        self._wait_s = _ANSWER_LIMIT_S
+        self._turn = asyncio.Lock()
+        self._loss = ""
 
     async def take(self, wait_s: float) -> bool:
         """Try for up to ``wait_s``; tell whether the lock was acquired."""
-        connection, deadline = self._connection, time.monotonic() + wait_s
+        deadline = time.monotonic() + wait_s
         limit = f"{round(self._lease_s * 1000)}ms"
-        await connection.configure({"idle_in_transaction_session_timeout": limit})
-        while True:
-            await connection.run("BEGIN ISOLATION LEVEL READ COMMITTED")
-            self._held = HeldSlot(connection.pgconn.socket, self._lease_s)
-            query = b"SELECT pg_try_advisory_xact_lock(%d)" % self._key
-            if await connection.row(query) == (True,):
-                return True
-            await connection.run("ROLLBACK")
+        for connection in (self._holder, self._spare):
+            await connection.configure({"idle_in_transaction_session_timeout": limit})
+        while not await self._try():
+            await self._holder.run("ROLLBACK")
+            # A standby must not leave it to the server to close its idle connection.
+            self._holder, self._spare = self._spare, self._holder
             if time.monotonic() >= deadline:
                 return False
-            await asyncio.sleep(_RETRY_S)
+            # Two contenders that keep the same rhythm would exclude each other.
+            await asyncio.sleep(_RETRY_S * random.uniform(0.5, 1.5))  # noqa: S311
+        return True
 
     async def announce(self) -> None:
         """Show standbys and `cdc status` that the holder now publishes."""
         halves = struct.unpack("!ii", struct.pack("!q", self._key))
-        await self._connection.run(b"SELECT pg_try_advisory_xact_lock(%d, %d)" % halves)
+        self._share = _SHARE % self._key + _ANNOUNCE % halves
+        await self.confirm()
 
     async def keep(self) -> None:
-        """Send heartbeats until cancelled; raise ServerUnavailable if one fails."""
+        """Renew the lock until cancelled; raise ServerUnavailable if that fails."""
         while True:
-            await asyncio.sleep(self._lease_s / _HEARTBEATS)
+            await asyncio.sleep(min(TURN_S, self._lease_s / 3))
             await self.confirm()
 
     async def confirm(self) -> None:
-        """Ask the server whether the lock is still ours, which extends the lease."""
-        self.check()
-        # The lease runs from the moment of sending, but only an answer proves it.
-        extended = HeldSlot(self._connection.pgconn.socket, self._lease_s)
-        await confirm_lock(self._connection)
-        self._held = extended
+        """Begin the next turn, which proves that the lock is still ours."""
+        async with self._turn:
+            self.check()
+            # The lease runs from the moment of sending, but only an answer proves it.
+            extended = HeldSlot(self._spare.pgconn.socket, self._lease_s)
+            try:
+                await self._pass_on()
+            except BaseException as exc:
+                # Closing ends the transaction at once, whatever else is still blocked.
+                self._loss = str(exc) or "its renewal was interrupted"
+                await self._holder.close()
+                await self._spare.close()
+                if isinstance(exc, SlotError):
+                    text = f"this relay has lost its leader lock: {exc}"
+                    raise ServerUnavailable(text) from exc
+                raise
+            self._holder, self._spare, self._held = self._spare, self._holder, extended
 
     def check(self) -> None:
         """Raise StreamLost if another relay may have the lock by now; never waits."""
+        if self._loss:
+            raise StreamLost(f"this relay has lost its lock: {self._loss}")
         try:
             self._held.check()
         except StreamLost as exc:
@@ -78,3 +116,30 @@ class TransactionLock:
                 "this relay has lost its lock: the connection was closed, or silent"
                 f" for {self._lease_s:g} s (CDC_POLLING__LEASE_S)"
             ) from exc
+
+    async def _try(self) -> bool:
+        connection = self._holder
+        await connection.run(_BEGIN)
+        self._held = HeldSlot(connection.pgconn.socket, self._lease_s)
+        await connection.run("SAVEPOINT exclusive")
+        # Asked first, or every standby would briefly show as a holder.
+        ((is_free, pid),) = await connection.rows(_IS_FREE % self._key)
+        if not is_free:
+            return False
+        await connection.run(_ONLY_SHARE + b"; RELEASE exclusive")
+        if await connection.row(self._share) != (True,):
+            return False
+        await connection.run("SAVEPOINT exclusive")
+        ((is_free, _),) = await connection.rows(_IS_FREE % self._key)
+        await connection.run(_ONLY_SHARE)
+        if pid != connection.info.backend_pid:  # a pooler invents the pid it reports
+            self._wait_s = POOL_WAIT_S
+        return bool(is_free)
+
+    async def _pass_on(self) -> None:
+        await self._spare.run(_BEGIN, limit_s=self._wait_s)
+        row = await self._spare.row(self._share, limit_s=_ANSWER_LIMIT_S)
+        # Only if the previous transaction is still alive was there no interruption.
+        await self._holder.run("COMMIT", limit_s=_ANSWER_LIMIT_S)
+        if row is None or not row[0]:
+            raise ServerUnavailable("another session holds it")

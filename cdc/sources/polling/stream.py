@@ -14,20 +14,22 @@ from cdc.errors import CdcError, StreamLost
 from cdc.sources.polling.messages import Framer, relation_message, rows_changed
 from cdc.sources.polling.outbox import CURRENT_SNAPSHOT, rows_between
 from cdc.sources.polling.reader import PollReader
+from cdc.sources.polling.spool import spooled
 from cdc.wal.frames import Frame, Keepalive
 from slots.errors import SlotError
 
 if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
     from cdc.sources.polling.lease import PollLease
     from cdc.sources.polling.poll import Poll
     from cdc.sources.polling.statistics import Statistics
     from slots.lsn import Lsn
 
-STALL_S: Final = 5.0
-"""A query is abandoned after waiting this long for the sink, and repeated later: it
-would hold back VACUUM and migrations."""
+QUERY_S: Final = 2.0
+"""After a query has followed the sink's pace for so long, its remaining rows go to a
+temporary file. An open query holds back VACUUM, migrations and a pooler's PAUSE."""
 
-_LONGEST_STALL_S: Final = 160.0
 _CONFIRM_S: Final = 1.0
 _READER_IDLE_S: Final = 10.0
 """An unused connection is closed before a proxy or an idle timeout drops it."""
@@ -177,13 +179,10 @@ class PollStream:
 
     async def _emit(self, poll: Poll) -> None:
         framer = Framer(poll, self.confirmed)
-        stall_s = STALL_S
         while framer.done < poll.events:
             await self._taken.wait()
             try:
-                await self._read(poll, framer, stall_s)
-                # Or a slow sink would have a huge poll sorted over and over.
-                stall_s = min(2 * stall_s, _LONGEST_STALL_S)
+                await self._read(poll, framer)
             except SlotError as exc:
                 _unless_locked(exc)
         self._read_at = time.monotonic()
@@ -191,24 +190,46 @@ class PollStream:
             self._frames.append(Keepalive(poll.end, 0, reply_requested=False))
             self._arrived.set()
 
-    async def _read(self, poll: Poll, framer: Framer, stall_s: float) -> None:
-        """Pass on the rest of a poll, or return early when the sink stalls."""
+    async def _read(self, poll: Poll, framer: Framer) -> None:
+        """Pass on the rest of a poll, or as much as one short query delivers."""
         framer.restart()
         if tables := self._state.outbox.of(poll):
             async with aclosing(self._reader.rows(poll, tables, framer.done)) as pieces:
-                async for rows in pieces:
-                    try:
-                        async with asyncio.timeout(stall_s):
+                if not await self._pass_on_directly(pieces, framer):
+                    async with aclosing(spooled(pieces)) as rest:
+                        async for rows in rest:
                             await self._taken.wait()
-                    except TimeoutError:
-                        return
-                    self._frames += framer.frames(rows)
-                    self.statistics.note_lead(framer.savepoint_lead)
-                    rows.clear()
-                    self._taken.clear()
-                    self._arrived.set()
+                            self._pass_on(rows, framer)
+                    return
         if framer.done < poll.events:
             raise rows_changed(poll, 0)
+
+    async def _pass_on_directly(
+        self, pieces: AsyncIterator[list[memoryview]], framer: Framer
+    ) -> bool:
+        """Follow the sink's pace for a while; tell whether the query has ended."""
+        deadline, done = None, framer.done
+        async for rows in pieces:
+            # Time counts from the first new row, so that every query makes progress.
+            if deadline is None and framer.done > done:
+                deadline = asyncio.get_running_loop().time() + QUERY_S
+            is_late = False
+            try:
+                async with asyncio.timeout_at(deadline):
+                    await self._taken.wait()
+            except TimeoutError:
+                is_late = True
+            self._pass_on(rows, framer)
+            if is_late or (deadline and asyncio.get_running_loop().time() > deadline):
+                return False
+        return True
+
+    def _pass_on(self, rows: list[memoryview], framer: Framer) -> None:
+        self._frames += framer.frames(rows)
+        self.statistics.note_lead(framer.savepoint_lead)
+        rows.clear()
+        self._taken.clear()
+        self._arrived.set()
 
     async def _record_confirmed(self) -> None:
         if (confirmed := self.confirmed) > self._recorded:

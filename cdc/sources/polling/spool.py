@@ -1,0 +1,47 @@
+"""Holds the rest of a poll in a temporary file, so that its query can end."""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+import tempfile
+import time
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+
+LIMIT_BYTES: Final = 256 << 20
+LIMIT_S: Final = 2.0
+"""Rows beyond either limit are left to another query."""
+
+_LENGTH: Final = struct.Struct("!I")
+
+
+async def spooled(
+    pieces: AsyncGenerator[list[memoryview], None],
+) -> AsyncGenerator[list[memoryview], None]:
+    """Read ahead and close ``pieces``, then yield what was read.
+
+    Without room for a temporary file, nothing more is yielded.
+    """
+    deadline, counts = time.monotonic() + LIMIT_S, []
+    try:
+        with tempfile.TemporaryFile() as file:
+            async for rows in pieces:
+                for row in rows:
+                    file.write(_LENGTH.pack(len(row)))
+                    file.write(row)
+                counts.append(len(rows))
+                if file.tell() > LIMIT_BYTES or time.monotonic() > deadline:
+                    break
+                await asyncio.sleep(0)
+            await pieces.aclose()
+            file.seek(0)
+            for count in counts:
+                yield [
+                    memoryview(file.read(*_LENGTH.unpack(file.read(_LENGTH.size))))
+                    for _ in range(count)
+                ]
+    except OSError:
+        await pieces.aclose()
