@@ -17,7 +17,7 @@ from cdc.relay_states import State
 from slots.lsn import ZERO, Lsn
 
 if TYPE_CHECKING:
-    from cdc.position import Outage
+    from cdc.position import DeletedRows, Outage
     from cdc.position.window import SentBatch, Window
 
 
@@ -108,6 +108,11 @@ class RelayMetrics:
         self._leader = gauge(
             "walferry_leader", "1 while this relay is the leader, else 0"
         )
+        self._deleted_rows = gauge(
+            "walferry_rows_deleted_unpolled",
+            "Outbox rows that were deleted before a poll saw them, at least; 0 again"
+            " an hour after the last.",
+        )
         self._outage = gauge(
             "walferry_outage_seconds",
             "How long the slot was missing: rows that were both inserted and deleted in"
@@ -138,6 +143,7 @@ class RelayMetrics:
         self._left_since_s: float | None = None  # Unix time
         self.confirmed_lsn: Lsn = ZERO
         self.outage: Outage | None = None
+        self.deleted_rows: DeletedRows | None = None
         self.parked_events = 0
         self.state(State.STARTING)
 
@@ -168,6 +174,11 @@ class RelayMetrics:
         # A short one is one, too.
         lasted_ms = 0 if outage is None else max(1, outage.until_ms - outage.since_ms)
         self._outage.set(lasted_ms / _MS)
+
+    def show_deleted_rows(self, loss: DeletedRows | None) -> None:
+        """Show the rows that polling has lost recently; None for none."""
+        self.deleted_rows = loss
+        self._deleted_rows.set(loss.rows if loss else 0)
 
     def show_backlog(self, events: float, age_s: float) -> None:
         """Show the backlog of a polling relay; NaN if it cannot be measured."""

@@ -170,6 +170,14 @@ groups:
           summary: 'The relay of slot {{ $labels.slot_name }} has parked events'
           description: 'The relay of slot {{ $labels.slot_name }} (database {{ $labels.database }}) at {{ $labels.instance }} has parked events that cannot be delivered, and later events with the same keys. cdc parked lists them with the reasons.'
           runbook: docs/runbook.md#walferryslotparked
+      - alert: WalferryRowsDeleted
+        expr: walferry_slot_alarm{alarm="rows_deleted"} == 1
+        labels:
+          severity: '{{ $labels.level }}'
+        annotations:
+          summary: 'The polling relay at {{ $labels.instance }} is losing events'
+          description: 'Outbox rows were deleted before the relay at {{ $labels.instance }} polled them, and were never published. cdc status shows how many, and when.'
+          runbook: docs/runbook.md#walferryrowsdeleted
       - alert: WalferryBacklog
         expr: walferry_slot_alarm{alarm="backlog"} == 1
         labels:

@@ -55,6 +55,7 @@ class Kind(enum.StrEnum):
     OUTAGE = "outage"
     PARKED = "parked"
     BACKLOG = "backlog"
+    ROWS_DELETED = "rows_deleted"
     SLOT_COUNT = "slot_count"
     NO_WAL_LIMIT = "no_wal_limit"
     READING_FAILED = "reading_failed"
@@ -67,6 +68,7 @@ class Kind(enum.StrEnum):
             Kind.NO_WAL_LIMIT,
             Kind.READING_FAILED,
             Kind.BACKLOG,
+            Kind.ROWS_DELETED,
         }
         words = "".join(word.capitalize() for word in self.split("_"))
         return f"Walferry{'' if is_of_server else 'Slot'}{words}"

@@ -24,6 +24,7 @@ listen_port = {listen_port}
 unix_socket_dir =
 auth_type = trust
 auth_file = {folder}/users.txt
+admin_users = {user}
 pool_mode = transaction
 server_round_robin = 1
 """

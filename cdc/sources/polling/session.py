@@ -68,6 +68,7 @@ class PollSession(Attempt):
             position = await lease.write(statistics.annotate(position))
             await lease.lock.announce()
             self._metrics.sessions.inc()
+            self._metrics.show_deleted_rows(statistics.deleted_rows)
             self._metrics.confirmed(position.end_lsn)
             stream = PollStream(lease, position.end_lsn, newest, statistics, interval_s)
             mapping = replace(self._config.mapping, epoch=position.epoch)
@@ -144,4 +145,6 @@ class _Checkpointer(Checkpointer):
         if not samples or abs(newest.sample.at_ms - samples[-1].at_ms) >= _SAMPLE_MS:
             self.add_sample(newest.sample, {})
         position = acknowledged(sampled(position, newest.sample), end_lsn)
-        return self._stream.statistics.annotate(position.with_polling(poll=newest.id))
+        statistics = self._stream.statistics
+        self._metrics.show_deleted_rows(statistics.deleted_rows)
+        return statistics.annotate(position.with_polling(poll=newest.id))

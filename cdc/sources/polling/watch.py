@@ -78,6 +78,9 @@ class BacklogWatch:
                 if up.kind is Kind.BACKLOG
             ]
         found += self._consumer()
+        if loss := self._metrics.deleted_rows:
+            alarm = Kind.ROWS_DELETED, Level.CRITICAL, loss.text, loss.remedy
+            found.append(Finding(*alarm))
         name, now = self._config.source.slot, datetime.now(UTC)
         for change in self._alarms.report(name, found, now):
             for sink in self._sinks:
@@ -105,6 +108,7 @@ class BacklogWatch:
         self._alarms, self._backlog, self.latest = Alarms(Limits()), None, None
         self._alarm_metrics.clear()
         self._metrics.show_backlog(0, 0)
+        self._metrics.show_deleted_rows(None)
 
     async def close(self) -> None:
         """Close the connection; the next sample opens another."""

@@ -113,6 +113,40 @@ async def test_rows_that_came_with_an_attached_partition_stay(
     assert await partitioned.value("SELECT aggregateid FROM moved") == "k"
 
 
+@pytest.mark.parametrize("with_txid", [False, True])
+async def test_attached_rows_stay_after_an_update(partitioned, with_txid):
+    if with_txid:
+        await partitioned.execute(
+            "ALTER TABLE outbox ADD txid xid8 DEFAULT pg_current_xact_id()"
+        )
+    covered = await certain(partitioned)
+    await partitioned.execute("""
+        CREATE TABLE created PARTITION OF outbox
+            FOR VALUES FROM ('1999-01-01') TO ('2000-01-01');
+        CREATE TABLE moved (LIKE outbox INCLUDING ALL);
+        INSERT INTO moved (aggregatetype, aggregateid, type, created_at)
+        VALUES ('o', 'k', 't', '2000-01-01');
+        ALTER TABLE outbox ATTACH PARTITION moved
+            FOR VALUES FROM ('2000-01-01') TO ('2001-01-01')
+    """)
+    await partitioned.execute(AT, "1999-06-01")
+    async with await connect(partitioned.dsn) as migration:
+        await migration.execute("UPDATE outbox SET type = 'migrated'")
+    await eventually(
+        lambda: partitioned.value(
+            "SELECT pg_stat_get_tuples_updated('moved'::regclass)"
+        )
+    )
+    now = await certain(partitioned)
+
+    done = await pruned(
+        partitioned, now.with_coverage(covered=covered.coverage.covered)
+    )
+
+    assert (done.dropped, done.unproven) == (["created", "outbox_old"], 1)
+    assert await partitioned.value("SELECT aggregateid FROM moved") == "k"
+
+
 async def test_a_partition_of_young_rows_stays(partitioned: Source) -> None:
     done = await pruned(
         partitioned, await certain(partitioned), Retention(keep_s=100 * 365 * 86400.0)

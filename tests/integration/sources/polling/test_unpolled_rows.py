@@ -1,0 +1,96 @@
+"""Rows that polling cannot select are kept, or reported as lost."""
+
+import json
+
+import pytest
+
+from tests.integration.sources.polling.relays import PollingRelay, insert
+from tests.servers.postgres import connect
+from tests.waiting import eventually
+
+pytestmark = pytest.mark.postgres
+
+ROWS = "SELECT coalesce(array_agg(id::text), '{}') FROM outbox"
+COPY = """
+INSERT INTO outbox (aggregatetype, aggregateid, type, txid)
+SELECT aggregatetype, 'copy', type, txid FROM outbox LIMIT 1 RETURNING id::text
+"""
+
+
+async def prune(relay, **changes):
+    arguments = "prune", "--keep", "0s", "--yes", "--json"
+    return json.loads(await relay.succeeds(*arguments, **changes))[0]
+
+
+async def run_and_close(source, *statements):
+    """Run statements in a session of their own, which reports its statistics."""
+    async with await connect(source.dsn) as connection:
+        for statement in statements:
+            await connection.execute(statement)
+
+
+async def test_prune_keeps_copied_row_but_not_updated_or_savepoint_rows(relay):
+    source = relay.source
+    async with relay.process() as process:
+        await process.streaming()
+        await relay.has(await source.insert_event())
+        await run_and_close(source, "UPDATE outbox SET type = 'migrated'")
+        await eventually(lambda: relay.position().coverage.copies.updates != "0/0")
+        async with await connect(source.dsn) as one, one.transaction():
+            await insert(one)
+            async with one.transaction():
+                nested = await insert(one)
+        await relay.has(*nested)
+        copy = await source.value(COPY)
+        await relay.has(await source.insert_event())
+        assert await process.stop() == 0
+
+    done = await prune(relay)
+    assert await source.value(ROWS) == [copy]
+    await relay.follow(done["remedy"])
+    await prune(relay)
+
+    assert relay.ids()[4:] == [copy]
+    assert await source.value(ROWS) == []
+
+
+async def test_deleted_rows_raise_an_alarm_but_rollbacks_and_retention_do_not(relay):
+    source = relay.source
+    emit = (
+        "INSERT INTO outbox (aggregatetype, aggregateid, type) VALUES ('a', '1', 't')"
+    )
+    both = f"{emit}; DELETE FROM outbox WHERE txid = pg_current_xact_id()"
+    async with relay.process(CDC_ALARMS__INTERVAL_S="0.3") as process:
+        await process.streaming()
+        await run_and_close(source, emit, emit, f"BEGIN; {both}; ROLLBACK")
+        await eventually(lambda: len(relay.ids()) == 2)
+        await eventually(lambda: relay.position().end_lsn > 3)
+        assert (await prune(relay))["deleted"]
+        await run_and_close(source, both, both, both)
+
+        await process.logged(alarm="rows_deleted")
+        await process.shows("walferry_rows_deleted_unpolled", 3)
+        assert await process.stop() == 0
+
+    assert relay.position().polling.deleted_rows.rows == 3
+
+
+@pytest.mark.parametrize("other_source", ["polling", "slot"])
+async def test_prune_waits_for_a_stopped_relay(relay, tmp_path, other_source):
+    source = relay.source
+    other = PollingRelay(source=source, path=tmp_path / "other.jsonl", name="other")
+    its = {"CDC_SOURCE": other_source, "CDC_SLOT__PUBLICATION": source.slot}
+    await other.succeeds("init", **its)
+    ids = await relay.run_once(2)
+
+    done = await prune(relay)
+
+    assert sorted(await source.value(ROWS)) == sorted(ids)
+    assert "cdc destroy" in done["warnings"][0]
+    if other_source == "polling":
+        async with other.process(**its) as process:
+            await other.has(*ids)
+            assert await process.stop() == 0
+    else:
+        await source.execute("SELECT pg_drop_replication_slot(%s)", source.slot)
+    assert (await prune(relay))["deleted"] == 2
