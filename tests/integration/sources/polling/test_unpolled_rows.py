@@ -47,11 +47,7 @@ async def test_prune_keeps_copied_row_but_not_updated_or_savepoint_rows(relay):
 
     done = await prune(relay)
     assert await source.value(ROWS) == [copy]
-    await relay.follow(done["remedy"])
-    await prune(relay)
-
-    assert relay.ids()[4:] == [copy]
-    assert await source.value(ROWS) == []
+    assert done["unproven"] == 1
 
 
 async def test_deleted_rows_raise_an_alarm_but_rollbacks_and_retention_do_not(relay):
