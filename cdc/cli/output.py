@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import typer
 
-from slots.text import printable, printable_json
+from slots.text import counted, printable, printable_json
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -96,8 +96,12 @@ def _bar(what: str) -> Iterator[Callable[[Progress], None]]:
         task = bar.add_task(what, total=None, rate=0.0, megabytes=0.0)
 
         def update(progress: Progress) -> None:
+            read_back = counted(progress.read_back, "record")
             bar.update(
                 task,
+                description=f"{what}, {read_back} read back"
+                if progress.read_back
+                else what,
                 total=progress.total,
                 completed=progress.rows,
                 rate=progress.rate(),

@@ -10,12 +10,14 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
 
 import typer
 
+from cdc.cli.allocator import return_large_blocks
 from cdc.cli.output import print_json, progress_bar
 from cdc.cli.startup import (
     DryRun,
     Json,
     Yes,
     ask,
+    look_for_cycles_rarely,
     parse_time,
     run_to_end,
     set_up_logs_of,
@@ -135,6 +137,8 @@ def resnapshot(
     request = ResnapshotRequest(
         bounds=bounds, may_drop=may_drop, dry_run=dry_run, slot_timeout_s=wait_s
     )
+    look_for_cycles_rarely()
+    return_large_blocks()
     with progress_bar("resnapshot") as on_progress:
         made = Resnapshot(relay_of(settings), sink_of(settings), request, on_progress)
         report = run_to_end(made.run())
@@ -215,6 +219,8 @@ def replay(
     if not dry_run:
         ask_or_warn("Publish these rows again?", yes=yes)
     set_up_logs_of(settings)
+    look_for_cycles_rarely()
+    return_large_blocks()
     with progress_bar("replay") as on_progress:
         run_id, progress = run_to_end(
             publish_again(

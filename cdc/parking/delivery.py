@@ -15,11 +15,12 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import structlog
 
-from cdc.errors import CdcError, RecordTooLarge, SinkUncertain
+from cdc.errors import CdcError, SinkUncertain
 from cdc.outbox.event import position_of
 from cdc.outbox.event_position import transaction_of
 from cdc.parking.log import DETAILED, RefusedEvent
 from cdc.parking.policy import ASKED, Refusals
+from cdc.parking.rejections import Rejections
 from cdc.parking.release import Release
 from cdc.parking.store import MAX_PARKED, ParkingStore, required_parking_place
 
@@ -129,9 +130,9 @@ class Parking:
         self._store = ParkingStore(sink, settings.relay, detailed=DETAILED, most=most)
         self._left_at, self._history = -math.inf, ""
         # A rejection ends the session, so what it has shown is kept for the next one.
-        self._refused: dict[str, str] = {}  # by position: why the sink rejected it
-        self._failed: dict[str, str] = {}  # likewise, for retries
-        self._limits: dict[str, int] = {}  # by topic: a payload size that is too large
+        self._limits: dict[str, int] = {}
+        self._refused = Rejections(limits=self._limits)
+        self._failed = Rejections(limits=self._limits)  # retries of parked events
         self._refusals = Refusals()
         self._reached = ""  # all events up to this position have gone to the sink
         self._listener: asyncio.Task[None] | None = None
@@ -146,7 +147,7 @@ class Parking:
         """
         if history != self._history:
             self._history, self._left_at = history, -math.inf
-            self._refused.clear()
+            self._refused.reasons.clear()
         return self
 
     async def __aenter__(self) -> Self:
@@ -191,9 +192,9 @@ class Parking:
     def reasons(self) -> list[Entry]:
         """Return the oldest parked events that are not merely blocked by another."""
         found = (
-            entry._replace(reason=self._failed.get(position, entry.reason))
+            entry._replace(reason=self._failed.reasons.get(position, entry.reason))
             for position, entry in self.log.entries.items()
-            if not entry.is_behind or position in self._failed
+            if not entry.is_behind or position in self._failed.reasons
         )
         return list(itertools.islice(found, _SHOWN))
 
@@ -213,14 +214,14 @@ class Parking:
         """
         position = refusal.event_position
         is_parked = position in self.log.events
-        reasons = self._failed if is_parked else self._refused
-        if not position or position in reasons:
+        rejections = self._failed if is_parked else self._refused
+        if not position or position in rejections.reasons:
             return False
         if not is_parked and self._settings.policy == "stop":
             return False
-        reasons |= {one.event_position: str(one) for one in (*refusal.others, refusal)}
-        if isinstance(refusal, RecordTooLarge) and refusal.limit_bytes:
-            self._limits[refusal.topic] = refusal.limit_bytes
+        limits = dict(self._limits)
+        rejections.learn(refusal)
+        if self._limits != limits:
             # On a timer: the next batch may be hours away.
             asyncio.get_running_loop().call_later(LIMIT_S, self._forget_limits)
         return True
@@ -250,13 +251,14 @@ class Parking:
             for at, entry in (log.skipped | log.settled).items()
             if at > first
         }
-        self._refused, log.ids = _after(first, self._refused), _after(first, log.ids)
+        refused = self._refused.reasons = _after(first, self._refused.reasons)
+        log.ids = _after(first, log.ids)
         self._refusals = Refusals(
             self._settings.policy,
             parks_key=self._settings.parks_key,
             parked=log.events,
             ids=ChainMap(log.ids, settled),
-            refused=self._refused | _after(first, asked) | dict.fromkeys(settled, ""),
+            refused=refused | _after(first, asked) | dict.fromkeys(settled, ""),
             limits=self._limits,
             is_there=self._sink.has,
             scope=log.scope,
@@ -268,7 +270,7 @@ class Parking:
         store, reader = self._store, self._sink.published_ids
         self._source = source
         self._release = Release(
-            store, self._settings, self._refusals, self._failed, reader
+            store, self._settings, self._refusals, self._failed.reasons, reader
         )
         if store.place is not None and store.denial is None:
             listening = self._listen(store.place)
@@ -301,7 +303,7 @@ class Parking:
         """Retry everything after a new request: the cause may have been fixed."""
         if self.log.requests.keys() <= known:
             return False
-        self._failed.clear()
+        self._failed.reasons.clear()
         self._forget_limits()
         self._is_due = True
         return True
@@ -378,7 +380,7 @@ class Parking:
     async def delivered(self, positions: set[str]) -> None:
         """Note that the sink has acknowledged retried events."""
         for position in positions:
-            self._refused.pop(position, None)  # the next session may resend it
+            self._refused.reasons.pop(position, None)  # the next session may resend it
         await self._release.delivered(positions)
         self._metrics.show_parked(len(self.log.events))
 

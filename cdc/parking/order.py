@@ -27,6 +27,9 @@ class Keys:
         self._topics: dict[bytes | None, set[str | None]] = {}
         self._are_ordered = are_ordered
 
+    def __bool__(self) -> bool:
+        return bool(self._topics)
+
     def add(self, head: ParkedHead) -> None:
         """Take the key of an event, if it has one."""
         if head.key is not None and self._are_ordered:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple, TypeAlias
 from cdc.outbox.event import Event, position_of
 from cdc.parking.log import RefusedEvent, refuse, refuse_row
 from cdc.parking.order import by_topic
+from cdc.parking.rejections import Rejections
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -125,14 +126,8 @@ class Refusals:
         self._limits.clear()
 
     def too_large(self, event: Event) -> str | None:
-        """Say why an event is refused for its size; None where it has to be tried."""
-        limit, size = self._limits.get(event.topic), len(event.value or b"")
-        if limit is None or size < limit:
-            return None
-        return (
-            f"event {event.event_id} is too large for topic {event.topic}: {size} bytes"
-            f" of payload, and {limit} were already rejected"
-        )
+        """Return why an event's size rules it out; None if it has to be tried."""
+        return Rejections(limits=self._limits).too_large(event)
 
     @property
     def is_needed(self) -> bool:

@@ -18,11 +18,22 @@ Member: TypeAlias = tuple[str | bytes | int | None, ...]
 _CACHE_KIB: Final = 16 * 1024
 """Members come in no order, so a small cache would be rewritten again and again."""
 
+_BUFFERED: Final = 100_000
+"""Additions are written in sorted runs, which visit each page of the index once."""
+
 
 class DiskSet:
     """Counts tuples. Use as a context manager; a full disk is RequirementMissing."""
 
     _database: sqlite3.Connection
+
+    def __init__(self) -> None:
+        self._buffer: list[bytes] = []
+        self._is_used = False
+
+    def __bool__(self) -> bool:
+        """Return whether anything was ever added."""
+        return self._is_used
 
     def __enter__(self) -> Self:
         self._database = sqlite3.connect("")
@@ -38,15 +49,26 @@ class DiskSet:
 
     def add(self, members: Iterable[Member]) -> None:
         """Count each of these once more."""
+        self._buffer += map(_digest, members)
+        self._is_used = self._is_used or bool(self._buffer)
+        if len(self._buffer) >= _BUFFERED:
+            self._flush()
+
+    def _flush(self) -> None:
+        if not self._buffer:
+            return
+        self._buffer.sort()
         with _disk_needed():
             self._database.executemany(
                 "INSERT INTO known VALUES (?, 1)"
                 " ON CONFLICT (digest) DO UPDATE SET n = n + 1",
-                [(_digest(member),) for member in members],
+                zip(self._buffer),
             )
+        self._buffer.clear()
 
     def count(self, member: Member) -> int:
         """Return how often a member is there."""
+        self._flush()
         with _disk_needed():
             query = "SELECT n FROM known WHERE digest = ?"
             row = self._database.execute(query, (_digest(member),)).fetchone()
@@ -54,6 +76,8 @@ class DiskSet:
 
     def set(self, member: Member, count: int) -> None:
         """Replace the count of a member."""
+        self._flush()
+        self._is_used = True
         with _disk_needed():
             query = "REPLACE INTO known VALUES (?, ?)"
             self._database.execute(query, (_digest(member), count))

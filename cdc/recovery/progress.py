@@ -1,4 +1,4 @@
-"""Reports progress in the log, where there is no terminal for a progress bar."""
+"""The progress of a resnapshot or replay, and its log lines."""
 
 from __future__ import annotations
 
@@ -15,14 +15,15 @@ _log = structlog.get_logger("cdc.recovery")
 
 @dataclass(slots=True, kw_only=True)
 class Progress:
-    """How far a republishing is.
+    """How far a resnapshot or replay is.
 
     Attributes:
-        total: rows that have to be looked at; 0 while unknown.
-        rows: looked at so far.
-        present: of these, what the sink had already.
-        published: acknowledged by the sink; what else was looked at is under way.
-        size_bytes: of what was published.
+        total: rows to read; 0 while unknown.
+        rows: read so far.
+        read_back: records read from the sink, to find out which rows it holds.
+        present: rows that the sink already held.
+        published: rows that the sink has acknowledged.
+        size_bytes: of the published rows.
         began_at: by a monotonic clock, in seconds.
         withheld: rows that were not published, by outcome.
         disorder: why the order is only approximate; empty if it is not.
@@ -31,6 +32,7 @@ class Progress:
 
     total: int = 0
     rows: int = 0
+    read_back: int = 0
     present: int = 0
     published: int = 0
     size_bytes: int = 0
@@ -74,6 +76,7 @@ class ProgressLog:
             "resnapshot",
             rows=progress.rows,
             of=progress.total,
+            read_back=progress.read_back,
             published=0 if progress.is_dry_run else progress.published,
             bytes=progress.size_bytes,
             rows_per_s=round(progress.rate()),

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Final
 
 from cdc.errors import SinkDenied
 from cdc.parking.outcomes import is_unique
+from cdc.recovery.bloom_filter import BloomFilter
+from cdc.recovery.read_back import read_back
 from cdc.sinks import RecordReader
 from cdc.wal import xids
 
@@ -22,6 +24,7 @@ if TYPE_CHECKING:
     from cdc.parking.entry import Entry
     from cdc.recovery.disk_set import DiskSet, Member
     from cdc.recovery.newer_values import NewerValues
+    from cdc.recovery.read_back import Boundary
     from cdc.sinks import PublishedIdReader, Record
     from cdc.table.snapshot.reader import Piece
 
@@ -42,6 +45,8 @@ class PublishedIds:
 
     Attributes:
         newer: judges the rows of compacted topics.
+        boundary: records of other topics need not be read before it.
+        on_read: called with the number of records in each chunk that is read back.
 
     """
 
@@ -63,7 +68,14 @@ class PublishedIds:
         self._run_id = run_id.encode()
         self._reread = reread
         self.newer: NewerValues | None = None
+        self.boundary: Boundary | None = None
+        self.on_read: Callable[[int], None] = lambda _records: None
         self._is_compacted: dict[str, bool] = {}
+        self._ids = BloomFilter()
+
+    def may_have(self, event: Event) -> bool:
+        """Return False if :meth:`has` certainly would; this is much cheaper."""
+        return self._is_compacted.get(event.topic, True) or event.event_id in self._ids
 
     async def has(self, event: Event, xid: int, entry: Entry | None = None) -> bool:
         """Tell whether a row that this transaction inserted can be omitted.
@@ -99,14 +111,20 @@ class PublishedIds:
         is_compacted = False
         if isinstance(reader, RecordReader):
             is_compacted = bool((await reader.retained(topic)).is_compacted)
-            async for records in reader.records(topic, since_ms=since_ms):
-                self._known.add(self._mark_of(topic, record) for record in records)
+            # Older records of a compacted topic tell which values are superseded.
+            boundary = None if is_compacted else self.boundary
+            async for records in read_back(reader, topic, since_ms, boundary):
+                self._ids.add([record.event_id for record in records])
+                self._known.add([self._mark_of(topic, record) for record in records])
                 if is_compacted and self.newer is not None:
                     for record in records:
                         self.newer.note(topic, record)
+                self.on_read(len(records))
         else:
             async for ids in reader.ids(topic, since_ms=since_ms):
+                self._ids.add(ids)
                 self._known.add((topic, event_id) for event_id in ids)
+                self.on_read(len(ids))
         if is_compacted and self._reread is not None:
             async with aclosing(self._reread()) as pieces:
                 async for piece in pieces:

@@ -1,26 +1,38 @@
-"""One run that publishes rows from the table: what resnapshot and replay share."""
+"""Publishes rows from the outbox table, for resnapshot, backfill and replay."""
 
 from __future__ import annotations
 
+import asyncio
 import secrets
-from contextlib import AsyncExitStack, aclosing, contextmanager
+import time
+from contextlib import AsyncExitStack, aclosing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from cdc.errors import ColumnMissing, MappingError, RecordRefused
+from cdc.errors import (
+    ColumnMissing,
+    MappingError,
+    RecordRefused,
+    SinkDenied,
+    SinkUncertain,
+)
+from cdc.outbox import batch_of
 from cdc.parking.entry import Outcome
 from cdc.parking.outcomes import Outcomes
 from cdc.parking.store import ParkingLost, ParkingStore
 from cdc.position import interrupted
+from cdc.position.window import Window
 from cdc.recovery.disk_set import DiskSet
 from cdc.recovery.newer_values import NewerValues
+from cdc.recovery.progress import Progress
 from cdc.recovery.published_ids import PublishedIds
-from cdc.recovery.sender import Sender
+from cdc.recovery.read_back import boundary_of
 from cdc.recovery.triage import Triage
 from cdc.relay.leadership import stored_position
+from cdc.relay.pump import Pump
 from cdc.sinks import remedies_of
 from cdc.table.snapshot.reader import open_snapshot
 from slots.postgres import connect
@@ -30,17 +42,23 @@ if TYPE_CHECKING:
     from types import TracebackType
     from typing import Self
 
+    from cdc.outbox import Event, EventBatch
     from cdc.parking.entry import Entry
-    from cdc.position import Position
-    from cdc.recovery.progress import Progress
+    from cdc.position import LastTransaction, Position
+    from cdc.position.window import SentBatch
     from cdc.recovery.triage import Handover
     from cdc.relay.leadership import RelayConfig
-    from cdc.sinks import Sink
+    from cdc.sinks import PublishedIdReader, Sink
     from cdc.table.snapshot.bounds import Bounds
     from cdc.table.snapshot.reader import Piece, Snapshot, Survey
+    from slots.lsn import Lsn
 
 SKEW_MS: Final = 300_000
 """The clocks of the server, the relay and the brokers may differ by this much."""
+
+DELIVERY_LIMIT_S: Final = 600.0
+"""An event for a missing topic would otherwise wait forever and keep the snapshot open,
+which stops VACUUM from removing dead rows."""
 
 _log = structlog.get_logger("cdc.recovery")
 
@@ -71,6 +89,7 @@ class RowPublisher:
         leading: prepares the sink for the holder of the relay's lock.
         dry_run: only count.
         run_id: the events carry it.
+        progress: of the latest call to :meth:`publish`.
 
     """
 
@@ -81,7 +100,10 @@ class RowPublisher:
     dry_run: bool = False
     run_id: str = field(default_factory=new_run_id)
     store: ParkingStore = field(init=False)
+    progress: Progress = field(init=False, default_factory=Progress)
     _stack: AsyncExitStack = field(init=False)
+    _limit: asyncio.Timeout = field(init=False)
+    _unacknowledged: int = field(init=False)
     _connected: AsyncExitStack = field(default_factory=AsyncExitStack)
 
     async def __aenter__(self) -> Self:
@@ -159,11 +181,16 @@ class RowPublisher:
         config = self.config
         survey = await snapshot.survey(config.source, config.mapping, bounds)
         _warn(survey)
-        outcomes = Outcomes(await self._position(handover), self.store.log)
-        triage = Triage(
-            self.store, config.parking, None if self.dry_run else handover, retries
+        self.progress = Progress(
+            total=survey.rows,
+            disorder=survey.disorder,
+            began_at=time.monotonic(),
+            is_dry_run=self.dry_run,
         )
-        rows = Sender(self, outcomes, triage, backlog)
+        outcomes = Outcomes(await self._position(handover), self.store.log)
+        recording = None if self.dry_run else handover
+        triage = Triage(self.store, config.parking, outcomes, recording, retries)
+        triage.backlog = backlog
         reader = self.sink.record_reader or self.sink.published_ids
         async with AsyncExitStack() as stack:
             if handover is not None:
@@ -179,16 +206,11 @@ class RowPublisher:
                     survey.oldest_ms, snapshot.at_ms if since_ms is None else since_ms
                 )
                 known = stack.enter_context(DiskSet())
-                rows.published = PublishedIds(
-                    reader,
-                    known,
-                    since_ms=self.read_back_from(oldest_ms),
-                    epoch=handover.position.epoch,
-                    run_id=self.run_id,
-                    reread=None if survey.disorder else lambda: self._reread(bounds),
+                triage.published = self._published_ids(
+                    reader, known, survey, bounds, handover.position, oldest_ms
                 )
                 skipped = self.store.log.skipped if Outcome.SKIPPED in retries else {}
-                rows.published.newer = NewerValues(
+                triage.published.newer = NewerValues(
                     known,
                     handover.position,
                     gaps=set().union(*(bounds.gaps or handover.gaps or {}).values()),
@@ -196,16 +218,160 @@ class RowPublisher:
                     skipped=skipped.values(),
                     pending_from=handover.passed if bounds.gaps else "",
                 )
-            return await rows.publish_all(self.pieces(snapshot, bounds), survey)
+            await self.send(self.pieces(snapshot, bounds, survey), triage)
+        return self.progress
+
+    def _published_ids(
+        self,
+        reader: PublishedIdReader,
+        known: DiskSet,
+        survey: Survey,
+        bounds: Bounds,
+        position: Position,
+        oldest_ms: int,
+    ) -> PublishedIds:
+        since_ms = self.read_back_from(oldest_ms)
+        published = PublishedIds(
+            reader,
+            known,
+            since_ms=since_ms,
+            epoch=position.epoch,
+            run_id=self.run_id,
+            reread=None if survey.disorder else lambda: self._reread(bounds),
+        )
+        published.on_read = self._count_read_back
+        if since_ms and bounds.horizon is not None:
+            published.boundary = boundary_of(position, survey)
+        return published
+
+    async def send(self, pieces: AsyncGenerator[Piece, None], triage: Triage) -> None:
+        """Send the events that a triage selects; return when all are acknowledged.
+
+        Raises what a delivery raises. The pieces are closed in every case.
+        """
+        self._limit, self._unacknowledged = asyncio.timeout(None), 0
+        batches = self._batches(pieces, triage)
+        try:
+            async with aclosing(pieces), aclosing(batches), self._limit:
+                if self.dry_run or self.config.on_refused != "stop":
+                    await self._send_singly(batches, triage)
+                else:
+                    await self._send_pipelined(batches)
+        except TimeoutError as exc:
+            if not self._limit.expired():
+                raise
+            raise SinkUncertain(
+                f"nothing was acknowledged for {DELIVERY_LIMIT_S:g} s:"
+                f" {next(iter(self.sink.troubles), 'the sink does not say why')}"
+            ) from exc
+        if not self.dry_run:
+            await self.store.settle(triage.recovered, Outcome.PUBLISHED)
+        self.progress.withheld = dict(triage.withheld)
+        self.on_progress(self.progress)
+
+    async def _batches(
+        self, pieces: AsyncGenerator[Piece, None], triage: Triage
+    ) -> AsyncGenerator[EventBatch, None]:
+        async for piece in pieces:
+            batch = batch_of(await triage.select(piece))
+            self.progress.rows += len(piece)
+            self.progress.present = triage.present
+            self.on_progress(self.progress)
+            self._expect(len(batch.events))
+            yield batch
+            await triage.record()
+
+    async def _send_pipelined(self, batches: AsyncGenerator[EventBatch, None]) -> None:
+        def acknowledged(
+            _end: Lsn, _last: LastTransaction | None, sent: SentBatch | None
+        ) -> None:
+            if sent is not None:
+                self._count_published(sent.events, sent.size_bytes)
+                self._expect(-sent.events)
+
+        async with Pump(
+            _Batches(batches),
+            self.sink,
+            Window(self.config.window_bytes),
+            acknowledged,
+            orders_across_topics=self.sink.orders_across_topics,
+        ) as pump:
+            await pump.run()
+
+    async def _send_singly(
+        self, batches: AsyncGenerator[EventBatch, None], triage: Triage
+    ) -> None:
+        """Await each batch in turn: a cursor cannot rewind after a rejection."""
+        async for batch in batches:
+            sent = batch if self.dry_run else await self._deliver(batch, triage)
+            self._count_published(len(sent.events), sent.size_bytes)
+            self._expect(-len(batch.events))
+
+    async def _deliver(self, batch: EventBatch, triage: Triage) -> EventBatch:
+        """Deliver a batch without the events that the sink rejects; return the rest."""
+        unsent = batch
+        while unsent.events:
+            try:
+                await (await self.sink.publish(unsent))
+                break
+            except RecordRefused as exc:
+                if (events := triage.reject(exc)) is None:
+                    raise
+            await self.reconnect()
+            batch, wanted = batch_of(events), set(map(id, events))
+            missing = await self._not_arrived(unsent.events)
+            unsent = batch_of([event for event in missing if id(event) in wanted])
+        return batch
+
+    async def _not_arrived(self, events: list[Event]) -> list[Event]:
+        """Return the events of a failed batch that the sink is not known to hold."""
+        reader, ours = self.sink.record_reader, ("cdc.replay", self.run_id.encode())
+        if reader is None:
+            return events
+        missing = {(one.topic, one.event_id, one.key, one.value) for one in events}
+        since_ms = self.read_back_from(events[0].timestamp_ms)
+        for topic in {event.topic for event in events}:
+            with suppress(SinkDenied):
+                async for records in reader.records(topic, since_ms=since_ms):
+                    missing -= {
+                        (topic, one.event_id, one.key, one.value)
+                        for one in records
+                        if ours in one.headers
+                    }
+        return [
+            one
+            for one in events
+            if (one.topic, one.event_id, one.key, one.value) in missing
+        ]
+
+    def _expect(self, events: int) -> None:
+        """Count events as sent or, if negative, as acknowledged; move the deadline."""
+        is_first = not self._unacknowledged
+        self._unacknowledged += events
+        if (is_first or events < 0) and not self._limit.expired():
+            deadline = asyncio.get_running_loop().time() + DELIVERY_LIMIT_S
+            self._limit.reschedule(deadline if self._unacknowledged else None)
+
+    def _count_published(self, events: int, size_bytes: int) -> None:
+        self.progress.published += events
+        self.progress.size_bytes += size_bytes
+
+    def _count_read_back(self, records: int) -> None:
+        self.progress.read_back += records
+        self.on_progress(self.progress)
 
     def read_back_from(self, at_ms: int) -> int:
         """Return the earliest record timestamp of events published since a time."""
         return 0 if self.config.mapping.columns.timestamp else max(0, at_ms - SKEW_MS)
 
-    def pieces(self, snapshot: Snapshot, bounds: Bounds) -> AsyncGenerator[Piece, None]:
+    def pieces(
+        self, snapshot: Snapshot, bounds: Bounds, survey: Survey | None = None
+    ) -> AsyncGenerator[Piece, None]:
         """Yield rows as events, including those that cannot be mapped."""
         source, mapping = self.config.source, self.config.mapping
-        return snapshot.events(source, mapping, bounds, run_id=self.run_id)
+        return snapshot.events(
+            source, mapping, bounds, run_id=self.run_id, survey=survey
+        )
 
     async def _position(self, handover: Handover | None) -> Position | None:
         """Return the position, if there is one and it matters for the outcomes."""
@@ -249,6 +415,23 @@ class RowPublisher:
                     for event, xid in zip(piece, piece.xids, strict=True)
                 }
         return list(absent)
+
+
+class _Batches:
+    """Presents batches as the source of a pump. They have no position to confirm."""
+
+    def __init__(self, batches: AsyncGenerator[EventBatch, None]) -> None:
+        self._batches = batches
+
+    async def next_batch(self, *, linger_s: float) -> EventBatch | None:
+        del linger_s
+        return await anext(self._batches, None)
+
+    def interrupt(self) -> None:
+        pass
+
+    def acknowledge(self, position: Lsn) -> None:
+        pass
 
 
 def _warn(survey: Survey) -> None:

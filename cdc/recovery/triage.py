@@ -1,7 +1,9 @@
-"""Applies recorded outcomes and ``CDC_ON_REFUSED`` to rows read from the table.
+"""Decides which rows of the table are published, and records why the others are not.
 
-Such rows have no place in the stream. One that is parked or skipped gets a position
-just before the point where the stream continues, which no streamed event has.
+A row is omitted if the sink holds its event or the stream will deliver it. It is
+withheld if it has a recorded outcome, or under ``CDC_ON_REFUSED``. Such a row has no
+place in the stream, so it is parked or skipped at a position just before the point
+where the stream continues, which no streamed event has.
 """
 
 from __future__ import annotations
@@ -13,13 +15,14 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import structlog
 
-from cdc.errors import MappingError, RecordTooLarge
+from cdc.errors import MappingError
 from cdc.outbox.event import reference_of
 from cdc.outbox.event_position import EventPosition
 from cdc.parking.entry import Outcome, epoch_of
 from cdc.parking.log import RefusedEvent, refuse
 from cdc.parking.order import Keys, ParkedHead
 from cdc.parking.policy import BEHIND
+from cdc.parking.rejections import Rejections
 from cdc.wal import xids
 
 if TYPE_CHECKING:
@@ -28,9 +31,13 @@ if TYPE_CHECKING:
     from cdc.errors import RecordRefused
     from cdc.outbox import Event
     from cdc.parking.entry import Entry
+    from cdc.parking.outcomes import Outcomes
     from cdc.parking.policy import ParkingSettings
     from cdc.parking.store import ParkingStore
     from cdc.position import Gap, Position
+    from cdc.recovery.disk_set import DiskSet
+    from cdc.recovery.published_ids import PublishedIds
+    from cdc.table.snapshot.reader import Piece
     from slots.lsn import Lsn
 
 
@@ -80,16 +87,21 @@ class Handover(NamedTuple):
 
 
 class Triage:
-    """Decides which rows go to the sink, one piece at a time, and records the others.
+    """Selects the events to send, one piece at a time, and records the others.
 
     Args:
         store: entered.
         settings: of the relay.
+        outcomes: recorded in that store.
         handover: None without the relay's lock; nothing is parked or skipped then.
         retries: rows with these outcomes are tried again.
 
     Attributes:
-        withheld: counts the rows that were not published, by outcome.
+        backlog: table, id and key of the rows that the stream will deliver.
+        published: the events that the sink holds, if they are to be omitted.
+        present: counts the rows that were omitted for that reason.
+        withheld: counts the other rows that were not published, by outcome.
+        recovered: entries whose events the sink holds once all is acknowledged.
 
     """
 
@@ -97,40 +109,82 @@ class Triage:
         self,
         store: ParkingStore,
         settings: ParkingSettings,
-        handover: Handover | None,
+        outcomes: Outcomes,
+        handover: Handover | None = None,
         retries: Collection[Outcome] = (),
     ) -> None:
         self._store = store
         self._settings = settings
+        self._outcomes = outcomes
         self._retries = retries
         self._positions = handover and _free_positions(store, handover)
         self._passed = "" if handover is None else handover.passed
         self._blocked = Keys(are_ordered=settings.parks_key)
         self._parked_here = Keys(are_ordered=settings.parks_key)
-        self._rejected: dict[str, str] = {}
-        self._limits: dict[str, int] = {}
+        self._rejections = Rejections()
+        self._rows: list[Candidate] = []
+        self.backlog: DiskSet | None = None
+        self.published: PublishedIds | None = None
+        self.present = 0
         self.withheld = Counter[str]()
+        self.recovered: list[Entry] = []
 
     def block(self, parked: Iterable[Entry]) -> None:
-        """Block the keys of parked events whose rows will not come by."""
+        """Block the keys of parked events whose rows are not among those read."""
         for entry in parked:
             self._blocked.add(self._store.log.events[entry.position])
 
-    def learn(self, refusal: RecordRefused) -> bool:
-        """Note what the sink rejects; return False if that has to stop the run."""
-        known = len(self._rejected)
-        for one in (*refusal.others, refusal):
-            if one.event_position:
-                self._rejected[one.event_position] = str(one)
-        if isinstance(refusal, RecordTooLarge) and refusal.limit_bytes:
-            self._limits[refusal.topic] = refusal.limit_bytes
-        return len(self._rejected) > known
+    async def select(self, piece: Piece) -> list[Event]:
+        """Return the events of a piece to send; call :meth:`record` afterwards.
 
-    def sort(self, rows: Iterable[Candidate]) -> list[Event]:
-        """Return the events to send. May be repeated after :meth:`learn`.
-
-        Raises MappingError for a faulty row if the policy is to stop.
+        Raises MappingError for an invalid row if the policy is to stop.
         """
+        rows = list(map(Candidate, piece, piece.xids))
+        if self._outcomes.entries:
+            for row in rows:
+                row.entry = self._outcomes.claim(row.event, piece.table, row.xid)
+        if self.backlog:
+            take, table = self.backlog.take, piece.table
+            rows = [
+                row
+                for row in rows
+                if not take((table, row.event.event_id, row.event.key))
+            ]
+            self.withheld += {Outcome.PENDING.value: len(piece) - len(rows)}
+        if (published := self.published) is not None:
+            may_have = published.may_have
+            rows = [
+                row
+                for row in rows
+                if not (may_have(row.event) and await self._is_present(row, published))
+            ]
+        self._rows = rows
+        return self._sendable()
+
+    async def _is_present(self, row: Candidate, published: PublishedIds) -> bool:
+        entry = row.entry
+        if not row.event.topic or (entry and entry.outcome is Outcome.PARKED):
+            return False
+        if not await published.has(row.event, row.xid, entry):
+            return False
+        self.present += 1
+        self.recovered += [entry] if entry else []
+        return True
+
+    def reject(self, refusal: RecordRefused) -> list[Event] | None:
+        """Withhold what the sink has rejected, and return the piece's other events.
+
+        Returns None if the rejection names no new event, so that a retry would fail.
+        """
+        return self._sendable() if self._rejections.learn(refusal) else None
+
+    def _sendable(self) -> list[Event]:
+        """Return the current piece's events to send, and give the others a reason."""
+        rows, rejections = self._rows, self._rejections
+        if not (self._blocked or rejections.reasons or rejections.limits):
+            events = [row.event for row in rows if row.event.topic and not row.entry]
+            if len(events) == len(rows):
+                return events
         events, blocked = [], Keys(are_ordered=self._settings.parks_key)
         for row in rows:
             head = self._head(row)
@@ -143,8 +197,11 @@ class Triage:
                 blocked.add(head)
         return events
 
-    async def record(self, rows: Iterable[Candidate]) -> None:
-        """Park or skip what :meth:`sort` has withheld from a piece."""
+    async def record(self) -> None:
+        """Park or skip the rows that were withheld from the current piece."""
+        rows = [row for row in self._rows if row.reason or row.entry]
+        self._rows = []
+        self.recovered += [row.entry for row in rows if row.entry and not row.reason]
         refused, moved = [], []
         for row in (one for one in rows if one.reason):
             outcome, entry, head = self._outcome(row), row.entry, self._head(row)
@@ -166,7 +223,7 @@ class Triage:
             await self._store.create()
         await self._store.keep(refused)
         await self._store.release(moved)
-        self._rejected.clear()
+        self._rejections.reasons.clear()
 
     def _must_move(self, entry: Entry, head: ParkedHead) -> bool:
         """Tell whether a parked event now sorts before an earlier one of its key."""
@@ -181,17 +238,10 @@ class Triage:
             if entry is None and self._settings.policy == "stop":
                 raise MappingError(event.reason, hint="correct or delete this row")
             return event.reason
-        limit, size = self._limits.get(event.topic), len(event.value or b"")
-        if limit is not None and size >= limit:
-            return (
-                f"event {event.event_id} is too large for topic {event.topic}:"
-                f" {size} bytes"
-            )
-        return (
-            self._rejected.get(reference_of(event.headers), "")
-            if self._rejected
-            else ""
-        )
+        if reason := self._rejections.too_large(event):
+            return reason
+        reasons = self._rejections.reasons
+        return reasons.get(reference_of(event.headers), "") if reasons else ""
 
     def _outcome(self, row: Candidate) -> Outcome:
         if row.entry is not None:

@@ -80,14 +80,21 @@ def publishing_order(
     id_column: str | None,
     time_column: str | None,
     tracks_commits: bool,
+    all_sequenced: bool = False,
 ) -> list[sql.Composable]:
-    """Return the sort keys for publishing, the most reliable first."""
+    """Return the sort keys for publishing, the most reliable first.
+
+    With ``all_sequenced`` every row is known to have a ``txid`` and a ``seq``, and the
+    fallback keys, which double the cost of the sort, are omitted.
+    """
     keys: list[sql.Composable] = []
     if traits.is_sequenced:
         if tracks_commits:
             committed = "pg_catalog.pg_xact_commit_timestamp({}::xid) NULLS FIRST"
             keys.append(sql.SQL(committed).format(_TXID))
         keys.append(sql.SQL("pg_catalog.max(seq) OVER (PARTITION BY txid), seq"))
+        if all_sequenced:
+            return [*keys, *_PLACE]
     if tracks_commits and not traits.was_updated:
         keys.append(sql.SQL("{} NULLS FIRST").format(COMMIT_TIME))
         keys.append(

@@ -40,6 +40,20 @@ if TYPE_CHECKING:
 _MS: Final = 1000
 _INTEGERS: Final = ("smallint", "integer", "bigint")
 
+_SORTED_ROWS: Final = sql.SQL(
+    "SELECT {columns}, {xid} FROM {selected} ORDER BY {order}"
+)
+# Sorts only the rows' addresses; payloads would spill to disk several times. OFFSET 0
+# forces a nested loop, which keeps the order of its outer side. A partitioned table
+# cannot be read like this, because each address would be tried in every partition.
+_ROWS_BY_ADDRESS: Final = sql.SQL("""
+SELECT fetched.*, sorted.walferry_xid
+  FROM (SELECT ctid AS walferry_ctid, {xid} AS walferry_xid FROM {selected}
+         ORDER BY {order} OFFSET 0) AS sorted,
+       LATERAL (SELECT {columns} FROM {table} AS outbox
+                 WHERE outbox.ctid = sorted.walferry_ctid OFFSET 0) AS fetched
+""")
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OutboxTable:
@@ -169,44 +183,49 @@ def selected_rows(table: OutboxTable, selection: Selection) -> sql.Composed:
 def survey_query(table: OutboxTable, selection: Selection) -> sql.Composed:
     """Return the query for what has to be known before rows are published.
 
-    That is their number, how many have no sequence number, and a Unix time before which
-    none of them was written: 0 if a row does not tell, NULL without rows.
+    That is their number, how many have no sequence number, a Unix time before which
+    none of them was written (0 if a row has no time), and their lowest ``txid``. The
+    last two are NULL without rows.
     """
     written: sql.Composable = sql.SQL("NULL::timestamptz")
     if table.time_column in table.traits.readable:
         written = sql.SQL("{}::timestamptz - {}::interval").format(
             sql.Identifier(table.time_column), "14 h" if table.zones.possible else "0"
         )
+    unsequenced, txid = sql.SQL("true"), sql.SQL("0")
+    if table.traits.is_sequenced:
+        unsequenced = sql.SQL("(txid <> '0' AND seq IS NOT NULL) IS NOT TRUE")
+        txid = sql.SQL("COALESCE(txid::text::int8, 0)")
     return sql.SQL(
         "SELECT pg_catalog.count(*), pg_catalog.count(*) FILTER (WHERE {}),"
         " extract(epoch FROM pg_catalog.min("
-        "LEAST(GREATEST({}, 'epoch'), pg_catalog.now())))::int8 FROM {}"
-    ).format(
-        sql.SQL("txid = '0'" if table.traits.is_sequenced else "true"),
-        written,
-        selected_rows(table, selection),
-    )
+        "LEAST(GREATEST({}, 'epoch'), pg_catalog.now())))::int8,"
+        " pg_catalog.min({}) FROM {}"
+    ).format(unsequenced, written, txid, selected_rows(table, selection))
 
 
-def rows_query(table: OutboxTable, selection: Selection) -> sql.Composed:
+def rows_query(
+    table: OutboxTable, selection: Selection, *, all_sequenced: bool = False
+) -> sql.Composed:
     """Return the query for the selected rows, in order.
 
     The columns are those of the table's relation, then the row's transaction. They are
     not cast, so that each comes as its type prints it, which is what the stream sends.
     """
-    columns = (sql.Identifier(column.name) for column in table.relation.columns)
     traits = table.traits
     order = publishing_order(
         traits,
         id_column=table.id_column,
         time_column=table.time_column if table.time_column in traits.readable else None,
         tracks_commits=selection.tracks_commits,
+        all_sequenced=all_sequenced,
     )
-    return sql.SQL("SELECT {}, {} FROM {} ORDER BY {}").format(
-        _list(columns),
-        traits.inserted_by,
-        selected_rows(table, selection),
-        _list(order),
+    return (_SORTED_ROWS if table.is_partitioned else _ROWS_BY_ADDRESS).format(
+        columns=_list(sql.Identifier(one.name) for one in table.relation.columns),
+        xid=traits.inserted_by,
+        selected=selected_rows(table, selection),
+        order=_list(order),
+        table=_source(table),
     )
 
 

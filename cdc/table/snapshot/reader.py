@@ -51,6 +51,8 @@ _NO_SNAPSHOT: Final = (
     pg_errors.InvalidParameterValue.sqlstate,
     pg_errors.UndefinedObject.sqlstate,
 )
+# Without TID scans, each row would be fetched by a scan of the whole table.
+_PLANNER: Final = "SET LOCAL enable_tidscan = on"
 _SNAPSHOT: Final = """
 SELECT pg_catalog.pg_snapshot_xmin(s)::text, pg_catalog.pg_snapshot_xmax(s)::text,
        pg_catalog.current_setting('track_commit_timestamp') = 'on', current_user::text,
@@ -73,6 +75,7 @@ class Survey(NamedTuple):
         oldest_ms: none was inserted earlier; Unix time, 0 if unknown.
         disorder: why their order is only approximate; empty if it is not.
         ambiguities: time columns that bound them, and whose zone is unknown.
+        first_xid: none has a lower ``txid``; 0 if unknown.
 
     """
 
@@ -80,6 +83,7 @@ class Survey(NamedTuple):
     oldest_ms: int
     disorder: str
     ambiguities: list[str]
+    first_xid: int = 0
 
 
 class Snapshot:
@@ -119,12 +123,14 @@ class Snapshot:
         """Count the rows inside the bounds, and find out what is uncertain."""
         selection = await self.select(config, mapping, bounds)
         counts, oldest_ms, disorder = [], self.at_ms, []
+        first_xid = self.xmax
         for table in selection.tables:
             query = survey_query(table, selection)
-            rows, unsequenced, oldest_s = await self._row(table, query, bounds.key)
+            rows, unsequenced, oldest_s, xid = await self._row(table, query, bounds.key)
             if rows:
                 counts.append(rows)
                 oldest_ms = min(oldest_ms, oldest_s * 1000)
+                first_xid = min(first_xid, xid)
             if unsequenced > 1:
                 disorder.append(
                     f"{unsequenced} rows of {table.name} have no txid and seq"
@@ -133,7 +139,11 @@ class Snapshot:
             disorder.append("the tables are published one after the other")
         zones = [one.zones.ambiguity for one in selection.tables if bounds.has_times]
         return Survey(
-            sum(counts), oldest_ms, "; ".join(disorder), [*filter(None, zones)]
+            sum(counts),
+            oldest_ms,
+            "; ".join(disorder),
+            [*filter(None, zones)],
+            first_xid,
         )
 
     async def left_out(
@@ -176,18 +186,23 @@ class Snapshot:
         *,
         run_id: str,
         piece_bytes: int = PIECE_BYTES,
+        survey: Survey | None = None,
     ) -> AsyncGenerator[Piece, None]:
         """Yield the rows inside the bounds as events, in order, in bounded memory.
 
-        One table after another, as they are configured. Left before its end, the
-        connection is of no more use. A list ends when its rows weigh ``piece_bytes``.
-        The events carry the run's id as ``cdc.replay``. A row that cannot be mapped
-        becomes a :class:`cdc.parking.log.RefusedEvent`.
+        Tables are read in their configured order, and a piece ends at ``piece_bytes``.
+        If this is closed early, the connection cannot be used again. The events carry
+        ``run_id`` as ``cdc.replay``, and a row that cannot be mapped becomes a
+        :class:`cdc.parking.log.RefusedEvent`. A ``survey`` of the same bounds may allow
+        a cheaper sort.
         """
         selection = await self.select(config, mapping, bounds)
+        await self._connection.run(_PLANNER, limit_s=_ANSWER_LIMIT_S)
+        all_sequenced = survey is not None and not survey.disorder
         for table in selection.tables:
             mapper = mapping.bind(table.relation, table.name)
-            query = rows_query(table, selection).as_bytes(self._connection)
+            composed = rows_query(table, selection, all_sequenced=all_sequenced)
+            query = composed.as_bytes(self._connection)
             reader = pieces(self._connection, query, piece_bytes=piece_bytes)
             with self._explained(table, bounds.key):
                 async with aclosing(reader) as read:
@@ -325,14 +340,20 @@ async def _begin(connection: Connection, name: str | None) -> Snapshot:
 
 
 def _piece_of(rows: list[Values], mapper: RowMapper, run_id: str) -> Piece:
-    piece, now_ms = Piece(), time.time_ns() // _NS_PER_MS
-    piece.table, piece.xids = str(mapper.table), [int(row[-1] or 0) for row in rows]
-    for row in rows:
+    now_ms, ours = time.time_ns() // _NS_PER_MS, (("cdc.replay", run_id.encode()),)
+
+    def with_care(values: Values) -> Event:
         try:
-            piece.append(mapper.replayed(row[:-1], run_id=run_id, now_ms=now_ms))
+            return mapper.replayed(values, run_id=run_id, now_ms=now_ms)
         except MappingError as exc:
-            ours = [("cdc.replay", run_id.encode())]
-            piece.append(refuse_row(mapper, row[:-1], ours, now_ms, str(exc)))
+            return refuse_row(mapper, values, list(ours), now_ms, str(exc))
+
+    if mapper.plain is None:
+        piece = Piece([with_care(row[:-1]) for row in rows])
+    else:
+        plain = mapper.plain.event
+        piece = Piece([plain(row, ours, now_ms) or with_care(row[:-1]) for row in rows])
+    piece.table, piece.xids = str(mapper.table), [int(row[-1] or 0) for row in rows]
     return piece
 
 

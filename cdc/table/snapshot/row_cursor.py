@@ -1,16 +1,15 @@
-"""Rows of a query as raw bytes, in pieces of bounded size.
+"""Reads the rows of a query as raw bytes, in pieces of bounded size.
 
-A server-side cursor alone bounds memory in rows, and one row may weigh a megabyte: a
-FETCH of a thousand would be a gigabyte inside libpq. So each FETCH comes in libpq's
-single-row mode: what is not taken yet waits in the socket, and at the server.
+A server-side cursor alone bounds memory in rows, and one row may be a megabyte: a FETCH
+of a thousand would take a gigabyte inside libpq. So rows are read in libpq's single-row
+mode, and those not taken yet wait in the socket and at the server.
 
-The values are the text that the server prints, untouched: psycopg would parse it.
+Values are the text that the server prints; psycopg would parse it.
 """
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing
 from itertools import repeat
 from typing import TYPE_CHECKING, Final
 
@@ -23,14 +22,16 @@ from slots.postgres import SCAN_LIMIT_S, translated
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
-    from psycopg.pq.abc import PGresult
-
     from slots.postgres import Connection
 
 PIECE_BYTES: Final = 1 << 20
 
 _CURSOR: Final = b"walferry_rows"
-_FIRST_ROWS: Final = 100
+_FETCH_ROWS: Final = 500
+_FETCHES: Final = 64
+"""Sent as one query, so that the server produces rows while earlier ones are processed.
+One large FETCH would be materialized first, and share one statement timeout."""
+
 _MOST_ROWS: Final = 10_000
 _READS_AT_ONCE: Final = 3
 """As many as empty what OpenSSL keeps back of a record, which the socket does not
@@ -48,52 +49,50 @@ async def pieces(
     it is of no more use when this is left before.
     """
     await connection.run(b"DECLARE %b NO SCROLL CURSOR FOR %b" % (_CURSOR, query))
-    count = _FIRST_ROWS
+    pgconn, fetch = connection.pgconn, b"FETCH FORWARD %d FROM %b;"
+    # The first rows come alone. A consumer may need long to prepare for them, and no
+    # statement is running meanwhile.
+    fetches = 1
     while True:
-        rows: list[Values] = []
-        size_bytes = row_count = fetched_bytes = 0
-        async with aclosing(_fetch(connection.pgconn, count)) as fetched:
-            async for row, row_bytes in fetched:
-                rows.append(row)
-                row_count += 1
-                size_bytes += row_bytes
-                fetched_bytes += row_bytes
-                if size_bytes >= piece_bytes:
-                    yield rows
-                    rows, size_bytes = [], 0
-        if rows:
-            yield rows
-        if row_count < count:
+        with translated():
+            pgconn.send_query(fetch % (_FETCH_ROWS, _CURSOR) * fetches)
+            pgconn.set_single_row_mode()
+            if pgconn.flush():
+                raise ServerUnavailable("the connection did not accept the query")
+        count, has_more = 0, True
+        while has_more:
+            with translated():
+                rows, has_more = await _piece(pgconn, piece_bytes)
+            count += len(rows)
+            if rows:
+                yield rows
+            # With a fast server nothing else suspends, and other tasks would starve.
+            await asyncio.sleep(0)
+        if count < fetches * _FETCH_ROWS:
             break
-        # As many as make a piece, so that little is under way when it is left early.
-        average = max(1, fetched_bytes // row_count)
-        count = min(max(piece_bytes // average, 1), _MOST_ROWS, count * 10)
+        fetches = _FETCHES
     await connection.run(b"CLOSE " + _CURSOR)
 
 
-async def _fetch(
-    pgconn: pq.abc.PGconn, count: int
-) -> AsyncGenerator[tuple[Values, int], None]:
-    with translated():
-        pgconn.send_query(b"FETCH FORWARD %d FROM %b" % (count, _CURSOR))
-        pgconn.set_single_row_mode()
-        if pgconn.flush():
-            raise ServerUnavailable("the connection did not accept the query")
-        while True:
-            if pgconn.is_busy():
-                await _filled(pgconn)
-            result = pgconn.get_result()
-            if result is None:
-                return
-            if result.status == pq.ExecStatus.SINGLE_TUPLE:
-                yield _row(result)
-            elif result.status != pq.ExecStatus.TUPLES_OK:
-                raise error_from_result(result)
-
-
-def _row(result: PGresult) -> tuple[Values, int]:
-    row = tuple(map(result.get_value, repeat(0), range(result.nfields)))
-    return row, sum(map(len, filter(None, row)))
+async def _piece(pgconn: pq.abc.PGconn, room: int) -> tuple[list[Values], bool]:
+    """Return the next rows of the running query, and whether it may have more."""
+    rows: list[Values] = []
+    is_busy, get_result, first = pgconn.is_busy, pgconn.get_result, repeat(0)
+    single_tuple = int(pq.ExecStatus.SINGLE_TUPLE)
+    for _ in range(_MOST_ROWS):
+        if is_busy():
+            await _filled(pgconn)
+        if (result := get_result()) is None:
+            return rows, False
+        if result.status == single_tuple:
+            row = tuple(map(result.get_value, first, range(result.nfields)))
+            rows.append(row)
+            room -= sum(map(len, filter(None, row)))
+            if room <= 0:
+                break
+        elif result.status != pq.ExecStatus.TUPLES_OK:
+            raise error_from_result(result)
+    return rows, True
 
 
 async def _filled(pgconn: pq.abc.PGconn) -> None:

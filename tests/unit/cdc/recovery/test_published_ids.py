@@ -184,7 +184,7 @@ def test_full_disk_is_named(monkeypatch):
     resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 18, hard))
     try:
         with DiskSet() as known, pytest.raises(RequirementMissing) as raised:
-            known.add((number,) for number in range(50_000))
+            known.add((number,) for number in range(100_000))
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
     assert "SQLITE_TMPDIR" in raised.value.hint

@@ -1,10 +1,11 @@
-"""Events of table rows to a sink: what is new, in order, in a window, all awaited."""
+"""The publisher sends new rows in order, within its window, and awaits them all."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -13,15 +14,20 @@ from hypothesis import strategies as st
 
 from cdc.errors import RecordRefused, SinkUncertain
 from cdc.outbox import Event
-from cdc.recovery.republishing import Progress, Republisher
+from cdc.parking.outcomes import Outcomes
+from cdc.recovery.progress import Progress
+from cdc.recovery.publisher import RowPublisher
+from cdc.recovery.triage import Triage
+from cdc.table.snapshot.reader import Piece
 from cdc.testing import FaultScript, MemorySink
+from tests.relays.in_process import relay_source
 from tests.waiting import eventually
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable, Generator, Sequence
+    from collections.abc import AsyncGenerator, Generator, Sequence
 
     from cdc.outbox import EventBatch
-    from cdc.sinks import Delivery, Sink
+    from cdc.sinks import Delivery
 
 ROW_BYTES = 100
 
@@ -55,24 +61,45 @@ class Pieces:
         try:
             for piece in self._pieces:
                 self.taken += 1
-                yield piece
+                yield piece_of(piece)
         finally:
             self.is_closed = True
 
 
-def republisher(
-    sink: Sink | None,
-    known: Sequence[Event] = (),
-    *,
-    window_bytes: int = 1000,
-    on_progress: Callable[[Progress], None] = lambda _progress: None,
-) -> Republisher:
-    held = {event.event_id for event in known}
+class Subject:
+    """A publisher whose sink already holds some events; without a sink, a dry run."""
 
-    async def new(piece: list[Event]) -> list[Event]:
-        return [event for event in piece if event.event_id not in held]
+    def __init__(self, sink, known=(), *, window_bytes=1000, **options):
+        names = ("dsn", "slot", "plugin", "publication")
+        source = SimpleNamespace(**dict.fromkeys(names, "unused"))
+        self._held = {event.event_id for event in known}
+        self._publisher = RowPublisher(
+            config=relay_source(source, window_bytes=window_bytes),
+            sink=sink or MemorySink(),
+            dry_run=sink is None,
+            **options,
+        )
+        self.progress = self._publisher.progress
 
-    return Republisher(sink, new, window_bytes=window_bytes, on_progress=on_progress)
+    def may_have(self, _event):
+        return True
+
+    async def has(self, event, _xid, _entry):
+        return event.event_id in self._held
+
+    async def publish(self, pieces):
+        async with self._publisher as publisher:
+            store = publisher.store
+            triage = Triage(store, publisher.config.parking, Outcomes(None, store.log))
+            triage.published = self
+            await publisher.send(pieces, triage)
+        return self.progress
+
+
+def piece_of(events):
+    piece = Piece(events)
+    piece.table, piece.xids = "outbox", [7] * len(events)
+    return piece
 
 
 class LateSink(MemorySink):
@@ -135,11 +162,11 @@ def test_no_more_is_in_flight_than_the_window_and_one_piece(
     async def read() -> AsyncGenerator[Any, None]:
         nonlocal awaited_for_room
         for piece in pieces:
-            yield piece
+            yield piece_of(piece)
             awaited_for_room = len(sink.awaited)
 
     async def publish() -> Progress:
-        subject = republisher(sink, holding.events, window_bytes=window_bytes)
+        subject = Subject(sink, holding.events, window_bytes=window_bytes)
         return await subject.publish(read())
 
     progress = asyncio.run(publish())
@@ -170,7 +197,7 @@ async def test_only_what_the_sink_lacks_is_published() -> None:
             (progress.rows, progress.present, progress.published, progress.size_bytes)
         )
 
-    subject = republisher(sink, sink.events, window_bytes=1, on_progress=told)
+    subject = Subject(sink, sink.events, window_bytes=1, on_progress=told)
     pieces = Pieces(rows(1, 2), rows(3, 4), rows(5, 6))
     progress = await subject.publish(pieces.read())
 
@@ -182,7 +209,7 @@ async def test_only_what_the_sink_lacks_is_published() -> None:
 async def test_what_is_under_way_is_neither_there_nor_published() -> None:
     sink = MemorySink(FaultScript(hold={0}))
     pieces = Pieces(rows(1, 2), rows(3))
-    subject = republisher(sink)
+    subject = Subject(sink)
 
     publishing = asyncio.create_task(subject.publish(pieces.read()))
     await eventually(lambda: pieces.is_closed)
@@ -197,7 +224,7 @@ async def test_what_is_under_way_is_neither_there_nor_published() -> None:
 async def test_a_full_window_holds_the_reading_until_there_is_room() -> None:
     sink = MemorySink(FaultScript(hold={0, 3}))
     pieces = Pieces(*(rows(number) for number in range(10)))
-    subject = republisher(sink, window_bytes=3 * ROW_BYTES)
+    subject = Subject(sink, window_bytes=3 * ROW_BYTES)
 
     async with asyncio.TaskGroup() as tasks:
         publishing = tasks.create_task(subject.publish(pieces.read()))
@@ -217,7 +244,7 @@ async def test_a_delivery_that_fails_ends_it_and_is_not_counted(
     """At once where the window is full, else behind the last row."""
     sink = MemorySink(FaultScript(fail={1: SinkUncertain("gone")}))
     pieces = Pieces(rows(1, 2), rows(3), rows(4), rows(5))
-    subject = republisher(sink, window_bytes=window_bytes)
+    subject = Subject(sink, window_bytes=window_bytes)
 
     with pytest.raises(SinkUncertain, match="gone"):
         await subject.publish(pieces.read())
@@ -233,7 +260,7 @@ async def test_a_batch_that_is_refused_ends_it() -> None:
     pieces = Pieces(rows(1), rows(2), rows(3))
 
     with pytest.raises(RecordRefused, match="too large"):
-        await republisher(sink).publish(pieces.read())
+        await Subject(sink).publish(pieces.read())
 
     assert pieces.is_closed
     assert ids(sink.events) == [1]
@@ -243,7 +270,7 @@ async def test_it_can_be_cancelled_while_it_waits() -> None:
     sink = MemorySink(FaultScript(hold={0}))
     pieces = Pieces(rows(1), rows(2), rows(3))
     publishing = asyncio.create_task(
-        republisher(sink, window_bytes=1).publish(pieces.read())
+        Subject(sink, window_bytes=1).publish(pieces.read())
     )
     await eventually(lambda: pieces.taken == 2)
 
@@ -257,7 +284,7 @@ async def test_it_can_be_cancelled_while_it_waits() -> None:
 async def test_without_a_sink_it_only_counts() -> None:
     holding = MemorySink()
     holding.events = rows(2)
-    subject = republisher(None, holding.events, window_bytes=1)
+    subject = Subject(None, holding.events, window_bytes=1)
 
     progress = await subject.publish(Pieces(rows(1, 2), rows(3, 4)).read())
 
@@ -267,9 +294,7 @@ async def test_without_a_sink_it_only_counts() -> None:
 
 async def test_no_rows_are_told_as_none() -> None:
     told: list[Progress] = []
-    subject = republisher(
-        MemorySink(), on_progress=lambda one: told.append(replace(one))
-    )
+    subject = Subject(MemorySink(), on_progress=lambda one: told.append(replace(one)))
 
     progress = await subject.publish(Pieces().read())
 
@@ -288,9 +313,8 @@ async def test_an_event_that_is_never_acknowledged_is_not_waited_for_without_end
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """It may be of a topic that does not exist; the snapshot must not stay open."""
-    monkeypatch.setattr("cdc.recovery.republishing.DELIVERY_LIMIT_S", 0.01)
-    async with MemorySink(FaultScript(hold={1})) as sink:
-        subject = republisher(sink, window_bytes=1)
-        with pytest.raises(SinkUncertain, match="nothing was acknowledged for"):
-            await subject.publish(Pieces(rows(1), rows(2)).read())
+    monkeypatch.setattr("cdc.recovery.publisher.DELIVERY_LIMIT_S", 0.01)
+    subject = Subject(MemorySink(FaultScript(hold={1})), window_bytes=1)
+    with pytest.raises(SinkUncertain, match="nothing was acknowledged for"):
+        await subject.publish(Pieces(rows(1), rows(2)).read())
     assert subject.progress.published == 1

@@ -1,0 +1,46 @@
+"""What a sink has rejected, remembered so that it is not sent again."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from cdc.errors import RecordTooLarge
+
+if TYPE_CHECKING:
+    from cdc.errors import RecordRefused
+    from cdc.outbox import Event
+
+
+@dataclass(slots=True)
+class Rejections:
+    """Rejected events, and the size limits that they revealed.
+
+    Attributes:
+        reasons: by the reference of the event (see ``reference_of``).
+        limits: by topic, a payload size that is too large.
+
+    """
+
+    reasons: dict[str, str] = field(default_factory=dict)
+    limits: dict[str, int] = field(default_factory=dict)
+
+    def learn(self, refusal: RecordRefused) -> bool:
+        """Record a rejection; return whether it names an event that was not known."""
+        known = len(self.reasons)
+        for one in (*refusal.others, refusal):
+            if one.event_position:
+                self.reasons[one.event_position] = str(one)
+        if isinstance(refusal, RecordTooLarge) and refusal.limit_bytes:
+            self.limits[refusal.topic] = refusal.limit_bytes
+        return len(self.reasons) > known
+
+    def too_large(self, event: Event) -> str | None:
+        """Return why an event's size rules it out; None if it has to be tried."""
+        limit, size = self.limits.get(event.topic), len(event.value or b"")
+        if limit is None or size < limit:
+            return None
+        return (
+            f"event {event.event_id} is too large for topic {event.topic}: {size} bytes"
+            f" of payload, and {limit} were already rejected"
+        )
