@@ -198,7 +198,9 @@ async def test_a_line_that_breaks_in_the_middle_is_an_error_and_no_end(
                     await plain.value("SELECT pg_terminate_backend(%s)", pid)
 
     async with await connect(relay.target) as connection:
-        with pytest.raises(ServerUnavailable, match="terminating connection"):
+        # A backend that is blocked on a full socket exits without sending its reason.
+        reasons = "terminating connection|server closed the connection"
+        with pytest.raises(ServerUnavailable, match=reasons):
             await read_all(connection)
 
 
