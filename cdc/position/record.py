@@ -302,14 +302,24 @@ class Outage(NamedTuple):
         return f"{begins}, {since}, and {self.until_lsn}, {until}"
 
 
+class TableIdentity(NamedTuple):
+    """An outbox table; ``txid_column`` is that column's number, or 0 without one."""
+
+    name: str
+    oid: int
+    txid_column: int
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Identity:
-    """The server, slot and publication that a position describes.
+    """The server, tables, slot and publication that a position describes.
 
     Attributes:
         system_id: the cluster's system identifier.
         timeline: the cluster's timeline.
         database: the database's name.
+        database_oid: 0 in a position from before 0.3.0.
+        tables: the outbox tables; empty in a position from before 0.3.0.
         slot: the slot's name.
         plugin: the slot's output plugin.
         fingerprint: the catalog version of each part of the publication.
@@ -323,6 +333,8 @@ class Identity:
     database: str
     slot: str
     plugin: str
+    database_oid: int = 0
+    tables: tuple[TableIdentity, ...] = ()
     fingerprint: Mapping[str, str] = field(default_factory=dict)
     server_started_us: int = 0
 

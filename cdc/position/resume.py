@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from cdc.position.horizon import horizon_at
+from cdc.position.identity import identified
 from cdc.position.publication_changes import has_same_filters, remembered
 from cdc.position.record import Identity, Position
 from cdc.position.verification import MismatchCause, SourceMismatch, history_end
@@ -28,7 +29,7 @@ def first_position(
     name: str, server: ServerState, *, slot: str, plugin: str
 ) -> Position:
     """Return the position of a relay that has none: where its slot is."""
-    return Position(
+    position = Position(
         name=name,
         term=1,
         epoch=0,
@@ -43,6 +44,7 @@ def first_position(
             server_started_us=server.started_us,
         ),
     )
+    return identified(position, server.catalog)
 
 
 def resumed(
@@ -69,7 +71,11 @@ def resumed(
         position.identity.fingerprint, server.publication
     )
     return (
-        replace(position, term=position.term + 1, end_lsn=end_lsn)
+        replace(
+            identified(position, server.catalog),
+            term=position.term + 1,
+            end_lsn=end_lsn,
+        )
         .with_coverage(
             covered=position.coverage.covered if is_sent_as_before else (),
             horizon=horizon,
@@ -78,6 +84,7 @@ def resumed(
         .with_identity(
             system_id=server.system_id,
             timeline=server.timeline,
+            database=server.database,
             slot=slot,
             plugin=plugin,
             fingerprint=remembered(position.identity.fingerprint, server.publication),

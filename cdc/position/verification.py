@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from cdc.errors import OperatorNeeded
+from cdc.position.identity import Catalog, Comparison, Verdict, compare
 from cdc.position.publication_changes import (
     NAME,
     STORAGE,
@@ -46,6 +47,7 @@ class ServerState:
         database: the one connected to.
         slot: None when there is none.
         publication: what carries the outbox tables now.
+        catalog: the identity of the database and its outbox tables.
         is_standby: it may be promoted any moment.
         started_us: when the server process started, microseconds since 1970.
         published: after a failover, where the newest event in the sink committed; the
@@ -60,9 +62,16 @@ class ServerState:
     slot: Slot | None
     switches: Mapping[int, Lsn] = field(default_factory=dict)
     publication: Publication = field(default_factory=Publication)
+    catalog: Catalog = field(default_factory=Catalog)
     is_standby: bool = False
     started_us: int = 0
     published: Lsn | None = None
+
+    def compared_with(self, position: Position) -> Comparison:
+        """Return whether a position describes this database and these tables."""
+        return compare(
+            position, self.catalog, system_id=self.system_id, database=self.database
+        )
 
     @property
     def slot_at(self) -> Lsn | None:
@@ -83,6 +92,7 @@ class MismatchCause(enum.StrEnum):
     CLUSTER = "cluster"
     DATABASE = "database"
     PUBLICATION = "publication"
+    REPLACED = "replaced"
     DOUBT = "doubt"
     UNFINISHED = "unfinished"
 
@@ -93,6 +103,7 @@ SAME_HISTORY = frozenset(
         MismatchCause.INVALIDATED,
         MismatchCause.MOVED,
         MismatchCause.PUBLICATION,
+        MismatchCause.REPLACED,
         MismatchCause.UNFINISHED,
     }
 )
@@ -156,6 +167,13 @@ class SourceMismatch(OperatorNeeded):
     def _choices(self) -> dict[str, str]:
         if self.cause is MismatchCause.UNFINISHED:
             return {"cdc resnapshot": "resume the interrupted resnapshot"}
+        if self.is_same_history and self.cause is MismatchCause.REPLACED:
+            # A resnapshot would drop the slot, which has the old table's events.
+            return {
+                f"cdc adopt --accept-gap {self.goes_on_at}": "keep the slot, with the"
+                " old table's events; `cdc replay --unproven --yes` then publishes the"
+                " new table's rows"
+            }
         if self.is_same_history:
             accepted = self.goes_on_at or self.position.end_lsn
             has_slot = self.goes_on_at is not None
@@ -169,12 +187,19 @@ class SourceMismatch(OperatorNeeded):
                 if has_slot
                 else "create a new slot and skip all undelivered events",
             }
-        return {
+        own_name = {
+            "CDC_NAME=...": "give this relay its own name, if it is a different one (a"
+            " copy for staging, another shard), and its own CDC_SLOT__NAME on the same"
+            " server"
+        }
+        recovery = {
             "cdc resnapshot --since TIME (or --all)": "publish rows from that time on,"
             " and resume in a new epoch",
             "cdc adopt": "accept this server as it is, and resume in a new epoch",
-            "CDC_NAME=...": "give this relay its own name, if it is a different one",
         }
+        if self.cause in (MismatchCause.CLUSTER, MismatchCause.DATABASE):
+            return own_name | recovery
+        return recovery | own_name
 
 
 class SlotGone(SourceMismatch):
@@ -188,7 +213,7 @@ def verify(position: Position, server: ServerState) -> None:
 
     What only the stream can prove is left to :class:`cdc.position.ResumeFilter`.
     """
-    _verify_cluster(position, server)
+    found = verify_database(position, server)
     if position.recovery.doubt:
         raise _mismatch(position, server, MismatchCause.DOUBT, position.recovery.doubt)
     _verify_history(position, server)
@@ -199,7 +224,23 @@ def verify(position: Position, server: ServerState) -> None:
     if server.timeline != position.identity.timeline:
         # Behind the switch, transaction ids were given out a second time.
         position = position.with_coverage(horizon=None)
-    verify_publication(position, server.publication, goes_on_at=server.slot_at)
+    try:
+        verify_publication(position, server.publication, goes_on_at=server.slot_at)
+    except SourceMismatch as exc:
+        if found.verdict is not Verdict.REPLACED:
+            raise
+        message = f"{found.reason}; {exc}"
+        raise _mismatch(position, server, MismatchCause.REPLACED, message) from exc
+
+
+def verify_database(position: Position, server: ServerState) -> Comparison:
+    """Compare identities; raise SourceMismatch for another cluster or database."""
+    found = server.compared_with(position)
+    if found.verdict is Verdict.OTHER_CLUSTER:
+        raise _mismatch(position, server, MismatchCause.CLUSTER, found.reason)
+    if found.verdict is Verdict.OTHER_DATABASE:
+        raise _mismatch(position, server, MismatchCause.DATABASE, found.reason)
+    return found
 
 
 def verify_publication(
@@ -274,25 +315,6 @@ def _mismatch(
     return SourceMismatch(
         message, cause=cause, position=position, goes_on_at=server.slot_at
     )
-
-
-def _verify_cluster(position: Position, server: ServerState) -> None:
-    if server.system_id != position.identity.system_id:
-        raise _mismatch(
-            position,
-            server,
-            MismatchCause.CLUSTER,
-            f"relay {position.name} left cluster {position.identity.system_id} at"
-            f" {position.end_lsn}; this server belongs to cluster {server.system_id}",
-        )
-    if server.database != position.identity.database:
-        raise _mismatch(
-            position,
-            server,
-            MismatchCause.DATABASE,
-            f"relay {position.name} reads database {position.identity.database}, not"
-            f" {server.database}",
-        )
 
 
 def _verify_history(position: Position, server: ServerState) -> None:

@@ -7,23 +7,24 @@ an ordinary one of the old source, and afterwards only cleanup remains.
 
 from __future__ import annotations
 
-import asyncio
 import time
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
 
 from cdc.errors import CdcError, EventRefused, RequirementMissing
 from cdc.metrics import RelayMetrics
 from cdc.position import Position, first_position
 from cdc.position.record import Overlap
 from cdc.relay.leadership import LOCK_WAIT_S, STOP_ALL, RelayConfig, stored_position
+from cdc.relay.ownership import require_own_position
 from cdc.relay_states import State
 from cdc.sources.cutoff import CutoffFilter
 from cdc.sources.drain import Draining, drain
 from cdc.sources.polling import poll_table
 from cdc.sources.polling.lease import PollLease, locked
-from cdc.sources.polling.poll import Visibility
 from cdc.sources.polling.poll_table import PollTable
 from cdc.sources.polling.requirements import has_slot
 from cdc.sources.polling.setup import NO_DELETES, prepare_tables
@@ -33,6 +34,7 @@ from cdc.sources.slot.init import init
 from cdc.sources.slot.lease import Lease, slot_in_use
 from cdc.sources.slot.requirements import require
 from cdc.table.catalog.history import read_server_state
+from cdc.table.catalog.open_transactions import await_open_transactions
 from cdc.table.catalog.tables import read_tables
 from slots.catalog import drop_slot
 from slots.errors import SlotBusy
@@ -44,8 +46,6 @@ if TYPE_CHECKING:
     from cdc.sinks import Sink
     from cdc.table.catalog.source_config import SourceInfo
 
-WAIT_LIMIT_S: Final = 60.0
-_CHECK_S: Final = 0.05
 
 _CUT: Final = "SELECT pg_current_snapshot()::text, pg_current_wal_insert_lsn()::text"
 
@@ -57,7 +57,10 @@ async def to_polling(slot: RelayConfig, polling: RelayConfig, sink: Sink) -> lis
         if stored is not None and stored.polling.poll is not None:
             return await _drop_slot(connection, slot)
         await _refuse_row_filters(connection, slot)
+        if stored is not None:
+            await require_own_position(connection, slot, stored)
         done = await prepare_tables(connection, polling)
+        await _refuse_restored_rows(connection, polling)
     session = _SlotDrain(slot, sink)
     await session.drain()
     async with locked(polling, sink.positions) as (connection, lock):
@@ -69,7 +72,7 @@ async def to_polling(slot: RelayConfig, polling: RelayConfig, sink: Sink) -> lis
             or stored.term != session.position.term
         ):
             raise SlotBusy(f"relay {slot.name} was started meanwhile", hint=STOP_ALL)
-        await _await_open_transactions(connection)
+        await await_open_transactions(connection)
         state = await read_state(connection, polling, None)
         cut = session.cutoff.published
         await state.polls.clear()
@@ -119,7 +122,7 @@ async def _hand_over_to_slot(
     if info.slot.active:
         raise slot_in_use(info.slot)
     try:
-        await _await_open_transactions(connection)
+        await await_open_transactions(connection)
         stored, last = await drain(lease, sink)
     except CdcError as exc:
         exc.hint = (
@@ -173,7 +176,7 @@ class _SlotDrain(Draining, BackfillingSession):
             raise SlotBusy(reason, hint=STOP_ALL)
 
     async def _stream(self, lease: Lease, position: Position, info: SourceInfo) -> None:
-        await _await_open_transactions(lease.connection)
+        await await_open_transactions(lease.connection)
         self._cut = await _cut(lease.connection)
         await super()._stream(lease, position, info)
 
@@ -201,26 +204,6 @@ async def _cut(connection: Connection) -> Overlap:
     return Overlap(snapshot, Lsn.parse(lsn))
 
 
-async def _await_open_transactions(connection: Connection) -> None:
-    """Wait until every transaction that has written by now has ended.
-
-    A commit that waits for a synchronous standby is in the WAL, but in no snapshot.
-    """
-    ((ours,),) = await connection.rows("SELECT pg_current_xact_id()::text::int8")
-    deadline = time.monotonic() + WAIT_LIMIT_S
-    while True:
-        ((snapshot,),) = await connection.rows("SELECT pg_current_snapshot()::text")
-        if (oldest := Visibility.parse(snapshot).xmin) > ours:
-            return
-        if time.monotonic() > deadline:
-            raise RequirementMissing(
-                f"transaction {oldest} is still open after {WAIT_LIMIT_S:g} s",
-                hint="run the command again once it has ended; pg_stat_activity"
-                " (backend_xid) or pg_prepared_xacts shows whose it is",
-            )
-        await asyncio.sleep(_CHECK_S)
-
-
 async def _refuse_row_filters(connection: Connection, slot: RelayConfig) -> None:
     source = slot.source
     for table in await read_tables(
@@ -231,6 +214,23 @@ async def _refuse_row_filters(connection: Connection, slot: RelayConfig) -> None
                 f"publication {source.publication} filters the rows of"
                 f" {table.table_name}, and polling would publish all of them",
                 hint="keep CDC_SOURCE=slot, or remove the row filter first",
+            )
+
+
+async def _refuse_restored_rows(connection: Connection, polling: RelayConfig) -> None:
+    """Refuse rows whose txid this cluster has yet to assign."""
+    in_future = sql.SQL("txid >= (SELECT pg_snapshot_xmax(pg_current_snapshot()))")
+    for table in polling.source.tables:
+        name = sql.Identifier(table.schema, table.name)
+        query = sql.SQL("SELECT FROM {} WHERE {} LIMIT 1").format(name, in_future)
+        if await connection.rows(query):
+            reset = sql.SQL("UPDATE {} SET txid = '0' WHERE {};").format(
+                name, in_future
+            )
+            raise RequirementMissing(
+                f"{table} has restored rows with the txid of another cluster: polling"
+                " would publish them again",
+                hint=f"run this, then switch again: {reset.as_string()}",
             )
 
 

@@ -14,6 +14,7 @@ from psycopg import sql
 
 from cdc.errors import OperatorNeeded, PollMismatch, SettingsError
 from cdc.position import Position, interrupted
+from cdc.position.identity import Verdict
 from cdc.relay.leadership import RelayConfig, UnreadablePosition
 from cdc.sources.polling.lease import PollLease, locked
 from cdc.sources.polling.outbox import snapshot
@@ -100,7 +101,9 @@ async def _continue_in_place(lease: PollLease) -> list[str]:
     """Continue with the polls that survive; return nothing if they are not ours."""
     state = lease.state
     ends, stored = await state.polls.ends(), state.stored
-    if ends is None or stored is None or ends[1].is_restored or not _is_home(state):
+    if ends is None or stored is None or ends[1].is_restored:
+        return []
+    if state.comparison.is_elsewhere:
         return []
     oldest, newest = ends
     start, shrunk = max(stored.end_lsn, oldest.confirmed), []
@@ -119,7 +122,8 @@ async def _continue_in_place(lease: PollLease) -> list[str]:
             replace(newest, first=first, events=0, prev=newest.now, timeline=timeline)
         )
         position, lines = state.position_at(start, last), ["polling continues"]
-        if oldest.confirmed > stored.end_lsn:
+        is_unordered = state.comparison.verdict is Verdict.UNORDERED
+        if oldest.confirmed > stored.end_lsn or is_unordered:
             position, lines = interrupted(position), [*lines, _UNPROVEN]
         # Before the commit: the old position would skip events of a shrunk poll.
         recounts = stored.polling.recounts + bool(shrunk)
@@ -129,15 +133,6 @@ async def _continue_in_place(lease: PollLease) -> list[str]:
             .with_recovery(failed=None)
         )
     return lines
-
-
-def _is_home(state: PollState) -> bool:
-    """Tell whether the stored position is of this cluster and database."""
-    stored, here = state.stored, (state.server.system_id, state.server.database)
-    return (
-        stored is not None
-        and (stored.identity.system_id, stored.identity.database) == here
-    )
 
 
 def _unused_number(state: PollState, above: int) -> int:

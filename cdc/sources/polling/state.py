@@ -6,18 +6,33 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
+import structlog
 from psycopg import sql
 
 from cdc.errors import PollMismatch, RequirementMissing
 from cdc.position import Identity, Position
+from cdc.position.identity import (
+    Catalog,
+    Comparison,
+    Verdict,
+    compare,
+    identified,
+    recorded_tables,
+)
+from cdc.position.record import TableIdentity
 from cdc.relay.leadership import RelayConfig, WrongSource, stored_position
+from cdc.relay.ownership import require_own_position, require_own_tables
 from cdc.sources.polling import poll_table
 from cdc.sources.polling.messages import rows_changed
 from cdc.sources.polling.outbox import (
+    CURRENT_SNAPSHOT,
     PLANNER,
     Outbox,
+    PolledTable,
+    committed_between,
     count_between,
     describe,
+    identifier,
     oids_by_name,
 )
 from cdc.sources.polling.poll import Poll, Visibility
@@ -28,15 +43,18 @@ from cdc.sources.polling.requirements import (
     has_slot,
     identify,
 )
+from cdc.table.catalog.identity import read_catalog, read_names
 from cdc.table.requirements.require import refuse_failures, require_outbox
+from slots.errors import PermissionDenied, ServerRefused
 from slots.lsn import Lsn
 from slots.postgres import SCAN_LIMIT_S, Connection, statement_limit
 from slots.postgres.connecting import connect_pooled
-from slots.text import shell_command
+from slots.text import counted, shell_command
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
+    from cdc.outbox import TableName
     from cdc.sinks import PositionStore
     from slots.postgres.pooled import PooledConnection
 
@@ -45,6 +63,8 @@ LOST_HISTORY: Final = (
     " from an older state, or is another database. Consumers may have events that it"
     " never committed"
 )
+
+_log = structlog.get_logger("cdc.relay")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,6 +77,19 @@ class PollState:
     outbox: Outbox
     polls: PollTable
     stored: Position | None
+    catalog: Catalog
+
+    @property
+    def comparison(self) -> Comparison:
+        """Whether the stored position describes this database and these tables."""
+        if self.stored is None:
+            return Comparison(Verdict.SAME)
+        return compare(
+            self.stored,
+            self.catalog,
+            system_id=self.server.system_id,
+            database=self.server.database,
+        )
 
     async def verify(self, *, is_leader: bool) -> tuple[Poll, Poll]:
         """Return the oldest and the newest poll if the relay can continue from them.
@@ -69,31 +102,103 @@ class PollState:
         known = stored and stored.polling.poll
         anchor = known and await self.polls.at(known.first)
         ends = await self.polls.ends()
+        # Its poll proves a position, even after pg_upgrade. Without that proof, the
+        # position may belong to a relay on another database.
+        own_name = ""
+        if self.comparison.is_elsewhere:
+            own_name = (
+                "if this is another relay (a copy for staging, another shard), set"
+                " CDC_NAME and run `cdc init`; otherwise, "
+            )
+        adopt = own_name + PollMismatch.hint
         if ends is None:
             missing = f"table {self.polls.table} has no poll of relay {name}"
             if stored is None:
                 remedies = [*await self.renamed(), "for a new relay: cdc init"]
                 raise RequirementMissing(missing, hint="; ".join(remedies))
-            raise PollMismatch(f"{missing}, although it has run before")
+            raise PollMismatch(f"{missing}, although it has run before", hint=adopt)
         oldest, newest = ends
         if newest.is_restored:
             raise PollMismatch(
                 "the database was restored from a dump or copied, so the transaction"
                 " ids in the outbox are not this server's",
-                hint="as a role that may UPDATE the outbox tables: cdc adopt",
+                hint=f"{own_name}as a role that may UPDATE the outbox tables: cdc adopt",
             )
         if stored is None:
+            polled = [TableIdentity(*one, 0) for one in newest.tables.items()]
+            await require_own_tables(self.connection, self.config, polled)
             return ends
         if oldest.confirmed > stored.end_lsn:
             if is_leader or stored.identity.server_started_us != self.server.started_us:
                 raise PollMismatch(
                     f"events up to number {oldest.confirmed} are acknowledged, but the"
                     f" stored position is {stored.end_lsn:d}: it was restored, or a"
-                    f" relay with another sink also uses the name {name}"
+                    f" relay with another sink also uses the name {name}",
+                    hint=adopt,
                 )
         elif not anchor or anchor.id != known:
-            raise PollMismatch(LOST_HISTORY)
+            raise PollMismatch(LOST_HISTORY, hint=adopt)
+        await self._verify_tables(oldest, newest, is_leader=is_leader)
         return ends
+
+    async def _verify_tables(
+        self, oldest: Poll, newest: Poll, *, is_leader: bool
+    ) -> None:
+        """Raise PollMismatch if a migration has put rows out of polling's reach."""
+        found = self.comparison
+        if found.verdict is Verdict.UNORDERED:
+            raise PollMismatch(
+                f"{found.reason}: polling cannot select the rows that were unpublished"
+                " when it was added again",
+                hint="to continue, and to get the command that publishes them:"
+                " cdc adopt",
+            )
+        if found.verdict is not Verdict.REPLACED:
+            return
+        waiting = await self.unacknowledged(oldest)
+        since = next((poll.prev for poll in waiting if poll.events), newest.now)
+        old_names = await read_names(self.connection, found.tables)
+        new_tables = {str(table.name): table for table in self.outbox.tables}
+        for table in found.tables:
+            if table.oid in old_names:
+                await self._refuse_rows_left_behind(
+                    found, old_names[table.oid], new_tables[table.name], since
+                )
+            elif is_leader:
+                _log.warning(
+                    "rows_not_in_stream",
+                    reason=f"{found.reason}; unpublished rows that were not copied"
+                    " are lost",
+                    remedy="for rows that were copied: cdc replay --unproven --yes",
+                )
+                return
+
+    async def _refuse_rows_left_behind(
+        self, found: Comparison, old: TableName, new: PolledTable, since: Visibility
+    ) -> None:
+        left = sql.SQL(
+            "FROM {} AS old WHERE {} AND NOT EXISTS"
+            " (SELECT FROM {} AS new WHERE (new.txid, new.seq) = (old.txid, old.seq))"
+        ).format(
+            identifier(old), committed_between(since, CURRENT_SNAPSHOT), new.source
+        )
+        try:
+            async with statement_limit(self.connection, SCAN_LIMIT_S):
+                ((rows,),) = await self.connection.rows(
+                    sql.SQL("SELECT count(*) {}").format(left)
+                )
+        except (PermissionDenied, ServerRefused) as exc:
+            raise PollMismatch(
+                f"{found.reason}, and it may have unpublished rows: {exc}"
+            ) from exc
+        if rows:
+            copy = sql.SQL("INSERT INTO {} OVERRIDING SYSTEM VALUE SELECT old.* {};")
+            raise PollMismatch(
+                f"{found.reason}, which has {counted(rows, 'unpublished row')}",
+                hint="copy them with their txid and seq:"
+                f" {copy.format(identifier(new.name), left).as_string()} or, to skip"
+                " them: cdc adopt",
+            )
 
     async def renamed(self) -> list[str]:
         """Say how to continue a relay whose default name changed with its database."""
@@ -160,9 +265,10 @@ class PollState:
         base = stored or Position(
             name=self.config.name, term=0, epoch=0, end_lsn=Lsn(0), identity=identity
         )
-        return replace(
+        position = replace(
             base, term=base.term + 1, identity=identity, end_lsn=Lsn(number)
         ).with_polling(poll=newest.id)
+        return identified(position, self.catalog)
 
 
 @asynccontextmanager
@@ -179,7 +285,12 @@ async def open_connection(config: RelayConfig) -> AsyncIterator[PooledConnection
 async def refuse_slot_relay(
     connection: Connection, config: RelayConfig, stored: Position | None
 ) -> None:
-    """Raise WrongSource if a slot holds this relay's events, even if it never ran."""
+    """Raise WrongSource if a slot holds this relay's events, even if it never ran.
+
+    Raises NameTaken if the position is that of a relay with other tables.
+    """
+    if stored is not None:
+        await require_own_position(connection, config, stored)
     if stored.polling.poll is None if stored else await has_slot(connection, config):
         raise WrongSource(config.name, stored="slot", configured="polling")
 
@@ -199,6 +310,9 @@ async def read_state(
         outbox=await describe(connection, tables),
         polls=PollTable(connection, table, config.name),
         stored=stored,
+        catalog=await read_catalog(
+            connection, config.source, recorded_tables(stored) if stored else ()
+        ),
     )
 
 

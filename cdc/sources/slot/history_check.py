@@ -67,6 +67,31 @@ async def check_history(state: RelayState, known: Position) -> tuple[Position, s
     return position.with_identity(server_started_us=started_us), doubt
 
 
+async def missing_proof(state: RelayState, known: Position) -> str:
+    """Return why the server may lack published events; empty if it provably has them.
+
+    :func:`check_history` looks for evidence against the history, which a restored
+    backup need not show. Acting without an operator takes evidence for it.
+    """
+    last, server = known.last_transaction, state.server
+    if (
+        last is None
+        or server.started_us == known.identity.server_started_us
+        # Verified already: the timeline was left after the last event.
+        or known.identity.timeline in server.switches
+        or await _last_row_exists(state.connection, last, state.config)
+    ):
+        return ""
+    ((_, tracks),) = await state.connection.rows(_TRANSACTION)
+    if tracks == "on" and await _commit_time(state.connection, last) is not None:
+        return ""  # find_mismatch has compared it
+    return (
+        "cannot verify that this server's WAL history contains the last delivered"
+        " event: the server was restarted or replaced since, and no row proves that"
+        " it is not a restored backup"
+    )
+
+
 async def find_mismatch(connection: Connection, position: Position) -> str:
     """Return why this cannot be the history of a position; empty when it can.
 
@@ -88,18 +113,23 @@ async def find_mismatch(connection: Connection, position: Position) -> str:
     return why and f"this server's WAL history has diverged: {why}"
 
 
+async def _commit_time(connection: Connection, last: LastTransaction) -> int | None:
+    row = await connection.row(
+        "SELECT (extract(epoch FROM pg_catalog.pg_xact_commit_timestamp("
+        "%s::text::xid)) * 1000000)::int8",
+        [str(last.xid)],
+    )
+    return None if row is None else row[0]
+
+
 async def _other_commit(connection: Connection, last: LastTransaction) -> str:
     try:
-        row = await connection.row(
-            "SELECT (extract(epoch FROM pg_catalog.pg_xact_commit_timestamp("
-            "%s::text::xid)) * 1000000)::int8",
-            [str(last.xid)],
-        )
+        at_us = await _commit_time(connection, last)
     except ServerRefused as exc:
         if exc.sqlstate != "22023":  # invalid_parameter_value
             raise
         return f"it does not know transaction {last.xid}, the last one delivered"
-    if row in (None, (None,), (last.committed_at_us,)):
+    if at_us in (None, last.committed_at_us):
         return ""  # None: too old to be remembered
     return (
         f"transaction {last.xid}, the last one delivered, is a different transaction on"

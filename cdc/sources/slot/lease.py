@@ -40,6 +40,7 @@ from cdc.relay.leadership import (
     store_position,
 )
 from cdc.relay.lock import confirm_lock, kept_alive, take_lock
+from cdc.relay.ownership import refuse_foreign, require_own_position, require_own_tables
 from cdc.retention import REMEDY
 from cdc.sources.slot.added_tables import new_tables, warn_of_earlier_rows
 from cdc.sources.slot.requirements import require
@@ -50,6 +51,7 @@ from cdc.table.catalog.history import (
     read_server_state,
     sample,
 )
+from cdc.table.catalog.identity import published_tables
 from slots.catalog import get_slot
 from slots.errors import ServerUnavailable, SlotBusy
 from slots.lsn import ZERO, Lsn
@@ -95,10 +97,13 @@ class RelayState:
     def position(self) -> Position | None:
         """Return the stored position, None when the relay has never run.
 
-        Raises UnreadablePosition, and ServerUnavailable for a standby that is yet to be
-        promoted.
+        Raises UnreadablePosition, NameTaken, and ServerUnavailable for a standby that
+        is yet to be promoted.
         """
         position = begun_position(self.stored)
+        # A mistyped table name is reported as a missing table.
+        if position and any(table.oid for table in self.server.catalog.tables):
+            refuse_foreign(self.config, self.server.compared_with(position))
         if position is not None and position.polling.poll is not None:
             raise WrongSource(position.name, stored="polling", configured="slot")
         waits = position and waits_for_promotion(position, self.server)
@@ -331,6 +336,28 @@ def _first_start(slot: str, *, is_there: bool) -> FirstStart | RequirementMissin
     )
 
 
+async def require_own_slot(
+    connection: Connection, config: RelayConfig, stored: StoredPosition | None
+) -> None:
+    """Raise NameTaken if this relay's name or slot serves other tables."""
+    source = config.source
+    if known := _readable(stored):
+        await require_own_position(connection, config, known)
+    elif stored is None and source.uses_publication:
+        # A relay with another sink keeps its position where we cannot see it.
+        slot = await get_slot(connection, source.slot)
+        if slot is not None and slot.active:
+            theirs = await published_tables(connection, source.publication)
+            await require_own_tables(connection, config, theirs)
+
+
+def _readable(stored: StoredPosition | None) -> Position | None:
+    try:
+        return begun_position(stored)
+    except UnreadablePosition:
+        return None  # reported by whoever uses the position
+
+
 async def prepare(state: RelayState) -> None:
     """Note, for the first start, what a slot that has just been made will carry.
 
@@ -395,12 +422,19 @@ async def lead_in_turn(
 
     """
     async with _connections(config.target) as (connection, replication):
+
+        async def could_lead() -> None:
+            await require(connection, config.source)
+            async with positions:
+                stored = await positions.read(config.name)
+            await require_own_slot(connection, config, stored)
+
         await stand_by(
             config.name,
             lambda wait_s: take_lock(replication, config.name, wait_s=wait_s),
             connection,
             positions=positions,
-            require=partial(require, connection, config.source),
+            require=could_lead,
             on_state=on_state,
         )
         async with _leading(config, positions, connection, replication) as lease:
@@ -442,7 +476,9 @@ async def _read(
     stored = await positions.read(config.name)
     async with replication.within(ANSWER_LIMIT_S):
         taken = await sample(connection)
-        server = await read_server_state(connection, replication, config.source)
+        server = await read_server_state(
+            connection, replication, config.source, _readable(stored)
+        )
     return kind(
         config=config,
         positions=positions,
@@ -461,10 +497,7 @@ async def _published(
 
     A relay that died with the primary has published more than its position says.
     """
-    try:
-        known = begun_position(stored)
-    except UnreadablePosition:
-        return None  # reported by whoever uses the position
+    known = _readable(stored)
     if known is None or known.identity.timeline not in server.switches:
         return None
     newest = await positions.newest_published()

@@ -187,7 +187,9 @@ class Resnapshot:
 
     async def _plan(self, lease: Lease) -> Plan:
         try:
-            return await plan_resnapshot(lease, self._request.bounds)
+            return await plan_resnapshot(
+                lease, self._request.bounds, is_automatic=self._request.is_automatic
+            )
         except SourceMismatch as exc:
             if self._request.is_automatic:
                 # Found out once: an operator is asked from now on.

@@ -5,10 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
+import structlog
+
 from cdc.errors import OperatorNeeded, RequirementMissing
 from cdc.position import MismatchCause, Position, SourceMismatch, read_back_from_ms
+from cdc.position.identity import Verdict
 from cdc.recovery.replay import horizon_since
-from cdc.sources.slot.history_check import check_history
+from cdc.sources.slot.history_check import check_history, missing_proof
 from cdc.sources.slot.requirements import require_tables
 from cdc.table.snapshot.bounds import Bounds, parse_since
 from slots.lsn import Lsn
@@ -23,6 +26,8 @@ if TYPE_CHECKING:
 FIRST: Final = "first"
 """The bounds of a first start: every row there is."""
 
+_log = structlog.get_logger("cdc.recovery")
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
@@ -33,7 +38,8 @@ class Plan:
         bounds: of the rows to look at.
         bounds_given: as they were asked for.
         read_back_from_ms: what the sink held before this time need not be read.
-        lost_from: where the old slot was left, None on another history.
+        lost_from: where the old slot was left, None on another history, or if a table
+            was replaced. In both cases nothing can prove the outage harmless.
         left_at_ms: when that was, milliseconds since 1970; 0 for a first start, and for
             a resnapshot that is gone on with.
         tables: the oids of the outbox tables.
@@ -84,8 +90,10 @@ class Plan:
             )
 
 
-async def plan_resnapshot(state: RelayState, bounds_given: Mapping[str, str]) -> Plan:
-    """Make the plan.
+async def plan_resnapshot(
+    state: RelayState, bounds_given: Mapping[str, str], *, is_automatic: bool = False
+) -> Plan:
+    """Make the plan. An automatic resnapshot needs proof of the same history.
 
     Raises:
         SourceMismatch: what is stored means nothing on this history, so that bounds
@@ -109,22 +117,34 @@ async def plan_resnapshot(state: RelayState, bounds_given: Mapping[str, str]) ->
     if known.recovery.unfinished is not None:
         bounds_given = bounds_given or known.recovery.unfinished.bounds
     position, doubt = await check_history(state, known)
+    if is_automatic and not doubt and not bounds_given:
+        doubt = await missing_proof(state, known)
     if doubt and not bounds_given:
-        raise _unbounded(known, doubt)
+        raise _unbounded(known, doubt, state)
+    found = state.server.compared_with(known)
+    is_replaced = found.verdict is Verdict.REPLACED
+    if is_replaced:
+        _log.warning(
+            "rows_not_in_stream",
+            reason=f"{found.reason}; a resnapshot reads only the new one",
+            remedy="insert the old table's unpublished rows into the new one",
+        )
     return replace(
         _plan(_on_another_history(known, state) if doubt else position, bounds_given),
-        lost_from=None if doubt else known.end_lsn,
+        lost_from=None if doubt or is_replaced else known.end_lsn,
         left_at_ms=0 if known.recovery.unfinished else known.stored_at_ms,
         tables=tuple(table.oid or 0 for table in tables),
     )
 
 
-def _unbounded(known: Position, doubt: str) -> SourceMismatch:
+def _unbounded(known: Position, doubt: str, state: RelayState) -> SourceMismatch:
     found = SourceMismatch(doubt, cause=MismatchCause.DOUBT, position=known)
     found.hint = (
         "choose the rows to read: cdc resnapshot --since TIME, or --all; use a time"
         " shortly before the backup or failover"
     )
+    if state.server.compared_with(known).is_elsewhere:
+        found.hint = f"if this is another relay, set CDC_NAME; otherwise {found.hint}"
     return found
 
 

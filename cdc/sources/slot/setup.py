@@ -9,15 +9,18 @@ from typing import TYPE_CHECKING
 from cdc.check_result import Status, failure, ok, warning
 from cdc.errors import CdcError
 from cdc.position import MismatchCause, SlotGone, verify
-from cdc.relay.leadership import WrongSource, stored_position
+from cdc.position.verification import verify_database
+from cdc.relay.leadership import WrongSource, begun_position, stored_position
 from cdc.retention import REMEDY
 from cdc.sources.slot.added_tables import record_additions
 from cdc.sources.slot.checks import PUBLICATION_AGE, check_replication
 from cdc.sources.slot.init import init
-from cdc.sources.slot.lease import inspect, prepare
+from cdc.sources.slot.lease import inspect, prepare, require_own_slot
+from cdc.sources.slot.premade_slot import skip_undecodable
 from cdc.sources.slot.requirements import require
 from cdc.sources.slot.server_checks import SLOT_EXISTS, missing_slot
 from cdc.table.catalog.statements import ensure_replication, replication_statements
+from cdc.table.catalog.tables import read_tables
 from slots.catalog import get_slot
 from slots.errors import SlotError
 from slots.postgres import connect
@@ -78,14 +81,29 @@ class ReplicationSetup:
         would skip events. The slot of a first snapshot is left to ``cdc run``.
         """
         config = self._config
+        source = config.source
         async with positions, await connect(config.target) as connection:
-            known = await stored_position(positions, config.name)
-            slot = await get_slot(connection, config.source.slot)
+            stored = await positions.read(config.name)
+            known = begun_position(stored)
+            await require_own_slot(connection, config, stored)
+            slot = await get_slot(connection, source.slot)
+            first, *_ = await read_tables(
+                connection, source.tables[:1], source.publication
+            )
         if known is not None and slot is None:
+            if known.polling.poll is None:
+                # Every way to recover needs the tables and the publication.
+                await init(config.target, source, with_slot=False)
+                async with inspect(config, positions) as state:
+                    verify_database(known, state.server)
             raise _slot_gone(config, known)
         with_slot = slot is not None or not config.first_snapshot
-        done = await init(config.target, config.source, with_slot=with_slot)
-        if slot is None and with_slot:
+        done = await init(config.target, source, with_slot=with_slot)
+        is_new = slot is None and with_slot
+        if slot and not known and source.uses_publication and not first.has_publication:
+            advanced = await skip_undecodable(config.target, source)
+            done, is_new = done + advanced, bool(advanced)
+        if is_new:
             # All is made: without this, retention only keeps more.
             with suppress(CdcError, SlotError):
                 async with inspect(config, positions) as state:

@@ -18,7 +18,9 @@ from cdc.position import (
     ServerState,
     TransactionSample,
 )
+from cdc.position.identity import recorded_tables
 from cdc.position.publication_changes import NAME
+from cdc.table.catalog.identity import read_catalog
 from cdc.table.catalog.row_transactions import latest_time
 from slots.catalog import get_slot
 from slots.errors import ServerRefused
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from cdc.outbox import TableName
+    from cdc.position import Position
     from cdc.table.catalog.source_config import SourceConfig
     from slots.postgres import Connection
 
@@ -159,7 +162,10 @@ SELECT pg_catalog.pg_snapshot_xmin(s)::text, pg_catalog.pg_snapshot_xmax(s)::tex
 
 
 async def read_server_state(
-    connection: Connection, replication: Connection, config: SourceConfig
+    connection: Connection,
+    replication: Connection,
+    config: SourceConfig,
+    known: Position | None = None,
 ) -> ServerState:
     """Return what a stored position is compared with.
 
@@ -177,6 +183,9 @@ async def read_server_state(
         slot=await get_slot(connection, config.slot),
         switches=await _switches(replication, int(timeline)),
         publication=await read_publication(connection, config),
+        catalog=await read_catalog(
+            connection, config, recorded_tables(known) if known else ()
+        ),
         is_standby=is_standby,
         started_us=started_us,
     )

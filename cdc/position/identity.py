@@ -1,0 +1,143 @@
+"""Whether a position describes the database and the tables that a relay is given.
+
+A name is not an identity: a migration can put a new table under an old name, and a
+second service or a staging copy can use the same relay name. :func:`compare` decides
+that for both sources. The WAL history is checked separately, in ``verification``.
+"""
+
+from __future__ import annotations
+
+import enum
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from cdc.position.record import TableIdentity
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from cdc.position.record import Position
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Catalog:
+    """What the database has now.
+
+    Attributes:
+        database_oid: 0 if unknown.
+        tables: the configured tables; one that does not exist has oid 0.
+        names: the current name of each recorded table that still exists, by oid.
+
+    """
+
+    database_oid: int = 0
+    tables: tuple[TableIdentity, ...] = ()
+    names: Mapping[int, str] = field(default_factory=dict)
+
+
+class Verdict(enum.Enum):
+    """How the catalog relates to a position."""
+
+    SAME = enum.auto()
+    """The same tables. They may have been renamed, rewritten, truncated or altered."""
+    INTENDED = enum.auto()
+    """Tables were added to the relay's list, or removed from it."""
+    REPLACED = enum.auto()
+    """A name now refers to another table; the old one may have unpublished rows."""
+    UNORDERED = enum.auto()
+    """``txid`` was dropped, so polling cannot select the rows written before."""
+    FOREIGN = enum.auto()
+    """The position belongs to a relay that reads other tables of this database."""
+    OTHER_DATABASE = enum.auto()
+    OTHER_CLUSTER = enum.auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """A verdict, its reason, and the recorded tables that it concerns."""
+
+    verdict: Verdict
+    reason: str = ""
+    tables: tuple[TableIdentity, ...] = ()
+
+    @property
+    def is_elsewhere(self) -> bool:
+        """Whether the position was written for another database or cluster."""
+        return self.verdict in (Verdict.OTHER_DATABASE, Verdict.OTHER_CLUSTER)
+
+
+def recorded_tables(position: Position) -> tuple[TableIdentity, ...]:
+    """Return a position's tables. Releases before 0.3.0 recorded only their oids."""
+    return position.identity.tables or tuple(
+        TableIdentity("", covered.table, 0) for covered in position.coverage.covered
+    )
+
+
+def compare(
+    position: Position, catalog: Catalog, *, system_id: str, database: str
+) -> Comparison:
+    """Compare a position with the database that the relay is connected to.
+
+    An empty ``system_id`` means that a managed service hides it.
+    """
+    known, relay = position.identity, f"relay {position.name}"
+    if system_id and known.system_id and system_id != known.system_id:
+        return Comparison(
+            Verdict.OTHER_CLUSTER,
+            f"{relay} left cluster {known.system_id} at {position.end_lsn}; this server"
+            f" belongs to cluster {system_id}",
+        )
+    has_oids = known.database_oid and catalog.database_oid
+    if has_oids and known.database_oid == catalog.database_oid:
+        return compare_tables(recorded_tables(position), catalog)
+    if database != known.database:
+        reason = f"{relay} reads database {known.database}, not {database}"
+        return Comparison(Verdict.OTHER_DATABASE, reason)
+    if has_oids:
+        reason = f"database {database} was recreated or replaced since {relay} read it"
+        return Comparison(Verdict.OTHER_DATABASE, reason)
+    return compare_tables(recorded_tables(position), catalog)
+
+
+def compare_tables(recorded: Sequence[TableIdentity], catalog: Catalog) -> Comparison:
+    """Compare the tables that a relay has read with those that it is given now."""
+    by_oid = {table.oid: table for table in catalog.tables}
+    by_name = {table.name: table for table in catalog.tables}
+    left = [table for table in recorded if table.oid not in by_oid]
+    if by_name and len(left) == len(recorded):
+        theirs = [table for table in left if table.oid in catalog.names]
+        if theirs and not any(table.name in by_name for table in left):
+            current = tuple(t._replace(name=catalog.names[t.oid]) for t in theirs)
+            reason = f"reads {_listed(current)}, not {_listed(catalog.tables)}"
+            return Comparison(Verdict.FOREIGN, reason, current)
+    unordered = tuple(
+        table
+        for table in recorded
+        if table.txid_column
+        and by_oid.get(table.oid, table).txid_column != table.txid_column
+    )
+    replaced = tuple(t for t in left if t.name in by_name and by_name[t.name].oid)
+    if replaced:
+        fate = catalog.names.get(replaced[0].oid)
+        return Comparison(
+            Verdict.REPLACED,
+            f"{_listed(replaced)} was replaced by a new table of the same name (the old"
+            f" one {f'is now {fate}' if fate else 'was dropped'})",
+            replaced,
+        )
+    if unordered:
+        reason = f"column txid of {_listed(unordered)} was dropped"
+        return Comparison(Verdict.UNORDERED, reason, unordered)
+    is_same = not recorded or by_oid.keys() == {table.oid for table in recorded}
+    return Comparison(Verdict.SAME if is_same else Verdict.INTENDED)
+
+
+def identified(position: Position, catalog: Catalog) -> Position:
+    """Return a position that records this database and its configured tables."""
+    tables = tuple(table for table in catalog.tables if table.oid)
+    return position.with_identity(database_oid=catalog.database_oid, tables=tables)
+
+
+def _listed(tables: Sequence[TableIdentity]) -> str:
+    more = f" (and {len(tables) - 1:,} more)" if len(tables) > 1 else ""
+    return f"table {tables[0].name}{more}"

@@ -1,0 +1,76 @@
+"""Refuses the name, slot and position of another relay, for any source."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+from cdc.errors import OperatorNeeded
+from cdc.position.identity import Verdict, compare_tables, recorded_tables
+from cdc.table.catalog.identity import read_catalog
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from cdc.position import Position
+    from cdc.position.identity import Comparison
+    from cdc.position.record import TableIdentity
+    from cdc.relay.leadership import RelayConfig
+    from slots.postgres import Connection
+
+_MAX_IDENTIFIER: Final = 63
+
+
+class NameTaken(OperatorNeeded):
+    """The relay's name, and with it its position, belongs to another relay."""
+
+    section = "another-relay-has-this-name"
+
+
+def refuse_foreign(config: RelayConfig, found: Comparison) -> None:
+    """Raise NameTaken if a relay of this name reads other tables of this database."""
+    if found.verdict is not Verdict.FOREIGN:
+        return
+    both = [*(table.name for table in found.tables), *map(str, config.source.tables)]
+    raise NameTaken(
+        f"relay {config.name} {found.reason}: sharing its position would lose events",
+        hint=f"for a second relay, set {_own_names(config)} and run `cdc init`; to move"
+        " this relay to other tables, start it once with both: CDC_OUTBOX__TABLES="
+        + ",".join(both),
+    )
+
+
+async def require_own_tables(
+    connection: Connection, config: RelayConfig, recorded: Sequence[TableIdentity]
+) -> None:
+    """Raise NameTaken if these tables of this database are another relay's."""
+    catalog = await read_catalog(connection, config.source, recorded)
+    refuse_foreign(config, compare_tables(recorded, catalog))
+
+
+async def require_own_position(
+    connection: Connection, config: RelayConfig, position: Position
+) -> None:
+    """Raise NameTaken if a position is that of another relay in this database."""
+    recorded, known = recorded_tables(position), position.identity
+    catalog = await read_catalog(connection, config.source, recorded)
+    # Oids mean nothing in another database; that mismatch is reported later.
+    is_here = known.database_oid == catalog.database_oid or (
+        not known.database_oid and known.database == connection.info.dbname
+    )
+    if is_here:
+        refuse_foreign(config, compare_tables(recorded, catalog))
+
+
+def _own_names(config: RelayConfig) -> str:
+    """Return settings that share nothing with the other relay."""
+    source = config.source
+    suffix = re.sub(r"[^a-z0-9]+", "_", str(source.tables[0]).lower())
+    suffix = suffix.removeprefix("public_")
+    name = f"walferry_{suffix}"[:_MAX_IDENTIFIER]
+    if name == source.slot:
+        name = f"{name[: _MAX_IDENTIFIER - 2]}_2"
+    settings = [f"CDC_NAME={{database}}.{name}", f"CDC_SLOT__NAME={name}"]
+    if source.uses_publication:
+        settings.append(f"CDC_SLOT__PUBLICATION={name}")
+    return " ".join(settings)

@@ -1,0 +1,78 @@
+"""Reads what :func:`cdc.position.identity.compare` needs; any role may."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from cdc.outbox import TableName
+from cdc.position.identity import Catalog
+from cdc.position.record import TableIdentity
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from cdc.table.catalog.source_config import SourceConfig
+    from slots.postgres import Connection
+
+_DATABASE: Final = """
+SELECT oid::int8 FROM pg_catalog.pg_database
+ WHERE datname = pg_catalog.current_database()
+"""
+# A column that is dropped and added again gets a new number; a rewrite keeps it.
+_CONFIGURED: Final = """
+SELECT COALESCE(c.oid::int8, 0), COALESCE(a.attnum, 0)
+  FROM ROWS FROM (pg_catalog.unnest(%s::text[]), pg_catalog.unnest(%s::text[]))
+       WITH ORDINALITY AS w(schema, name, place)
+  LEFT JOIN pg_catalog.pg_namespace n ON n.nspname = w.schema
+  LEFT JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = w.name
+  LEFT JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid AND a.attname = 'txid'
+ ORDER BY w.place
+"""
+_NAMES: Final = """
+SELECT c.oid::int8, n.nspname, c.relname
+  FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+ WHERE c.oid = ANY (%s::int8[]::oid[]) AND c.relkind IN ('r', 'p')
+"""
+_PUBLISHED: Final = """
+SELECT r.prrelid::int8 FROM pg_catalog.pg_publication_rel r
+  JOIN pg_catalog.pg_publication p ON p.oid = r.prpubid
+ WHERE p.pubname = %s ORDER BY r.oid
+"""
+
+
+async def read_catalog(
+    connection: Connection,
+    config: SourceConfig,
+    recorded: Iterable[TableIdentity] = (),
+) -> Catalog:
+    """Identify the configured tables, and find out what became of the recorded ones."""
+    ((database_oid,),) = await connection.rows(_DATABASE)
+    tables = config.tables
+    found = await connection.rows(
+        _CONFIGURED, [[one.schema for one in tables], [one.name for one in tables]]
+    )
+    names = await read_names(connection, recorded)
+    return Catalog(
+        database_oid=database_oid,
+        tables=tuple(
+            TableIdentity(str(table), oid, txid_column)
+            for table, (oid, txid_column) in zip(tables, found, strict=True)
+        ),
+        names={oid: str(name) for oid, name in names.items()},
+    )
+
+
+async def read_names(
+    connection: Connection, tables: Iterable[TableIdentity]
+) -> dict[int, TableName]:
+    """Return the current names of those tables that still exist, by oid."""
+    rows = await connection.rows(_NAMES, [[table.oid for table in tables]])
+    return {oid: TableName(schema, name) for oid, schema, name in rows}
+
+
+async def published_tables(
+    connection: Connection, publication: str
+) -> list[TableIdentity]:
+    """Return the tables that a publication lists one by one, without their names."""
+    rows = await connection.rows(_PUBLISHED, [publication])
+    return [TableIdentity("", oid, 0) for (oid,) in rows]
