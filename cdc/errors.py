@@ -154,7 +154,8 @@ class ColumnMissing(MappingError):
     exit_code = ExitCode.REQUIREMENT
     hint = (
         "map the column's current name; while rows written before a rename are still"
-        " in the WAL, list both: CDC_OUTBOX__COLUMNS__KEY=old,new"
+        " in the WAL, list both: CDC_OUTBOX__COLUMNS__KEY=old,new; if it was dropped"
+        " and added again, publish those rows from the table: cdc resnapshot --yes"
     )
 
 

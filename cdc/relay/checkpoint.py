@@ -55,6 +55,7 @@ class Checkpointer:
         self._target = position.end_lsn
         self._last_transaction = position.last_transaction
         self._written_at = float("-inf")
+        self._began_at = time.monotonic()
         self._changed = asyncio.Event()
         self._is_closed = False
         self.annotate: Callable[[Position], Position] = lambda position: position
@@ -85,6 +86,7 @@ class Checkpointer:
         if end_lsn <= self._stored.end_lsn:
             # A slot that has forgotten catches up with what is stored already.
             self._confirm(end_lsn)
+            self._changed.set()
             return
         # Once events are waiting to be stored, the time of the next write is set.
         is_scheduled = (
@@ -143,15 +145,25 @@ class Checkpointer:
     def _wait_s(self) -> float | None:
         """Return how long to wait for the next write; None when there is no reason."""
         moved_by = self._target - self._stored.end_lsn
-        if moved_by <= 0:
-            return None
         pace = self._pace()
+        if moved_by <= 0:
+            if not pace.heartbeat_s or not self._may_repeat():
+                return None
+            since = max(self._written_at, self._began_at)
+            return since + pace.heartbeat_s - time.monotonic()
         pause_s = pace.events_s
         if self._last_transaction == self._stored.last_transaction:
             if moved_by < pace.idle_bytes and not self._completes_horizon():
                 return None
             pause_s = pace.idle_s
         return self._written_at + pause_s - time.monotonic()
+
+    def _may_repeat(self) -> bool:
+        """Return whether the stream has confirmed the stored position.
+
+        Until then the history is unverified, and a write would vouch for this server.
+        """
+        return self._source.confirmed >= self._stored.end_lsn
 
     def _completes_horizon(self) -> bool:
         """Tell whether a write would move the horizon past the last event.

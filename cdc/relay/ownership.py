@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
+import time
 from typing import TYPE_CHECKING, Final
 
 from cdc.errors import OperatorNeeded
 from cdc.position.identity import Verdict, compare_tables, recorded_tables
+from cdc.relay.leadership import stored_position
 from cdc.table.catalog.identity import read_catalog
 
 if TYPE_CHECKING:
@@ -16,9 +19,12 @@ if TYPE_CHECKING:
     from cdc.position.identity import Comparison
     from cdc.position.record import TableIdentity
     from cdc.relay.leadership import RelayConfig
+    from cdc.sinks import PositionStore
     from slots.postgres import Connection
 
 _MAX_IDENTIFIER: Final = 63
+_MISSED_HEARTBEATS: Final = 3
+_POLL_S: Final = 0.5
 
 
 class NameTaken(OperatorNeeded):
@@ -60,6 +66,33 @@ async def require_own_position(
     )
     if is_here:
         refuse_foreign(config, compare_tables(recorded, catalog))
+
+
+async def require_stopped(
+    positions: PositionStore, known: Position, *, database: str, started_us: int
+) -> None:
+    """Raise NameTaken if a relay on another server or database writes this position.
+
+    The leader lock excludes only relays of the same database. Any other shows by its
+    heartbeat, so this may wait for a few of them.
+    """
+    identity, stop = known.identity, known.last_stop
+    is_here = (identity.database, identity.server_started_us) == (database, started_us)
+    if is_here or (stop is not None and stop.term == known.term):
+        return
+    # Timed here: the clock that wrote `stored_at_ms` may differ from ours.
+    deadline = time.monotonic() + _MISSED_HEARTBEATS * positions.pace.heartbeat_s
+    while time.monotonic() < deadline:
+        await asyncio.sleep(_POLL_S)
+        now = await stored_position(positions, known.name)
+        if now is not None and now.stored_at_ms != known.stored_at_ms:
+            raise NameTaken(
+                f"relay {known.name} is running on another server or database"
+                f" (database {now.identity.database}, cluster"
+                f" {now.identity.system_id or 'unknown'})",
+                hint="give this relay its own CDC_NAME and run `cdc init`; to move that"
+                " relay here, stop it first",
+            )
 
 
 def _own_names(config: RelayConfig) -> str:

@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from cdc.check_result import Status, failure, warning
-from cdc.errors import CdcError, MappingError, RecordRefused
+from cdc.errors import CdcError, ColumnMissing, MappingError, RecordRefused
 from cdc.parking.store import ParkingStore, required_parking_place
 from cdc.relay.leadership import stored_position
 from cdc.setup.init import with_queues
@@ -52,8 +52,8 @@ async def check_all(
     )
     if is_connected:
         results += await _check_rows(settings, sink, position, with_topics=is_well)
-    if position is not None and config.on_refused == "stop":
-        results += await _check_last_stop(position, sink)
+    if position is not None:
+        results += await _check_last_stop(position, sink, config.on_refused)
     return list(dict.fromkeys(results))
 
 
@@ -81,10 +81,14 @@ async def _check_rows(
     return results
 
 
-async def _check_last_stop(position: Position, sink: Sink) -> list[CheckResult]:
-    """Report a stop at a rejected event, which the next start would repeat."""
+async def _check_last_stop(
+    position: Position, sink: Sink, policy: str
+) -> list[CheckResult]:
+    """Report a stop at an event, which the next start would repeat."""
+    # No policy parks or skips a row that lacks a mapped column.
+    kinds = {ColumnMissing.kind, *(_REJECTIONS if policy == "stop" else ())}
     stop = position.last_stop
-    if stop is None or stop.term != position.term or stop.kind not in _REJECTIONS:
+    if stop is None or stop.term != position.term or stop.kind not in kinds:
         return []
     name, detail = "relay.last_stop", f"relay {position.name} stopped: {stop.reason}"
     if any(event in stop.remedy for event in await _to_be_parked(sink, position.name)):

@@ -274,12 +274,16 @@ class WriteInterval:
         events_s: at least this long between two writes while events flow.
         idle_s: at least this long between two writes while none do.
         idle_bytes: and not before so much foreign WAL has passed.
+        heartbeat_s: an idle relay rewrites its position this often, so that commands
+            on other servers can tell that it is alive; 0 for never. For stores that
+            several servers can reach.
 
     """
 
     events_s: float
     idle_s: float
     idle_bytes: int
+    heartbeat_s: float = 0.0
 
 
 class PositionStore(Connectable, Protocol):

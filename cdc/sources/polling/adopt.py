@@ -16,6 +16,7 @@ from cdc.errors import OperatorNeeded, PollMismatch, SettingsError
 from cdc.position import Position, interrupted
 from cdc.position.identity import Verdict
 from cdc.relay.leadership import RelayConfig, UnreadablePosition
+from cdc.relay.ownership import require_stopped
 from cdc.sources.polling.lease import PollLease, locked
 from cdc.sources.polling.outbox import snapshot
 from cdc.sources.polling.poll import BEFORE_ALL, TIMELINE_STEP, Poll, Visibility
@@ -68,6 +69,14 @@ async def adopt(
             )
             lease = PollLease(state, lock, positions)
             await _require_mismatch(lease)
+            if state.stored is not None:
+                server = state.server
+                await require_stopped(
+                    positions,
+                    state.stored,
+                    database=server.database,
+                    started_us=server.started_us,
+                )
             if lines := await _continue_in_place(lease):
                 return lines
         async with statement_limit(connection, SCAN_LIMIT_S):

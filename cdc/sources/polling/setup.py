@@ -9,6 +9,7 @@ from cdc.check_result import CheckResult, failure, ok, warning
 from cdc.errors import CdcError
 from cdc.outbox import TableName
 from cdc.relay.leadership import RelayConfig, stored_position
+from cdc.relay.ownership import require_own_position
 from cdc.sources.polling import poll_table
 from cdc.sources.polling.lease import lead
 from cdc.sources.polling.requirements import check_polling, grant, has_slot, identify
@@ -99,6 +100,8 @@ class PollingSetup:
         config = self._config
         async with open_connection(config) as connection, positions:
             stored = await stored_position(positions, config.name)
+            if stored is not None:
+                await require_own_position(connection, config, stored)
             await refuse_slot_relay(connection, config, stored)
             done = await prepare_tables(connection, config)
             table = await poll_table.find(connection, config)

@@ -21,7 +21,7 @@ from cdc.position.identity import (
 )
 from cdc.position.record import TableIdentity
 from cdc.relay.leadership import RelayConfig, WrongSource, stored_position
-from cdc.relay.ownership import require_own_position, require_own_tables
+from cdc.relay.ownership import refuse_foreign, require_own_tables
 from cdc.sources.polling import poll_table
 from cdc.sources.polling.messages import rows_changed
 from cdc.sources.polling.outbox import (
@@ -63,6 +63,10 @@ LOST_HISTORY: Final = (
     " from an older state, or is another database. Consumers may have events that it"
     " never committed"
 )
+_OWN_NAME: Final = (
+    "if this is another relay (a copy for staging, another shard), set CDC_NAME and run"
+    " `cdc init`; otherwise, "
+)
 
 _log = structlog.get_logger("cdc.relay")
 
@@ -102,14 +106,7 @@ class PollState:
         known = stored and stored.polling.poll
         anchor = known and await self.polls.at(known.first)
         ends = await self.polls.ends()
-        # Its poll proves a position, even after pg_upgrade. Without that proof, the
-        # position may belong to a relay on another database.
-        own_name = ""
-        if self.comparison.is_elsewhere:
-            own_name = (
-                "if this is another relay (a copy for staging, another shard), set"
-                " CDC_NAME and run `cdc init`; otherwise, "
-            )
+        own_name = _OWN_NAME if self.comparison.is_elsewhere else ""
         adopt = own_name + PollMismatch.hint
         if ends is None:
             missing = f"table {self.polls.table} has no poll of relay {name}"
@@ -122,7 +119,8 @@ class PollState:
             raise PollMismatch(
                 "the database was restored from a dump or copied, so the transaction"
                 " ids in the outbox are not this server's",
-                hint=f"{own_name}as a role that may UPDATE the outbox tables: cdc adopt",
+                hint=f"{own_name}as a role that may UPDATE the outbox tables:"
+                " cdc adopt",
             )
         if stored is None:
             polled = [TableIdentity(*one, 0) for one in newest.tables.items()]
@@ -285,12 +283,7 @@ async def open_connection(config: RelayConfig) -> AsyncIterator[PooledConnection
 async def refuse_slot_relay(
     connection: Connection, config: RelayConfig, stored: Position | None
 ) -> None:
-    """Raise WrongSource if a slot holds this relay's events, even if it never ran.
-
-    Raises NameTaken if the position is that of a relay with other tables.
-    """
-    if stored is not None:
-        await require_own_position(connection, config, stored)
+    """Raise WrongSource if a slot holds this relay's events, even if it never ran."""
     if stored.polling.poll is None if stored else await has_slot(connection, config):
         raise WrongSource(config.name, stored="slot", configured="polling")
 
@@ -322,7 +315,9 @@ async def load_state(
     """Read the state of a polling relay from an open position store."""
     stored = await stored_position(positions, config.name)
     await refuse_slot_relay(connection, config, stored)
-    return await read_state(connection, config, stored)
+    state = await read_state(connection, config, stored)
+    refuse_foreign(config, state.comparison)
+    return state
 
 
 @asynccontextmanager

@@ -40,7 +40,12 @@ from cdc.relay.leadership import (
     store_position,
 )
 from cdc.relay.lock import confirm_lock, kept_alive, take_lock
-from cdc.relay.ownership import refuse_foreign, require_own_position, require_own_tables
+from cdc.relay.ownership import (
+    refuse_foreign,
+    require_own_position,
+    require_own_tables,
+    require_stopped,
+)
 from cdc.retention import REMEDY
 from cdc.sources.slot.added_tables import new_tables, warn_of_earlier_rows
 from cdc.sources.slot.requirements import require
@@ -399,6 +404,14 @@ async def lead(
             wait_s=wait_s,
         )
         async with _leading(config, positions, connection, replication) as lease:
+            if known := _readable(lease.stored):
+                server = lease.server
+                await require_stopped(
+                    positions,
+                    known,
+                    database=server.database,
+                    started_us=server.started_us,
+                )
             yield lease
 
 

@@ -69,7 +69,7 @@ class KafkaPositions(KeptTopic):
     check_name = "kafka.state_topic"
     setting = "CDC_KAFKA__STATE_TOPIC"
     contents = "the positions"
-    pace = WriteInterval(events_s=0.1, idle_s=1.0, idle_bytes=0)
+    pace = WriteInterval(events_s=0.1, idle_s=1.0, idle_bytes=0, heartbeat_s=5.0)
 
     def __init__(self, settings: KafkaSettings, client_id: str = "walferry") -> None:
         super().__init__(settings, client_id, settings.state_topic)
