@@ -33,6 +33,7 @@ nav:
       - Status, audit and trace: audit.md
       - Parked events: parking.md
       - Retention: retention.md
+      - Migrations, copies and a second service: lifecycle.md
       - Recovery from a lost slot: recovery.md
       - Postgres failover: failover.md
       - Runbook: runbook.md
