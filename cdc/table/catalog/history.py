@@ -39,6 +39,7 @@ _SCHEMAS_SINCE: Final = 150000
 
 # A row that is changed, or made again, has another xmin or another oid. A publication
 # FOR ALL TABLES lists the tables that it leaves out (Postgres 19).
+# NOT MATERIALIZED lets each table find its entry by index instead of scanning them all.
 _TABLES: Final = """
 WITH configured AS (
     SELECT w.schema || '.' || w.name AS shown, c.*
@@ -49,7 +50,7 @@ WITH configured AS (
 published AS (
     SELECT p.oid, p.xmin, p.pubname, p.puballtables
       FROM pg_catalog.pg_publication p WHERE p.pubname = %(publication)s),
-listed AS (
+listed AS NOT MATERIALIZED (
     SELECT r.oid, r.xmin, r.prpubid, r.prrelid,
            COALESCE(pg_catalog.to_jsonb(r) ->> 'prexcept', 'false') = 'true'
            AS is_left_out
@@ -67,8 +68,8 @@ SELECT 'table ' || w.shown, r.version
   FROM configured w, LATERAL (
        SELECT r.oid::text || ':' || r.xmin::text AS version
          FROM listed r
-        WHERE NOT r.is_left_out AND (r.prrelid = w.oid OR r.prrelid IN (
-              SELECT a.relid FROM pg_catalog.pg_partition_ancestors(w.oid) a))
+        WHERE NOT r.is_left_out AND r.prrelid = ANY (w.oid || ARRAY(
+              SELECT a.relid::oid FROM pg_catalog.pg_partition_ancestors(w.oid) a))
         ORDER BY r.prrelid <> w.oid, r.oid LIMIT 1) r
 UNION ALL
 """

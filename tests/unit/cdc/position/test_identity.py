@@ -66,6 +66,8 @@ def test_identity_of_a_thousand_tables_is_stored_compactly():
 
 def test_replaced_table_is_not_answered_with_a_resnapshot():
     server = seen(
+        system_id=SYSTEM,
+        database="shop",
         catalog=Catalog(database_oid=5, tables=(NEW_OUTBOX,)),
         publication=Publication(
             parts=PARTS | {"table public.outbox": "16500:900"},
