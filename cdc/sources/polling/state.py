@@ -67,6 +67,12 @@ _OWN_NAME: Final = (
     "if this is another relay (a copy for staging, another shard), set CDC_NAME and run"
     " `cdc init`; otherwise, "
 )
+# A new table has a new sequence, which must continue after the copied rows.
+_COPY: Final = (
+    "INSERT INTO {table} OVERRIDING SYSTEM VALUE SELECT old.* {left};"
+    " SELECT setval(s, greatest(nextval(s), (SELECT max(seq) FROM {table})))"
+    " FROM pg_get_serial_sequence({name}, 'seq') AS s;"
+)
 
 _log = structlog.get_logger("cdc.relay")
 
@@ -190,12 +196,12 @@ class PollState:
                 f"{found.reason}, and it may have unpublished rows: {exc}"
             ) from exc
         if rows:
-            copy = sql.SQL("INSERT INTO {} OVERRIDING SYSTEM VALUE SELECT old.* {};")
+            table = identifier(new.name)
+            copy = sql.SQL(_COPY).format(table=table, left=left, name=table.as_string())
             raise PollMismatch(
                 f"{found.reason}, which has {counted(rows, 'unpublished row')}",
                 hint="copy them with their txid and seq:"
-                f" {copy.format(identifier(new.name), left).as_string()} or, to skip"
-                " them: cdc adopt",
+                f" {copy.as_string()} or, to skip them: cdc adopt",
             )
 
     async def renamed(self) -> list[str]:
