@@ -47,6 +47,7 @@ async def publish_unproven(
     bounds = Bounds(
         gaps=await unpublished_in(connection, position, tables),
         skipped={entry.event_id for entry in run.store.log.skipped.values()},
+        position=position,
         polled=polled,
     )
     # Asked before the snapshot: whoever begins to write later is in the stream.

@@ -81,4 +81,8 @@ async def drain(lease: PollLease, sink: Sink) -> tuple[Position, Poll]:
         or newest
     )
     session = _PollDrain(state.config, sink, RelayMetrics(), on_state=lambda *_: None)
-    return await session.drain(lease, position, last), last
+    position = await session.drain(lease, position, last)
+    # The slot that takes over publishes every insert, whatever its txid.
+    copies = position.coverage.copies
+    ended = copies and copies._replace(end=last.now.xmax)
+    return position.with_coverage(copies=ended), last

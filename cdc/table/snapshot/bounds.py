@@ -13,7 +13,7 @@ from slots.lsn import Lsn
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
-    from cdc.position import Gap
+    from cdc.position import Gap, Position
 
 _TIME: Final = re.compile(r"\d{4}-\d\d-\d\d(?:[Tt ].*)?", re.DOTALL)
 _UTC: Final = re.compile(r"\s*(?:UTC|GMT|Z)$", re.IGNORECASE)
@@ -76,6 +76,7 @@ class Bounds:
         key: only rows of this key, as Postgres writes it.
         gaps: only rows whose inserting transaction is in a gap of their table, or of
             their partition, by its oid.
+        position: rows that this relay has not polled count as being in a gap.
         skipped: ids of rows that count as being in a gap.
         ids: only rows with these ids; an empty one stands for NULL.
         polled: only rows whose ``txid`` this ``pg_snapshot`` shows.
@@ -89,6 +90,7 @@ class Bounds:
     until: Since | None = None
     key: str | None = None
     gaps: Mapping[int, tuple[Gap, ...]] | None = None
+    position: Position | None = None
     skipped: Collection[str] = ()
     ids: Collection[str] | None = None
     polled: str | None = None

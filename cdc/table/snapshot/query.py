@@ -20,6 +20,7 @@ from cdc.errors import ColumnMissing, RequirementMissing, SettingsError
 from cdc.table.catalog.row_transactions import (
     COMMIT_TIME,
     ROW_XID,
+    is_copied,
     is_in_a_gap,
     latest_time,
 )
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
 
     from cdc.outbox import EventMapping, TableName
-    from cdc.position import Gap
+    from cdc.position import Gap, Position
     from cdc.table.catalog.source_config import SourceConfig
     from cdc.table.catalog.tables import Table
     from cdc.table.snapshot.bounds import Bounds, EventId, Since
@@ -319,7 +320,8 @@ def _bounds(table: OutboxTable, selection: Selection) -> Iterator[sql.Composable
         yield sql.SQL("{} >= {}").format(ROW_XID, bounds.horizon)
     if bounds.gaps is not None:
         yield sql.SQL("({} OR {})").format(
-            in_a_gap(table, bounds.gaps), _of_ids(table, bounds.skipped)
+            in_a_gap(table, bounds.gaps, bounds.position),
+            _of_ids(table, bounds.skipped),
         )
     if bounds.ids is not None:
         yield _of_ids(table, bounds.ids)
@@ -334,17 +336,27 @@ def _bounds(table: OutboxTable, selection: Selection) -> Iterator[sql.Composable
         yield _side(table, selection, bounds.until, selection.until, "<=")
 
 
-def in_a_gap(table: OutboxTable, gaps: Mapping[int, tuple[Gap, ...]]) -> sql.Composed:
-    """Return the condition for rows in gaps, which are given by partition oid."""
+def in_a_gap(
+    table: OutboxTable,
+    gaps: Mapping[int, tuple[Gap, ...]],
+    position: Position | None = None,
+) -> sql.Composed:
+    """Return the condition for rows in gaps, which are given by partition oid.
+
+    With the relay's position, it includes the rows that polling did not select.
+    """
+    with_txid = table.traits.is_sequenced
     partitions = defaultdict[tuple["Gap", ...], list[int]](list)
     for partition, its_gaps in gaps.items():
         partitions[its_gaps].append(partition)
     conditions = [
         sql.SQL("(tableoid = ANY ({}::oid[]) AND {})").format(
-            oids, is_in_a_gap(its_gaps, table.time_column)
+            oids, is_in_a_gap(its_gaps, table.time_column, with_txid=with_txid)
         )
         for its_gaps, oids in partitions.items()
     ]
+    if position is not None and with_txid:
+        conditions.append(sql.Composed([is_copied(position)]))
     return sql.SQL("({})").format(sql.SQL(" OR ").join([*conditions, sql.SQL("false")]))
 
 

@@ -15,6 +15,10 @@ INSERT INTO outbox (aggregatetype, aggregateid, type, payload)
 SELECT %s, %s, 'created', jsonb_build_object('n', n, 'pad', repeat('x', %s))
   FROM generate_series(1, %s) n RETURNING id::text
 """
+COPY = """
+INSERT INTO outbox (aggregatetype, aggregateid, type, txid)
+SELECT aggregatetype, 'copy', type, txid FROM outbox LIMIT 1 RETURNING id::text
+"""
 
 
 class PollingRelay(FileRelay):

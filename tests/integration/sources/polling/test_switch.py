@@ -2,8 +2,9 @@
 
 import pytest
 
-from tests.integration.sources.polling.relays import initialized, writers
+from tests.integration.sources.polling.relays import COPY, initialized, writers
 from tests.servers.postgres import OUTBOX
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
 
@@ -31,6 +32,20 @@ async def test_round_trip_during_writes_publishes_each_event_once(source, tmp_pa
         key: [e["id"] for e in events if e["key"] == key] for key in written
     } == written
     assert relay.positions_increase()
+
+
+async def test_copied_row_is_published_and_pruned_after_a_switch_to_a_slot(relay):
+    await relay.run_once(1)
+    await relay.succeeds("switch", "slot", "--yes")
+    slot = {"CDC_SOURCE": "slot"}
+    async with relay.process(**slot):
+        await relay.has(await relay.source.value(COPY))
+
+        async def is_empty():
+            await relay.succeeds("prune", "--keep", "0s", "--yes", **slot)
+            return not await relay.source.value("SELECT count(*) FROM outbox")
+
+        await eventually(is_empty)
 
 
 async def test_slot_left_by_an_interrupted_switch_is_reported(relay):

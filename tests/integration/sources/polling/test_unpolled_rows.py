@@ -4,17 +4,13 @@ import json
 
 import pytest
 
-from tests.integration.sources.polling.relays import PollingRelay, insert
+from tests.integration.sources.polling.relays import COPY, PollingRelay, insert
 from tests.servers.postgres import connect
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
 
 ROWS = "SELECT coalesce(array_agg(id::text), '{}') FROM outbox"
-COPY = """
-INSERT INTO outbox (aggregatetype, aggregateid, type, txid)
-SELECT aggregatetype, 'copy', type, txid FROM outbox LIMIT 1 RETURNING id::text
-"""
 
 
 async def prune(relay, **changes):
@@ -47,7 +43,11 @@ async def test_prune_keeps_copied_row_but_not_updated_or_savepoint_rows(relay):
 
     done = await prune(relay)
     assert await source.value(ROWS) == [copy]
-    assert done["unproven"] == 1
+    await relay.follow(done["remedy"])
+    await prune(relay)
+
+    assert relay.ids()[4:] == [copy]
+    assert await source.value(ROWS) == []
 
 
 async def test_deleted_rows_raise_an_alarm_but_rollbacks_and_retention_do_not(relay):
