@@ -23,13 +23,14 @@ from cdc.cli.startup import (
 from cdc.errors import RequirementMissing, SettingsError
 from slots.errors import SlotError
 from slots.program import echo
-from slots.text import printable
+from slots.text import printable, shell_command
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from cdc.settings import Settings
     from cdc.settings.loading import Given
+    from cdc.setup.plan import Plan
 
 _SHOWN_TABLES: Final = 5
 
@@ -116,7 +117,7 @@ def init(
     may_ask = sys.stdin.isatty() and not yes
     proposed: dict[str, Any] = {}
     if table is not None:
-        proposed = _from_table(table, given, may_ask=may_ask)
+        proposed = _from_table(table, given, may_ask=may_ask, err=print_only)
     elif from_debezium:
         converters = {"key": key_converter, "value": value_converter}
         proposed = import_connector(
@@ -131,23 +132,38 @@ def init(
     new = additions(proposed, given) if proposed else {}
     settings = validated(proposed | given.values)
     if print_only:
-        _print_sql(
-            settings, new, upgrade=upgrade, only_upgrade=upgrade and not proposed
-        )
+        # Polling needs txid and seq, and an existing table may lack them.
+        alters = upgrade or (bool(proposed) and settings.source == "polling")
+        _print_sql(settings, new, upgrade=alters, only_upgrade=upgrade and not proposed)
     else:
         _save(settings, given, new, upgrade=upgrade, yes=yes)
         _create(settings, queues or (), upgrade=upgrade)
 
 
-def _from_table(name: str, given: Given, *, may_ask: bool) -> dict[str, Any]:
+def _from_table(name: str, given: Given, *, may_ask: bool, err: bool) -> dict[str, Any]:
     from cdc.settings.loading import validated
-    from cdc.setup.existing_table import find_table, settings_for
+    from cdc.setup.existing_table import find_table, left_out, settings_for
 
     settings = validated(given.values)
     table = run_to_end(find_table(settings, name))
-    return settings_for(
+    proposed = settings_for(
         table, settings, given.values, choose if may_ask else lambda *_: None
     )
+    unmapped = left_out(table, validated(proposed | given.values))
+    if unmapped:
+        width = max(len(one.column) for one in unmapped)
+        echo(
+            "Columns that are not published, each with the setting that publishes it:",
+            *_indented(f"{one.column:<{width}}  {one.setting}" for one in unmapped),
+            err=err,
+        )
+    for one in unmapped:
+        if one.is_schedule:
+            print_warning(
+                f"{one.column} looks like a schedule, and is ignored: every event is"
+                " published at once, when its transaction commits"
+            )
+    return proposed
 
 
 def _print_sql(
@@ -172,22 +188,52 @@ def _save(
 ) -> None:
     """Show what is about to happen, get it confirmed, and save any new settings."""
     from cdc.settings.writing import add_to_file, as_toml
-    from cdc.wiring import target_of
+    from cdc.setup.plan import read_plan
+    from cdc.wiring import sink_of, target_of
     from slots.postgres import address
 
+    if not (upgrade or new):
+        sink_of(settings)  # a mistake in the settings comes before any connection
+    plan = run_to_end(read_plan(settings, upgrade=upgrade))
+    alters = upgrade or plan.upgrade
     what = (
-        "txid, seq and any other missing objects" if upgrade else "the missing objects"
+        "txid, seq and any other missing objects" if alters else "the missing objects"
     )
     action = f"{what} at {address(target_of(settings))}?"
     if not new:
         _point_to_outboxes(settings, given)
+        _show(plan, settings, upgrade=upgrade)
         ask(f"Create {action}", yes=yes)
         return
     echo(f"Settings for {given.toml}:", *_indented(as_toml(new).splitlines()))
     _preview(settings)
+    _show(plan, settings, upgrade=upgrade)
     confirm(f"Write {given.toml}, and create {action}", yes=yes)
     add_to_file(given.toml, new)
     echo(f"{given.toml} written")
+
+
+def _show(plan: Plan, settings: Settings, *, upgrade: bool) -> None:
+    """Print the statements on existing tables; raise if several things are missing."""
+    from cdc.wiring import target_of
+    from slots.postgres import address
+
+    if statements := "\n".join((*plan.upgrade, *plan.publication)):
+        echo("Statements on existing tables:", *_indented(statements.split("\n")))
+    if plan.upgrade:
+        print_warning(
+            "new columns change the result of SELECT *, which breaks prepared"
+            " statements and INSERT ... SELECT * that use it"
+        )
+    # A single obstacle is reported by its own step. An upgrade needs only ownership.
+    if len(plan.obstacles) > 1 and not upgrade:
+        arguments = [one for one in sys.argv[1:] if one != "--yes"]
+        echo("What is missing:", *_indented(plan.obstacles), err=True)
+        raise RequirementMissing(
+            f"{address(target_of(settings))} is not ready, and nothing was changed",
+            hint="an administrator can run the SQL from: "
+            + shell_command("cdc", *arguments, "--print"),
+        )
 
 
 def _create(settings: Settings, queues: Sequence[str], *, upgrade: bool) -> None:
@@ -220,6 +266,7 @@ def _point_to_outboxes(settings: Settings, given: Given) -> None:
 def _preview(settings: Settings) -> None:
     """Show the newest row as a record, and whatever is wrong with the sampled rows."""
     from cdc.check_result import Status
+    from cdc.setup.existing_table import setting_at_fault
     from cdc.setup.row_checks import RowChecks
 
     checks = RowChecks(settings)
@@ -250,8 +297,8 @@ def _preview(settings: Settings) -> None:
     if checks.rows and all(row.problem for row in checks.rows):
         raise RequirementMissing(
             "no sampled row can be published with these settings; nothing was changed",
-            hint="set CDC_OUTBOX__TOPIC (RabbitMQ: CDC_RABBITMQ__ROUTING_KEY) or"
-            " CDC_OUTBOX__COLUMNS__..., then run the command again",
+            hint=f"change {setting_at_fault(str(checks.rows[0].problem), settings)},"
+            " then run the command again",
         )
 
 

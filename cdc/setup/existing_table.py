@@ -16,7 +16,8 @@ from cdc.table.catalog.tables import read_tables
 from cdc.table.requirements.proposal import REQUIRED, looks_like_outbox, propose
 from cdc.table.requirements.require import refuse_failures
 from cdc.table.requirements.tables import is_table, near_match, table_requirements
-from cdc.wiring import relay_of, target_of
+from cdc.table.requirements.unmapped import unmapped_columns
+from cdc.wiring import mapping_of, relay_of, target_of
 from slots.postgres import connect
 from slots.text import shell_command
 
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 
     from cdc.settings import Settings
     from cdc.table.catalog.tables import Table
+    from cdc.table.requirements.unmapped import Unmapped
 
 TABLES: Final = "CDC_OUTBOX__TABLES"
 _ALWAYS: Final = ("id", "aggregate_type", "key", "type", "payload")
@@ -115,8 +117,10 @@ def settings_for(
     kept = {role: current[name] for role, name in names.items() if name in given}
     roles = _roles(table, names, kept, ask)
     values = {role: _value(role, column) for role, column in roles.items() if column}
-    if roles.get("headers") == "headers":
-        del values["headers"]  # detected by default, and then never stops the relay
+    # A column named headers is detected by default, and then never stops the relay.
+    # A table that is mapped already must not gain headers when init is run again.
+    if roles.get("headers") == "headers" or kept.keys() >= set(_ALWAYS):
+        values.pop("headers", None)
     if sink is not None and sink.topic_without_type and not roles.get("type"):
         values.setdefault("topic", sink.topic_without_type)
     is_listed = table.table_name in parse_tables(settings.outbox.tables)
@@ -137,6 +141,31 @@ def settings_for(
     source = relay_of(validated({**given, **proposed})).source
     refuse_failures(table_requirements([table], source))
     return proposed
+
+
+def left_out(table: Table, settings: Settings) -> list[Unmapped]:
+    """Return the columns of a table that these settings do not publish."""
+    return unmapped_columns(table.types, mapping_of(settings), _topic_setting(settings))
+
+
+def setting_at_fault(problem: str, settings: Settings) -> str:
+    """Return the setting to change, given why a row cannot be published."""
+    roles = {
+        "its id is NULL": "ID",
+        "its headers column": "HEADERS",
+        "its partition column": "PARTITION",
+        "its timestamp column": "TIMESTAMP",
+        "neither key nor payload": "PAYLOAD",
+    }
+    for words, role in roles.items():
+        if words in problem:
+            return f"CDC_OUTBOX__COLUMNS__{role}"
+    return _topic_setting(settings)
+
+
+def _topic_setting(settings: Settings) -> str:
+    sink = sink_kinds().get(settings.sink)
+    return _SETTINGS["topic"] if sink is None else sink.topic_setting
 
 
 def _roles(

@@ -14,6 +14,13 @@ JSON_TYPES: Final = frozenset({"json", "jsonb"})
 TEXT_TYPES: Final = frozenset({"text", "character varying", "character", "citext"})
 PAYLOAD_TYPES: Final = JSON_TYPES | TEXT_TYPES | {"bytea", "xml"}
 REQUIRED: Final = ("id", "payload")
+HEADER_NAMES: Final = (
+    "(event|message|kafka|trace)?(headers|meta(data)?|context|options|properties"
+    "|attributes)(json)?"
+)
+_NO_ID: Final = (
+    "(?!.*(attempt|retr(y|ies)|tries|count|version|priority|status|error|partition))"
+)
 
 
 class _Rule(NamedTuple):
@@ -24,6 +31,8 @@ class _Rule(NamedTuple):
     types: Collection[str] = ()
     is_guess: bool = False
     """Even a single match needs the user's confirmation."""
+    is_optional: bool = False
+    """With several matches the role stays unmapped, and the user is not asked."""
 
 
 # In order of confidence. The first rule of a role that matches a free column decides.
@@ -54,13 +63,22 @@ _RULES: Final = (
     # RabbitMQ's term for the topic, but often the key in an outbox for Kafka.
     _Rule("topic", "routingkey", is_guess=True),
     _Rule("payload", ".*", PAYLOAD_TYPES, is_guess=True),
-    _Rule("id", ".*", TEXT_TYPES | {"uuid", "bigint", "integer"}, is_guess=True),
+    _Rule(
+        "id", f"{_NO_ID}.*", TEXT_TYPES | {"uuid", "bigint", "integer"}, is_guess=True
+    ),
     _Rule(
         "key",
         "(?!tx|trace|span|correlation|causation|idempoten|request|"
         "event|message|uuid).+(id|key)",
         TEXT_TYPES | {"uuid", "bigint", "integer"},
         is_guess=True,
+    ),
+    _Rule("headers", HEADER_NAMES, JSON_TYPES, is_optional=True),
+    _Rule(
+        "type",
+        "(event|message|payload)?typename|payloadtype|(event|message)(class|kind|name)",
+        TEXT_TYPES,
+        is_optional=True,
     ),
 )
 
@@ -86,7 +104,7 @@ def propose(
     roles = dict(decided)
     for rule in _RULES:
         fitting = [name for name in _matches(rule, types) if name not in roles.values()]
-        if rule.role in roles or not fitting:
+        if rule.role in roles or not fitting or (rule.is_optional and fitting[1:]):
             continue
         is_clear = len(fitting) == 1 and not rule.is_guess
         roles[rule.role] = fitting[0] if is_clear else choose(rule.role, fitting)

@@ -15,7 +15,9 @@ TIME = "timestamp with time zone"
         ({"OccurredOnUtc": TIME}, "age", "OccurredOnUtc"),
         ({"occurred_at": TIME, "created_at": TIME}, "age", "created_at"),
         ({"metadata": "jsonb", "doc": "jsonb"}, "payload", "doc"),
-        ({"metadata": "jsonb"}, "headers", None),
+        ({"payload": "text", "metadata": "jsonb"}, "headers", "metadata"),
+        ({"data": "text", "context": "json", "options": "json"}, "headers", None),
+        ({"payload_type": "text"}, "type", "payload_type"),
         ({"payload": "jsonb", "body": "text"}, "payload", "ask: payload body"),
         ({"tenant_id": "uuid", "trace_id": "text"}, "key", "ask: tenant_id"),
         ({"partition_key": "text"}, "key", "partition_key"),
@@ -28,6 +30,12 @@ def test_role_gets_its_column(types, role, expected):
     )
 
     assert roles.get(role) == expected
+
+
+def test_counter_is_never_offered_as_the_id():
+    types = {"payload": "jsonb", "attempts": "integer", "retry_count": "bigint"}
+
+    assert "id" not in propose(types, {}, lambda _, names: names[0])
 
 
 def test_inbox_is_not_taken_for_an_outbox():
