@@ -29,10 +29,10 @@ from cdc.sources.polling.poll_table import PollTable
 from cdc.sources.polling.requirements import has_slot
 from cdc.sources.polling.setup import NO_DELETES, prepare_tables
 from cdc.sources.polling.state import load_state, read_state
-from cdc.sources.slot.backfill import BackfillingSession
 from cdc.sources.slot.init import init
 from cdc.sources.slot.lease import Lease, slot_in_use
 from cdc.sources.slot.requirements import require
+from cdc.sources.slot.session import Session
 from cdc.table.catalog.history import read_server_state
 from cdc.table.catalog.open_transactions import await_open_transactions
 from cdc.table.catalog.tables import read_tables
@@ -74,7 +74,7 @@ async def to_polling(slot: RelayConfig, polling: RelayConfig, sink: Sink) -> lis
             raise SlotBusy(f"relay {slot.name} was started meanwhile", hint=STOP_ALL)
         await await_open_transactions(connection)
         state = await read_state(connection, polling, None)
-        cut = session.cutoff.published
+        cut = session.present.filter.published
         await state.polls.clear()
         first = await state.polls.insert(
             replace(await state.present(), prev=cut, now=cut)
@@ -154,15 +154,34 @@ def _succeeding(old: Position, new: Position) -> Position:
     )
 
 
-class _SlotDrain(Draining, BackfillingSession):
-    """Streams what has committed by the time it has the lock."""
+class _Present:
+    """The cutoff after all that has committed when the session gets the lock."""
 
-    cutoff: CutoffFilter
+    filter: CutoffFilter
     _cut: Overlap
+
+    async def choose(self, lease: Lease) -> None:
+        await await_open_transactions(lease.connection)
+        self._cut = await _cut(lease.connection)
+
+    def filter_for(
+        self, lease: Lease, position: Position, info: SourceInfo
+    ) -> CutoffFilter:
+        covered = (lease.position() or position).coverage.covered
+        has_new_tables = not {one.table for one in covered} >= {*info.tables.values()}
+        self.filter = CutoffFilter(
+            position, self._cut, start=lease.start, has_new_tables=has_new_tables
+        )
+        return self.filter
+
+
+class _SlotDrain(Draining, Session):
+    """Streams up to the present, then stops."""
 
     def __init__(self, config: RelayConfig, sink: Sink) -> None:
         super().__init__(config, sink, RelayMetrics(), on_state=self._refuse_standby)
         self._lock_deadline = 0.0
+        self.cutoff = self.present = _Present()
 
     async def drain(self) -> None:
         while True:
@@ -175,25 +194,9 @@ class _SlotDrain(Draining, BackfillingSession):
         if is_waiting and time.monotonic() > self._lock_deadline:
             raise SlotBusy(reason, hint=STOP_ALL)
 
-    async def _stream(self, lease: Lease, position: Position, info: SourceInfo) -> None:
-        await await_open_transactions(lease.connection)
-        self._cut = await _cut(lease.connection)
-        await super()._stream(lease, position, info)
-
-    def _resume_filter(
-        self, lease: Lease, position: Position, info: SourceInfo
-    ) -> CutoffFilter:
-        before = {
-            covered.table for covered in (lease.position() or position).coverage.covered
-        }
-        has_new_tables = not before.issuperset(info.tables.values())
-        self.cutoff = CutoffFilter(
-            position, self._cut, start=lease.start, has_new_tables=has_new_tables
-        )
-        return self.cutoff
-
     def _is_done(self, relay: Relay) -> bool:
-        return self.cutoff.is_reached and relay.confirmed > self.cutoff.last_commit
+        passed = self.present.filter
+        return passed.is_reached and relay.confirmed > passed.last_commit
 
 
 async def _cut(connection: Connection) -> Overlap:

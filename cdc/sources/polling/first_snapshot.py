@@ -33,7 +33,7 @@ async def publish_existing_rows(lease: PollLease, sink: Sink) -> PollLease:
         present = await state.present()
         start = state.position_at(present.first, present)
         await run.publish(snapshot, Bounds(), Handover(start, start.end_lsn))
-    await lease.lock.confirm()
+    await lease.confirm()
     first = await state.polls.insert(present)
     oids = state.outbox.oids.values()
     position = covering(

@@ -10,6 +10,7 @@ from cdc.errors import PollMismatch
 from cdc.outbox.event_position import EventPosition
 from cdc.position.record import Covered
 from cdc.relay.leadership import RelayConfig, acquire, stand_by, store_position
+from cdc.relay.lease import LeaderLease
 from cdc.relay.lock import alongside
 from cdc.sources.polling.lock import TransactionLock
 from cdc.sources.polling.outbox import count_between, has_rows_in, oids_by_name
@@ -27,12 +28,12 @@ if TYPE_CHECKING:
 
     from cdc.position import Position
     from cdc.relay_states import State
-    from cdc.sinks import PositionStore, Sink
+    from cdc.sinks import PositionStore
     from slots.postgres.pooled import PooledConnection
 
 
 @dataclass(frozen=True, slots=True)
-class PollLease:
+class PollLease(LeaderLease):
     """No other relay of this name polls, publishes or stores a position."""
 
     state: PollState
@@ -46,15 +47,13 @@ class PollLease:
         start = f"{server.system_id}.{server.timeline}.{server.started_us}"
         return f"polling {start} {stored.polling.recounts if stored else 0}"
 
-    def leading(self, sink: Sink) -> Sink:
-        """Return the sink, ready to be opened as this relay's only publisher."""
-        sink.is_leader = True
-        sink.history = self.history
-        return sink
+    async def confirm(self) -> None:
+        """Renew the lock; raise if another relay may have it by now."""
+        await self.lock.confirm()
 
     async def write(self, position: Position) -> Position:
         """Store a position if the lock is still ours; return it as stored."""
-        await self.lock.confirm()
+        await self.confirm()
         return await store_position(self.positions, position)
 
     async def verify(self) -> tuple[Poll, Poll]:

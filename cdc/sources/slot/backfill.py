@@ -21,27 +21,38 @@ from cdc.sources.slot.added_tables import (
 )
 from cdc.sources.slot.backlog import read_backlog
 from cdc.sources.slot.history_check import check_history
-from cdc.sources.slot.session import Session
 from cdc.table.catalog.partitions import read_partitions
 from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.reader import open_snapshot
 from slots.errors import PermissionDenied
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from cdc.position import Position
+    from cdc.relay.leadership import RelayConfig
+    from cdc.sinks import Sink
     from cdc.sources.slot.lease import Lease
     from cdc.table.catalog.source_config import SourceInfo
 
 _log = structlog.get_logger("cdc.recovery")
 
 
-class BackfillingSession(Session):
-    """Backfills before it streams, so that each key stays in order.
+class Backfill:
+    """Runs before a session streams, so that each key stays in order.
 
     Where it cannot, the rows remain unproven and the session warns of them.
     """
 
-    async def _backfill(self, lease: Lease, info: SourceInfo) -> Lease:
+    def __init__(
+        self, config: RelayConfig, sink: Sink, on_state: Callable[[State, str], None]
+    ) -> None:
+        self._config = config
+        self._sink = sink
+        self._on_state = on_state
+
+    async def run(self, lease: Lease, info: SourceInfo) -> Lease:
+        """Publish the rows of added tables; return the lease with the new position."""
         known = lease.position()
         new = new_tables(known, info.tables)
         if known is None or not new:

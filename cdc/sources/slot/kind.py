@@ -10,10 +10,10 @@ from cdc.recovery.progress import ProgressLog
 from cdc.sources.kind import SourceKind
 from cdc.sources.slot.adopt import adopt
 from cdc.sources.slot.automatic_resnapshot import automatic_request
-from cdc.sources.slot.backfill import BackfillingSession
 from cdc.sources.slot.probe import SlotProbe
 from cdc.sources.slot.replay import replay_unproven
 from cdc.sources.slot.resnapshot import Resnapshot
+from cdc.sources.slot.session import Session
 from cdc.sources.slot.setup import ReplicationSetup
 from cdc.sources.slot.watch import SlotWatch
 
@@ -46,9 +46,7 @@ class SlotSource(SourceKind):
         on_state: Callable[[State, str], None],
         parking: Parking,
     ) -> Attempt:
-        return BackfillingSession(
-            self.config, sink, metrics, on_state=on_state, parking=parking
-        )
+        return Session(self.config, sink, metrics, on_state=on_state, parking=parking)
 
     @override
     def watch(self, monitoring: Monitoring) -> SourceWatch:

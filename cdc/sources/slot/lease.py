@@ -39,6 +39,7 @@ from cdc.relay.leadership import (
     stand_by,
     store_position,
 )
+from cdc.relay.lease import LeaderLease
 from cdc.relay.lock import confirm_lock, kept_alive, take_lock
 from cdc.relay.ownership import (
     refuse_foreign,
@@ -70,7 +71,7 @@ if TYPE_CHECKING:
     from cdc.outbox import TableName
     from cdc.position import ServerState, TransactionSample
     from cdc.relay_states import State
-    from cdc.sinks import PositionStore, Sink, StoredPosition
+    from cdc.sinks import PositionStore, StoredPosition
     from slots.postgres import Connection, Target
     from slots.state import Slot
 
@@ -198,29 +199,19 @@ class RelayState:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Lease(RelayState):
+class Lease(RelayState, LeaderLease):
     """A relay's place: nobody else of its name streams or stores a position."""
 
     keeping: asyncio.Task[None]
     """Keeps the lock's connection alive."""
 
     async def confirm(self) -> None:
-        """Raise ServerUnavailable when another relay may have taken our place.
-
-        To be asked before anything that cannot be undone: a process that was frozen
-        wakes up without the lock.
-        """
+        """Raise ServerUnavailable if the connection with the lock is gone."""
         await confirm_lock(self.replication)
 
     async def refreshed(self) -> Lease:
         """Return the same lease with the position that is stored now."""
         return replace(self, stored=await self.positions.read(self.config.name))
-
-    def leading(self, sink: Sink) -> Sink:
-        """Return a sink to be entered: nobody else publishes for this relay."""
-        sink.is_leader = True
-        sink.history = self.history
-        return sink
 
     @property
     def history(self) -> str:

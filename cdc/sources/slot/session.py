@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 import structlog
 
@@ -24,6 +24,7 @@ from cdc.relay.batching import ReplicationSource
 from cdc.relay.checkpoint import Checkpointer
 from cdc.relay.leadership import ANSWER_LIMIT_S
 from cdc.sinks import remedies_of
+from cdc.sources.slot.backfill import Backfill
 from cdc.sources.slot.lease import lead_in_turn, slot_in_use
 from cdc.sources.slot.publication_monitor import PublicationMonitor
 from cdc.sources.slot.relations import RelationCache
@@ -50,9 +51,22 @@ _STATUS_SHARE: Final = 3
 _log = structlog.get_logger("cdc.relay")
 
 
-class Session(Attempt):
-    """One attempt to stream from the slot."""
+class Cutoff(Protocol):
+    """The point at which a session stops publishing."""
 
+    async def choose(self, lease: Lease) -> None:
+        """Choose the point, once the session has the lock."""
+
+    def filter_for(
+        self, lease: Lease, position: Position, info: SourceInfo
+    ) -> ResumeFilter:
+        """Return the filter that passes only the transactions before it."""
+
+
+class Session(Attempt):
+    """One attempt to stream from the slot, up to ``cutoff`` if that is set."""
+
+    cutoff: Cutoff | None = None
     stream: ReplicationStream | None = None
     _assembler: Assembler
 
@@ -99,7 +113,8 @@ class Session(Attempt):
             self._metrics.show_outage(position.recovery.outage)
             if info.slot.active:
                 raise slot_in_use(info.slot)
-            leader = await self._backfill(lease, info)
+            backfill = Backfill(self._config, self._sink, self._on_state)
+            leader = await backfill.run(lease, info)
             position = leader.next_position() or position
             # Where a broker is away the slot is not taken, and the lock is free for
             # another relay while this one pauses.
@@ -109,12 +124,10 @@ class Session(Attempt):
             ):
                 await self._stream(leader, position, info)
 
-    async def _backfill(self, lease: Lease, _info: SourceInfo, /) -> Lease:
-        """Let a subclass publish from the tables, and store a position, first."""
-        return lease
-
     async def _stream(self, lease: Lease, position: Position, info: SourceInfo) -> None:
         config, source = self._config, self._config.source
+        if self.cutoff is not None:
+            await self.cutoff.choose(lease)
         replication = await lease.hand_over()
         async with ReplicationStream(
             replication,
@@ -141,7 +154,9 @@ class Session(Attempt):
             assembler = self._assembler = Assembler(
                 plugin.Decoder(info.base_types),
                 relations,
-                self._resume_filter(lease, position, info),
+                lease.resume_filter(info.tables.values())
+                if self.cutoff is None
+                else self.cutoff.filter_for(lease, position, info),
                 refusals=self._parking.refusals(lease.start, position),
             )
             batches = ReplicationSource(stream, assembler, relations, self._metrics)
@@ -159,11 +174,6 @@ class Session(Attempt):
             if not self._is_stopping:
                 async with self._recording_stop(checkpointer):
                     await self._carry(lease, relay, monitor.poll(stream, walsender))
-
-    def _resume_filter(
-        self, lease: Lease, _position: Position, info: SourceInfo
-    ) -> ResumeFilter | None:
-        return lease.resume_filter(info.tables.values())
 
     async def _carry(
         self, lease: Lease, relay: Relay, polling: Coroutine[Any, Any, None]

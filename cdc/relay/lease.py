@@ -1,0 +1,39 @@
+"""What holding a relay's lock means, for any source."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from cdc.position import Position
+    from cdc.sinks import Sink
+
+
+class LeaderLease(ABC):
+    """While this is held, no other relay of its name publishes or stores a position."""
+
+    __slots__ = ()
+
+    @property
+    @abstractmethod
+    def history(self) -> str:
+        """Names the period within which no two events get the same position."""
+
+    @abstractmethod
+    async def confirm(self) -> None:
+        """Ask the server whether the lock is still ours; raise if it is not.
+
+        Call this before anything that cannot be undone: a process that was frozen wakes
+        up without the lock.
+        """
+
+    @abstractmethod
+    async def write(self, position: Position) -> Position:
+        """Store a position; return it as stored."""
+
+    def leading(self, sink: Sink) -> Sink:
+        """Return the sink, ready to be opened as this relay's only publisher."""
+        sink.is_leader = True
+        sink.history = self.history
+        return sink
