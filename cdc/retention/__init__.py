@@ -1,4 +1,9 @@
-"""Outbox rows that are published and old enough are deleted, and nothing else is."""
+"""Deletes outbox rows that are old enough and proven to be published.
+
+Start with ``prune``, which handles one table. ``rows`` has its SQL, ``partitions``
+drops whole partitions, ``other_relays`` finds who else reads the table, and
+``background`` repeats all this while the relay runs.
+"""
 
 from cdc.retention.background import Pruning
 from cdc.retention.prune import Retention, prune, unpublished_in

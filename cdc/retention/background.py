@@ -26,9 +26,9 @@ _log = structlog.get_logger("cdc.retention")
 
 
 class Pruning:
-    """Prunes beside the relay, in rounds; one that fails is logged and tried again.
+    """Prunes periodically while the relay runs; a failed round is logged and retried.
 
-    Each round asks for the outcomes; they have no position while nothing is certain.
+    A round is skipped while ``outcomes`` has no position with a horizon.
     """
 
     def __init__(
@@ -49,14 +49,14 @@ class Pruning:
         self._unproven: dict[TableName, int] = {}
 
     async def run(self) -> NoReturn:
-        """Prune until cancelled; whole batches are kept then."""
+        """Prune until cancelled; batches that have committed stay deleted."""
         while True:
             await asyncio.sleep(self._interval_s)
             for table in self._tables:
                 began_at = time.monotonic()
                 try:
                     worked_s = await self._round(table)
-                    # What stays in a big table is looked through each time.
+                    # Each round rescans the kept rows, which can be slow.
                     until = began_at + (1 + PAUSES) * worked_s
                     await asyncio.sleep(max(0.0, until - time.monotonic()))
                 except Exception as exc:  # noqa: BLE001 - logged, and tried again
@@ -66,7 +66,7 @@ class Pruning:
                     )
 
     async def _round(self, table: TableName) -> float:
-        """Prune a table; return for how many seconds the server has worked."""
+        """Prune a table; return how many seconds that kept the server busy."""
         outcomes = self._outcomes()
         position = outcomes.position
         if position is None or position.coverage.horizon is None:
@@ -83,7 +83,7 @@ class Pruning:
         for warning in done.warnings:
             if warning not in self._warned.get(table, []):
                 _log.warning("prune_warning", reason=warning)
-        # What has gone and comes back is said again.
+        # A warning that disappears and returns is logged again.
         self._warned[table] = done.warnings
         self._log_unproven(table, done)
         if done.deleted or done.dropped:
@@ -91,7 +91,7 @@ class Pruning:
         return done.worked_s
 
     def _log_unproven(self, table: TableName, done: TablePruned) -> None:
-        """Log what stays for good, again when it has doubled: more get old each day."""
+        """Log the unproven rows, and again whenever their number has doubled."""
         if not done.unproven:
             self._unproven.pop(table, None)
         elif done.unproven >= 2 * self._unproven.get(table, 0):

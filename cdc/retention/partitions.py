@@ -1,10 +1,9 @@
 """Drop whole partitions of an outbox that is partitioned by time.
 
-One is dropped when its upper bound is old enough and every row in it is certainly
-published. It is locked before the look that counts, so that nobody adds a row
-between the look and the drop. Whoever holds a row of the outbox at that moment wins,
-and nobody waits for us for longer than :data:`LOCK_LIMIT_S`, or behind the look for
-longer than :data:`_LOOK_MS`.
+A partition is dropped when its upper bound is old enough and all its rows are proven to
+be published. It is locked for the final check, so that no row can be added before the
+drop. We give way to any transaction that uses the outbox: writers wait at most
+:data:`LOCK_LIMIT_S` while we request the lock, and :data:`_LOOK_MS` during the check.
 """
 
 from __future__ import annotations
@@ -30,14 +29,14 @@ LOCK_LIMIT_S: Final = 0.1
 parent and partition the other way round."""
 
 _LOOK_MS: Final = 2000
-"""For a look that has been taken once before, and finds the pages in memory."""
+"""Limits the final check, which repeats an earlier one and finds its pages cached."""
 
 _ATTEMPTS: Final = 3
 _BETWEEN_ATTEMPTS_S: Final = 0.5
 
 
 async def may_be_dropped(connection: Connection, rows: Rows) -> bool:
-    """Tell whether a partition is past, and everything in it published."""
+    """Tell whether a partition is old enough and all its rows are published."""
     upper = rows.partition.upper
     if upper is None:
         return False
@@ -49,7 +48,7 @@ async def may_be_dropped(connection: Connection, rows: Rows) -> bool:
 
 
 async def drop_partition(connection: Connection, rows: Rows) -> str | None:
-    """Drop a partition that holds nothing unpublished; return why it was not.
+    """Drop a fully published partition; return the reason if that was not possible.
 
     The connection's ``lock_timeout`` is :data:`LOCK_LIMIT_S`.
     """

@@ -1,10 +1,9 @@
 """Delete outbox rows that are old enough and certainly published.
 
-Never by age alone: a row stays until its transaction is older than the horizon, which
-moves only with acknowledgements, and for as long as it is in a gap of what the relay
-has published (:mod:`cdc.position.gaps`). Small batches, each a transaction of its own,
-between which come pauses longer than the work was; a row that somebody has locked is
-left for the next round, so that no writer waits for us.
+Age alone is never enough. A row stays until every relay's horizon has passed its
+transaction, and for as long as it is in a gap (:mod:`cdc.position.gaps`). Rows are
+deleted in small transactions with pauses in between. Locked rows are left for the next
+round, so that no writer waits for us.
 """
 
 from __future__ import annotations
@@ -55,14 +54,14 @@ if TYPE_CHECKING:
     from slots.postgres import Connection
 
 PAUSES: Final = 9
-"""Pauses are so many times as long as the work: the relay and the service have the
-server to themselves for most of a round, too."""
+"""Each pause is this many times as long as the work before it, which leaves most of the
+server's time to the application and the relay."""
 
 _ANSWER_LIMIT_S: Final = 300.0
 _BIG_TABLE_ROWS: Final = 100_000
 _MAX_PAUSE_S: Final = 1.0
 _BLOCKS: Final = 64
-"""Half a megabyte is read in a millisecond or two, whatever it holds."""
+"""Blocks per batch without an index: half a megabyte, read in a millisecond or two."""
 
 _LOCKED: Final = (
     pg_errors.LockNotAvailable.sqlstate,
@@ -89,11 +88,11 @@ SELECT pg_catalog.pg_relation_size(%s::oid)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Retention:
-    """What is kept.
+    """The retention settings.
 
     Attributes:
         keep_s: rows younger than this stay; seconds.
-        age_column: tells a row's age.
+        age_column: holds the time from which a row's age is counted.
         time_zone: of that column, if its type has none; empty if unknown.
         id_columns: the first of these that a table has holds the event id.
         batch_rows: deleted in one transaction.
@@ -118,15 +117,15 @@ async def prune(
     held: HeldRows,
     dry_run: bool = False,
 ) -> list[TablePruned]:
-    """Delete what is old and published, and say what was done to each table.
+    """Delete old, published rows; return a report for each table.
 
-    The position is the relay's, on this history; without a horizon everything stays.
+    The position must be verified on this server. Without a horizon, all rows stay.
 
     Raises:
-        RequirementMissing: a table, or what tells the age of its rows, is missing.
-        OperatorNeeded: the horizon is none of this server.
-        SlotError: a right is missing (the hint is the statement), a foreign key holds
-            rows, or the server is away.
+        RequirementMissing: a table or its age column is missing.
+        OperatorNeeded: the horizon belongs to another server.
+        SlotError: a privilege is missing (the hint is the GRANT), a foreign key
+            references the rows, or the server is unavailable.
 
     """
     async with statement_limit(connection, _ANSWER_LIMIT_S, lock_s=LOCK_LIMIT_S):
@@ -223,7 +222,7 @@ class _TablePruner:
         return self._done
 
     async def _rows(self, retention: Retention, position: Position) -> list[Rows]:
-        """Return what holds rows, and which of them go."""
+        """Return, for each partition, the conditions that select rows to delete."""
         horizon = position.coverage.horizon or 0
         ((next_xid, tracks_commits),) = await self._connection.rows(_SERVER)
         if horizon > next_xid:
@@ -282,7 +281,7 @@ class _TablePruner:
         ]
 
     async def _drop(self, rows: Rows, *, dry_run: bool) -> bool:
-        # Looked at without a lock first: most of those that stay need none.
+        # Check without a lock first: most partitions stay, and then need none.
         if not await may_be_dropped(self._connection, rows):
             return False
         if not dry_run:
@@ -297,7 +296,7 @@ class _TablePruner:
         return True
 
     async def _has_index(self, rows: Rows) -> bool:
-        """Tell whether an index has the rows in the order of their age."""
+        """Tell whether the age column is indexed; warn if a big table lacks that."""
         partition, column = rows.partition, rows.time_column
         parameters = [partition.oid, column]
         ((has_index,),) = await self._connection.rows(_HAS_INDEX, parameters)
@@ -325,13 +324,13 @@ class _TablePruner:
                 break  # which of the oldest is locked is not known
             deleted, found, last = row
             since = last or since
-            # Others have changed all that was found: it does not go in this round.
+            # If others have changed every row of the batch, try again next round.
             is_over = found < rows.limit or deleted == 0
         ((*kept,),) = await self._connection.rows(rows.query(COUNT_KEPT))
         self._done.add_kept(*kept)
 
     async def _delete_by_blocks(self, rows: Rows) -> None:
-        """Go through the table once, a few blocks at a time, up to its present end."""
+        """Scan the table once, a few blocks at a time, up to its current end."""
         oid = rows.partition.oid
         ((blocks,),) = await self._connection.rows(_BLOCK_COUNT, [oid])
         block = 0
@@ -347,11 +346,10 @@ class _TablePruner:
                 self._done.add_kept(*kept)
 
     async def _batch(self, rows: Rows, template: sql.SQL, **bounds: Any) -> Any:
-        """Delete a batch, then pause; return the row that tells of it.
+        """Delete a batch, then pause; return the statement's result row.
 
-        None where others have locked rows and we may not skip them. To skip them takes
-        the right to update, and a lock on every row. So it is done only where there is
-        something to skip.
+        Returns None if rows are locked and we may not skip them. SKIP LOCKED needs the
+        UPDATE privilege and locks every row, so it is only used after a lock timeout.
         """
         began_at = time.monotonic()
         try:
@@ -384,7 +382,7 @@ class _TablePruner:
 
 
 def _age(table: Table, column: str, *, tracks_commits: bool) -> tuple[str | None, str]:
-    """Return the column that tells a row's age, None for the commit time; and its type.
+    """Return the age column, or None to use the commit time, and its type.
 
     Raises RequirementMissing when there is neither.
     """

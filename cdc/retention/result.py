@@ -1,4 +1,4 @@
-"""What pruning a table did, for people and for machines."""
+"""The report of pruning one table, as text and as JSON."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
 REMEDY: Final = "to publish them, stop the relay and run: cdc replay --unproven --yes"
-"""They may be deleted afterwards."""
+"""Publishes the unproven rows, after which they can be pruned."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -64,7 +64,7 @@ class TablePruned:
             self.warnings.append(text)
 
     def lines(self, *, dry_run: bool) -> list[str]:
-        """Return it in words."""
+        """Return the report as lines of text."""
         would = "would be " if dry_run else ""
         facts = [f"{self.deleted} rows {would}deleted"]
         if self.dropped:
@@ -93,7 +93,7 @@ class TablePruned:
         )
 
     def facts(self) -> dict[str, object]:
-        """Return it for machines."""
+        """Return the report as JSON members."""
         return {
             "table": self.table,
             "deleted": self.deleted,

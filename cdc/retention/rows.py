@@ -1,9 +1,9 @@
 """The SQL that deletes a table's rows which are old and certainly published.
 
-Certainly published is what is older than the horizon and in no gap
+A row is certainly published if it is older than the horizon, in no gap
 (:mod:`cdc.position.gaps`), and neither parked nor skipped
-(:mod:`cdc.parking.outcomes`). What the publication leaves out never is: others may be
-in charge of it.
+(:mod:`cdc.parking.outcomes`). Rows that the publication's filter excludes always stay,
+because another consumer may be responsible for them.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from cdc.parking.outcomes import HeldRows
     from cdc.table.catalog.partitions import Partition
 
-# Whatever these are given stands in the text: a name may have a % in it, which the
-# driver would take for the beginning of a parameter.
+# Values are inlined as literals. With parameters, the driver would mistake a % in a
+# name for a placeholder.
 DELETE_OLDEST: Final = sql.SQL("""
 WITH {held}, going AS MATERIALIZED (
     SELECT ctid AS place, {age} AS at FROM ONLY {table}
@@ -105,15 +105,14 @@ HAS_UNPUBLISHED: Final = sql.SQL(
 
 @dataclass(frozen=True, kw_only=True)
 class Rows:
-    """Rows of one partition, and what tells which of them go.
+    """The conditions that select the rows to delete from one partition.
 
     Attributes:
-        partition: that holds them.
-        time_column: tells their age; None where it is the commit time, which a server
-            forgets after a while, and does not know of transactions from before it
-            tracked them.
-        time_type: of that.
-        zones: that its values may be in; empty if they have one.
+        partition: the partition, or an unpartitioned table.
+        time_column: the age column; None to use the commit time, which is unknown for
+            very old transactions and for those from before it was tracked.
+        time_type: the age column's type.
+        zones: the time zones that its values may be in; empty for ``timestamptz``.
         keep_s: rows that are younger stay.
         horizon: every relay that reads the table has passed all older transactions.
         is_unproven: the condition for a row that the source may never have selected.
