@@ -19,6 +19,7 @@ from bench.audit import audit
 from bench.broker import Broker
 from bench.catch_up import catch_up
 from bench.cost import cost
+from bench.fleet import fleet
 from bench.growth import growth
 from bench.headline import headline
 from bench.latency import latency
@@ -31,6 +32,7 @@ from bench.recovery import recovery
 from bench.report import Report
 from bench.session import Options, Session
 from bench.source import SETTINGS
+from bench.tables import tables
 from cdc.errors import RequirementMissing
 
 if TYPE_CHECKING:
@@ -45,6 +47,8 @@ SCENARIOS: Final[Mapping[str, Callable[[Session], Awaitable[None]]]] = {
     "latency": latency,
     "cost": cost,
     "growth": growth,
+    "tables": tables,
+    "fleet": fleet,
     "audit": audit,
     "rabbitmq": rabbitmq,
     "peers": peers,

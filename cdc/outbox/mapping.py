@@ -24,6 +24,9 @@ AUTO: Final = ("auto",)
 
 _HEADERS: Final = Column("headers", ColumnType.JSON)
 _PLAIN = re.compile(r"[a-z_][a-z0-9_$]*")
+MAX_TABLES: Final = 1500
+"""Each table adds to every catalog check, and to every stored position."""
+
 _PART = re.compile(r'\s*(?:"((?:[^"]|"")+)"|([^\s".,]+))\s*')
 
 
@@ -192,6 +195,11 @@ def parse_tables(text: str) -> tuple[TableName, ...]:
     while True:
         parts, offset = _parse_name(text, offset)
         tables.append(TableName(*parts))
+        if len(tables) > MAX_TABLES:
+            raise ValueError(
+                f"a relay reads at most {MAX_TABLES:,} tables: divide them among"
+                " several relays, or write to one shared outbox"
+            )
         if offset == len(text):
             break
         offset += 1  # the comma

@@ -58,6 +58,7 @@ class RelationCache:
         self._names = frozenset(facts.tables)
         self._connection = connection
         self._covered = covered
+        self._is_checked = False
         self._newest: dict[int | TableName, Relation] = {}
         self._lookalikes: list[Relation] = []
         self.mappers: dict[Relation, RowMapper | None] = {}
@@ -86,20 +87,22 @@ class RelationCache:
         table = await self._table_of(relation, xid)
         if table is None:
             return self._remember(relation, None)
-        if relation.oid is not None:
+        if relation.oid is not None and not self._is_checked:
+            # The check reads all tables, and holds for every frame received before it.
             await self._covered()
+            self._is_checked = True
         # pgoutput describes a table again after each VACUUM and ANALYZE of it.
         if known is None or known.table != table:
             known = self._mapping.bind(relation, table)
         return self._remember(relation, known)
 
     def look_again(self) -> None:
-        """Forget which tables are not ours, where they may have become so.
+        """Forget the answers that held only for the frames read so far.
 
-        wal2json names a partition like any other table, and a table may have rows
-        before it is attached. What was asked holds for all that had come by then: call
-        this before each further piece of the stream.
+        Call this after each read of the stream. The publication may have changed, and
+        a table that wal2json named may have become a partition of the outbox.
         """
+        self._is_checked = False
         for relation in self._lookalikes:
             self._newest.pop(_key(relation), None)
             self.mappers.pop(relation, None)

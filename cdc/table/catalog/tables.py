@@ -117,9 +117,9 @@ SELECT w.schema, w.name,
                            WHERE s.pnpubid = p.oid AND s.pnnspid = t.relnamespace
                       ) AS is_named
                  FROM pg_catalog.pg_class t
-                WHERE t.oid = c.oid
-                   OR t.oid IN (SELECT a.relid FROM
-                                pg_catalog.pg_partition_ancestors(c.oid) AS a(relid))
+                WHERE t.oid = ANY (c.oid || ARRAY(
+                          SELECT a.relid::oid
+                            FROM pg_catalog.pg_partition_ancestors(c.oid) AS a(relid)))
               ) AS lineage
        ) AS named
   CROSS JOIN LATERAL (

@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cdc.outbox import TableName, Template, check_topic, parse_tables
+from cdc.outbox.mapping import MAX_TABLES
 
 
 @pytest.mark.parametrize(
@@ -112,3 +113,11 @@ def test_topic_names_follow_kafkas_rule(
     is_legal: bool,  # noqa: FBT001 - a column of the table above
 ) -> None:
     assert (check_topic(name) is None) == is_legal
+
+
+def test_more_tables_than_the_limit_are_refused() -> None:
+    at_limit = ",".join(f"tenant{n}.outbox" for n in range(MAX_TABLES))
+
+    assert len(parse_tables(at_limit)) == MAX_TABLES
+    with pytest.raises(ValueError, match=f"at most {MAX_TABLES:,} tables"):
+        parse_tables(f"{at_limit},one.more")

@@ -106,8 +106,19 @@ async def test_the_publication_is_looked_at_for_every_layout_that_is_told_anew()
     subject = routes(publication)
 
     for looks in (1, 2, 3):
+        subject.look_again()
         await subject.find(described())
         assert publication.looks == looks
+
+
+async def test_one_check_serves_all_tables_described_in_one_read() -> None:
+    publication = Publication()
+    subject = routes(publication)
+
+    for _ in range(300):
+        await subject.find(described())
+
+    assert publication.looks == 1
 
 
 async def test_no_row_is_bound_while_the_publication_is_not_as_it_was() -> None:
@@ -115,6 +126,7 @@ async def test_no_row_is_bound_while_the_publication_is_not_as_it_was() -> None:
     subject, again = routes(publication), described()
     await subject.find(described())
     publication.changed = True
+    subject.look_again()
 
     for _ in range(2):
         with pytest.raises(SourceMismatch):
