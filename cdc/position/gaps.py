@@ -1,13 +1,12 @@
-"""Which rows below the horizon may never have been published.
+"""Tracks the rows below the horizon that may never have been published.
 
-The horizon says that the relay has passed a transaction, not that it has carried its
-rows: a table has rows from before the relay, and an operator can give up a part of the
-stream. So the position keeps, for each table, the gaps: ranges of transaction ids whose
-rows nothing proves to be published. Retention deletes only what is below the horizon
-and in no gap. Where too little is known a gap is too wide, never too narrow.
+Passing a transaction does not prove that its rows were published: they may predate the
+relay, or an operator may have skipped them. So the position keeps gaps for each table,
+as ranges of transaction ids. Retention deletes a row only if it is below the horizon
+and in no gap. When in doubt, a gap is made wider.
 
-A row that is changed, or rewritten with its table, has the id of the transaction that
-did it, and leaves its gap by that. What it keeps is the time that it tells.
+An UPDATE or a table rewrite gives a row a new transaction id, outside its gap. Such a
+row is recognized by its time column instead.
 """
 
 from __future__ import annotations
@@ -80,7 +79,7 @@ def copies_of(position: Position) -> Copies | None:
 
 
 def begins_anew(position: Position, tables: Iterable[int]) -> list[int]:
-    """Return the tables whose coverage begins, or goes on behind a gap."""
+    """Return the tables that are not covered yet, or whose last gap is still open."""
     return [
         table
         for table in tables
@@ -210,7 +209,7 @@ def republished(
 def _covered(
     position: Position, left_out: Mapping[int, LeftOut], next_xid: int
 ) -> tuple[Covered, ...]:
-    """Return what is known of tables when nothing but these rows is missing."""
+    """Return the coverage of tables from which only these rows are missing."""
     found = []
     for table, (end, latest) in left_out.items():
         known = _known(position, table)
@@ -232,7 +231,7 @@ def _known(position: Position, table: int) -> Covered | None:
 
 
 def _joined(gaps: Iterable[Gap]) -> tuple[Gap, ...]:
-    """Return the same transactions in order, without overlaps and empty gaps."""
+    """Sort gaps, merge those that overlap, and drop empty ones."""
     joined: list[Gap] = []
     for gap in sorted(
         (gap for gap in gaps if gap.first < gap.end), key=attrgetter("first")
@@ -248,7 +247,7 @@ def _joined(gaps: Iterable[Gap]) -> tuple[Gap, ...]:
 
 
 def _later(one: Latest | None, other: Latest | None) -> Latest | None:
-    """Return what holds for the rows of both."""
+    """Return a time limit that holds for the rows of both gaps, if there is one."""
     if one is None or other is None:
         return None
     if UNCHANGED in (one, other) or one.column == other.column:

@@ -1,9 +1,8 @@
-"""Which rows may be unpublished: samples of the server's transactions become a horizon.
+"""Derives the horizon, below which every transaction is acknowledged, from samples.
 
-A sample's ``xmin`` is the horizon once everything below the sample's LSN is
-acknowledged: each older transaction has committed below that LSN, and been delivered or
-was never ours. It is a bound of what to look at after a loss, not a list of what is
-missing.
+A sample's ``xmin`` becomes the horizon once the sample's LSN is acknowledged, because
+every older transaction committed before that LSN. After a slot is lost, the horizon
+bounds the rows to examine; it does not say which of them are missing.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ MAX_SAMPLES: Final = 24
 
 
 def sampled(position: Position, sample: TransactionSample) -> Position:
-    """Return the position with one more sample; one of a moment before is left out."""
+    """Append a sample, unless it is not newer than the last one."""
     if position.coverage.samples and sample.lsn <= position.coverage.samples[-1].lsn:
         return position
     samples = (*position.coverage.samples, sample)
@@ -31,7 +30,7 @@ def sampled(position: Position, sample: TransactionSample) -> Position:
 
 
 def acknowledged(position: Position, end_lsn: Lsn) -> Position:
-    """Return the position moved to ``end_lsn``, with what follows from that."""
+    """Advance a position to ``end_lsn``, and its horizon with it."""
     horizon = position.coverage.horizon
     for sample in position.coverage.samples:
         if sample.lsn <= end_lsn and (horizon is None or sample.xmin > horizon):

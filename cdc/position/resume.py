@@ -1,10 +1,10 @@
-"""How a relay goes on from its stored position.
+"""Continues a relay from its stored position.
 
-A stream starts at the slot's own position, which a restarted server may remember as an
-older one. Transactions up to the last one acknowledged are repeats and are dropped; it
-has to be among them, or the history is another one (a volume that was put back passes
-every other check). Between it and the stored position our history had no events: one
-there is a mismatch too, unless an operator has given it up.
+A stream starts at the slot's position, which a server restart may have moved back.
+Transactions up to the last acknowledged one are duplicates, and are dropped. That
+transaction must appear in the stream; otherwise the history has diverged, as on a
+restored volume, which passes every other check. An event between it and the stored
+position is a mismatch too, unless an operator has skipped it.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 def first_position(
     name: str, server: ServerState, *, slot: str, plugin: str
 ) -> Position:
-    """Return the position of a relay that has none: where its slot is."""
+    """Return a new relay's position, which is that of its slot."""
     position = Position(
         name=name,
         term=1,
@@ -222,9 +222,9 @@ class ResumeFilter:
             self._open(commit.end_lsn)
 
     def passed(self, lsn: Lsn) -> None:
-        """Take note that everything that commits below ``lsn`` has come by.
+        """Record that every commit before ``lsn`` has been received.
 
-        Raises SourceMismatch when the last one acknowledged was not among it.
+        Raises SourceMismatch if the last acknowledged transaction was not among them.
         """
         last = self._last_transaction
         if last is not None:
@@ -238,7 +238,7 @@ class ResumeFilter:
         self._open(lsn)
 
     def _open(self, lsn: Lsn) -> None:
-        """Open when nothing that commits from ``lsn`` on has to be judged."""
+        """Stop filtering if every commit from ``lsn`` on is new."""
         overlap = self._overlap
         is_new = lsn >= self._end_lsn and (overlap is None or lsn >= overlap.until)
         is_new = is_new and all(lsn > one for one in self._position.recovery.skipped)

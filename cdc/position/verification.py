@@ -1,7 +1,7 @@
-"""Whether the server is as the stored position says: history, slot, publication.
+"""Checks a server's WAL history, slot and publication against the stored position.
 
-Verified at every connect, before anything is read from the slot. Where they
-disagree an operator has to decide: the relay neither guesses nor goes on.
+This runs on every connection, before the slot is read. A mismatch stops the relay
+until an operator decides how to continue.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class ServerState:
 
 
 class MismatchCause(enum.StrEnum):
-    """Why server and stored position do not belong together."""
+    """Why the server does not match the stored position."""
 
     DROPPED = "dropped"
     INVALIDATED = "invalidated"
@@ -246,7 +246,7 @@ def verify_database(position: Position, server: ServerState) -> Comparison:
 def verify_publication(
     position: Position, publication: Publication, *, goes_on_at: Lsn | None
 ) -> None:
-    """Raise SourceMismatch when a publication may have left rows out."""
+    """Raise SourceMismatch if the publication may have omitted rows."""
     changed = changed_parts(
         position.identity.fingerprint, publication, horizon=position.coverage.horizon
     )
