@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import http.client
 import json
 import string
 import urllib.error
@@ -20,6 +21,7 @@ import structlog
 from slots.alarms import AlarmState
 from slots.errors import BadWebhook, runbook
 from slots.state import Level
+from slots.tls import client_context
 
 if TYPE_CHECKING:
     from typing import Self
@@ -211,4 +213,10 @@ class _NoRedirect(urllib.request.HTTPRedirectHandler):
         """Follow nothing: the body would be lost on the way."""
 
 
-_OPENER: Final = urllib.request.build_opener(_NoRedirect)
+class _VerifiedHttps(urllib.request.HTTPSHandler):
+    def https_open(self, req: urllib.request.Request) -> http.client.HTTPResponse:
+        """Build the context here: loading authorities at import slows every start."""
+        return self.do_open(http.client.HTTPSConnection, req, context=client_context())
+
+
+_OPENER: Final = urllib.request.build_opener(_NoRedirect, _VerifiedHttps)

@@ -129,6 +129,8 @@ class Sink(ABC):
         has_queues: whether it implements ``make_queue`` and ``check_queue``, for
             ``--queue``.
         taken: acknowledged events by topic, for the status page.
+        lost_topics: topics that were deleted, recreated or truncated after events were
+            published to them, with the Unix time of the discovery in milliseconds.
         before_send: set by the relay. A sink that buffers events calls it right before
             it sends them. It raises StreamLost if another relay may have taken over.
         is_leader: set before the sink is entered by the holder of the relay's lock,
@@ -146,6 +148,7 @@ class Sink(ABC):
     has_queues: bool = False
     max_event_bytes: int | None = None
     taken: Mapping[str, Taken] = MappingProxyType({})
+    lost_topics: Mapping[str, int] = MappingProxyType({})
     before_send: Callable[[], None] | None = None
     is_leader: bool = False
     history: str = ""

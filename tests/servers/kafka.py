@@ -31,10 +31,11 @@ _OPERATIONS = ("Read", "Write", "Create", "Delete", "Alter", "Describe")
 
 _TOOLS = {
     "acls": "org.apache.kafka.tools.AclCommand",
+    "reassign-partitions": "org.apache.kafka.tools.reassign.ReassignPartitionsCommand",
     "topics": "org.apache.kafka.tools.TopicCommand",
 }
 _ACLS_BEFORE_4 = "kafka.admin.AclCommand"
-_COMMAND = re.compile(r"kafka-(\w+)\.sh --bootstrap-server \S+ ([^;)]+)")
+_COMMAND = re.compile(r"kafka-([\w-]+)\.sh --bootstrap-server \S+ ([^;)]+)")
 
 Record = Any  # aiokafka.ConsumerRecord, which has no types
 
@@ -48,7 +49,9 @@ def run_as_printed(kafka: LocalKafka, text: str) -> None:
         name = _ACLS_BEFORE_4
     tool = kafka._jars.command([], name)
     where = ["--bootstrap-server", kafka.bootstrap_servers]
-    subprocess.run([*tool, *where, *command[2].split()], check=True)
+    piped = re.search(r"echo '([^']*)' \| kafka-", text)
+    stdin = piped[1].encode() if piped else None
+    subprocess.run([*tool, *where, *command[2].split()], input=stdin, check=True)
 
 
 class Topics:

@@ -17,7 +17,12 @@ from cdc.check_result import failure, ok, warning
 from cdc.errors import CdcError, SinkDenied
 from cdc.outbox import check_topic
 from cdc.sinks.kafka.client.commands import create_topic
-from cdc.sinks.kafka.client.errors import COMPRESSION_REMEDY, Superseded, named
+from cdc.sinks.kafka.client.errors import (
+    COMPRESSION_REMEDY,
+    Superseded,
+    TlsFailure,
+    named,
+)
 from cdc.sinks.kafka.client.options import (
     HOST_NAME_REMEDY,
     believes_any_host,
@@ -89,8 +94,9 @@ async def check_cluster(
                 found += await _check_topic(producer, settings, topic)
             return found
     except CdcError as exc:
-        is_denied = isinstance(exc, SinkDenied)
-        name = "kafka.credentials" if is_denied else "kafka.broker"
+        name = "kafka.credentials" if isinstance(exc, SinkDenied) else "kafka.broker"
+        if isinstance(exc, TlsFailure):
+            name = "kafka.tls"
         return [failure(name, str(exc), exc.hint)]
 
 

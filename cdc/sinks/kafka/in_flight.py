@@ -131,7 +131,8 @@ class InFlight:
                 raise SinkUncertain(
                     f"{batch.where}: the topic was recreated with fewer partitions"
                     f" ({topic.partitions}) while events were in flight",
-                    hint="none needed: they are sent again, in order",
+                    hint="they are resent in order, but earlier ones are gone:"
+                    " `cdc audit` lists them",
                 )
 
     def _on_response(self, batch: RecordBatch, response: int | Exception) -> None:

@@ -22,6 +22,7 @@ _SENTENCES: Final = {
     "producer_not_renewed": "Kafka did not renew the relay's producer; retrying in"
     " {retry_in_s}",
     "records_deleted": "Records of topic {topic}, partition {partition} were deleted",
+    "topic_lost": "Topic {topic} {reason}: events published to it earlier are gone",
     "topic_missing": _DELAYED,
     "topic_denied": _DELAYED,
     "topic_stalled": _DELAYED,

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from cdc.sinks.kafka.client.topics import Topic, TopicDirectory
     from cdc.sinks.kafka.exactly_once.takeover import ExactlyOnce
     from cdc.sinks.kafka.state import SinkState
+    from cdc.sinks.kafka.topic_watch import TopicWatch
 
 
 class Sender:
@@ -36,11 +37,13 @@ class Sender:
         producer: Producer,
         topics: TopicDirectory,
         once: ExactlyOnce | None,
+        watch: TopicWatch,
     ) -> None:
         self.state = state
         self.producer = producer
         self.topics = topics
         self.once = once
+        self.watch = watch
         offsets = None if once is None else once.offsets
         self.in_flight = InFlight(state, producer, topics, offsets)
         self.lock = asyncio.Lock()
@@ -67,6 +70,7 @@ class Sender:
         settings, learned = state.settings, state.learned
         if self.once is not None:
             events = self.once.unsent(topic, events)
+        self.watch.publishing_to(topic)
         state.max_message_bytes[topic.name] = topic.limit_bytes
         if self._partition_counts.get(topic.name) != topic.partitions:
             in_flight.require_partitions(topic)

@@ -19,6 +19,7 @@ from cdc.sinks.kafka.client.topics import IllegalTopic, TopicDirectory
 from cdc.sinks.kafka.exactly_once.takeover import ExactlyOnce
 from cdc.sinks.kafka.sender import Sender
 from cdc.sinks.kafka.stores.published_offsets import PublishedOffsets
+from cdc.sinks.kafka.topic_watch import TopicWatch
 from cdc.sinks.kafka.waiting_topics import FENCE_LIMIT_S, WaitingTopics
 
 if TYPE_CHECKING:
@@ -45,7 +46,10 @@ class Session:
     def __init__(self, sender: Sender) -> None:
         self.sender = sender
         self._waiting = WaitingTopics(sender)
-        self._tasks: list[asyncio.Task[None]] = []
+        watching = sender.watch.run(sender.producer)
+        self._tasks: list[asyncio.Task[None]] = [
+            asyncio.create_task(watching, name="topic-watch")
+        ]
         if sender.once is not None:
             renewing = self._renew_producer(sender.once)
             self._tasks.append(asyncio.create_task(renewing, name="producer-renewal"))
@@ -62,17 +66,20 @@ class Session:
         producer.before_send = state.before_send
         await producer.start()
         topics, once = TopicDirectory(producer), None
+        topic_ids = {} if positions is None else positions.offsets.topic_ids
+        watch = TopicWatch(topic_ids, state.lost_topics)
         try:
             await topics.require(required_topics)
             if positions is not None:
-                once = await _take_over(state, producer, topics, positions)
+                once = await _take_over(state, producer, topics, positions, watch)
                 if once is None:
                     # Stale offsets would make a later start read back all since then.
                     positions.offsets = PublishedOffsets()
+                    positions.offsets.topic_ids = topic_ids
         except BaseException:
             await producer.discard()
             raise
-        return cls(Sender(state, producer, topics, once))
+        return cls(Sender(state, producer, topics, once, watch))
 
     async def close(self) -> None:
         """Fail every pending delivery, and disconnect."""
@@ -154,11 +161,13 @@ async def _take_over(
     producer: Producer,
     topics: TopicDirectory,
     positions: KafkaPositions,
+    watch: TopicWatch,
 ) -> ExactlyOnce | None:
     """Fence earlier starts. Return None if delivery is to be at-least-once."""
     if state.settings.delivery != "exactly_once":
         return None
     once = ExactlyOnce(producer, positions, state.client_id)
+    once.on_truncated = watch.truncated
     clock = asyncio.get_running_loop().time
     state.unfenced_since = state.unfenced_since or clock()
     try:

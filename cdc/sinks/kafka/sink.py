@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from cdc.check_result import Status
+from cdc.check_result import Status, warning
 from cdc.errors import (
     CdcError,
     RecordTooLarge,
@@ -15,8 +15,10 @@ from cdc.errors import (
     SinkUnavailable,
     SinkUncertain,
 )
+from cdc.outbox import check_topic
 from cdc.sinks.interface import Sink
 from cdc.sinks.kafka.checks import check_cluster, check_exactly_once
+from cdc.sinks.kafka.client.cluster import KafkaClient
 from cdc.sinks.kafka.client.options import (
     HOST_NAME_REMEDY,
     believes_any_host,
@@ -25,6 +27,7 @@ from cdc.sinks.kafka.client.options import (
 )
 from cdc.sinks.kafka.reader import KafkaReader
 from cdc.sinks.kafka.refusals import larger_records
+from cdc.sinks.kafka.replication import check_replicas
 from cdc.sinks.kafka.session import Session
 from cdc.sinks.kafka.state import SinkState
 from cdc.sinks.kafka.stores.parking import KafkaParking
@@ -40,6 +43,8 @@ if TYPE_CHECKING:
     from cdc.sinks.kafka.client.batches import KafkaDelivery
     from cdc.sinks.kafka.settings import KafkaSettings
     from slots.postgres import Target
+
+_CLIENT_ID_PREFIX: Final = "walferry-"
 
 _log = structlog.get_logger("cdc.sinks.kafka")
 
@@ -59,7 +64,7 @@ def from_settings(
             "CDC_KAFKA__BOOTSTRAP_SERVERS: not set",
             hint="set it to host:port of a broker, or CDC_SINK=jsonl",
         )
-    return KafkaSink(settings, f"walferry-{relay}", constant_topics)
+    return KafkaSink(settings, _CLIENT_ID_PREFIX + relay, constant_topics)
 
 
 class KafkaSink(Sink):
@@ -98,6 +103,7 @@ class KafkaSink(Sink):
         self.record_reader = KafkaReader(settings, client_id)
         self.max_event_bytes = settings.max_request_bytes
         self.taken = self._state.taken
+        self.lost_topics = self._state.lost_topics
 
     async def __aenter__(self) -> Self:
         if self._must_warn_of_host_names:
@@ -167,7 +173,26 @@ class KafkaSink(Sink):
         is_ready = found[-1].status is not Status.FAILURE
         if settings.delivery == "exactly_once" and is_ready:
             found.append(await check_exactly_once(settings, client_id))
+        if is_ready:
+            found += await self._check_replicas(constant_topics)
         return found
+
+    async def _check_replicas(
+        self, constant_topics: Sequence[str]
+    ) -> list[CheckResult]:
+        """Check the relay's own topics, and all that it has published to."""
+        settings, client_id = self._settings, self._client_id
+        names = {settings.state_topic, settings.parked_topic}
+        names |= {name for name in constant_topics if check_topic(name) is None}
+        try:
+            async with KafkaPositions(settings, client_id) as positions:
+                await positions.read(client_id.removeprefix(_CLIENT_ID_PREFIX))
+            async with KafkaClient(settings, client_id) as client:
+                names |= positions.offsets.topic_ids.keys()
+                return await check_replicas(client, names)
+        except CdcError as exc:
+            detail = f"replication factors were not checked: {exc}"
+            return [warning("kafka.replication", detail, exc.hint)]
 
     def _call_before_send(self) -> None:
         if self.before_send is not None:

@@ -23,6 +23,7 @@ class SinkState:
         before_send: raises if another relay may have taken over.
         learned: limits learned from rejections, so that a retry gets further.
         taken: acknowledged events by topic.
+        lost_topics: when each was found deleted or truncated, in Unix milliseconds.
         max_message_bytes: by topic; 0 if the topic's settings cannot be read.
         is_silent: ``broker_silent`` was logged, and nothing was acknowledged since.
         unfenced_since: loop time of the first failed attempt to fence, if any.
@@ -34,6 +35,7 @@ class SinkState:
     before_send: Callable[[], None]
     learned: LearnedLimits = field(default_factory=LearnedLimits)
     taken: dict[str, Taken] = field(default_factory=dict)
+    lost_topics: dict[str, int] = field(default_factory=dict)
     max_message_bytes: dict[str, int] = field(default_factory=dict)
     is_silent: bool = False
     unfenced_since: float | None = None

@@ -69,20 +69,20 @@ class WaitingTopics:
         is_new = topic not in self._held
         self._held.hold(topic, events, delivery)
         if is_new:
-            line = self._held.line(topic, self._reasons())
-            _log.warning(self._log_event(topic), topic=topic, trouble=line)
+            self._log_waiting(topic)
         if self._poller is None or self._poller.done():
             self._poller = asyncio.create_task(self._poll(), name="topic-poller")
 
-    def _log_event(self, topic: str) -> str:
+    def _log_waiting(self, topic: str) -> None:
         once = self._sender.once
+        name = "topic_missing"
         if topic in self._sender.topics.denied or topic in self._learned.denied:
-            return "topic_denied"
-        if topic in self._learned.stalled:
-            return "topic_stalled"
-        if once is not None and topic in once.reasons:
-            return "topic_not_fenced"
-        return "topic_missing"
+            name = "topic_denied"
+        elif topic in self._learned.stalled:
+            name = "topic_stalled"
+        elif once is not None and topic in once.reasons:
+            name = "topic_not_fenced"
+        _log.warning(name, topic=topic, trouble=self._held.line(topic, self._reasons()))
 
     def _reasons(self) -> Mapping[str, str]:
         """Return why each topic waits. A topic that is merely missing has no entry."""
@@ -171,7 +171,9 @@ async def _send_in_isolation(main: Sender, name: str, events: list[Event]) -> bo
     producer.before_send = state.before_send
     try:
         await producer.start()
-        sender = Sender(state, producer, TopicDirectory(producer), main.once)
+        sender = Sender(
+            state, producer, TopicDirectory(producer), main.once, main.watch
+        )
         try:
             if main.once is not None:
                 producer.continue_as(main.producer)

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from aiokafka.client import ConnectionGroup
 from aiokafka.consumer.fetcher import READ_COMMITTED, READ_UNCOMMITTED, PartitionRecords
 from aiokafka.errors import (
+    InvalidReplicationFactorError,
     InvalidTopicError,
     KafkaError,
     LeaderNotAvailableError,
@@ -29,6 +30,7 @@ from aiokafka.errors import (
 )
 from aiokafka.protocol.admin import CreateTopicsRequest
 from aiokafka.protocol.fetch import FetchRequest
+from aiokafka.protocol.metadata import MetadataRequest
 from aiokafka.protocol.offset import OffsetRequest
 from aiokafka.record.memory_records import MemoryRecords
 from aiokafka.structs import TopicPartition
@@ -66,6 +68,7 @@ Answer = TypeVar("Answer")
 _CONTROLLER_LIMIT_S: Final = 1.0
 _CREATE_LIMIT_S: Final = 15.0
 _REPLICATION: Final = 3
+_INTERNAL_TOPICS: Final = ("__consumer_offsets", "__transaction_state")
 
 END: Final = -1
 BEGINNING: Final = -2
@@ -126,7 +129,7 @@ class KafkaClient:
         except BaseException as exc:
             await self.discard()
             if isinstance(exc, TimeoutError):
-                raise SinkUnavailable(
+                raise self.connections.login_throttle or SinkUnavailable(
                     f"{self._where} did not answer within {self.start_limit_s:g} s"
                 ) from exc
             if isinstance(exc, CdcError) or not isinstance(exc, Exception):
@@ -167,7 +170,7 @@ class KafkaClient:
         try:
             return await self.connections.ask_any(request_to)
         except (KafkaError, OSError) as exc:
-            raise SinkUnavailable(
+            raise self.connections.login_throttle or SinkUnavailable(
                 f"{self._where}: no broker answers", hint=self._elsewhere()
             ) from exc
 
@@ -192,19 +195,60 @@ class KafkaClient:
                 f"{self._where}: the metadata request timed out"
             ) from exc
 
-    def replicas(self, setting: int = 0) -> int:
-        """Return how many replicas a new topic gets; 0 is as many as are sensible."""
-        return setting or min(_REPLICATION, len(self.connections.cluster.brokers()))
+    async def known_brokers(self, topics: Collection[str] = ()) -> list[int]:
+        """Return the live brokers, and those with replicas of these or internal topics.
+
+        Metadata lists a broker that is down only as a replica.
+        """
+        names = [*_INTERNAL_TOPICS, self.settings.state_topic, *topics]
+        answer = await self.ask(
+            lambda _: MetadataRequest(names, allow_auto_topic_creation=False)
+        )
+        ids = {broker[0] for broker in answer.brokers}
+        for topic in answer.topics:
+            for _code, _number, _leader, replicas, *_ in topic[-1]:
+                ids.update(replicas)
+        return sorted(ids)
+
+    @staticmethod
+    def wanted_replicas(brokers: Collection[int]) -> int:
+        """Return the default replication factor for a cluster of these brokers."""
+        return min(_REPLICATION, len(brokers))
 
     async def create_topics(
         self,
         names: Collection[str],
         *,
         partitions: int,
-        replicas: int,
+        replicas: int = 0,
         configs: Mapping[str, str] | None = None,
     ) -> dict[str, KafkaError]:
-        """Make topics; return by name what the controller says, NoError included."""
+        """Create topics; return the controller's response for each, even NoError.
+
+        With ``replicas=0`` they get three, or as many as there are brokers. Only the
+        controller knows all brokers, so this asks for three and steps down. Under
+        ZooKeeper it counts only live ones, hence the lower bound.
+        """
+        fewest = replicas or self.wanted_replicas(await self.known_brokers())
+        answers: dict[str, KafkaError] = {}
+        for factor in range(replicas or _REPLICATION, fewest - 1, -1):
+            answers |= await self._create(names, partitions, factor, configs)
+            names = [
+                name
+                for name in names
+                if isinstance(answers[name], InvalidReplicationFactorError)
+            ]
+            if not names:
+                break
+        return answers
+
+    async def _create(
+        self,
+        names: Collection[str],
+        partitions: int,
+        replicas: int,
+        configs: Mapping[str, str] | None,
+    ) -> dict[str, KafkaError]:
         entries = list((configs or {}).items())
         request = CreateTopicsRequest(
             create_topic_requests=[

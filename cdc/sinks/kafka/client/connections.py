@@ -8,6 +8,8 @@ and it ignores ``throttle_time_ms``.
 from __future__ import annotations
 
 import asyncio
+import logging
+import random
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -25,7 +27,11 @@ from aiokafka.protocol.coordination import FindCoordinatorRequest
 from aiokafka.protocol.metadata import MetadataRequest
 
 from cdc.errors import CdcError, SinkDenied, SinkUnavailable
-from cdc.sinks.kafka.client.errors import named
+from cdc.sinks.kafka.client.errors import (
+    CLIENT_CERTIFICATE_REMEDY,
+    is_login_throttled,
+    named,
+)
 from cdc.sinks.kafka.client.produce import send_batches
 
 if TYPE_CHECKING:
@@ -47,6 +53,11 @@ _LONGEST_THROTTLE_MS: Final = 60_000
 _HEDGE_S: Final = 0.25
 """How long a broker may take before the next one is asked as well."""
 
+_LOGIN_PAUSES_S: Final = (0.25, 0.5, 0.75, 1.0, 2.0, 4.0)
+
+_library_log = logging.getLogger("aiokafka")
+"""Filtered by ``library_log``, which drops repetitions."""
+
 
 class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
     """Connections to the brokers of a cluster, and its metadata.
@@ -54,11 +65,13 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
     Attributes:
         cluster_id: empty where the brokers report none.
         responsive: id of the broker that last answered a request meant for any.
+        login_throttle: set while a broker rejects logins as too frequent.
 
     """
 
     cluster_id = ""
     responsive = -1
+    login_throttle: CdcError | None = None
 
     def __init__(self, *, bootstrap_servers: str, **arguments: Any) -> None:
         super().__init__(
@@ -83,17 +96,62 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
                 self.responsive = broker.nodeId
         self._sync_task = asyncio.create_task(self._md_synchronizer(), name="metadata")
 
-    async def _greet(self, host: str, port: int) -> tuple[tuple[str, int], Any]:
-        where = f"Kafka at {host}:{port}"
+    async def _connect(self, host: str, port: int, **options: Any) -> Any:
+        """Open a connection, backing off while the broker limits the rate of logins."""
+        for pause_s in _LOGIN_PAUSES_S:
+            try:
+                connection = await create_conn(host, port, **self._arguments, **options)
+            except KafkaError as exc:
+                if not is_login_throttled(exc):
+                    raise
+                self.login_throttle = named(exc, f"Kafka at {host}:{port}")
+            else:
+                self.login_throttle = None
+                return connection
+            await asyncio.sleep(pause_s * random.uniform(1, 1.5))  # noqa: S311 - jitter
+        return await create_conn(host, port, **self._arguments, **options)
+
+    async def _get_conn(
+        self, node_id: int, *, group: int = ConnectionGroup.DEFAULT, **_: object
+    ) -> Any:
+        """Replace the library's method, which has a global lock and no backoff."""
+        key = node_id, group
+        if key in self._conns and self._conns[key].connected():
+            return self._conns[key]
+        self._conns.pop(key, None)
         try:
-            connection = await create_conn(host, port, **self._arguments)
+            broker = self.cluster.broker_metadata(node_id)
+            if broker is not None:
+                self._conns[key] = await self._connect(
+                    broker.host,
+                    broker.port,
+                    on_close=self._on_connection_closed,
+                    max_idle_ms=_IDLE_MS,
+                )
+        except (OSError, KafkaError) as exc:
+            _library_log.warning("Unable to connect to broker %s: %s", node_id, exc)
+        if key not in self._conns:
+            self.force_metadata_update()  # the broker may have moved
+        return self._conns.get(key)
+
+    async def _greet(self, host: str, port: int) -> tuple[tuple[str, int], Any]:
+        where, connection = f"Kafka at {host}:{port}", None
+        try:
+            connection = await self._connect(host, port)
             try:
                 metadata = await connection.send(MetadataRequest([]))
             finally:
                 connection.close()
         except (OSError, KafkaError) as exc:
             error = named(exc, where)
-            if isinstance(exc, KafkaConnectionError | ConnectionResetError):
+            is_closed = isinstance(exc, KafkaConnectionError)
+            if is_closed and connection is None and self._ssl_context is not None:
+                # TLS 1.3 rejects a client only after the handshake has completed.
+                error.hint = (
+                    "it closes the connection after the TLS handshake;"
+                    f" {CLIENT_CERTIFICATE_REMEDY}"
+                )
+            elif is_closed or isinstance(exc, ConnectionResetError):
                 error.hint = (
                     "it accepts connections and closes them at once:"
                     " CDC_KAFKA__SECURITY_PROTOCOL must match this listener"
@@ -214,11 +272,6 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
         if connecting.cancelled() or connecting.result() is None:
             return False
         return key in self._conns and bool(self._conns[key].connected())
-
-    @property
-    def _get_conn_lock(self) -> asyncio.Lock:
-        """Never contended: :meth:`ready` opens each connection only once."""
-        return asyncio.Lock()
 
     async def send(
         self, node_id: int, request: Any, *, group: int = ConnectionGroup.DEFAULT

@@ -15,6 +15,7 @@ from cdc.errors import (
     SinkUnavailable,
     SinkUncertain,
 )
+from slots.tls import certificate_remedy
 
 TOO_LARGE: Final = (
     kafka_errors.MessageSizeTooLargeError,
@@ -31,13 +32,20 @@ _DENIED: Final = (
     kafka_errors.UnsupportedSaslMechanismError,
     kafka_errors.IllegalSaslStateError,
     kafka_errors.SecurityDisabled,
-    # An OSError as well, so it is asked for before those.
-    ssl.SSLError,
 )
 
 
 COMPRESSION_REMEDY: Final = "pip install 'walferry[compression]'"
 
+
+CLIENT_CERTIFICATE_REMEDY: Final = (
+    "the broker probably requires a client certificate from an authority that it"
+    " trusts: set CDC_KAFKA__SSL__CERTFILE and CDC_KAFKA__SSL__KEYFILE"
+)
+LOGIN_RATE_REMEDY: Final = (
+    "the broker limits logins per second: start fewer clients at once, or use a larger"
+    " broker type"
+)
 
 THROTTLED: Final = frozenset({44, 89})
 """Event Hubs throttles with POLICY_VIOLATION, which Kafka never returns to Produce."""
@@ -56,22 +64,39 @@ _AWAY: Final = (
 class Superseded(SinkUncertain):
     """A later start of this relay publishes to the same cluster."""
 
-    hint = (
-        "none needed if it is this relay's standby; otherwise give each relay its own"
-        " CDC_NAME"
-    )
+    hint = "unless that is this relay's standby, give each relay its own CDC_NAME"
 
 
 class AppendUnproven(SinkUncertain):
     """After the fence, a broker's response does not fit a new append."""
 
-    hint = "none needed: the partition is read back, and missing events are resent"
+    hint = (
+        "unacknowledged events are resent. If the topic was recreated or truncated,"
+        " earlier ones are gone: `cdc audit` lists them"
+    )
 
 
 class FenceUnsupported(SinkDenied):
     """The cluster cannot fence producers the way Apache Kafka does."""
 
     hint = "set CDC_KAFKA__DELIVERY=at_least_once, and deduplicate in consumers"
+
+
+class TlsFailure(SinkDenied):
+    """The TLS handshake failed, before any credentials were sent."""
+
+    hint = (
+        "CDC_KAFKA__SECURITY_PROTOCOL must match this listener; if it does, "
+        + CLIENT_CERTIFICATE_REMEDY
+    )
+
+
+def is_login_throttled(exc: BaseException) -> bool:
+    """Recognize MSK's limit on IAM logins, which has the code of a wrong password."""
+    return (
+        isinstance(exc, kafka_errors.SaslAuthenticationFailed)
+        and "too many connects" in str(exc).lower()
+    )
 
 
 def named(exc: BaseException, where: str) -> CdcError:
@@ -83,11 +108,24 @@ def named(exc: BaseException, where: str) -> CdcError:
     text = f"{where}: {one_line(exc)}"
     if isinstance(exc, kafka_errors.UnsupportedCodecError):
         return RequirementMissing(text, hint=COMPRESSION_REMEDY)
-    if isinstance(exc, _DENIED):
-        return SinkDenied(text)
+    if isinstance(exc, (*_DENIED, ssl.SSLError)):
+        return _access_error(exc, where)
     if isinstance(exc, _AWAY):
         return SinkUnavailable(text)
     return SinkUncertain(text)
+
+
+def _access_error(exc: BaseException, where: str) -> CdcError:
+    if isinstance(exc, ssl.SSLCertVerificationError):
+        return TlsFailure(
+            f"{where}: its certificate is not trusted:"
+            f" {getattr(exc, 'verify_message', None) or one_line(exc)}",
+            hint=certificate_remedy(exc, "CDC_KAFKA__SSL__CAFILE"),
+        )
+    text = f"{where}: {one_line(exc)}"
+    if is_login_throttled(exc):
+        return SinkUnavailable(text, hint=LOGIN_RATE_REMEDY)
+    return TlsFailure(text) if isinstance(exc, ssl.SSLError) else SinkDenied(text)
 
 
 def one_line(exc: BaseException) -> str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import importlib
 import inspect
-import ssl
 from typing import TYPE_CHECKING, Any, Final
 
 from aiokafka.abc import AbstractTokenProvider
@@ -16,10 +15,11 @@ from cdc.errors import SettingsError
 from cdc.sinks.kafka.client.errors import COMPRESSION_REMEDY
 from cdc.sinks.kafka.settings import oauth_extensions
 from slots.postgres.target import is_loopback
+from slots.tls import FILES_REMEDY, UnusableFile, client_context
 
 if TYPE_CHECKING:
+    import ssl
     from collections.abc import Callable
-    from pathlib import Path
 
     from cdc.sinks.kafka.settings import KafkaSettings
 
@@ -103,32 +103,18 @@ def principal_of(settings: KafkaSettings) -> str:
 
 
 def _ssl_context(settings: KafkaSettings) -> ssl.SSLContext:
+    files = settings.ssl
     try:
-        context = ssl.create_default_context(cafile=settings.ssl.cafile)
-    except OSError as exc:
-        raise _unreadable("CAFILE", settings.ssl.cafile, exc) from None
-    if settings.ssl.certfile is not None:
-        password = settings.ssl.key_password
-        try:
-            context.load_cert_chain(
-                settings.ssl.certfile,
-                settings.ssl.keyfile,
-                # Without one OpenSSL would ask for it at the terminal, and wait.
-                password="" if password is None else password.get_secret_value(),
-            )
-        except OSError as exc:
-            names = "CERTFILE, __KEYFILE or __KEY_PASSWORD"
-            raise _unreadable(names, settings.ssl.certfile, exc) from None
-    context.check_hostname = settings.ssl.check_hostname
+        context = client_context(
+            cafile=files.cafile,
+            certfile=files.certfile,
+            keyfile=files.keyfile,
+            key_password=files.key_password,
+        )
+    except UnusableFile as exc:
+        raise SettingsError(f"CDC_KAFKA__SSL__{exc}", hint=FILES_REMEDY) from None
+    context.check_hostname = files.check_hostname
     return context
-
-
-def _unreadable(settings: str, path: Path | None, exc: OSError) -> SettingsError:
-    reason = exc.strerror or type(exc).__name__
-    return SettingsError(
-        f"CDC_KAFKA__SSL__{settings}: {path} cannot be used: {reason}",
-        hint="PEM files that this user may read, and the password of the key",
-    )
 
 
 def _user(settings: KafkaSettings) -> dict[str, str]:
@@ -158,20 +144,32 @@ class _Tokens(AbstractTokenProvider):  # type: ignore[misc] # aiokafka has no ty
         return self._extensions
 
     async def token(self) -> str:
-        """Return a token; raise AuthenticationFailedError when there is none."""
+        """Return a token; raise AuthenticationFailedError if there is none."""
         try:
-            if inspect.iscoroutinefunction(self._provide):
-                return str(await self._provide())
-            # In a thread: what fetches a token over the network without being async
-            # would keep us from answering Postgres meanwhile.
-            token = await asyncio.to_thread(self._provide)
-            if inspect.isawaitable(token):
-                token = await token
-        except Exception as exc:  # noqa: BLE001 - anybody's code; its text may be secret
+            result = await self._call()
+        except Exception as exc:  # noqa: BLE001 - the user's code; its text may be secret
             raise AuthenticationFailedError(
                 f"token provider {self._name} failed: {type(exc).__name__}"
             ) from None
-        return str(token)
+        # AWS's and Azure's libraries return (token, expiry). Every connection asks for
+        # a new token, so the expiry is not needed.
+        token = result[0] if isinstance(result, tuple | list) and result else result
+        if isinstance(token, bytes):
+            token = token.decode("ascii", "replace")
+        if not isinstance(token, str) or not token.strip():
+            found = "an empty token" if isinstance(token, str) else type(token).__name__
+            raise AuthenticationFailedError(
+                f"token provider {self._name} returned {found}; it must return a"
+                " string, or (token, expiry)"
+            )
+        return token.strip()
+
+    async def _call(self) -> object:
+        if inspect.iscoroutinefunction(self._provide):
+            return await self._provide()
+        # A blocking call would keep the event loop from answering Postgres.
+        result = await asyncio.to_thread(self._provide)
+        return await result if inspect.isawaitable(result) else result
 
 
 def _token_provider(settings: KafkaSettings) -> _Tokens:

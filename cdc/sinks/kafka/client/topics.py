@@ -274,7 +274,7 @@ class TopicDirectory:
         answers = await self._client.create_topics(
             names,
             partitions=self._settings.topic_partitions,
-            replicas=self._client.replicas(self._settings.topic_replication),
+            replicas=self._settings.topic_replication,
         )
         for name, answer in answers.items():
             self._clear(name)

@@ -52,6 +52,7 @@ class ReadBack:
         denied: topics that we may not read.
         compressed: topics that brokers compress in a way for which we lack the library.
         deleted: partitions of which records were deleted before they could be read.
+        truncated: topics with a partition that ends before its starting offset.
         ends: where the marker of each partition ends that has been read.
         unread_ends: high watermarks of the partitions that cannot be read.
 
@@ -71,6 +72,7 @@ class ReadBack:
         self.denied: set[str] = set()
         self.compressed: set[str] = set()
         self.deleted: set[TopicPartition] = set()
+        self.truncated: set[str] = set()
         self.ends: dict[TopicPartition, int] = {}
         self.unread_ends: dict[TopicPartition, int] = {}
 
@@ -152,6 +154,8 @@ class ReadBack:
             if beginning > unread[place]:
                 self.deleted.add(place)
                 self._published.incomplete.add(place.topic)
+            else:
+                self.truncated.add(place.topic)
             unread[place] = beginning
         elif error is TopicAuthorizationFailedError:
             self.unread_ends |= await self._client.high_watermarks([place])

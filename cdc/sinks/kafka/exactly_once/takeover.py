@@ -34,7 +34,7 @@ from cdc.sinks.kafka.exactly_once.published_events import (
 from cdc.sinks.kafka.exactly_once.read_back import ReadBack
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
+    from collections.abc import Callable, Collection, Mapping, Sequence
 
     from cdc.outbox import Event, EventBatch
     from cdc.sinks.kafka.client.producer import Producer
@@ -76,6 +76,7 @@ class ExactlyOnce:
         offsets: where the next start has to begin to read.
         reasons: by topic, why it is not covered yet.
         unreadable: topics that cannot be read back, and get events at least once.
+        on_truncated: called with the topics that have lost acknowledged records.
 
     """
 
@@ -97,6 +98,7 @@ class ExactlyOnce:
         self._has_news = asyncio.Event()
         self.unreadable: set[str] = set()
         self.reasons: dict[str, str] = {}
+        self.on_truncated: Callable[[set[str]], None] = lambda _: None
 
     async def take_over(self) -> None:
         """Take the transactional id over, and publish under its next epoch.
@@ -133,8 +135,8 @@ class ExactlyOnce:
                 "start_at_least_once",
                 reason="Kafka has forgotten this relay's transactional id: requests"
                 " from an earlier run may still arrive",
-                remedy="none needed; transactional.id.expiration.ms of the brokers is"
-                " how long a relay may be stopped",
+                remedy="`cdc audit` shows any duplicates; raise the brokers'"
+                " transactional.id.expiration.ms if relays stay stopped for longer",
             )
 
     def covers(self, topic: Topic) -> bool:
@@ -276,6 +278,7 @@ class ExactlyOnce:
         )
         reading.compressed |= compressed
         await reading.run(starts, limit_s=limit_s)
+        self.on_truncated(reading.truncated)
         self.offsets.sent = max(self.offsets.sent, self._published.last)
         if self._published.forgotten and not self._is_forgetful:
             self._is_forgetful = True

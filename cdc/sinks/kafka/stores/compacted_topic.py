@@ -103,11 +103,10 @@ class KeptTopic:
         async with KafkaClient(self._settings, self._client_id) as client:
             if await client.partitions(topic):
                 return []
-            replicas = client.replicas()
             answer = NoError()
             for configs in _ATTEMPTS:
                 answers = await client.create_topics(
-                    [topic], partitions=1, replicas=replicas, configs=configs
+                    [topic], partitions=1, configs=configs
                 )
                 answer = answers[topic]
                 if not isinstance(answer, _RESTRICTED):
@@ -121,6 +120,7 @@ class KeptTopic:
                 )
                 raise error
             await client.await_topic(topic)
+            replicas = len(client.connections.partitions(topic)[PARTITION].replicas)
         if isinstance(answer, TopicAlreadyExistsError):
             return []
         return [f"topic {topic} created (compacted, replication factor {replicas})"]

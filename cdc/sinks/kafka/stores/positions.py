@@ -143,7 +143,7 @@ class KafkaPositions(KeptTopic):
 
     def _due_offsets(self, kept: StoredPosition) -> list[tuple[bytes, bytes | None]]:
         """Return the offsets, if they are to be stored with a position."""
-        if not self.offsets.producer_ids:
+        if not (self.offsets.producer_ids or self.offsets.topic_ids):
             return []
         self.offsets.stored(transaction_of(*end_of(kept.document)).encode())
         now = time.monotonic()

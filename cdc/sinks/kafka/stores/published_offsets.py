@@ -48,6 +48,7 @@ class PublishedOffsets:
     Attributes:
         topics: by name, as they are stored.
         producer_ids: those that have published, the latest last.
+        topic_ids: of the topics that were published to, under either guarantee.
         sent: the last transaction of which an event was sent or read back.
         position: all transactions before it are stored.
 
@@ -57,9 +58,11 @@ class PublishedOffsets:
         self,
         topics: dict[str, TopicOffsets] | None = None,
         producer_ids: list[int] | None = None,
+        topic_ids: dict[str, str] | None = None,
     ) -> None:
         self.topics = topics or {}
         self.producer_ids = producer_ids or []
+        self.topic_ids = topic_ids or {}
         self.sent = self.position = b""
         self._acknowledged: dict[str, list[int]] = {}
         self._sample: dict[str, list[int]] = {}
@@ -85,6 +88,7 @@ class PublishedOffsets:
     def add(self, topic: str, topic_id: str, offsets: list[int]) -> None:
         """Take a topic's partitions: none before these offsets has to be read back."""
         self.topics[topic] = TopicOffsets(topic_id, offsets)
+        self.topic_ids.setdefault(topic, topic_id)
         self._acknowledged[topic] = list(offsets)
         self._sample.pop(topic, None)
 
@@ -121,6 +125,14 @@ class PublishedOffsets:
             "producer_ids": self.producer_ids,
             "topics": topics,
         }
+        # Only what ``topics`` does not imply; null stands for a deleted topic.
+        implied = {name: it.topic_id for name, it in self.topics.items()}
+        if others := {
+            name: self.topic_ids.get(name)
+            for name in implied | self.topic_ids
+            if self.topic_ids.get(name) != implied.get(name)
+        }:
+            members["topic_ids"] = others
         return json.dumps(members, separators=(",", ":")).encode()
 
 
@@ -145,9 +157,15 @@ def parse(document: bytes | None) -> PublishedOffsets:
                 f" {version!r}, and this release reads version {VERSION}",
                 hint="upgrade walferry to the release that wrote them",
             )
+        topics = {name: TopicOffsets(*one) for name, one in found["topics"].items()}
+        ids: dict[str, str | None] = {
+            name: one.topic_id for name, one in topics.items()
+        }
+        ids |= found.get("topic_ids", {})
         return PublishedOffsets(
-            {name: TopicOffsets(*one) for name, one in found["topics"].items()},
+            topics,
             [int(one) for one in found["producer_ids"]],
+            {name: one for name, one in ids.items() if one is not None},
         )
     except (ValueError, KeyError, TypeError, AttributeError):
         return PublishedOffsets()

@@ -15,7 +15,7 @@ from cdc.errors import (
     SinkUncertain,
 )
 from cdc.sinks.kafka.client.batches import RecordBatch
-from cdc.sinks.kafka.client.errors import named
+from cdc.sinks.kafka.client.errors import TlsFailure, named
 from cdc.sinks.kafka.refusals import LearnedLimits, larger_records
 from cdc.sinks.kafka.settings import KafkaSettings
 
@@ -38,7 +38,7 @@ def sent(*, count: int = 8, size_bytes: int = 1000) -> RecordBatch:
     [
         (kafka_errors.TopicAuthorizationFailedError("orders"), SinkDenied),
         (kafka_errors.SaslAuthenticationFailed("no"), SinkDenied),
-        (ssl.SSLCertVerificationError(1, "self-signed"), SinkDenied),
+        (ssl.SSLCertVerificationError(1, "self-signed"), TlsFailure),
         (kafka_errors.KafkaConnectionError("gone"), SinkUnavailable),
         (ConnectionRefusedError(111, "refused"), SinkUnavailable),
         (TimeoutError(), SinkUnavailable),

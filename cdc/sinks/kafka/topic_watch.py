@@ -1,0 +1,103 @@
+"""Detects topics that were deleted or recreated after events were published to them.
+
+Kafka gives each topic an id, and the relay stores the ids with its position.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import TYPE_CHECKING, Final, NoReturn
+
+import structlog
+from aiokafka.errors import NoError, UnknownTopicOrPartitionError
+
+from cdc.errors import CdcError
+from cdc.sinks.kafka.client.batches import now_ms
+from cdc.sinks.kafka.client.protocol import TopicsRequest, id_of
+
+if TYPE_CHECKING:
+    from cdc.sinks.kafka.client.cluster import KafkaClient
+    from cdc.sinks.kafka.client.topics import Topic
+
+POLL_S: Final = 10.0
+
+_POLL_PER_TOPIC_S: Final = 0.02
+"""Keeps polling at a constant share of the CPU, however many topics there are."""
+
+_SAME_LOSS_MS: Final = 1000
+
+_log = structlog.get_logger("cdc.sinks.kafka")
+
+
+class TopicWatch:
+    """Compares topics with those that the relay has published to.
+
+    Args:
+        topic_ids: by name; updated in place. Empty ids come from brokers before 2.8.
+        lost: receives the Unix time in milliseconds at which each loss was found.
+
+    """
+
+    def __init__(self, topic_ids: dict[str, str], lost: dict[str, int]) -> None:
+        self._ids = topic_ids
+        self._lost = lost
+        # A session's cache or a lagging broker may still report these.
+        self._obsolete_ids: set[str] = set()
+        self._absent: set[str] = set()
+
+    def publishing_to(self, topic: Topic) -> None:
+        """Record a topic's id, before events are sent to it."""
+        if self._ids.get(topic.name) != topic.topic_id:
+            self._compare(topic.name, topic.topic_id)
+
+    def truncated(self, names: set[str]) -> None:
+        """Report topics with a partition that ends before an acknowledged offset."""
+        for name in names:
+            self._report(name, "was truncated or recreated")
+
+    async def run(self, client: KafkaClient) -> NoReturn:
+        """Poll, so that a loss is also found while nothing is published."""
+        while True:
+            # An outage is reported by the producer.
+            with contextlib.suppress(CdcError):
+                await self._poll(client)
+            await asyncio.sleep(max(POLL_S, len(self._ids) * _POLL_PER_TOPIC_S))
+
+    async def _poll(self, client: KafkaClient) -> None:
+        names, absent = list(self._ids), set()
+        if not names:
+            return
+        response = await client.ask(lambda _: TopicsRequest(names))
+        for topic in response.topics:
+            code, name = topic[:2]
+            if code == NoError.errno:
+                self._compare(name, id_of(topic))
+            elif code == UnknownTopicOrPartitionError.errno and response.brokers:
+                absent.add(name)
+        # Twice in a row, because a broker's metadata can lag behind.
+        for name in absent & self._absent:
+            self._report(name, "was deleted")
+            self._obsolete_ids.add(self._ids.pop(name))
+        self._absent = absent
+
+    def _compare(self, name: str, topic_id: str) -> None:
+        before = self._ids.get(name, "")
+        if not topic_id:
+            self._ids.setdefault(name, "")
+        elif topic_id not in self._obsolete_ids:
+            if before and before != topic_id:
+                self._report(name, "was deleted and recreated")
+                self._obsolete_ids.add(before)
+            self._ids[name] = topic_id
+
+    def _report(self, name: str, what: str) -> None:
+        if now_ms() - self._lost.get(name, 0) > _SAME_LOSS_MS:
+            _log.error(
+                "topic_lost",
+                topic=name,
+                reason=what,
+                remedy="run `cdc audit`: it lists the missing events whose rows are"
+                " still in the outbox, and prints the `cdc replay` command for them",
+            )
+        self._lost[name] = now_ms()
