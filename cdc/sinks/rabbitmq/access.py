@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import re
 import shlex
-import ssl
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
@@ -19,14 +18,16 @@ from cdc.errors import (
     CdcError,
     RequirementMissing,
     SinkDenied,
-    SinkUnavailable,
     SinkUncertain,
 )
 from cdc.sinks.rabbitmq.address import PORTS, STREAM_PORTS, parse_url
 from cdc.sinks.rabbitmq.connection import ChannelClosed, connect, request
 from cdc.sinks.rabbitmq.destination import parts_of
+from slots.tls import FILES_REMEDY, UnusableFile, client_context
 
 if TYPE_CHECKING:
+    import ssl
+
     from cdc.sinks.rabbitmq.address import Address
     from cdc.sinks.rabbitmq.connection import Connection
     from cdc.sinks.rabbitmq.settings import RabbitmqSettings
@@ -42,18 +43,8 @@ _UNEXPLAINED: Final = "waits for its exchange, which is missing or forbidden"
 NO_TOPIC: Final = "access to topic"
 """In the refusal of a single routing key."""
 
-LOCK_LIMIT_S: Final = 10.0
-"""How long one attempt to publish waits for an earlier connection to go. The next
-attempt goes on waiting: the broker drops a silent one after half a minute."""
-
-_LOCK_PAUSE_S: Final = 0.1
 _EXCHANGE: Final = re.compile(r"exchange '(.*?)(?:' in vhost|\.\.\.$)", re.DOTALL)
 """The broker cuts a reply text at 255 bytes."""
-
-
-def queue_of(relay: str) -> str:
-    """Return the exclusive queue that the relay of this name holds."""
-    return f"walferry.{relay}"
 
 
 class Broker:
@@ -84,8 +75,17 @@ class Broker:
         self.where = self._address.shown
 
     async def connect(self) -> Connection:
-        """Log in, with the password that the file has now."""
-        return await connect(*await self.login())
+        """Log in, trying the node of the previous connection first.
+
+        A node that is frozen then delays only one attempt.
+        """
+        connection = await connect(*await self.login())
+        hosts = sorted(
+            self._address.hosts,
+            key=lambda one: f"{one[0]}:{one[1]}" != connection.where,
+        )
+        self._address = replace(self._address, hosts=tuple(hosts))
+        return connection
 
     async def login(self) -> tuple[Address, ssl.SSLContext | None]:
         """Return where to connect, with the password that the file has now."""
@@ -102,32 +102,6 @@ class Broker:
                 ) from exc
             address = replace(address, password=text.rstrip("\r\n"))
         return address, _tls(self._settings) if address.is_tls else None
-
-    async def lock_out_others(self, connection: Connection) -> None:
-        """Wait until nobody else publishes for this relay, and keep it so.
-
-        Raises SinkUnavailable when an earlier connection does not go in time.
-        """
-        declare = request(
-            commands.Queue.Declare, queue=queue_of(self._relay), exclusive=True
-        )
-        deadline = asyncio.get_running_loop().time() + LOCK_LIMIT_S
-        while True:
-            try:
-                await self.ask_once(connection, declare, keep=True)
-            except ChannelClosed as exc:
-                if exc.code != LOCKED:
-                    raise self.refusal(exc) from exc
-                if asyncio.get_running_loop().time() > deadline:
-                    raise SinkUnavailable(
-                        f"RabbitMQ at {self.where} still has an earlier connection of"
-                        f" relay {self._relay}",
-                        hint="none needed if that relay has ended: the broker drops its"
-                        " connection within half a minute",
-                    ) from exc
-                await asyncio.sleep(_LOCK_PAUSE_S)
-            else:
-                return
 
     async def require_exchange(self, connection: Connection) -> None:
         """Raise RequirementMissing unless the exchange exists.
@@ -238,14 +212,11 @@ class Broker:
             await connection.close()
         return []
 
-    async def ask_once(
-        self, connection: Connection, command: Any, *, keep: bool = False
-    ) -> None:
-        """Ask on a channel of its own: a refusal closes it."""
+    async def ask_once(self, connection: Connection, command: Any) -> None:
+        """Send a request on a channel of its own, because a refusal closes it."""
         channel = await connection.open_channel()
         await connection.ask(channel, command)
-        if not keep:
-            await connection.close_channel(channel)
+        await connection.close_channel(channel)
 
     def refusal(self, exc: ChannelClosed, *, queue: str = "") -> CdcError:
         """Return our error for a request that the broker has refused.
@@ -305,22 +276,12 @@ class Broker:
 
 
 def _tls(settings: RabbitmqSettings) -> ssl.SSLContext:
-    """Read the files of the settings; raise SinkDenied where one cannot be used."""
-    name, file = "CAFILE", settings.cafile
     try:
-        context = ssl.create_default_context(cafile=file)
-        if settings.certfile is not None:
-            name, file = "CERTFILE, __KEYFILE or __KEY_PASSWORD", settings.certfile
-            password = settings.key_password
-            context.load_cert_chain(
-                settings.certfile,
-                settings.keyfile,
-                # Without one OpenSSL would ask for it at the terminal, and wait.
-                password="" if password is None else password.get_secret_value(),
-            )
-    except OSError as exc:  # an SSLError is one
-        raise SinkDenied(
-            f"CDC_RABBITMQ__{name}: {file} cannot be used: {exc.strerror or exc}",
-            hint="name PEM files that this user may read, and the password of the key",
-        ) from exc
-    return context
+        return client_context(
+            cafile=settings.cafile,
+            certfile=settings.certfile,
+            keyfile=settings.keyfile,
+            key_password=settings.key_password,
+        )
+    except UnusableFile as exc:
+        raise SinkDenied(f"CDC_RABBITMQ__{exc}", hint=FILES_REMEDY) from exc

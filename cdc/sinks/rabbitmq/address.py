@@ -14,7 +14,8 @@ _URL: Final = re.compile(
     r"(?P<scheme>amqps?)://"
     r"(?:(?P<user>[^:@/]*)(?::(?P<password>[^@/]*))?@)?"
     r"(?P<hosts>[^@/?#]+)"
-    r"(?:/(?P<vhost>[^/?#]*))?"
+    # Celery and kombu write the default virtual host without encoding it: host//
+    r"(?:/(?P<vhost>/|[^/?#]*))?"
 )
 _HOST: Final = re.compile(
     r"(?:\[(?P<v6>[^\]]+)\]|(?P<name>[^:\[\]\s]+))(?::(?P<port>\d{1,5}))?"

@@ -9,8 +9,8 @@ from pamqp import commands
 
 from cdc.check_result import failure, ok
 from cdc.errors import CdcError, SinkDenied
-from cdc.sinks.rabbitmq.access import queue_of
 from cdc.sinks.rabbitmq.connection import ChannelClosed
+from cdc.sinks.rabbitmq.fence import queue_of
 
 if TYPE_CHECKING:
     from cdc.check_result import CheckResult

@@ -14,6 +14,8 @@ if TYPE_CHECKING:
     from cdc.sinks.kind import OutboxNaming
 
 _SENTENCES: Final = {
+    "fence_node_down": "The RabbitMQ node with queue {queue} is down. If it is only"
+    " cut off, duplicates may arrive late",
     "route_held": "Delivery delayed: {trouble}",
     "route_found": "Delivery resumed for routing key {topic}",
 }

@@ -10,6 +10,7 @@ import ssl
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 
 from cdc.errors import CdcError, SinkDenied, SinkUnavailable
+from slots.tls import certificate_remedy
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -58,6 +59,11 @@ class Link:
     async def login(self, address: Address) -> None:
         """Agree on how to speak, and open the virtual host."""
         raise NotImplementedError
+
+    @property
+    def where(self) -> str:
+        """The node, as ``host:port``."""
+        return self._where
 
     def write(self, data: bytes) -> None:
         """Send frames; what the socket does not take yet is kept.
@@ -222,7 +228,7 @@ def _unreachable(where: str, exc: Exception) -> CdcError:
     reason = str(exc) or "no answer"
     if isinstance(exc, ssl.SSLCertVerificationError):
         reason = f"its certificate is not trusted: {exc.verify_message}"
-        hint = "set its certificate authority in CDC_RABBITMQ__CAFILE"
+        hint = certificate_remedy(exc, "CDC_RABBITMQ__CAFILE")
     elif isinstance(exc, ssl.SSLError) and exc.reason in _NO_TLS:
         reason = "it does not speak TLS there"
         hint = "write amqp:// in CDC_RABBITMQ__URL, or use the TLS port, usually 5671"

@@ -2,10 +2,6 @@
 
 An unroutable event waits until a queue is bound, and so do later events of its
 aggregate; others flow. Any other failure breaks the sink until it is entered again.
-
-An earlier start's last messages may still be in the broker's input. So a relay
-publishes only while its connection has an exclusive queue: the broker gives that to the
-next one when it has dealt with all that the earlier connection had sent.
 """
 
 from __future__ import annotations
@@ -15,10 +11,10 @@ from typing import TYPE_CHECKING, Final
 
 from cdc.errors import RecordRefused, SettingsError
 from cdc.outbox.event import reference_of, without_detected_headers
-from cdc.sinks.rabbitmq.access import queue_of
 from cdc.sinks.rabbitmq.broker_sink import BrokerSink, without_headers
 from cdc.sinks.rabbitmq.checks import check_broker
 from cdc.sinks.rabbitmq.dry_run import first_rejected
+from cdc.sinks.rabbitmq.fence import Fence, queue_of
 from cdc.sinks.rabbitmq.message import MessageEncoder
 from cdc.sinks.rabbitmq.names import MAX_SHORT
 from cdc.sinks.rabbitmq.publisher import Publisher
@@ -105,6 +101,7 @@ class RabbitmqSink(BrokerSink):
     ) -> None:
         super().__init__(settings, relay, positions, parking)
         self._is_entered = False
+        self._fence = Fence(self._broker, relay)
         self._suspects: list[Message] = []
         # The broker's reason for an event, by its reference; used once.
         self._rejected: dict[str, str] = {}
@@ -118,7 +115,7 @@ class RabbitmqSink(BrokerSink):
                 self._rejected[reference_of(found[0].headers)] = found[1]
             self._suspects = []
             if self.is_leader:
-                await self._broker.lock_out_others(connection)
+                await self._fence.acquire(connection)
             await self._broker.require_exchange(connection)
             settings = self._settings
             self._encoder = MessageEncoder(

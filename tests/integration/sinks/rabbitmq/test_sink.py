@@ -10,7 +10,10 @@ from pamqp import commands
 
 from cdc.errors import RecordTooLarge, SinkUnavailable
 from cdc.outbox import batch_of
-from cdc.sinks.rabbitmq import access, routes
+from cdc.sinks.rabbitmq import routes
+from cdc.sinks.rabbitmq.address import parse_url
+from cdc.sinks.rabbitmq.connection import connect, request
+from cdc.sinks.rabbitmq.fence import queues_of
 from tests.integration.sinks.rabbitmq.events import (
     batch,
     event,
@@ -122,7 +125,7 @@ async def test_a_second_leader_waits_until_the_first_one_s_connection_is_gone(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     await queues.create(topic)
-    monkeypatch.setattr(access, "LOCK_LIMIT_S", 0.3)
+    monkeypatch.setattr("cdc.sinks.rabbitmq.fence.LOCK_LIMIT_S", 0.3)
     first, second = sink_to(rabbitmq.url, topic), sink_to(rabbitmq.url, topic)
 
     async with first:
@@ -245,3 +248,19 @@ async def test_waiting_publish_fails_with_the_connection(
 
         with pytest.raises(SinkUnavailable, match="cut off"):
             await sink.publish(batch(1))
+
+
+async def test_connection_with_a_spare_queue_fences_its_successor(
+    rabbitmq, monkeypatch
+):
+    """The usual queue is free again once its node has returned."""
+    monkeypatch.setattr("cdc.sinks.rabbitmq.fence.LOCK_LIMIT_S", 0.3)
+    relay = "x" * 246
+    previous = await connect(parse_url(rabbitmq.url))
+    declare = request(commands.Queue.Declare, queue=queues_of(relay)[2], exclusive=True)
+    try:
+        await previous.ask(await previous.open_channel(), declare)
+        with pytest.raises(SinkUnavailable, match="an earlier connection of relay"):
+            await sink_to(rabbitmq.url, "amq.topic", relay).__aenter__()
+    finally:
+        await previous.close()

@@ -45,3 +45,8 @@ def test_a_url_that_cannot_be_read_is_refused_without_its_password(url: str) -> 
         parse_url(url)
 
     assert "secret" not in str(no.value)
+
+
+@pytest.mark.parametrize("path", ["", "/", "//", "/%2F"])
+def test_spellings_of_the_default_virtual_host(path):
+    assert parse_url(f"amqp://host:5672{path}").vhost == "/"

@@ -1,0 +1,134 @@
+"""Keeps a relay from publishing while the broker still has its previous connection.
+
+The publishing connection holds an exclusive queue, which the broker deletes only after
+it has processed everything from that connection. Since RabbitMQ 4.2, such a queue stays
+for as long as its node is down. So there are several names: a relay holds the first
+that it can get, and waits until every other one is free or on a node that is down.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from typing import TYPE_CHECKING, Final
+
+import structlog
+from pamqp import commands
+
+from cdc.errors import SinkUnavailable
+from cdc.sinks.rabbitmq.access import DENIED, LOCKED, NOT_FOUND
+from cdc.sinks.rabbitmq.connection import ChannelClosed, request
+from cdc.sinks.rabbitmq.names import MAX_SHORT
+
+if TYPE_CHECKING:
+    from cdc.sinks.rabbitmq.access import Broker
+    from cdc.sinks.rabbitmq.connection import Connection
+
+LOCK_LIMIT_S: Final = 10.0
+"""How long one session waits for a previous connection to end. The next session waits
+again; the broker drops a silent connection after 30 s."""
+
+NODE_LIMIT_S: Final = 5.0
+"""A queue's node counts as down if the queue does not respond within this time."""
+
+_SPARE_QUEUES: Final = 3
+"""One for each node that a cluster of seven can lose."""
+
+_PAUSE_S: Final = 0.1
+
+_log = structlog.get_logger("cdc.sinks.rabbitmq")
+
+
+def queue_of(relay: str) -> str:
+    """Return the name of the queue that a relay normally holds."""
+    return f"walferry.{relay}"
+
+
+def queues_of(relay: str) -> list[str]:
+    """Return that name, followed by the spare ones."""
+    stem = first = queue_of(relay)
+    if len(f"{stem}~0".encode()) > MAX_SHORT:
+        stem = queue_of(hashlib.sha256(relay.encode()).hexdigest())
+    return [first, *(f"{stem}~{number + 1}" for number in range(_SPARE_QUEUES))]
+
+
+class Fence:
+    """The exclusive queues of one relay."""
+
+    def __init__(self, broker: Broker, relay: str) -> None:
+        self._broker = broker
+        self._relay = relay
+
+    async def acquire(self, connection: Connection) -> None:
+        """Hold a queue on this connection, once no running node has an earlier one."""
+        is_held = False
+        stranded: list[str] = []
+        for name in queues_of(self._relay):
+            try:
+                is_declared = await self._declare(connection, name)
+            except ChannelClosed as exc:
+                if exc.code == DENIED and is_held:
+                    continue  # this user's earlier connections cannot have it either
+                raise self._broker.refusal(exc) from exc
+            if not is_declared:
+                stranded.append(name)
+            elif is_held:
+                # One per connection, so that a node that fails strands only one.
+                delete = request(commands.Queue.Delete, queue=name)
+                await self._broker.ask_once(connection, delete)
+            else:
+                is_held = True
+        if not is_held:
+            raise SinkUnavailable(
+                f"RabbitMQ at {self._broker.where}: all exclusive queues of relay"
+                f" {self._relay} are on nodes that are down",
+                hint="start one of those nodes",
+            )
+        for name in stranded:
+            _log.warning("fence_node_down", queue=name)
+
+    async def _declare(self, connection: Connection, name: str) -> bool:
+        """Wait until a queue is ours. Return False if it is on a node that is down."""
+        declare = request(commands.Queue.Declare, queue=name, exclusive=True)
+        clock = asyncio.get_running_loop().time
+        deadline, is_node_up = clock() + LOCK_LIMIT_S, None
+        while True:
+            try:
+                await self._broker.ask_once(connection, declare)
+            except ChannelClosed as exc:
+                if exc.code != LOCKED:
+                    raise
+            else:
+                return True
+            if is_node_up is None:
+                is_node_up = await self._responds(name)
+            if not is_node_up:
+                return False
+            if clock() > deadline:
+                raise SinkUnavailable(
+                    f"RabbitMQ at {self._broker.where} still has an earlier connection"
+                    f" of relay {self._relay}",
+                    hint="the broker drops a dead relay's connection within 30 s. If"
+                    " this lasts, see `rabbitmq-diagnostics alarms`, and check that no"
+                    " other relay has the same CDC_NAME",
+                )
+            await asyncio.sleep(_PAUSE_S)
+
+    async def _responds(self, name: str) -> bool:
+        """Return False if a locked queue exists, but its process cannot be reached.
+
+        A passive declare asks that process before it checks the lock. With the node
+        down, the broker retries for a minute, so this uses a connection of its own.
+        """
+        declare = request(commands.Queue.Declare, queue=name, passive=True)
+        connection = await self._broker.connect()
+        try:
+            async with asyncio.timeout(NODE_LIMIT_S):
+                await self._broker.ask_once(connection, declare)
+        except TimeoutError:
+            return False
+        except ChannelClosed as exc:
+            return exc.code != NOT_FOUND or "no queue" in str(exc)
+        finally:
+            await connection.close()
+        return True

@@ -1,0 +1,48 @@
+"""The relay's node of a three-node RabbitMQ fails, and delivery resumes on another."""
+
+import asyncio
+import logging
+import time
+import uuid
+
+import pytest
+
+from cdc.errors import SinkUnavailable
+from tests.integration.sinks.rabbitmq.events import batch, numbers, sink_to
+from tests.servers.rabbitmq import Queues
+from tests.servers.rabbitmq_cluster import rabbitmq_cluster
+
+pytestmark = [pytest.mark.rabbitmq, pytest.mark.faults, pytest.mark.slow]
+
+RESUME_LIMIT_S = 60
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("fault", ["kill", "stop", "freeze"])
+async def test_delivery_resumes_on_another_node_and_is_still_fenced(fault):
+    with rabbitmq_cluster() as nodes:
+        url = "amqp://" + ",".join(f"127.0.0.1:{node.port}" for node in nodes)
+        name = f"orders-{uuid.uuid4().hex}"
+        sink = sink_to(url, name)
+        await sink.make()
+        await sink.make_queue(name)
+
+        async with asyncio.timeout(None) as limit:
+            async with sink:
+                await (await sink.publish(batch(1, 2)))
+                began = time.monotonic()
+                limit.reschedule(asyncio.get_running_loop().time() + RESUME_LIMIT_S)
+                await asyncio.to_thread(getattr(nodes[0], fault))
+                with pytest.raises(SinkUnavailable):
+                    await sink.until_lost()
+            sink.is_leader = True
+            async with sink:
+                await (await sink.publish(batch(3, 4)))
+                limit.reschedule(None)
+                logging.getLogger(__name__).info("%.0f s", time.monotonic() - began)
+
+                with pytest.raises(SinkUnavailable, match="an earlier connection"):
+                    await sink_to(nodes[2].url, name).__aenter__()
+
+        async with Queues(nodes[1].url, name) as queues:
+            assert await numbers(queues, name, 4) == [1, 2, 3, 4]
