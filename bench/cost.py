@@ -21,6 +21,7 @@ from bench.source import Source
 from bench.table import Table, around, mebibytes
 from bench.usage import grown, usage_of
 from bench.walferry import Walferry, cdc
+from bench.writer import arrivals
 
 if TYPE_CHECKING:
     from bench.session import Session
@@ -29,6 +30,7 @@ _SETTLE_S: Final = 5.0
 _NEXT_XID: Final = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint"
 _DEADLINE_S: Final = 120.0
 _CARRIED: Final = 100_000
+_OTHER_COMMITS_PER_S: Final = 1_000
 IDLE_HEAD: Final = (
     "walferry",
     "CPU %",
@@ -59,6 +61,19 @@ async def _idle(session: Session) -> None:
                     await idle_after(session, source, table, carried)
                 except (RaceFailed, OSError, KafkaError, psycopg.Error) as exc:
                     session.report.failed(f"idle after {carried}: {exc or repr(exc)}")
+            rate = _OTHER_COMMITS_PER_S
+            share, _ = await idle_after(session, source, table, 5, other_commits=rate)
+    what = f"idle outbox, {rate:,} other commits/s: CPU, % of a core"
+    session.report.target(what, share, most=2)
+
+
+async def _commit_elsewhere(source: Source, per_second: int, seconds: float) -> None:
+    """Commit rows of a table that is not the outbox, for this long."""
+    began = time.perf_counter()
+    for due_s in arrivals(round(per_second * seconds), per_second):
+        await asyncio.sleep(began + due_s - time.perf_counter())
+        await source.execute("INSERT INTO public.noise (filler) VALUES ('y')")
+    await asyncio.sleep(began + seconds - time.perf_counter())
 
 
 async def idle_after(
@@ -67,9 +82,12 @@ async def idle_after(
     table: Table,
     carried: int,
     plugin: str = "pgoutput",
+    *,
+    other_commits: int = 0,
 ) -> tuple[float, int]:
     """Add the row of an idle relay; return its CPU % and its write transactions."""
     what = "after a load" if carried else "just started"
+    what = f"{other_commits:,} other commits/s" if other_commits else what
     events = Events(count=max(carried, 5))
     with fresh_lane(source, session.broker.address, plugin) as lane:
         async with (
@@ -87,7 +105,7 @@ async def idle_after(
                 before, begin = usage_of(relay.pid), await source.lsn()
                 first_xid = await source.execute(_NEXT_XID)
                 began = time.perf_counter()
-                await asyncio.sleep(session.options.seconds)
+                await _commit_elsewhere(source, other_commits, session.options.seconds)
                 after, end = usage_of(relay.pid), await source.lsn()
                 took = time.perf_counter() - began
                 writes = await source.execute(_NEXT_XID) - first_xid

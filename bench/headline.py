@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from bench import latency
 from bench.catch_up import HEAD, METHOD, TRANSACTIONS, add_rows
 from bench.debezium import CONNECT, DEBEZIUM, Debezium
+from bench.dual_write import DualWrite
 from bench.events import Events
 from bench.laps import Course, arrived, laps, panels, peak_mib, ratio
 from bench.picture import bars
@@ -32,7 +33,7 @@ _OURS: Final = "walferry"
 _THEIRS: Final = "Debezium, tuned"
 _WARM_EVENTS: Final = 400_000
 _TYPICAL_ROWS: Final = 5
-_COMMITS_PER_S: Final = 1_000
+_COMMITS_PER_S: Final = (1_000, 100)
 
 
 async def headline(session: Session) -> None:
@@ -134,27 +135,38 @@ async def _latency(
     session: Session, source: Source, relays: Sequence[Contestant]
 ) -> None:
     report, seconds = session.report, session.options.seconds / 2
-    load = Load(
-        per_second=_COMMITS_PER_S,
-        rows=1,
-        seconds=seconds,
-        warm_up_s=seconds,
-        burst=session.options.events // 4,
-    )
-    note = (
-        f"Each relay is warmed up with {load.burst:,} events and {seconds:g} s of this"
-        f" load, then measured for {seconds:g} s."
-    )
-    report.say("warming up Kafka with this load")
-    longer = replace(load, seconds=4 * seconds)
+    loads = [
+        Load(
+            per_second=per_second,
+            rows=1,
+            seconds=seconds,
+            warm_up_s=seconds,
+            burst=session.options.events // 4,
+        )
+        for per_second in _COMMITS_PER_S
+    ]
+    report.say("warming up Kafka with the first load")
+    longer = replace(loads[0], seconds=4 * seconds)
     await steady(relays[0], source, session.broker, longer)
-    title = f"Latency at {_COMMITS_PER_S:,} commits/s"
+    for load in loads:
+        await _latency_under(load, session, source, relays)
+
+
+async def _latency_under(
+    load: Load, session: Session, source: Source, relays: Sequence[Contestant]
+) -> None:
+    report, title = session.report, f"Latency at {load.per_second:,} commits/s"
+    note = (
+        f"Arrivals are random. Each relay is warmed up with {load.burst:,} events and"
+        f" {load.warm_up_s:g} s of this load, then measured for {load.seconds:g} s."
+    )
     with report.table(Table(title=title, head=latency.HEAD, notes=[note])) as table:
-        times = await latency.steady_laps(session, source, relays, load)
+        times = await latency.steady_laps(session, source, [*relays, DualWrite()], load)
         latency.add_rows(table, load, times)
-    for percentile, most in (("p50", 0.25), ("p99", 0.333)):
-        value = latency.consumed_ratio(times[_OURS], times.get(_THEIRS, []), percentile)
-        report.target(f"{title}: {percentile} / {_THEIRS}", value, most=most)
-    shares = [one.cpu_us * one.per_second / 1e4 for one in times[_OURS] if one]
+    for percentile, most in (("p50", 1.25), ("p99", 1.5)):
+        value = latency.consumed_ratio(times[_OURS], times[DualWrite.name], percentile)
+        report.target(f"{title}: {percentile} / {DualWrite.name}", value, most=most)
+    pairs = zip(times[_OURS], times.get(_THEIRS, []), strict=False)
+    shares = [a.cpu_us / b.cpu_us for a, b in pairs if a and b and b.cpu_us]
     share = median(shares) if shares else None
-    report.target(f"{title}: CPU, % of a core", share, most=14.5)
+    report.target(f"{title}: CPU / {_THEIRS}", share, most=1)

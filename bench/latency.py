@@ -24,6 +24,7 @@ from bench.walferry import Walferry
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from bench.dual_write import DualWrite
     from bench.race import Contestant
     from bench.report import Report
     from bench.session import Session
@@ -53,7 +54,10 @@ async def latency(session: Session) -> None:
 
 
 async def steady_laps(
-    session: Session, source: Source, contestants: Sequence[Contestant], load: Load
+    session: Session,
+    source: Source,
+    contestants: Sequence[Contestant | DualWrite],
+    load: Load,
 ) -> dict[str, list[Times | None]]:
     """Let the contestants carry the load in turn, half as often as they race."""
     laps: dict[str, list[Times | None]] = {one.name: [] for one in contestants}
@@ -76,7 +80,8 @@ def add_rows(table: Table, load: Load, laps: dict[str, list[Times | None]]) -> N
         rate = number(median(one.per_second for one in times))
         to_log = _middle([one.appended for one in times])
         to_hands = _middle([one.consumed for one in times])
-        cpu = number(median(one.cpu_us for one in times))
+        cpu_us = median(one.cpu_us for one in times)
+        cpu = number(cpu_us) if cpu_us else NOTHING
         table.add(label, name, "log", rate, *milliseconds(to_log), cpu)
         table.add(label, name, "consumer", rate, *milliseconds(to_hands), cpu)
 
@@ -94,12 +99,19 @@ def consumed_ratio(
 
 
 async def _one(
-    session: Session, source: Source, contestant: Contestant, load: Load
+    session: Session, source: Source, contestant: Contestant | DualWrite, load: Load
 ) -> Times | None:
     report: Report = session.report
     try:
         times = await steady(contestant, source, session.broker, load)
-    except (RaceFailed, TimeoutError, OSError, KafkaError, psycopg.Error) as exc:
+    except (
+        RaceFailed,
+        EOFError,
+        TimeoutError,
+        OSError,
+        KafkaError,
+        psycopg.Error,
+    ) as exc:
         report.failed(f"latency, {contestant.name}: {exc or repr(exc)}")
         return None
     report.keep("latency", {"asked": load.per_second, "times": times})

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from bench.broker import PARTITIONS
+from bench.dual_write import DualWrite
 from bench.events import Events
 from bench.figures import Percentiles, percentiles
 from bench.laps import fresh_lane
@@ -88,7 +89,7 @@ class Times:
 
 
 async def steady(
-    contestant: Contestant, source: Source, broker: Broker, load: Load
+    contestant: Contestant | DualWrite, source: Source, broker: Broker, load: Load
 ) -> Times:
     """Measure one contestant on a slot of its own.
 
@@ -103,6 +104,9 @@ async def steady(
             broker.topics([f"{lane.prefix}.order0"], configs=appended) as ends,
             source.slot(lane.slot, lane.plugin),
         ):
+            if isinstance(contestant, DualWrite):
+                await _carry(lane, load, None)
+                return times_of(contestant.name, folder, load, cpu_s=0)
             relay = Child(contestant.command(lane), folder)
             try:
                 async with asyncio.timeout(_START_DEADLINE_S):
@@ -121,18 +125,23 @@ async def steady(
         return times_of(contestant.name, folder, load, cpu_s)
 
 
-async def _carry(lane: Lane, load: Load, pid: int) -> float:
-    """Write and consume the load; return a process's CPU time after the warm-up."""
+async def _carry(lane: Lane, load: Load, pid: int | None) -> float:
+    """Write and consume the load; return the relay's CPU time after the warm-up.
+
+    Without a relay, the writer publishes.
+    """
     patience = load.commits / load.commits_per_second * 2 + _PATIENCE_S
     reader = Child(_reader(lane, load, patience), lane.folder, "reader.log")
     try:
         await _exists(lane.folder / "consumed.ready")
-        writer = Child(_writer(lane, load), lane.folder, "writer.log")
+        writer = Child(
+            _writer(lane, load, publishes=pid is None), lane.folder, "writer.log"
+        )
         try:
             await _exists(lane.folder / "committed.warm")
-            before = usage_of(pid)
+            before = usage_of(pid) if pid else None
             await _ended(writer, patience, "the writer")
-            cpu_s = grown(before, usage_of(pid))
+            cpu_s = grown(before, usage_of(pid) if pid else None)
         finally:
             await asyncio.to_thread(writer.stop)
         await _ended(reader, patience, "the consumer")
@@ -157,9 +166,10 @@ async def _ended(child: Child, patience: float, name: str) -> None:
         raise EOFError(f"{name} failed: {child.last_words()}")
 
 
-def _writer(lane: Lane, load: Load) -> Command:
+def _writer(lane: Lane, load: Load, *, publishes: bool) -> Command:
     arguments = [lane.dsn, "committed", load.commits, load.commits_per_second]
-    return _module("bench.writer", *arguments, load.rows, load.warm_up)
+    kafka = [lane.bootstrap_servers, f"{lane.prefix}.order0"] if publishes else []
+    return _module("bench.writer", *arguments, load.rows, load.warm_up, *kafka)
 
 
 def _reader(lane: Lane, load: Load, patience: float) -> Command:

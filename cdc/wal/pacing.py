@@ -1,7 +1,8 @@
 """Coalesces the reads of a busy stream, like interrupt moderation in a network card.
 
 A read and the batch that follows cost about as much for one event as for fifty, and
-each wake-up costs the walsender too. A quiet stream is always read at once.
+each wake-up costs the walsender too. Up to about 2,000 commits per second, every
+transaction is read at once.
 """
 
 from __future__ import annotations
@@ -14,6 +15,14 @@ if TYPE_CHECKING:
 INTERVAL_S: Final = 0.004
 BURST: Final = 8
 """Reads that need no pause after a quiet period; one transaction may take four."""
+
+LIGHT_INTERVAL_S: Final = 0.0005
+LIGHT_FRAMES: Final = 24
+"""Reads of fewer frames may be this frequent: there, latency matters more than CPU."""
+
+EMPTY_TRANSACTIONS: Final = 8
+"""Postgres 14 and wal2json send the transactions of other tables, without their rows.
+After this many in a row, reads are not light, since nobody waits for them."""
 
 BULK_INTERVAL_S: Final = 0.001
 BULK_FRAMES: Final = 96
@@ -38,10 +47,11 @@ class ReadPacing:
     def __init__(self, buffer_bytes: Callable[[], int]) -> None:
         self._buffer_bytes = buffer_bytes
         self._due_at = self._drained_at = float("-inf")
-        self._frames = self._size_bytes = 0
+        self._frames = self._size_bytes = self._rowless_frames = 0
 
-    def count(self, frames: int, size_bytes: int) -> None:
+    def count(self, frames: int, size_bytes: int, *, has_rows: bool = True) -> None:
         """Account for a read."""
+        self._rowless_frames = 0 if has_rows else self._rowless_frames + frames
         self._frames += frames
         self._size_bytes += size_bytes
 
@@ -56,8 +66,12 @@ class ReadPacing:
         if is_backlog and self._buffer_bytes() >= BACKLOG_BUFFER_BYTES:
             self._due_at = now + BACKLOG_INTERVAL_S
             return self._due_at
-        is_bulk = frames >= BULK_FRAMES or size_bytes >= BULK_BYTES
+        interval_s = INTERVAL_S
+        if frames >= BULK_FRAMES or size_bytes >= BULK_BYTES:
+            interval_s = BULK_INTERVAL_S
+        elif frames < LIGHT_FRAMES and self._rowless_frames < 2 * EMPTY_TRANSACTIONS:
+            interval_s = LIGHT_INTERVAL_S
         # A read that was early leaves no debt.
         start = min(now, max(self._due_at, now - BURST * INTERVAL_S))
-        self._due_at = start + (BULK_INTERVAL_S if is_bulk else INTERVAL_S)
+        self._due_at = start + interval_s
         return max(now, self._due_at)

@@ -81,6 +81,20 @@ def tcp_buffer_bytes(descriptor: int) -> int:
         borrowed.detach()
 
 
+def set_wake_threshold(descriptor: int, size_bytes: int) -> None:
+    """Have a socket count as readable only once it holds this many bytes.
+
+    Only Linux still returns fewer bytes to a non-blocking read, so this does nothing
+    elsewhere. Unix sockets ignore it.
+    """
+    if sys.platform == "linux":
+        borrowed = socket.socket(fileno=descriptor)
+        try:
+            borrowed.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size_bytes)
+        finally:
+            borrowed.detach()
+
+
 def unread_bytes(descriptor: int) -> int:
     """Return how many bytes are waiting in a socket."""
     count = fcntl.ioctl(descriptor, termios.FIONREAD, bytes(4))

@@ -42,7 +42,13 @@ from cdc.errors import (
 )
 from cdc.relay.slot_ownership import HeldSlot
 from cdc.relay.source import TICK_S
-from cdc.sources.slot.copy_data import COPY_ENDED, drain, tcp_buffer_bytes, unread_bytes
+from cdc.sources.slot.copy_data import (
+    COPY_ENDED,
+    drain,
+    set_wake_threshold,
+    tcp_buffer_bytes,
+    unread_bytes,
+)
 from cdc.wal import frames
 from cdc.wal.frames import Keepalive, StatusSchedule
 from cdc.wal.pacing import ReadPacing
@@ -74,6 +80,21 @@ empty what OpenSSL keeps back."""
 
 _TRICKLE_BYTES: Final = 8 << 10
 """Less than this waits for the next read; chasing each message would be a busy loop."""
+
+_LARGE_READ_BYTES: Final = 4 << 10
+"""After a larger read, GSSAPI may hold bytes that the socket does not report."""
+
+_IDLE_READ_S: Final = 0.1
+"""Frames that complete no transaction are read and passed on at least this often."""
+
+_IDLE_READS: Final = 3
+_SMALLEST_EVENT_BYTES: Final = 150
+"""The server sends a keepalive of 23 bytes for each commit of another table. After a
+few reads of nothing else, the relay is woken only for this many bytes. A transaction
+with a row is larger, so it is not delayed: its Begin and Commit alone take 107."""
+
+_COMMITS: Final = (b"C", b'{"action":"C')
+_BOUNDARIES: Final = (*_COMMITS, b"B", b'{"action":"B')
 
 _QUESTIONS: Final = 10
 """So many times, at least, a silent server is asked before we give up."""
@@ -159,6 +180,9 @@ class ReplicationStream:
         self._pacing = ReadPacing(partial(tcp_buffer_bytes, self._descriptor))
         self._read_at = math.inf  # when to read without waiting for the socket
         self._is_paused = False  # until then
+        self._wakes_at = math.inf  # when the task's timer fires
+        self._idle_reads = 0  # consecutive reads without a WAL message
+        self._read_error: Exception | None = None  # for the task to raise
         self._gap_at: int | None = None  # frames from here on follow a fatal notice
         self._is_watched = False
         self._is_registered = False
@@ -330,10 +354,14 @@ class ReplicationStream:
         try:
             while self.failure is None and not self._is_finishing:
                 self._watch(is_reading=self._buffered < BUFFER_BYTES)
-                timer = loop.call_later(self._sleep_s(), self._wake.set)
+                sleep_s = self._sleep_s()
+                self._wakes_at = time.monotonic() + sleep_s
+                timer = loop.call_later(sleep_s, self._wake.set)
                 await self._wake.wait()
                 timer.cancel()
                 self._wake.clear()
+                if self._read_error is not None:
+                    raise self._read_error  # noqa: TRY301 - as if read here
                 is_due = self._read_at < time.monotonic() + TICK_S
                 if self._is_readable or self._has_leftover or is_due:
                     self._read_all()
@@ -376,25 +404,67 @@ class ReplicationStream:
                 loop.remove_reader(self._descriptor)
 
     def _on_readable(self) -> None:
+        """Read at once, and wake the task only if its schedule has changed."""
         self._is_readable = True
+        if not (self._is_finishing or self.failure or self._read_error):
+            try:
+                self._read_all()
+            except Exception as exc:  # noqa: BLE001 - raised by the task
+                self._read_error = exc
+            else:
+                is_on_time = (
+                    time.monotonic() + self._sleep_s() > self._wakes_at - TICK_S
+                )
+                if is_on_time and not (self._has_leftover or self._is_paused):
+                    return
         self._wake.set()
 
     def _read_all(self) -> None:
         """Take what socket, TLS and libpq hold, as far as there is room."""
-        now, count, buffered = time.monotonic(), len(self._frames), self._buffered
+        now, first, buffered = time.monotonic(), len(self._frames), self._buffered
+        is_due = self._read_at < now + TICK_S
         is_drained = self._consume()
-        count, size_bytes = len(self._frames) - count, self._buffered - buffered
-        if self._is_readable or count:
+        new, size_bytes = self._frames[first:], self._buffered - buffered
+        if self._is_readable or new:
             self._is_readable = False
             self._heard_at = now
-        self._pacing.count(count, size_bytes)
-        due_at = self._pacing.drained(now=now) if is_drained else now
-        self._is_paused = due_at > now
-        # Until a read finds nothing, GSSAPI may hold bytes that the socket does not.
-        is_timed = self._is_paused or (is_drained and count)
-        self._read_at = max(due_at, now + TICK_S) if is_timed else math.inf
-        if self._frames:
+        is_large = size_bytes >= _LARGE_READ_BYTES or not is_drained
+        is_urgent = self._account_for(new, size_bytes, is_large=is_large)
+        if self._frames and (is_urgent or is_due or self._read_at == math.inf):
             self._arrived.set()
+        due_at = self._pacing.drained(now=now) if is_drained and is_urgent else now
+        self._is_paused = due_at > now
+        if self._is_paused or (is_drained and is_large):
+            self._read_at = max(due_at, now + TICK_S)
+        elif is_due and not new:
+            self._read_at = math.inf
+        elif is_due or (new and self._read_at == math.inf):
+            self._read_at = now + _IDLE_READ_S
+
+    def _account_for(
+        self, new: list[Frame], size_bytes: int, *, is_large: bool
+    ) -> bool:
+        """Adapt to the frames of one read; return whether the relay needs them now."""
+        if is_large:
+            self._count_idle_read(is_idle=False)
+            self._pacing.count(len(new), size_bytes)
+            return True
+        messages = [frame for frame in new if isinstance(frame, bytes)]
+        self._count_idle_read(is_idle=bool(new) and not messages)
+        if not messages:
+            return False
+        has_rows = not all(one.startswith(_BOUNDARIES) for one in messages)
+        self._pacing.count(len(messages), size_bytes, has_rows=has_rows)
+        return any(one.startswith(_COMMITS) for one in messages)
+
+    def _count_idle_read(self, *, is_idle: bool) -> None:
+        was_raised = self._idle_reads >= _IDLE_READS
+        self._idle_reads = self._idle_reads + 1 if is_idle else 0
+        is_raised = self._idle_reads >= _IDLE_READS
+        if is_raised != was_raised:
+            set_wake_threshold(
+                self._descriptor, _SMALLEST_EVENT_BYTES if is_raised else 1
+            )
 
     def _consume(self) -> bool:
         """Read frames; tell whether that has emptied the socket, or nearly."""
@@ -492,6 +562,7 @@ class ReplicationStream:
         self._pgconn.put_copy_end()
         self._pgconn.flush()
         self._is_paused = False
+        self._count_idle_read(is_idle=False)
         self._watch(is_reading=True)
         while True:
             size, _data = self._pgconn.get_copy_data(1)

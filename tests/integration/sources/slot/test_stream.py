@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import TYPE_CHECKING
 
 import pytest
@@ -11,7 +12,7 @@ from pydantic import SecretStr
 from cdc.errors import CdcError, DecodingFailed, StreamLost
 from cdc.sources.slot.stream import ReplicationStream, server_error
 from cdc.wal import pgoutput
-from slots.lsn import ZERO
+from slots.lsn import ZERO, Lsn
 from slots.postgres import Target, connect
 from tests.waiting import eventually
 
@@ -99,3 +100,37 @@ async def test_a_line_that_brings_one_byte_at_a_time_brings_everything(
                 ]
 
     assert kinds[-4:] == ["Begin", "Relation", "Insert", "Commit"]
+
+
+async def test_commits_of_other_tables_delay_neither_an_event_nor_the_position(
+    source_of, monkeypatch
+):
+    source = await source_of("18", "pgoutput")
+    await source.create_outbox()
+    await source.execute("CREATE TABLE other (i int)")
+    connection = await connect(Target(dsn=SecretStr(source.dsn)), replication=True)
+
+    async with ReplicationStream(connection, publication="walferry") as stream:
+
+        async def read_until(is_wanted):
+            async with asyncio.timeout(20):
+                while not any(map(is_wanted, await stream.read())):
+                    pass
+
+        async def is_idle_after_another_commit():
+            await source.execute("INSERT INTO other VALUES (1)")
+            return stream._idle_reads > 3
+
+        await stream.start(source.slot, pgoutput.options("walferry"), at=ZERO)
+        await eventually(is_idle_after_another_commit)
+        before = Lsn.parse(await source.value("SELECT pg_current_wal_lsn()::text"))
+        await source.execute("INSERT INTO other VALUES (1)")
+        await read_until(lambda frame: getattr(frame, "wal_end", ZERO) > before)
+
+        # From here on, no timer can stand in for the socket.
+        monkeypatch.setattr("cdc.sources.slot.stream._IDLE_READ_S", 3600.0)
+        await eventually(is_idle_after_another_commit)
+        await eventually(lambda: stream._read_at > time.monotonic() + 60)
+        await eventually(is_idle_after_another_commit)
+        await source.insert_event()
+        await read_until(lambda frame: frame[:1] == b"C")

@@ -6,6 +6,7 @@ from cdc.wal.pacing import (
     BULK_INTERVAL_S,
     BURST,
     INTERVAL_S,
+    LIGHT_INTERVAL_S,
     ReadPacing,
 )
 
@@ -28,7 +29,9 @@ def test_quiet_stream_is_never_delayed():
 @pytest.mark.parametrize(
     ("read", "interval_s"),
     [
-        ({}, INTERVAL_S),
+        ({}, LIGHT_INTERVAL_S),
+        ({"frames": 40}, INTERVAL_S),
+        ({"frames": 2, "has_rows": False}, INTERVAL_S),
         ({"frames": 500}, BULK_INTERVAL_S),
         ({"size_bytes": 1 << 20}, BULK_INTERVAL_S),
     ],
@@ -38,7 +41,14 @@ def test_busy_stream_waits_one_interval_at_most(read, interval_s):
 
     due = [after_reads(pacing, 1, **read) for _ in range(100)]
 
-    assert max(due) == due[-1] == interval_s
+    assert max(due) == due[-1] == pytest.approx(interval_s)
+
+
+def test_a_thousand_commits_per_second_are_read_at_once():
+    pacing = ReadPacing(lambda: 0)
+    times = [number / 1000 for number in range(1000)]
+
+    assert [after_reads(pacing, 1, now, frames=3) for now in times] == times
 
 
 def test_long_pause_lasts_only_while_there_is_a_backlog():
