@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 Member: TypeAlias = tuple[str | bytes | int | None, ...]
 
 _CACHE_KIB: Final = 16 * 1024
-"""Members come in no order, so a small cache would be rewritten again and again."""
+"""Digests are random, so a small page cache would thrash."""
 
 _BUFFERED: Final = 100_000
 """Additions are written in sorted runs, which visit each page of the index once."""
@@ -48,7 +48,7 @@ class DiskSet:
         self._database.close()
 
     def add(self, members: Iterable[Member]) -> None:
-        """Count each of these once more."""
+        """Increment the count of each member."""
         self._buffer += map(_digest, members)
         self._is_used = self._is_used or bool(self._buffer)
         if len(self._buffer) >= _BUFFERED:
@@ -67,7 +67,7 @@ class DiskSet:
         self._buffer.clear()
 
     def count(self, member: Member) -> int:
-        """Return how often a member is there."""
+        """Return the count of a member."""
         self._flush()
         with _disk_needed():
             query = "SELECT n FROM known WHERE digest = ?"
@@ -83,7 +83,7 @@ class DiskSet:
             self._database.execute(query, (_digest(member), count))
 
     def take(self, member: Member) -> bool:
-        """Remove one occurrence; tell whether there was one."""
+        """Remove one occurrence; return whether there was one."""
         count = self.count(member)
         if count:
             self.set(member, count - 1)

@@ -1,7 +1,7 @@
-"""Whether a compacted topic holds a newer value of a row's key.
+"""Determines whether a compacted topic holds a newer value of a row's key.
 
 Publishing such a row would make a stale value win. The newer event's row may have been
-pruned, so this goes by its record. Without proof, the row is published.
+pruned, so its record is the evidence. Without proof, the row is published.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class NewerValues:
             for one in position.coverage.resnapshots
             if one.epoch in position.own_epochs
         }
-        # A transaction that was given up is not pending, although it may lie ahead.
+        # A transaction that was skipped is not pending, although it may lie ahead.
         self._pending_from = "" if position.recovery.skipped else pending_from
         # Nor is one that the publication omitted: accepting that gap moves no slot.
         self._passed_below = (
@@ -83,7 +83,7 @@ class NewerValues:
         self._newest: dict[tuple[str, bytes | None], str] = {}
 
     def note(self, topic: str, record: Record) -> None:
-        """Take the next record of a topic."""
+        """Process the next record of a topic."""
         known, headers, key = self._known, dict(record.headers), record.key
         if follows := self._resnapshots.get(headers.get("cdc.replay") or b""):
             known.set(("follows", topic, key), follows)
@@ -99,7 +99,7 @@ class NewerValues:
             self._newest[topic, key] = record.position
 
     def supersede(self, event: Event, xid: int, entry: Entry | None = None) -> bool:
-        """Tell whether a row, inserted by this transaction, is older than a record."""
+        """Return whether a row is older than a record with the same key."""
         known, topic, key = self._known, event.topic, event.key
         if entry is not None and entry.position not in self._skipped:
             return False
@@ -125,7 +125,7 @@ class NewerValues:
 
 
 def _reaches(record_xid: int, xid: int) -> bool:
-    """Tell whether a record, 0 for none, is from this transaction or a later one."""
+    """Return whether a record (0 for none) is from ``xid`` or a later transaction."""
     return bool(record_xid) and not xids.precedes(record_xid, xid)
 
 

@@ -52,7 +52,7 @@ class Progress:
         }
 
     def rate(self) -> float:
-        """Return rows looked at in a second, since the beginning."""
+        """Return the average number of rows read per second."""
         return self.rows / max(time.monotonic() - self.began_at, 1e-9)
 
 
@@ -64,7 +64,7 @@ class ProgressLog:
         self._counts: tuple[int, int] | None = None
 
     def __call__(self, progress: Progress) -> None:
-        """Log it, unless that was done just now."""
+        """Log the progress if a line is due, or the final counts have changed."""
         now = time.monotonic()
         if now - self._logged_at < _EVERY_S and progress.rows < progress.total:
             return

@@ -1,4 +1,4 @@
-"""Which rows the sink holds already, read back one topic at a time.
+"""Finds the rows that the sink already holds, by reading back each topic.
 
 The less an id proves, the more has to match: a random UUID identifies its event, but a
 number is used again by other tables and after a restore.
@@ -33,7 +33,7 @@ _LONG_ID: Final = 26
 
 
 class PublishedIds:
-    """Tells new events from published ones; ask for each row once, in order.
+    """Distinguishes new events from published ones. Query each row once, in order.
 
     Args:
         reader: entered.
@@ -78,7 +78,7 @@ class PublishedIds:
         return self._is_compacted.get(event.topic, True) or event.event_id in self._ids
 
     async def has(self, event: Event, xid: int, entry: Entry | None = None) -> bool:
-        """Tell whether a row that this transaction inserted can be omitted.
+        """Return whether a row, inserted by transaction ``xid``, can be omitted.
 
         ``entry`` is its recorded outcome, if it has one.
         """
@@ -92,7 +92,7 @@ class PublishedIds:
             except SinkDenied:
                 if is_unique(event.event_id):
                     raise
-                # Other ids have never required access: they go at least once.
+                # Such ids never required read access, so they may be duplicated.
                 self._is_compacted[topic] = False
         is_there = any(map(known.count if len(marks) == 1 else known.take, marks))
         if not self._is_compacted[topic]:
@@ -143,7 +143,7 @@ class PublishedIds:
                     known.set(("survivor", topic, event.key), known.count(rows))
 
     def _marks(self, event: Event, xid: int) -> list[Member]:
-        """Return what a record of this event may look like; empty if nothing tells."""
+        """Return the fingerprints of an event's record; none if its id is no proof."""
         is_long = len(event.event_id) >= _LONG_ID
         if not self._has_records:
             is_proof = is_unique(event.event_id) or (is_long and not self._epoch)

@@ -64,13 +64,13 @@ _log = structlog.get_logger("cdc.recovery")
 
 
 def new_run_id() -> str:
-    """Return what the events of one run carry as ``cdc.replay``."""
+    """Return a new value for the ``cdc.replay`` header."""
     return f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}-{secrets.token_hex(3)}"
 
 
 @contextmanager
 def offering_to_park(command: str) -> Iterator[None]:
-    """Add to the error for a rejected row how a command can continue without it."""
+    """Extend the hint of an error for a rejected row with the ``--park`` option."""
     try:
         yield
     except (MappingError, RecordRefused) as exc:
@@ -87,8 +87,8 @@ class RowPublisher:
 
     Attributes:
         leading: prepares the sink for the holder of the relay's lock.
-        dry_run: only count.
-        run_id: the events carry it.
+        dry_run: count the rows without publishing them.
+        run_id: the value of each event's ``cdc.replay`` header.
         progress: of the latest call to :meth:`publish`.
 
     """
@@ -126,14 +126,14 @@ class RowPublisher:
         await self._stack.__aexit__(kind, exc, traceback)
 
     async def reconnect(self) -> None:
-        """Enter the sink anew: a rejection breaks it."""
+        """Leave and re-enter the sink, which is unusable after a rejection."""
         before_send = self.sink.before_send
         await self._connected.aclose()
         await self._connected.enter_async_context(self.leading(self.sink))
         self.sink.before_send = before_send
 
     def accounted(self, position: Position) -> Position:
-        """Return a position that proves nothing of events in a lost parking store."""
+        """Return the position, with a lower horizon if the parking store was lost."""
         try:
             self.store.verify(position)
         except ParkingLost as exc:
@@ -152,7 +152,7 @@ class RowPublisher:
         return position
 
     def annotate(self, position: Position) -> Position:
-        """Return the position to store after the run, with what it has withheld."""
+        """Return the position to store, noting the rows that were parked or skipped."""
         return self.store.annotate(position, self.config.source.time_column)
 
     async def publish(
@@ -400,7 +400,7 @@ class RowPublisher:
     ) -> list[Entry]:
         """Return the parked events that block their key from the first row on.
 
-        Those among the rows block only the rows after them.
+        A parked event whose row is selected blocks only the rows after that one.
         """
         heads = self.store.log.events
         parked = self._parked(outcomes)

@@ -1,4 +1,4 @@
-"""Publishes rows of the outbox table again, from the table itself.
+"""``cdc replay``: republishes selected rows from the outbox table.
 
 Their events carry ``cdc.replay`` in place of a position in the WAL.
 """
@@ -36,7 +36,7 @@ _log = structlog.get_logger("cdc.recovery")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplayRequest:
-    """Which rows are to be published again.
+    """The rows that ``cdc replay`` was asked to republish.
 
     Attributes:
         since: a time, an id or an LSN; None from the oldest row on.
@@ -72,7 +72,7 @@ class ReplayRequest:
         parse_range(self.since, self.until)
 
     def described(self) -> str:
-        """Return the bounds as they were understood."""
+        """Return the parsed bounds, for the confirmation prompt."""
         bounds = parse_range(self.since, self.until)
         ids = None if self.ids is None else f"of {len(self.ids)} ids"
         parts = {

@@ -72,12 +72,12 @@ class Handover(NamedTuple):
 
     @property
     def passed(self) -> str:
-        """Sorts after the ``cdc.position`` of all that the stored position covers."""
+        """A ``cdc.position`` above that of every event before the stored position."""
         end_lsn = self.position.end_lsn
         return str(EventPosition(self.position.epoch_at(end_lsn), end_lsn, 0))
 
     def has_passed(self, entry: Entry) -> bool:
-        """Tell whether the stream has delivered or withheld all before an event."""
+        """Return whether the stream has handled every event before this one."""
         position = self.position
         # On another history, nothing says how far the old one was acknowledged.
         is_known = (
@@ -226,7 +226,7 @@ class Triage:
         self._rejections.reasons.clear()
 
     def _must_move(self, entry: Entry, head: ParkedHead) -> bool:
-        """Tell whether a parked event now sorts before an earlier one of its key."""
+        """Return whether a parked event now sorts before an earlier one of its key."""
         is_recent = entry.outcome is Outcome.PARKED and entry.position >= self._passed
         return is_recent and self._parked_here.has(head)
 

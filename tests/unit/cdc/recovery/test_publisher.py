@@ -146,7 +146,7 @@ SIZES = st.lists(st.lists(st.integers(1, 300), max_size=5), max_size=12)
 
 
 @given(sizes=SIZES, window_bytes=st.integers(1, 1000), known=st.sets(st.integers(0, 9)))
-def test_no_more_is_in_flight_than_the_window_and_one_piece(
+def test_bytes_in_flight_never_exceed_the_window_plus_one_piece(
     sizes: list[list[int]], window_bytes: int, known: set[int]
 ) -> None:
     """And the window is used: nothing is awaited while there is room."""
@@ -206,7 +206,7 @@ async def test_only_what_the_sink_lacks_is_published() -> None:
     assert progress == subject.progress
 
 
-async def test_what_is_under_way_is_neither_there_nor_published() -> None:
+async def test_unacknowledged_rows_count_as_neither_present_nor_published() -> None:
     sink = MemorySink(FaultScript(hold={0}))
     pieces = Pieces(rows(1, 2), rows(3))
     subject = Subject(sink)
@@ -221,7 +221,7 @@ async def test_what_is_under_way_is_neither_there_nor_published() -> None:
     assert (await publishing).published == 3
 
 
-async def test_a_full_window_holds_the_reading_until_there_is_room() -> None:
+async def test_full_window_pauses_reading() -> None:
     sink = MemorySink(FaultScript(hold={0, 3}))
     pieces = Pieces(*(rows(number) for number in range(10)))
     subject = Subject(sink, window_bytes=3 * ROW_BYTES)
@@ -238,7 +238,7 @@ async def test_a_full_window_holds_the_reading_until_there_is_room() -> None:
 
 
 @pytest.mark.parametrize("window_bytes", [1, 1000])
-async def test_a_delivery_that_fails_ends_it_and_is_not_counted(
+async def test_failed_delivery_is_raised_and_not_counted(
     window_bytes: int,
 ) -> None:
     """At once where the window is full, else behind the last row."""
@@ -255,7 +255,7 @@ async def test_a_delivery_that_fails_ends_it_and_is_not_counted(
     assert pieces.taken == (3 if window_bytes == 1 else 4)
 
 
-async def test_a_batch_that_is_refused_ends_it() -> None:
+async def test_rejected_batch_stops_publishing() -> None:
     sink = MemorySink(FaultScript(refuse={1: RecordRefused("too large")}))
     pieces = Pieces(rows(1), rows(2), rows(3))
 
@@ -266,7 +266,7 @@ async def test_a_batch_that_is_refused_ends_it() -> None:
     assert ids(sink.events) == [1]
 
 
-async def test_it_can_be_cancelled_while_it_waits() -> None:
+async def test_cancellation_closes_the_pieces() -> None:
     sink = MemorySink(FaultScript(hold={0}))
     pieces = Pieces(rows(1), rows(2), rows(3))
     publishing = asyncio.create_task(
@@ -281,7 +281,7 @@ async def test_it_can_be_cancelled_while_it_waits() -> None:
     assert pieces.is_closed
 
 
-async def test_without_a_sink_it_only_counts() -> None:
+async def test_dry_run_only_counts() -> None:
     holding = MemorySink()
     holding.events = rows(2)
     subject = Subject(None, holding.events, window_bytes=1)
@@ -292,7 +292,7 @@ async def test_without_a_sink_it_only_counts() -> None:
     assert progress.size_bytes == 3 * ROW_BYTES
 
 
-async def test_no_rows_are_told_as_none() -> None:
+async def test_empty_selection_reports_progress_once() -> None:
     told: list[Progress] = []
     subject = Subject(MemorySink(), on_progress=lambda one: told.append(replace(one)))
 
@@ -302,14 +302,14 @@ async def test_no_rows_are_told_as_none() -> None:
     assert len(told) == 1
 
 
-def test_the_rate_is_of_the_rows_since_the_beginning() -> None:
+def test_rate_is_averaged_since_the_start() -> None:
     progress = Progress(rows=500, began_at=time.monotonic() - 100)
 
     assert 4 < progress.rate() < 5.01
     assert Progress(began_at=time.monotonic()).rate() == 0
 
 
-async def test_an_event_that_is_never_acknowledged_is_not_waited_for_without_end(
+async def test_unacknowledged_event_times_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """It may be of a topic that does not exist; the snapshot must not stay open."""
