@@ -20,7 +20,8 @@ from cdc.wal.changes import ColumnType
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from cdc.outbox.mapping import EventMapping, TableName
+    from cdc.outbox.columns import ColumnMapping
+    from cdc.outbox.table_name import TableName
     from cdc.outbox.topic import Template
     from cdc.wal.changes import Column, Value
 
@@ -88,7 +89,7 @@ class Binder:
     """Finds a mapping's columns in one layout; raises ColumnMissing."""
 
     def __init__(
-        self, mapping: EventMapping, columns: Sequence[Column], table: TableName
+        self, mapping: ColumnMapping, columns: Sequence[Column], table: TableName
     ) -> None:
         self._mapping = mapping
         self._columns = columns

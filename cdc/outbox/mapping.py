@@ -6,24 +6,24 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from cdc.outbox.envelope import ROUTE
+from cdc.outbox.columns import AUTO, DEFAULT_TOPIC, ColumnMapping, Columns, Encoding
 from cdc.outbox.row import RowMapper
-from cdc.outbox.topic import Template
-from cdc.wal.changes import Column, ColumnType
+from cdc.outbox.table_name import TableName
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
-
     from cdc.wal.changes import Relation
 
-DEFAULT_TOPIC: Final = "outbox.event.{aggregatetype}"
-"""Here the column mapped as aggregate type wins over one named ``aggregatetype``."""
+__all__ = [
+    "AUTO",
+    "DEFAULT_TOPIC",
+    "MAX_TABLES",
+    "Columns",
+    "Encoding",
+    "EventMapping",
+    "TableName",
+    "parse_tables",
+]
 
-AUTO: Final = ("auto",)
-"""As the headers role: use a JSON column named ``headers`` if the table has one."""
-
-_HEADERS: Final = Column("headers", ColumnType.JSON)
-_PLAIN = re.compile(r"[a-z_][a-z0-9_$]*")
 MAX_TABLES: Final = 1500
 """Each table adds to every catalog check, and to every stored position."""
 
@@ -31,136 +31,8 @@ _PART = re.compile(r'\s*(?:"((?:[^"]|"")+)"|([^\s".,]+))\s*')
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Columns:
-    """The outbox table's columns by role.
-
-    Each role lists the names it may have, first match first: while a renamed column's
-    old name is still in the WAL, both are given. An empty role is not used.
-    """
-
-    id: tuple[str, ...] = ("id",)
-    aggregate_type: tuple[str, ...] = ("aggregatetype",)
-    key: tuple[str, ...] = ("aggregateid",)
-    type: tuple[str, ...] = ("type",)
-    payload: tuple[str, ...] = ("payload",)
-    headers: tuple[str, ...] = AUTO
-    partition_key: tuple[str, ...] = ()
-    partition: tuple[str, ...] = ()
-    timestamp: tuple[str, ...] = ()
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Encoding:
-    """How column values become a record's bytes: the ``CDC_RECORD__*`` settings."""
-
-    key_format: str = "raw"
-    value_format: str = "raw"
-    key_schema: str = ""
-    value_schema: str = ""
-    tombstone_on_empty: bool = False
-    time_format: str = "postgres"
-    keep_nulls: bool = False
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EventMapping:
-    """What the user wrote about rows and records.
-
-    Attributes:
-        columns: the columns by role.
-        topic: template of the topic.
-        record_headers: further headers, name and template, in order.
-        epoch: first part of ``cdc.position``.
-        no_finished: why a row with a finished message for RabbitMQ cannot be published;
-            empty where it can.
-        encoding: of keys, values and times.
-        envelope: members that wrap the payload, name and template, in order.
-
-    """
-
-    columns: Columns
-    topic: Template
-    record_headers: tuple[tuple[str, Template], ...] = ()
-    epoch: int = 0
-    no_finished: str = ""
-    encoding: Encoding = Encoding()
-    envelope: tuple[tuple[str, Template], ...] = ()
-
-    @property
-    def schema_route(self) -> Template:
-        """The placeholder in the envelope's schema; empty if it has none."""
-        is_used = self.envelope and ROUTE in self.encoding.value_schema
-        return Template.parse(ROUTE if is_used else "")
-
-    @property
-    def detects_headers(self) -> bool:
-        """Whether the headers column is optional, and never makes a row invalid."""
-        return self.columns.headers == AUTO
-
-    @property
-    def optional_placeholders(self) -> tuple[str, ...]:
-        """Names in templates that fall back to the name of the table."""
-        return () if self.columns.aggregate_type else ("aggregatetype",)
-
-    def required_columns(self) -> tuple[tuple[str, ...], ...]:
-        """Return groups of names; a table fits when it has one of each group."""
-        roles = self.columns
-        groups = (
-            *(roles.id, roles.key, roles.type, roles.payload, self.headers_column(())),
-            *(roles.partition_key, roles.partition, roles.timestamp),
-            *(
-                self.candidates(template, name)
-                for template, name in self._placeholders()
-                if name not in self.optional_placeholders
-            ),
-        )
-        return tuple(dict.fromkeys(group for group in groups if group))
-
-    def layout(self, types: Mapping[str, str]) -> tuple[Column, ...]:
-        """Return the columns to select, given a table's base types by column name.
-
-        A missing column is left out; :meth:`bind` reports it.
-        """
-        table = {name: Column(name, ColumnType.of(types[name])) for name in types}
-        groups = (
-            *self.required_columns(),
-            *(self.candidates(*placeholder) for placeholder in self._placeholders()),
-            self.headers_column(table.values()),
-        )
-        found = (next(filter(None, map(table.get, group)), None) for group in groups)
-        return tuple(dict.fromkeys(filter(None, found)))
-
-    def headers_column(self, columns: Collection[Column]) -> tuple[str, ...]:
-        """Return the names that the headers column of this layout may have."""
-        if not self.detects_headers:
-            return self.columns.headers
-        is_found = _HEADERS in columns and _HEADERS.name not in self.columns.payload
-        return (_HEADERS.name,) if is_found else ()
-
-    def candidates(self, template: Template, name: str) -> tuple[str, ...]:
-        """Return the columns that a placeholder may refer to, first match first.
-
-        A role's default name also stands for the column that is mapped to the role.
-        """
-        if template is self.topic and self.topic_role:
-            return self.topic_role
-        roles = {
-            "aggregatetype": self.columns.aggregate_type,
-            "aggregateid": self.columns.key,
-            "type": self.columns.type,
-        }
-        return tuple(dict.fromkeys((name, *roles.get(name, ()))))
-
-    def _placeholders(self) -> list[tuple[Template, str]]:
-        named = (template for _, template in (*self.record_headers, *self.envelope))
-        templates = [self.topic, *named, self.schema_route]
-        return [(one, name) for one in templates for name in one.columns]
-
-    @property
-    def topic_role(self) -> tuple[str, ...] | None:
-        """Return the role that the topic's braces name; None: they name columns."""
-        is_default = self.topic.text == DEFAULT_TOPIC
-        return self.columns.aggregate_type if is_default else None
+class EventMapping(ColumnMapping):
+    """A column mapping that can be bound to the layout of a table."""
 
     def bind(self, relation: Relation, table: TableName) -> RowMapper:
         """Find the mapped columns in the layout of a table, or of a partition of it.
@@ -168,17 +40,6 @@ class EventMapping:
         Raises ColumnMissing when one is not there.
         """
         return RowMapper(self, relation, table)
-
-
-@dataclass(frozen=True, slots=True, order=True)
-class TableName:
-    """A schema-qualified table name, exactly as the catalog has it."""
-
-    schema: str
-    name: str
-
-    def __str__(self) -> str:
-        return f"{_quoted(self.schema)}.{_quoted(self.name)}"
 
 
 def parse_tables(text: str) -> tuple[TableName, ...]:
@@ -232,9 +93,3 @@ def _parse_name(text: str, offset: int) -> tuple[tuple[str, str], int]:
             f"{'.'.join(parts)!r} has {len(parts)} part(s), write schema.table"
         )
     return (parts[0], parts[1]), offset
-
-
-def _quoted(part: str) -> str:
-    if _PLAIN.fullmatch(part):
-        return part
-    return '"' + part.replace('"', '""') + '"'

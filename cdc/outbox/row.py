@@ -32,8 +32,9 @@ except ImportError:  # without a C compiler at hand, Python does it all
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from cdc.outbox.columns import ColumnMapping
     from cdc.outbox.envelope import Envelope
-    from cdc.outbox.mapping import EventMapping, TableName
+    from cdc.outbox.table_name import TableName
     from cdc.wal.changes import Relation, Value
 
 IS_COMPILED: Final = Plan is not None
@@ -66,7 +67,7 @@ class RowMapper:
     """
 
     def __init__(
-        self, mapping: EventMapping, relation: Relation, table: TableName
+        self, mapping: ColumnMapping, relation: Relation, table: TableName
     ) -> None:
         self.table = table
         self.columns = relation.columns

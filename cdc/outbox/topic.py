@@ -17,7 +17,7 @@ from cdc.wal.changes import UNCHANGED
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from cdc.outbox.mapping import TableName
+    from cdc.outbox.table_name import TableName
     from cdc.wal.changes import Value
 
 NameRule: TypeAlias = "Callable[[str], str | None]"
