@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from cdc.audit.compare import Verdict
 from cdc.audit.files import audited_horizon, save_state
 from cdc.audit.ledger import open_ledger
+from cdc.audit.problems import losses_of
 from cdc.audit.reconcile import Reconciliation
 from cdc.audit.report import Report
 from cdc.audit.status import read_status
@@ -81,6 +82,7 @@ async def audit_outbox(
         bounds, scope = _scope(request, position)
         tolerated = {} if request.is_strict else _tolerated(settings, position)
         report = Report(relay=config.name, scope=scope, tolerated=tolerated)
+        report.losses = losses_of(position)
         with open_ledger() as ledger:
             await Reconciliation(
                 config, ledger, report, limit=request.limit, on_progress=on_progress

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import enum
 import re
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
 
 NO_HEADERS: Final = 0
-CLOCK_MARGIN_MS: Final = 2000
-"""How far a row's time may be ahead of its record's timestamp without evidence."""
 
 _UUID: Final = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}", re.IGNORECASE)
 
@@ -59,6 +56,8 @@ class Row(NamedTuple):
         xid: 32 bits, of the transaction that last wrote the row.
         time_ms: None if the table does not tell.
         if_absent: its verdict without a record, by what the relay has recorded.
+        may_be_updated: it has no time, and ``xid`` may be that of an update.
+        column_ms: the value of its timestamp column, if one is mapped.
 
     """
 
@@ -72,6 +71,9 @@ class Row(NamedTuple):
     if_absent: str
     table: int
     event_id: str
+    may_be_updated: bool = False
+    partition_key: bytes | int | None = None
+    column_ms: int | None = None
 
 
 class Copy(NamedTuple):
@@ -88,38 +90,11 @@ class Copy(NamedTuple):
     offset: int
 
 
-@dataclass(slots=True)
-class Retention:
-    """Which records of a topic the sink may have removed.
-
-    Attributes:
-        floor_ms: those up to this timestamp; None for none.
-        skew_ms: the most that a row's time was seen to be ahead of its record's.
-
-    """
-
-    floor_ms: float | None = None
-    may_be_compacted: bool = False
-    skew_ms: int = 0
-
-    def has_expired(self, time_ms: int | None) -> bool:
-        """Tell whether the record of a row from this time may have expired."""
-        return self.floor_ms is not None and (
-            time_ms is None or time_ms <= self.floor_ms + self.skew_ms + CLOCK_MARGIN_MS
-        )
-
-    def explain(self, time_ms: int | None) -> Verdict:
-        """Judge a row that the relay has published, and that has no record."""
-        if self.may_be_compacted:
-            return Verdict.COMPACTED
-        return Verdict.EXPIRED if self.has_expired(time_ms) else Verdict.MISSING
-
-
 def judge(
     row: Row,
     rows: Sequence[Row],
     copies: Sequence[Copy],
-    retention: Retention,
+    explain: Callable[[Row], Verdict],
     own_since: str = "",
 ) -> tuple[Verdict, Sequence[Copy]]:
     """Return a row's verdict, apart from order, and the records that it rests on.
@@ -127,6 +102,7 @@ def judge(
     ``rows`` and ``copies`` are all those with its id. Unless that is a UUID, they may
     belong to another table or relay. Before the position ``own_since`` they may be from
     another history, too: a lossy failover reissues transaction ids along with numbers.
+    ``explain`` judges a row that the relay has published but that has no record.
     """
     if len(copies) == 1 and copies[0][:3] == row[:3]:
         return Verdict.VERIFIED, copies
@@ -151,7 +127,7 @@ def judge(
     if strays and (is_unique or row.if_absent == Verdict.MISSING):
         return Verdict.CHANGED, strays
     verdict = Verdict(row.if_absent)
-    return retention.explain(row.time_ms) if verdict is Verdict.MISSING else verdict, ()
+    return explain(row) if verdict is Verdict.MISSING else verdict, ()
 
 
 def first_copy(row: Row, copies: Sequence[Copy]) -> Copy | None:

@@ -13,6 +13,7 @@ from itertools import groupby
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
+from cdc.audit.absence import LastOfKey
 from cdc.audit.compare import NO_HEADERS, Copy, Row
 from cdc.errors import RequirementMissing
 from cdc.wal import xids
@@ -54,6 +55,15 @@ SELECT topic, max(skew)
  WHERE skew > 0 GROUP BY topic
 """
 
+_LASTS: Final = """
+CREATE TABLE lasts (stream, partition, xid, time_ms, PRIMARY KEY (stream, partition))
+WITHOUT ROWID
+"""
+_XIDS_BY_MINUTE: Final = """
+SELECT max(xid), min(time_ms) FROM copies WHERE xid NOT NULL
+ GROUP BY time_ms / 60000, xid >> 31
+"""
+
 _row: Final = partial(tuple.__new__, Row)
 _copy: Final = partial(tuple.__new__, Copy)
 
@@ -79,13 +89,16 @@ class Ledger:
         for table, names in _COLUMNS.items():
             columns = ", ".join(f'"{name}"' for name in names)
             database.execute(f"CREATE TABLE {table} ({columns})")
+        database.execute(_LASTS)
 
     def add_rows(self, table: int, rows: Iterable[TableRow]) -> None:
         """Append rows of the outbox table with this number."""
         hashed, topics, oldest = [], self.topics, self.oldest_ms
-        for event_id, key, event, xid, time_ms, if_absent in rows:
+        for event_id, key, event, xid, time_ms, if_absent, may_be_updated in rows:
             content, others, stream, number = 0, NO_HEADERS, None, -1
+            partition_key = column_ms = None
             if event is not None:
+                partition_key, column_ms = event.partition_key, event.timestamp_ms
                 topic, headers = event.topic, dict(event.headers)
                 number = topics.setdefault(topic, len(topics))
                 if topic not in oldest or (time_ms or 0) < oldest[topic]:
@@ -105,6 +118,9 @@ class Ledger:
                     if_absent,
                     table,
                     event_id,
+                    may_be_updated,
+                    partition_key,
+                    column_ms or None,
                 )
             )
         self._insert("outbox", hashed)
@@ -118,8 +134,7 @@ class Ledger:
             if "cdc.replay" in headers:
                 position = xid = None
             elif raw := headers.get("cdc.position"):
-                position, digits = raw.decode("latin-1"), headers.get("cdc.xid") or b""
-                xid = xids.truncated(int(digits[:20])) if digits.isdigit() else None
+                position, xid = raw.decode("latin-1"), xid_of(headers)
                 if position < highest.get(partition, ""):
                     self._suspects[hash((topic, key)) % _FILTER_SIZE] = True
                 else:
@@ -141,6 +156,37 @@ class Ledger:
                 )
             )
         self._insert("copies", hashed)
+
+    def add_keys(self, topic: str, records: Iterable[Record]) -> None:
+        """Remember each key's last record, including those of other producers."""
+        lasts = {(one.key, one.partition): one for one in records}
+        self._database.executemany(
+            "INSERT OR REPLACE INTO lasts VALUES (?, ?, ?, ?)",
+            (
+                (hash((topic, key)), number, xid_of(dict(r.headers)), r.timestamp_ms)
+                for (key, number), r in lasts.items()
+            ),
+        )
+
+    def lasts(self, stream: int | None) -> Iterator[LastOfKey]:
+        """Yield a key's last record in each partition that has one."""
+        query = "SELECT xid, time_ms FROM lasts WHERE stream = ?"
+        yield from map(LastOfKey._make, self._database.execute(query, [stream]))
+
+    def xids_by_minute(self) -> list[tuple[int, int]]:
+        """Return the highest transaction id and the first timestamp of each minute."""
+        return self._database.execute(_XIDS_BY_MINUTE).fetchall()
+
+    def newest_ms(self) -> int | None:
+        """Return the time of the newest row that has one."""
+        query = "SELECT max(time_ms) FROM outbox"
+        newest: int | None = self._database.execute(query).fetchone()[0]
+        return newest
+
+    def count_since(self, time_ms: int) -> int:
+        """Count the rows written since a time, or at an unknown time."""
+        query = "SELECT count(*) FROM outbox WHERE time_ms IS NULL OR time_ms >= ?"
+        return int(self._database.execute(query, [time_ms]).fetchone()[0])
 
     def forget_records(self, topics: Iterable[str]) -> None:
         """Remove the records of topics that will be read again."""
@@ -221,6 +267,12 @@ def open_ledger() -> Iterator[Ledger]:
             hint="set TMPDIR to a writable directory with 500 bytes free per row, or"
             " audit fewer rows with --since",
         ) from exc
+
+
+def xid_of(headers: dict[str, bytes | None]) -> int | None:
+    """Return the 32-bit transaction id in a streamed record's headers."""
+    digits = headers.get("cdc.xid") or b""
+    return xids.truncated(int(digits[:20])) if digits.isdigit() else None
 
 
 def _hash_headers(headers: dict[str, bytes | None]) -> int:

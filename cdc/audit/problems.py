@@ -8,11 +8,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from cdc.errors import CdcError
+from cdc.position.losses import known_losses
 from slots.errors import SlotError
 from slots.redaction import redacted
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
+
+    from cdc.position import Position
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,6 +24,11 @@ class Problem:
 
     reason: str
     remedy: str
+
+
+def losses_of(position: Position) -> list[Problem]:
+    """Return the losses that a position records."""
+    return [Problem(one.text, one.remedy) for one in known_losses(position)]
 
 
 @asynccontextmanager

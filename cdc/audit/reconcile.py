@@ -8,13 +8,13 @@ meanwhile moves to something that is read later.
 from __future__ import annotations
 
 import asyncio
-import math
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Final
 
+from cdc.audit.absence import Absent, Retention, Timeline
+from cdc.audit.blind_spots import BlindSpots, recent_since_ms
 from cdc.audit.compare import (
     FAULTS,
-    Retention,
     Verdict,
     first_copy,
     judge,
@@ -25,7 +25,9 @@ from cdc.audit.report import Finding
 from cdc.audit.rows import RowReader
 from cdc.outbox.event_position import transaction_of
 from cdc.position import read_back_from_ms
+from cdc.sinks.reader import Cleanup
 from cdc.table.snapshot.reader import open_snapshot
+from cdc.wal import xids
 from slots.postgres import connect
 
 if TYPE_CHECKING:
@@ -35,6 +37,7 @@ if TYPE_CHECKING:
     from cdc.audit.ledger import Ledger
     from cdc.audit.report import Report
     from cdc.parking.outcomes import Outcomes
+    from cdc.position import TransactionSample
     from cdc.relay.leadership import RelayConfig
     from cdc.sinks import RecordReader
     from cdc.table.snapshot.bounds import Bounds
@@ -45,6 +48,8 @@ _READ_MARGIN_MS: Final = 60_000
 """For row times from a clock that is ahead of Postgres'."""
 
 _INCREMENTAL_MARGIN_MS: Final = 200
+_LONG_TRANSACTION_MS: Final = 3_600_000
+"""A transaction may commit this long before one with a lower id."""
 
 
 class Reconciliation:
@@ -70,9 +75,12 @@ class Reconciliation:
         self._on_progress = on_progress
         self._tables: list[str] = []
         self._topics: dict[int, str] = {}
-        self._retention = {-1: Retention()}  # -1 is the topic of unmappable rows
+        self._retention = {-1: Retention(Cleanup())}  # the topic of unmappable rows
         self._suspect_topics: set[int] = set()
         self._own_since = ""
+        self._samples: Sequence[TransactionSample] = ()
+        self._timeline: Timeline | None = None
+        self._xmax = self._now_ms = 0
         # Timestamps from a column say nothing about when a record was stored.
         self._trusts_timestamps = not config.mapping.columns.timestamp
 
@@ -83,6 +91,7 @@ class Reconciliation:
         ledger = self._ledger
         if outcomes.position:
             self._own_since = transaction_of(min(outcomes.position.own_epochs), 0)
+            self._samples = outcomes.position.coverage.samples
         await self._read_rows(outcomes, bounds)
         starts = self._starts(outcomes, bounds)
         await self._read_records(reader, starts)
@@ -108,6 +117,7 @@ class Reconciliation:
             await connect(self._config.target) as connection,
             open_snapshot(connection, None) as snapshot,
         ):
+            self._xmax, self._now_ms = snapshot.xmax, snapshot.at_ms
             total = await snapshot.count(source, mapping, bounds)
             selection = await snapshot.select(source, mapping, bounds)
             reader = RowReader(connection, selection, mapping, outcomes)
@@ -138,21 +148,19 @@ class Reconciliation:
         if not starts:
             return
         report = self._report
-        async with reader, aclosing(reader.scan(starts)) as chunks:
-            async for topic, records in chunks:
-                self._ledger.add_records(topic, records)
-                report.records_read += len(records)
-                self._on_progress("records", report.records_read, self._report.rows)
+        async with reader:
+            compacted = {t for t in starts if (await reader.cleanup(t)).may_compact}
+            async with aclosing(reader.scan(starts)) as chunks:
+                async for topic, records in chunks:
+                    self._ledger.add_records(topic, records)
+                    if topic in compacted:
+                        self._ledger.add_keys(topic, records)
+                    report.records_read += len(records)
+                    self._on_progress("records", report.records_read, report.rows)
             for topic in starts:
-                kept = await reader.retained(topic)
-                known = self._retention.setdefault(
-                    self._ledger.topics[topic], Retention()
+                self._retention[self._ledger.topics[topic]] = Retention(
+                    await reader.cleanup(topic), not self._trusts_timestamps
                 )
-                known.may_be_compacted = kept.exists and kept.is_compacted is not False
-                if kept.floor_ms is not None:
-                    known.floor_ms = (
-                        kept.floor_ms if self._trusts_timestamps else math.inf
-                    )
 
     async def _compare(self) -> None:
         ledger, counts = self._ledger, self._report.counts
@@ -161,13 +169,20 @@ class Reconciliation:
         self._on_progress("comparing", 0, self._report.rows)
         self._report.findings.clear()
         self._report.replayed_copies = 0
+        self._timeline = None
+        since_ms = recent_since_ms(ledger.newest_ms(), self._now_ms)
+        blind_spots = BlindSpots(
+            recent=ledger.count_since(since_ms), since_ms=since_ms, now_ms=self._now_ms
+        )
         for done, (rows, copies) in enumerate(ledger.unusual()):
             if done % _PROGRESS_IDS == 0:
                 self._on_progress("comparing", done, self._report.rows)
                 await asyncio.sleep(0)  # lets Ctrl-C through
             for row in rows:
-                retention = self._retention[row.topic]
-                verdict, evidence = judge(row, rows, copies, retention, self._own_since)
+                verdict, evidence = judge(
+                    row, rows, copies, self._explain, self._own_since
+                )
+                blind_spots.add(verdict, row)
                 counts[Verdict.VERIFIED] -= 1
                 first = ledger.may_be_reordered(row.stream) and first_copy(
                     row, evidence
@@ -175,15 +190,42 @@ class Reconciliation:
                 if first and self._can_judge_order(row):
                     ledger.add_first(row, first, verdict)
                 self._note(verdict, row, evidence)
+        self._report.blind_spots = list(blind_spots.problems())
         for row, copy, was in overtaken(ledger.firsts()):
             if was not in FAULTS:
                 counts[Verdict(was)] -= 1
             self._note(Verdict.OUT_OF_ORDER, row, [copy])
         self._on_progress("comparing", self._report.rows, self._report.rows)
 
+    def _explain(self, row: Row) -> Verdict:
+        """Judge a row that the relay has published, as if it had no record."""
+        retention = self._retention[row.topic]
+        event = Absent(
+            row.xid, self._earliest_ms(row), row.partition_key, row.column_ms
+        )
+        if row.stream is not None and retention.may_be_compacted(
+            event, self._ledger.lasts(row.stream)
+        ):
+            return Verdict.COMPACTED
+        return Verdict.EXPIRED if retention.may_have_expired(event) else Verdict.MISSING
+
+    def _earliest_ms(self, row: Row) -> int:
+        if row.time_ms is not None or row.may_be_updated:
+            return row.time_ms or 0
+        if self._timeline is None:
+            marks = [(one.xmax, one.at_ms) for one in self._samples]
+            if self._trusts_timestamps:
+                marks += [
+                    (xid, at_ms - _LONG_TRANSACTION_MS)
+                    for xid, at_ms in self._ledger.xids_by_minute()
+                ]
+            # Records that were read after the snapshot may have later ids.
+            self._timeline = Timeline(marks, self._xmax + xids.HALF // 2)
+        return self._timeline.earliest_ms(row.xid)
+
     def _can_judge_order(self, row: Row) -> bool:
         # A duplicate looks out of order once its first copy has been removed.
-        may_be_gone = self._retention[row.topic].explain(row.time_ms) != Verdict.MISSING
+        may_be_gone = self._explain(row) != Verdict.MISSING
         return not (may_be_gone and Verdict.DUPLICATED in self._report.tolerated)
 
     def _note(self, verdict: Verdict, row: Row, evidence: Sequence[Copy]) -> None:

@@ -9,9 +9,12 @@ from typing import TYPE_CHECKING, Any, Final
 from prometheus_client import CollectorRegistry, Gauge, generate_latest
 
 from cdc.audit.compare import FAULTS, UNCHECKED, WITHHELD, Verdict
+from slots.text import counted
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
+
+    from cdc.audit.problems import Problem
 
 SCHEMA_VERSION: Final = 1
 """Of the JSON output of status, audit and trace."""
@@ -53,6 +56,8 @@ class Report:
     Attributes:
         scope: which rows were audited, in words.
         tolerated: the faults that the guarantee in force permits, and why.
+        blind_spots: why the rows that were not checked may hide a loss.
+        losses: what the relay knows to be lost, whether or not the rows remain.
         replay: the commands that publish exactly the missing events.
         replayed_copies: verified rows with an extra copy from a replay or resnapshot.
 
@@ -64,6 +69,8 @@ class Report:
     counts: Counter[Verdict] = field(default_factory=Counter)
     findings: list[Finding] = field(default_factory=list)
     replay: list[str] = field(default_factory=list)
+    blind_spots: list[Problem] = field(default_factory=list)
+    losses: list[Problem] = field(default_factory=list)
     rows: int = 0
     replayed_copies: int = 0
     records_read: int = 0
@@ -75,10 +82,11 @@ class Report:
 
     @property
     def result(self) -> str:
-        """``clean`` only if every row is in the sink."""
+        """``clean`` only if every row is in the sink, and no loss is known."""
         if self.violations:
             return "findings"
-        return "incomplete" if self._total((*UNCHECKED, *WITHHELD)) else "clean"
+        is_incomplete = self.losses or self._total((*UNCHECKED, *WITHHELD))
+        return "incomplete" if is_incomplete else "clean"
 
     def document(self) -> dict[str, Any]:
         """Return the output of ``--json``."""
@@ -96,13 +104,21 @@ class Report:
             "findings": [f for f in self.findings if f.kind not in self.tolerated],
             "tolerated": [f for f in self.findings if f.kind in self.tolerated],
             "replay": self.replay,
+            "blind_spots": self.blind_spots,
+            "losses": self.losses,
         }
 
     def lines(self) -> Iterator[str]:
         """Yield the text output."""
+        for label, problems in (
+            ("Inconclusive", self.blind_spots),
+            ("Warning", self.losses),
+        ):
+            for one in problems:
+                yield from (f"{label}: {one.reason}", f"  -> {one.remedy}", "")
         yield (
-            f"Audit of {self.relay}, {self.scope}: {self.rows:,} rows,"
-            f" {self.records_read:,} records read"
+            f"Audit of {self.relay}, {self.scope}: {counted(self.rows, 'row')},"
+            f" {counted(self.records_read, 'record')} read"
         )
         for title, verdicts in (
             ("Checked", (Verdict.VERIFIED, *FAULTS)),
@@ -131,9 +147,9 @@ class Report:
             "not delivered": self._total(WITHHELD),
             "not checked": self._total(UNCHECKED),
         }
-        counted = ", ".join(f"{n:,} {what}" for what, n in parts.items() if n)
+        counts = ", ".join(f"{n:,} {what}" for what, n in parts.items() if n)
         result = "FAILED" if self.violations else self.result
-        return f"Result: {result}; {counted or 'there were no rows to audit'}"
+        return f"Result: {result}; {counts or 'there were no rows to audit'}"
 
     def metrics(self) -> bytes:
         """Return the result in Prometheus' text format."""
@@ -147,6 +163,9 @@ class Report:
             rows.labels(self.relay, verdict.value).set(self.counts[verdict])
         text = "Events of the last audit that violate the guarantee in force"
         gauge("walferry_audit_findings", text).labels(self.relay).set(self.violations)
+        text = "1 if rows that the last audit could not check may hide a loss, else 0"
+        inconclusive = gauge("walferry_audit_inconclusive", text)
+        inconclusive.labels(self.relay).set(bool(self.blind_spots))
         text = "When the last audit finished, Unix time"
         finished = gauge("walferry_audit_finished_timestamp_seconds", text)
         finished.labels(self.relay).set_to_current_time()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import aclosing
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from psycopg import sql
@@ -10,16 +11,21 @@ from psycopg import sql
 from cdc.audit.compare import Verdict
 from cdc.errors import MappingError
 from cdc.parking.entry import Outcome
+from cdc.position import UNCHANGED, read_back_from_ms
+from cdc.position.gaps import NO_END
+from cdc.position.record import Latest
 from cdc.retention import unpublished_in
 from cdc.table.catalog.row_transactions import COMMIT_TIME, ROW_XID
 from cdc.table.snapshot.query import in_a_gap, selected_rows
 from cdc.table.snapshot.row_cursor import pieces
+from cdc.wal import xids
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
+    from collections.abc import AsyncGenerator, Collection, Mapping
 
     from cdc.outbox import Event, EventMapping, RowMapper
     from cdc.parking.outcomes import Outcomes
+    from cdc.position import Gap, Position
     from cdc.table.snapshot.query import OutboxTable, Selection
     from cdc.table.snapshot.row_cursor import Values
     from slots.postgres import Connection
@@ -34,6 +40,16 @@ _IF_ABSENT: Final = {
     Outcome.DISCARDED: Verdict.DISCARDED.value,
 }
 
+# Updates and rewrites give old rows a new xmin. A rewrite also changes the catalog.
+_CHANGES: Final = """
+WITH parts AS (SELECT relid FROM pg_catalog.pg_partition_tree(%(table)s::oid)
+                UNION SELECT %(table)s::oid)
+SELECT NOT pg_catalog.current_setting('track_counts')::bool OR EXISTS (
+           SELECT FROM parts WHERE pg_catalog.pg_stat_get_tuples_updated(relid) > 0),
+       ARRAY(SELECT DISTINCT a.xmin::text::int8 FROM pg_catalog.pg_attribute a
+               JOIN parts ON a.attrelid = relid)
+"""
+
 
 class TableRow(NamedTuple):
     """One row.
@@ -43,6 +59,7 @@ class TableRow(NamedTuple):
         xid: the full id of the transaction that last wrote it.
         time_ms: it was not committed earlier, as far as the table tells.
         if_absent: its verdict if the sink has no record of it.
+        may_be_updated: it has no time, and ``xid`` may be that of an update.
 
     """
 
@@ -52,6 +69,7 @@ class TableRow(NamedTuple):
     xid: int
     time_ms: int | None
     if_absent: str
+    may_be_updated: bool
 
 
 class RowReader:
@@ -68,6 +86,8 @@ class RowReader:
         self._selection = selection
         self._mapping = mapping
         self._outcomes = outcomes
+        self._has_updates = True
+        self._alterations: Collection[int] = ()
 
     async def read(
         self, table: OutboxTable, suffix: sql.Composable = _ALL
@@ -77,7 +97,10 @@ class RowReader:
         oids = [table.relation.oid or 0]
         gaps = await unpublished_in(connection, position, oids) if position else {}
         columns = [sql.Identifier(column.name) for column in table.relation.columns]
-        facts = ROW_XID, self._time_ms(table), in_a_gap(table, gaps)
+        ((self._has_updates, self._alterations),) = await connection.rows(
+            _CHANGES, {"table": oids[0]}
+        )
+        facts = ROW_XID, self._time_ms(table), *_gap_conditions(table, gaps, position)
         query = sql.SQL("SELECT {} FROM {} {}").format(
             sql.SQL(", ").join([*columns, *facts]),
             selected_rows(table, self._selection),
@@ -89,7 +112,7 @@ class RowReader:
                 yield [self._mapped(mapper, values) for values in rows]
 
     def _mapped(self, mapper: RowMapper, values: Values) -> TableRow:
-        mapped, (digits, time_ms, gap) = values[:-3], values[-3:]
+        mapped, (digits, time_ms, by_time, by_xid) = values[:-4], values[-4:]
         try:
             event = mapper.replayed(mapped, run_id="audit", now_ms=0)
             event_id, key = event.event_id, event.key
@@ -97,11 +120,18 @@ class RowReader:
             event = None
             event_id, key = mapper.id_and_key(mapped)
         xid = int(digits or 0)
-        outcome = self._outcomes.of(event_id, key, xid=xid, is_in_gap=gap == b"t")
+        may_be_updated = (
+            not time_ms
+            and by_xid != b"t"
+            and (self._has_updates or xids.truncated(xid) in self._alterations)
+        )
+        is_in_gap = (by_time if time_ms or may_be_updated else by_xid) == b"t"
+        outcome = self._outcomes.of(event_id, key, xid=xid, is_in_gap=is_in_gap)
         if_absent = _IF_ABSENT[outcome]
         if event is None and outcome is Outcome.PUBLISHED:
             if_absent = Verdict.UNMAPPABLE.value
-        fields = event_id, key, event, xid, int(time_ms) if time_ms else None, if_absent
+        written_ms = int(time_ms) if time_ms else None
+        fields = event_id, key, event, xid, written_ms, if_absent, may_be_updated
         return tuple.__new__(TableRow, fields)  # half the cost of the constructor
 
     def _time_ms(self, table: OutboxTable) -> sql.Composed:
@@ -119,3 +149,37 @@ class RowReader:
             " THEN pg_catalog.floor(pg_catalog.date_part('epoch', {0}) * 1000)::int8"
             " END"
         ).format(sql.SQL("LEAST({})").format(sql.SQL(", ").join(times)))
+
+
+def _gap_conditions(
+    table: OutboxTable, gaps: Mapping[int, tuple[Gap, ...]], position: Position | None
+) -> tuple[sql.Composable, sql.Composable]:
+    """Return SQL for rows in a gap: allowing for updates, and by transaction alone."""
+    if position is None:
+        return sql.SQL("false"), sql.SQL("false")
+    dated = {
+        oid: tuple(_dated(gap, table.time_column, position) for gap in some)
+        for oid, some in gaps.items()
+    }
+    exact = {
+        oid: tuple(gap._replace(latest=UNCHANGED) for gap in some)
+        for oid, some in gaps.items()
+    }
+    return in_a_gap(table, dated, position), in_a_gap(table, exact, position)
+
+
+def _dated(gap: Gap, column: str | None, position: Position) -> Gap:
+    """Give a closed gap the time of its end, unless its rows supplied a usable one.
+
+    Without a time, every later row could be an updated row of the gap. Retention has to
+    assume that; an audit that did so would never report a loss again.
+    """
+    samples, latest = position.coverage.samples, gap.latest
+    if column is None or gap.end == NO_END or latest == UNCHANGED or not samples:
+        return gap
+    now = f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S.%f}"
+    if latest is not None and latest.column == column and latest.time <= now:
+        return gap
+    end_ms = read_back_from_ms(position, gap.end) or samples[0].at_ms
+    end = datetime.fromtimestamp(end_ms / 1000, UTC)
+    return gap._replace(latest=Latest(column, end.isoformat()))

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from cdc.audit.heartbeat import INTERVAL_S, STALE_S, read_heartbeats
-from cdc.audit.problems import Problem, reporting
+from cdc.audit.problems import Problem, losses_of, reporting
 from cdc.parking.store import ParkingStore
 from cdc.relay.leadership import stored_position
 from cdc.relay.lock import lock_holder
@@ -141,10 +141,8 @@ async def _read_processes(
 async def _read_stored(sink: Sink, status: RelayStatus) -> None:
     async with sink.positions as positions:
         position = status.position = await stored_position(positions, status.name)
-    if position and position.recovery.outage:
-        status.problems.append(
-            Problem(position.recovery.outage.text, position.recovery.outage.remedy)
-        )
+    if position:
+        status.problems += losses_of(position)
     async with ParkingStore(sink, status.name, detailed=1) as store:
         store.verify(position)
     log = store.log

@@ -11,8 +11,10 @@ from typing import TYPE_CHECKING, Final
 
 from psycopg import sql
 
-from cdc.audit.compare import WITHHELD, Retention, Verdict
+from cdc.audit.absence import Absent, LastOfKey, Retention
+from cdc.audit.compare import WITHHELD, Verdict
 from cdc.audit.inboxes import consumer_states
+from cdc.audit.ledger import xid_of
 from cdc.audit.problems import Problem, reporting
 from cdc.audit.report import MEANINGS
 from cdc.audit.rows import RowReader
@@ -23,6 +25,7 @@ from cdc.parking.entry import Outcome
 from cdc.parking.load import load_outcomes
 from cdc.parking.log import ParkedLog
 from cdc.parking.outcomes import Outcomes, is_unique
+from cdc.position import read_back_from_ms
 from cdc.sinks import remedies_of
 from cdc.table.catalog.row_transactions import ROW_XID
 from cdc.table.snapshot.bounds import Bounds
@@ -36,6 +39,7 @@ if TYPE_CHECKING:
     from cdc.audit.inboxes import ConsumerState
     from cdc.audit.rows import TableRow
     from cdc.audit.search import Scan
+    from cdc.position import Position
     from cdc.relay.leadership import RelayConfig
     from cdc.relay.source_probe import SourceProbe
     from cdc.sinks import Record, RecordReader, Sink
@@ -95,6 +99,9 @@ class TracedEvent:
     partition_key: bytes | int | None = None
     xid: int | None = None
     written_ms: int | None = None
+    earliest_ms: int = 0
+    column_ms: int | None = None
+    is_lost: bool = False
     committed: str | None = None
     records: list[Location] = field(default_factory=list)
     consumers: list[ConsumerState] = field(default_factory=list)
@@ -121,6 +128,7 @@ class Trace:
         self._outcomes = Outcomes(None, ParkedLog(config.name))
         self._ids = set() if request.event_id is None else _spellings(request.event_id)
         self._keys: set[bytes | None] = set()
+        self._lasts: dict[tuple[str | None, bytes | None], dict[int, LastOfKey]] = {}
         if request.key is not None:
             as_json = json.dumps(request.key, ensure_ascii=False)
             self._keys = {request.key.encode(), as_json.encode()}
@@ -129,6 +137,13 @@ class Trace:
     def has_outcomes(self) -> bool:
         """Whether the relay's own records could be read."""
         return self._outcomes.position is not None
+
+    @property
+    def is_found(self) -> bool:
+        """Whether an event was found, and none is absent without an explanation."""
+        return any(one.state != NOT_FOUND for one in self.events) and not any(
+            one.is_lost and one.state == NOT_FOUND for one in self.events
+        )
 
     async def run(self, sink: Sink, probe: SourceProbe) -> None:
         """Query the relay's records, the tables, the sink and the inboxes."""
@@ -164,7 +179,8 @@ class Trace:
                     rows = [
                         one async for rows in reader.read(table, suffix) for one in rows
                     ]
-                    self.events += [_of_row(one, table) for one in reversed(rows)]
+                    position = self._outcomes.position
+                    self.events += [_of_row(r, table, position) for r in reversed(rows)]
         for event in self.events:
             self._ids.add(event.id)
             if not self.has_outcomes:
@@ -256,16 +272,29 @@ class Trace:
         time_ms = event.written_ms or _time_in(event.id)
         is_expected = event.state == Outcome.PUBLISHED
         starts = self._starts(time_ms, event.xid)
+        lasts = self._lasts.setdefault((topic, event.key), {})
         for start in starts[:1] if event.state in WITHHELD else starts:
             await search.read(
                 [topic], event.partition_key, start, lambda: bool(event.records)
             )
         if is_expected and not event.records:
-            kept = await reader.retained(topic)
-            retention = Retention(kept.floor_ms, bool(kept.is_compacted))
-            verdict = retention.explain(time_ms)
-            event.state, event.reason = NOT_FOUND, MEANINGS[verdict]
-            if verdict is Verdict.MISSING:
+            has_column_times = bool(self.config.mapping.columns.timestamp)
+            retention = Retention(await reader.cleanup(topic), has_column_times)
+            absent = Absent(
+                event.xid or 0,
+                time_ms or event.earliest_ms,
+                event.partition_key,
+                event.column_ms,
+            )
+            event.state = NOT_FOUND
+            if event.key is not None and retention.may_be_compacted(
+                absent, lasts.values()
+            ):
+                event.reason = MEANINGS[Verdict.COMPACTED]
+            elif retention.may_have_expired(absent):
+                event.reason = MEANINGS[Verdict.EXPIRED]
+            else:
+                event.is_lost = True
                 event.reason = (
                     "the relay has passed the row, but the search found no record;"
                     " `cdc audit` reads the whole topic"
@@ -279,6 +308,9 @@ class Trace:
         return [*times[:1], *([Start(xid=xid)] if xid else []), *times[1:], Start()]
 
     def _on_record(self, topic: str, record: Record) -> None:
+        if (lasts := self._lasts.get((topic, record.key))) is not None:
+            xid = xid_of(dict(record.headers))
+            lasts[record.partition] = LastOfKey(xid, record.timestamp_ms)
         if record.event_id not in self._ids and record.key not in self._keys:
             return
         headers = {k: v.decode(errors="replace") for k, v in record.headers if v}
@@ -340,7 +372,12 @@ class Trace:
                     self.events.append(event)
 
 
-def _of_row(row: TableRow, table: OutboxTable) -> TracedEvent:
+def _of_row(
+    row: TableRow, table: OutboxTable, position: Position | None
+) -> TracedEvent:
+    earliest_ms = row.time_ms or 0
+    if position and not (earliest_ms or row.may_be_updated):
+        earliest_ms = read_back_from_ms(position, row.xid)
     verdict = Verdict(row.if_absent)
     state, reason = verdict.value, MEANINGS[verdict]
     if verdict is Verdict.MISSING:
@@ -357,6 +394,8 @@ def _of_row(row: TableRow, table: OutboxTable) -> TracedEvent:
         partition_key=row.event.partition_key if row.event else None,
         xid=row.xid,
         written_ms=row.time_ms,
+        earliest_ms=earliest_ms,
+        column_ms=(row.event.timestamp_ms or None) if row.event else None,
     )
 
 

@@ -210,7 +210,7 @@ def trace(
         print_json(trace_document(found))
     else:
         echo(*trace_lines(found))
-    if found.problems or not found.events:
+    if found.problems or not found.is_found:
         raise typer.Exit(
             int(ExitCode.REQUIREMENT if found.problems else ExitCode.NOT_FOUND)
         )

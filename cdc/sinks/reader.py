@@ -2,15 +2,27 @@
 
 from __future__ import annotations
 
+import math
+import time
 from abc import ABC, abstractmethod
 from contextlib import aclosing
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cdc.outbox.event import position_of
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+    from collections.abc import (
+        AsyncGenerator,
+        AsyncIterator,
+        Callable,
+        Mapping,
+        Sequence,
+    )
     from typing import Self
+
+
+TOMBSTONE_RETENTION_MS: Final = 86_400_000
+"""Kafka's default for ``delete.retention.ms``; assumed where a sink does not say."""
 
 
 class Record(NamedTuple):
@@ -49,6 +61,32 @@ class Retained(NamedTuple):
     floor_ms: int | None = None
     is_compacted: bool | None = False
     exists: bool = True
+
+
+class PartitionStart(NamedTuple):
+    """Whether a partition has lost its beginning, and its first event's timestamp."""
+
+    is_truncated: bool
+    first_ms: int | None
+
+
+class Cleanup(NamedTuple):
+    """What retention and compaction may have removed from a topic, in detail.
+
+    Attributes:
+        partitions: in the order of their numbers.
+        partition_of: maps a partition key and a partition count to a partition.
+        expiry_limit_ms: the topic's settings keep every record that is newer.
+        may_compact: a record may be removed once its key has a later one.
+        tombstone_limit_ms: compaction keeps every tombstone that is newer.
+
+    """
+
+    partitions: Sequence[PartitionStart] = ()
+    partition_of: Callable[[bytes | int, int], int] = lambda _key, _count: 0
+    expiry_limit_ms: float = math.inf
+    may_compact: bool = False
+    tombstone_limit_ms: float = math.inf
 
 
 class RecordReader(ABC):
@@ -104,6 +142,15 @@ class RecordReader(ABC):
         """Return what may have expired. Call it after reading the records."""
         del topic
         return Retained()
+
+    async def cleanup(self, topic: str) -> Cleanup:
+        """Return :meth:`retained` by partition. Override it to be more precise."""
+        kept = await self.retained(topic)
+        return Cleanup(
+            [PartitionStart(kept.floor_ms is not None, kept.floor_ms)],
+            may_compact=kept.exists and kept.is_compacted is not False,
+            tombstone_limit_ms=time.time() * 1000 - TOMBSTONE_RETENTION_MS,
+        )
 
     async def partitions(
         self, topic: str, partition_key: bytes | int | None

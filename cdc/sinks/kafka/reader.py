@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Final
 
@@ -14,17 +15,26 @@ from cdc.errors import SinkDenied, SinkUnavailable
 from cdc.sinks.kafka.client.batches import now_ms
 from cdc.sinks.kafka.client.cluster import BEGINNING, KafkaClient
 from cdc.sinks.kafka.client.errors import named
-from cdc.sinks.kafka.client.topics import CLEANUP, TopicDirectory
+from cdc.sinks.kafka.client.topics import CLEANUP, RETENTION, TopicDirectory
 from cdc.sinks.kafka.encoding import partition_of
-from cdc.sinks.reader import Record, RecordReader, Retained
+from cdc.sinks.reader import (
+    TOMBSTONE_RETENTION_MS,
+    Cleanup,
+    PartitionStart,
+    Record,
+    RecordReader,
+    Retained,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator
+    from collections.abc import AsyncGenerator, AsyncIterator, Mapping
     from typing import Self
 
     from cdc.sinks.kafka.settings import KafkaSettings
 
 _GROUPS_LIMIT_S: Final = 10.0
+_RETENTION_BYTES: Final = "retention.bytes"
+_TOMBSTONE_RETENTION: Final = "delete.retention.ms"
 
 
 class KafkaReader(RecordReader):
@@ -78,32 +88,61 @@ class KafkaReader(RecordReader):
             yield list(filter(None, ids))
 
     async def retained(self, topic: str) -> Retained:
-        """Return what retention and compaction may have removed."""
-        partitions = await self._client.partitions(topic)
-        if not partitions:
+        """Return what retention and compaction may have removed from any partition."""
+        starts = await self._starts(topic)
+        if not starts:
             return Retained(exists=False)
-        floors = [await self._floor_ms(topic, partition) for partition in partitions]
-        configs = await TopicDirectory(self._client).configs([topic], [CLEANUP])
-        policy = configs.get(topic, {}).get(CLEANUP)
+        floors = [one.first_ms or now_ms() for one in starts if one.is_truncated]
+        policy = (await self._configs(topic)).get(CLEANUP)
         return Retained(
-            floor_ms=max((one for one in floors if one is not None), default=None),
+            floor_ms=max(floors, default=None),
             is_compacted=None if policy is None else "compact" in policy,
         )
 
-    async def _floor_ms(self, topic: str, partition: int) -> int | None:
-        """Return the time of the first remaining event; None if nothing was deleted.
+    async def cleanup(self, topic: str) -> Cleanup:
+        """Return where each partition starts, and what the topic's settings allow."""
+        starts = await self._starts(topic)
+        if not starts:
+            return Cleanup()
+        configs = await self._configs(topic)
+        tombstone_ms = int(configs.get(_TOMBSTONE_RETENTION, TOMBSTONE_RETENTION_MS))
+        return Cleanup(
+            starts,
+            partition_of,
+            expiry_limit_ms=_expiry_limit_ms(configs),
+            may_compact="compact" in configs.get(CLEANUP, "compact"),
+            tombstone_limit_ms=now_ms() - tombstone_ms,
+        )
+
+    async def _configs(self, topic: str) -> dict[str, str]:
+        keys = CLEANUP, RETENTION, _RETENTION_BYTES, _TOMBSTONE_RETENTION
+        configs = await TopicDirectory(self._client).configs([topic], keys)
+        return configs.get(topic, {})
+
+    async def _starts(self, topic: str) -> list[PartitionStart]:
+        client = self._client
+        offsets = {
+            partition: await client.offset(topic, partition, BEGINNING)
+            for partition in sorted(await client.partitions(topic))
+        }
+        if not any(offsets.values()):
+            return [PartitionStart(is_truncated=False, first_ms=None)] * len(offsets)
+        return [
+            PartitionStart(offset > 0, await self._first_ms(topic, partition, offset))
+            for partition, offset in offsets.items()
+        ]
+
+    async def _first_ms(self, topic: str, partition: int, offset: int) -> int | None:
+        """Return the timestamp of the first event from an offset on.
 
         Other producers' timestamps say nothing about the events before them.
         """
-        start = await self._client.offset(topic, partition, BEGINNING)
-        if start <= 0:
-            return None
-        async with aclosing(self._client.tail(topic, partition, start)) as chunks:
+        async with aclosing(self._client.tail(topic, partition, offset)) as chunks:
             async for chunk in chunks:
                 for record in chunk:
                     if dict(record.headers).keys() & {"cdc.position", "cdc.replay"}:
                         return int(record.timestamp)
-        return now_ms()
+        return None
 
     async def partitions(
         self, topic: str, partition_key: bytes | int | None
@@ -149,6 +188,16 @@ class KafkaReader(RecordReader):
         if error not in (NoError, GroupAuthorizationFailedError):
             raise error
         return response
+
+
+def _expiry_limit_ms(configs: Mapping[str, str]) -> float:
+    """Return the newest timestamp that a topic's retention settings can remove."""
+    if "delete" not in configs.get(CLEANUP, "delete"):
+        return -math.inf
+    if RETENTION not in configs or int(configs.get(_RETENTION_BYTES, 0)) >= 0:
+        return math.inf
+    retention_ms = int(configs[RETENTION])
+    return now_ms() - retention_ms if retention_ms >= 0 else -math.inf
 
 
 def _committed(response: Any) -> dict[int, int]:

@@ -6,6 +6,7 @@ import pytest
 
 from tests.integration.audit.stage import (
     FINDINGS,
+    NOT_FOUND,
     ask,
     counted,
     deliver,
@@ -114,6 +115,29 @@ async def test_rows_from_before_the_relay_and_skewed_clocks_raise_no_alarm(shop)
     await deliver(shop, **tables)
 
     assert counted(await ask(shop, "audit", **tables)) == {"unproven": 1, "verified": 3}
+
+
+async def test_earlier_row_in_a_table_without_times_hides_no_later_loss(shop):
+    source, tables = shop.source, {"CDC_OUTBOX__TABLES": "public.outbox,public.more"}
+    await source.execute(
+        "CREATE TABLE more (id uuid PRIMARY KEY DEFAULT gen_random_uuid(),"
+        " aggregatetype text, aggregateid text, type text, payload jsonb)"
+    )
+    add = "INSERT INTO more VALUES (DEFAULT, 'order', 'k', 'T') RETURNING id::text"
+    await source.value(add)
+    await run_as_printed(shop, "cdc init --yes", **tables)
+    await deliver(shop, **tables)
+    code, out, _ = await shop.cdc("audit", **tables)
+    assert (code, out.startswith("Inconclusive: none of the recent")) == (0, True)
+    lost = await source.value(add)
+    await deliver(shop, **tables)
+    rewrite(shop, [])
+
+    report = await ask(shop, "audit", code=FINDINGS, **tables)
+
+    assert counted(report) == {"unproven": 1, "missing": 1}
+    trace = await ask(shop, "trace", lost, code=NOT_FOUND, **tables)
+    assert trace["events"][0]["state"] == "not_found"
 
 
 async def test_record_much_older_than_its_row_is_not_missing(shop):

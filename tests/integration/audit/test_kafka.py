@@ -3,6 +3,7 @@
 import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from aiokafka.admin import RecordsToDelete
+from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
 
 from cdc.relay.leadership import stored_position
 from cdc.sinks.kafka.settings import KafkaSettings
@@ -17,6 +18,7 @@ from tests.integration.audit.stage import (
     run_as_printed,
 )
 from tests.relays.process import RelayProcess, cdc, environment
+from tests.waiting import eventually
 
 pytestmark = [pytest.mark.postgres, pytest.mark.kafka]
 
@@ -104,10 +106,24 @@ async def test_retention_and_compaction_explain_absence_but_a_deleted_topic_does
     await topics._admin.delete_records({TopicPartition(name, 0): RecordsToDelete(kept)})
     empty = await topics.create(f"{topic}.c", configs={"cleanup.policy": "compact"})
 
-    assert counted(await ask(shop, "audit")) == {"expired": 2, "verified": 3}
-    assert counted(await ask(shop, "audit", CDC_OUTBOX__TOPIC=empty)) == {
-        "compacted": 5
-    }
+    # Neither a week's retention nor compaction can have removed these records.
+    report = await ask(shop, "audit", code=FINDINGS)
+    assert counted(report) == {"missing": 2, "verified": 3}
+    report = await ask(shop, "audit", code=FINDINGS, CDC_OUTBOX__TOPIC=empty)
+    assert counted(report) == {"missing": 5}
+    async with AIOKafkaProducer(bootstrap_servers=shop.servers) as producer:
+        await producer.send_and_wait(empty, b"later", b"k0")
+    report = await ask(shop, "audit", CDC_OUTBOX__TOPIC=empty)
+    assert (counted(report), len(report["blind_spots"])) == ({"compacted": 5}, 1)
+    by_size = {"retention.bytes": "1000000000"}
+    await topics._admin.alter_configs(
+        [ConfigResource(ConfigResourceType.TOPIC, name, by_size)]
+    )
+
+    async def is_expired():
+        return counted(await ask(shop, "audit")) == {"expired": 2, "verified": 3}
+
+    await eventually(is_expired)
     gone = await ask(shop, "audit", code=FINDINGS, CDC_OUTBOX__TOPIC=f"{topic}.gone")
     assert counted(gone) == {"missing": 5}
 

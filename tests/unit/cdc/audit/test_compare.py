@@ -2,7 +2,7 @@
 
 import pytest
 
-from cdc.audit.compare import Copy, Retention, Row, first_copy, judge, overtaken
+from cdc.audit.compare import Copy, Row, Verdict, first_copy, judge, overtaken
 
 UUID = "0192d2f0-7b3a-7c11-8000-5f3b1c2d4e5f"
 ROW = Row(1, 10, 20, 30, 0, 700, 100_000, "missing", 0, UUID)
@@ -10,6 +10,10 @@ SERIAL = ROW._replace(event_id="17")
 COPY = Copy(1, 10, 20, 0, 700, "A", 100_000, 0, 5)
 REPLAYED = COPY._replace(position=None, xid=None)
 FOREIGN = COPY._replace(content=11, xid=9, position="Z")
+
+
+def unexplained(_row):
+    return Verdict.MISSING
 
 
 @pytest.mark.parametrize(
@@ -37,7 +41,7 @@ FOREIGN = COPY._replace(content=11, xid=9, position="Z")
     ],
 )
 def test_verdict(row, copies, verdict):
-    assert judge(row, [row], copies, Retention())[0] == verdict
+    assert judge(row, [row], copies, unexplained)[0] == verdict
 
 
 @pytest.mark.parametrize(
@@ -49,27 +53,12 @@ def test_lost_event_with_a_reissued_id_and_transaction_is_another_event(
 ):
     copies = [COPY._replace(content=11), COPY._replace(position="C")]
 
-    assert judge(row, [row], copies, Retention(), own_since)[0] == verdict
+    assert judge(row, [row], copies, unexplained, own_since)[0] == verdict
 
 
 def test_record_of_another_table_with_the_same_id_hides_no_loss():
     other = SERIAL._replace(content=11, table=1)
-    assert judge(other, [SERIAL, other], [COPY], Retention())[0] == "missing"
-
-
-@pytest.mark.parametrize(
-    ("retention", "time_ms", "verdict"),
-    [
-        (Retention(may_be_compacted=True), 100_000, "compacted"),
-        (Retention(floor_ms=100_000), 100_000, "expired"),
-        (Retention(floor_ms=50_000), 100_000, "missing"),
-        (Retention(floor_ms=50_000, skew_ms=50_000), 100_000, "expired"),
-        (Retention(floor_ms=50_000), None, "expired"),
-        (Retention(), None, "missing"),
-    ],
-)
-def test_retention_explains_only_what_it_can_have_removed(retention, time_ms, verdict):
-    assert retention.explain(time_ms) == verdict
+    assert judge(other, [SERIAL, other], [COPY], unexplained)[0] == "missing"
 
 
 def test_only_an_unambiguous_streamed_copy_has_a_place_in_the_order():

@@ -1,0 +1,122 @@
+"""Whether retention or compaction can explain why an event has no record."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from dataclasses import dataclass
+from itertools import accumulate
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from cdc.wal import xids
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from cdc.sinks.reader import Cleanup, PartitionStart
+
+CLOCK_MARGIN_MS: Final = 2000
+"""How far a row's time may be ahead of its record's timestamp without evidence."""
+
+
+class Absent(NamedTuple):
+    """An event without a record.
+
+    Attributes:
+        time_ms: it was not committed earlier; 0 if that is unknown.
+        column_ms: the value of its timestamp column, if one is mapped.
+
+    """
+
+    xid: int
+    time_ms: int
+    partition_key: bytes | int | None = None
+    column_ms: int | None = None
+
+
+class LastOfKey(NamedTuple):
+    """A key's last record in a partition; only streamed records have an ``xid``."""
+
+    xid: int | None
+    time_ms: int
+
+
+@dataclass(slots=True)
+class Retention:
+    """What the sink may have removed from one topic.
+
+    Attributes:
+        has_column_times: record timestamps come from a column, so they need not rise.
+        skew_ms: the most that a row's time was seen to be ahead of its record's.
+
+    """
+
+    cleanup: Cleanup
+    has_column_times: bool = False
+    skew_ms: int = 0
+
+    def may_have_expired(self, event: Absent) -> bool:
+        """Return whether retention can have reached the event in its partition."""
+        time_ms = self._earliest_timestamp(event)
+        return time_ms <= self.cleanup.expiry_limit_ms and any(
+            start.is_truncated and not self._precedes(start, time_ms)
+            for start in self._partitions(event, time_ms)
+        )
+
+    def may_be_compacted(self, event: Absent, lasts: Iterable[LastOfKey]) -> bool:
+        """Return whether a later record or a tombstone can have replaced the event."""
+        if not self.cleanup.may_compact:
+            return False
+        if lasts := list(lasts):
+            return any(self._may_follow(last, event) for last in lasts)
+        # Compaction keeps a key's last record, unless that is an old tombstone.
+        return self._earliest_timestamp(event) <= self.cleanup.tombstone_limit_ms
+
+    def _earliest_timestamp(self, event: Absent) -> int:
+        time_ms = event.time_ms - self.skew_ms - CLOCK_MARGIN_MS
+        if event.column_ms is None:
+            return time_ms
+        return min(event.column_ms, time_ms) if event.time_ms else event.column_ms
+
+    def _precedes(self, start: PartitionStart, time_ms: int) -> bool:
+        """Return whether a partition still has an event from before a time."""
+        first_ms = math.inf if start.first_ms is None else start.first_ms
+        return first_ms < time_ms and not self.has_column_times
+
+    def _partitions(self, event: Absent, time_ms: int) -> Iterable[PartitionStart]:
+        """Return the partitions that the event may have been written to."""
+        starts = self.cleanup.partitions
+        if event.partition_key is None or len(starts) <= 1:
+            return starts
+        own = self.cleanup.partition_of(event.partition_key, len(starts))
+        # Without an older event, the key's partition may have been added since.
+        is_certain = 0 <= own < len(starts) and self._precedes(starts[own], time_ms)
+        return [starts[own]] if is_certain else starts
+
+    def _may_follow(self, last: LastOfKey, event: Absent) -> bool:
+        # Neither transaction ids nor clocks give the commit order; both must agree.
+        has_times = event.time_ms > 0 and not self.has_column_times
+        if last.xid is None:
+            return not has_times or last.time_ms >= self._earliest_timestamp(event)
+        return not xids.precedes(last.xid, event.xid) or (
+            has_times and last.time_ms >= event.time_ms
+        )
+
+
+class Timeline:
+    """Dates a row without a time by its transaction id.
+
+    Each mark is a transaction id and a time before which neither that transaction nor
+    a later one had committed. ``newest`` is a full id at or above all others.
+    """
+
+    def __init__(self, marks: Iterable[tuple[int, int]], newest: int) -> None:
+        self._newest = newest
+        ordered = sorted((xids.full_at_or_before(x, newest), at) for x, at in marks)
+        self._xids = [xid for xid, _ in ordered]
+        self._times = [0, *accumulate((at for _, at in ordered), max)]
+
+    def earliest_ms(self, xid: int) -> int:
+        """Return a time before which a transaction had not committed; 0 if unknown."""
+        full = xids.full_at_or_before(xid, self._newest)
+        return self._times[bisect_right(self._xids, full)]

@@ -1,0 +1,90 @@
+"""Detects when the rows that an audit could not check may hide a loss."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Final
+
+from cdc.audit.compare import UNCHECKED, WITHHELD, Verdict
+from cdc.audit.problems import Problem
+from slots.text import counted
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from cdc.audit.compare import Row
+
+RECENT_MS: Final = 3_600_000
+"""Rows are recent if they were written within this time before the newest one."""
+
+IDLE_MS: Final = 25 * 3_600_000
+"""An outbox without a row for this long has no recent rows. Audits often run daily."""
+
+OVERDUE_MS: Final = 300_000
+
+_ASK_STATUS: Final = (
+    "run `cdc status`; if the relay is healthy, end the write transaction that has been"
+    " open longest in the cluster"
+)
+_REMEDIES: Final = {
+    Verdict.PENDING: _ASK_STATUS,
+    Verdict.UNPROVEN: "see `cdc replay --unproven --dry-run`",
+    Verdict.EXPIRED: "audit more often, or keep records in the sink for longer",
+    Verdict.COMPACTED: "audit before the topic is compacted",
+}
+_CHECK_SETTINGS: Final = "audit with the relay's settings, before rows are updated"
+
+
+def recent_since_ms(newest_ms: int | None, now_ms: int) -> int:
+    """Return the time from which rows are recent, given that of the newest row."""
+    return max((newest_ms or 0) - RECENT_MS, now_ms - IDLE_MS)
+
+
+class BlindSpots:
+    """Tallies the rows that were not checked.
+
+    ``recent`` is the number of rows written since ``since_ms`` or at an unknown time.
+    """
+
+    def __init__(self, *, recent: int, since_ms: int, now_ms: int) -> None:
+        self._recent = recent
+        self._since_ms = since_ms
+        self._now_ms = now_ms
+        self._unchecked = Counter[Verdict]()
+        self._overdue = self._undated = 0
+
+    def add(self, verdict: Verdict, row: Row) -> None:
+        """Count a row's verdict."""
+        if row.time_ms is None or row.time_ms >= self._since_ms:
+            self._recent -= verdict in WITHHELD
+            self._unchecked[verdict] += verdict in UNCHECKED
+        if verdict is Verdict.PENDING and row.time_ms is not None:
+            self._overdue += row.time_ms < self._now_ms - OVERDUE_MS
+        elif verdict in (Verdict.UNPROVEN, Verdict.EXPIRED, Verdict.COMPACTED):
+            self._undated += row.may_be_updated
+
+    def problems(self) -> Iterator[Problem]:
+        """Yield each reason why the audit is inconclusive."""
+        unchecked = +self._unchecked
+        if 0 < self._recent == unchecked.total():
+            common = unchecked.most_common()
+            counts = ", ".join(f"{count:,} {verdict}" for verdict, count in common)
+            yield Problem(
+                f"none of the recent rows could be verified ({counts})",
+                _REMEDIES.get(common[0][0], _CHECK_SETTINGS),
+            )
+        if self._overdue:
+            yield Problem(
+                f"{counted(self._overdue, 'row has', 'rows have')} been pending for"
+                f" more than {OVERDUE_MS // 60_000} minutes",
+                _ASK_STATUS,
+            )
+        if self._undated:
+            yield Problem(
+                f"{counted(self._undated, 'row')} without a record may be lost or"
+                " merely old: the table has been updated, and does not record when a"
+                " row was inserted",
+                "add a column `created_at timestamptz DEFAULT now()`, or name one with"
+                " CDC_RETENTION__AGE_COLUMN; `cdc replay --unproven --dry-run` lists"
+                " the rows that may predate the relay",
+            )
