@@ -228,8 +228,16 @@ groups:
           severity: critical
         annotations:
           summary: 'The sink does not match the outbox'
-          description: 'Relay {{ $labels.relay }}: {{ $value }} events are missing, duplicated, different or out of order.'
+          description: 'Relay {{ $labels.relay }} has missing, duplicated, different or reordered events: {{ $value }} in all.'
           runbook: docs/runbook.md#walferryauditfindings
+      - alert: WalferryAuditInconclusive
+        expr: walferry_audit_inconclusive == 1
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The audit cannot rule out lost events'
+          description: 'The last audit of relay {{ $labels.relay }} could not check rows that may hide a loss. Its first line says why.'
+          runbook: docs/runbook.md#walferryauditinconclusive
       - alert: WalferryAuditStale
         expr: time() - walferry_audit_finished_timestamp_seconds > 25 * 3600
         labels:

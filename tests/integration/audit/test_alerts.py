@@ -3,13 +3,18 @@
 from collections import Counter
 
 from cdc.audit.compare import Verdict
+from cdc.audit.problems import Problem
 from cdc.audit.report import Report
 from tests.integration.slots.test_alert_rules import run_promtool
 
 
-def test_findings_alert_at_once_and_a_stale_audit_after_a_day(tmp_path):
+def test_findings_and_blind_spots_alert_at_once_and_a_stale_audit_after_a_day(tmp_path):
     report = Report(
-        relay="shop", scope="", tolerated={}, counts=Counter([Verdict.MISSING])
+        relay="shop",
+        scope="",
+        tolerated={},
+        counts=Counter([Verdict.MISSING]),
+        blind_spots=[Problem("", "")],
     )
     lines = report.metrics().decode().splitlines()
     series = [
@@ -22,7 +27,7 @@ def test_findings_alert_at_once_and_a_stale_audit_after_a_day(tmp_path):
             "eval_time": at,
             "exp_samples": [{"labels": "{}", "value": count}],
         }
-        for at, count in (("1m", 1), ("26h", 2))
+        for at, count in (("1m", 2), ("26h", 3))
     ]
     run_promtool(
         "promtool", tmp_path, [{"input_series": series, "promql_expr_test": expected}]

@@ -1,0 +1,78 @@
+"""Every panel's query gives a result on Prometheus, and counts each slot once."""
+
+import json
+import re
+from collections import Counter
+from pathlib import Path
+
+import pytest
+from prometheus_client import generate_latest
+
+from cdc.audit.compare import Verdict
+from cdc.audit.report import Report
+from cdc.metrics import RelayMetrics
+from tests.integration.slots.test_alert_rules import run_promtool
+from tests.unit.slots.test_deploy import exported
+
+DEPLOY = Path(__file__).parents[3] / "deploy"
+SLOT = 'slot_name="walferry",wal_status="lost"'
+
+
+def queries(dashboard):
+    for panel in json.loads((DEPLOY / dashboard).read_text())["panels"]:
+        for target in panel["targets"]:
+            yield panel["title"], re.sub(r"\$\w+", ".*", target["expr"])
+
+
+def expect(expression, value):
+    samples = [{"labels": "{}", "value": value}]
+    return {"expr": expression, "eval_time": "5m", "exp_samples": samples}
+
+
+def test_every_relay_panel_shows_what_a_relay_and_an_audit_export(tmp_path):
+    metrics = RelayMetrics()
+    metrics.events.inc()
+    metrics.errors.labels(kind="sink").inc()
+    metrics.commit_to_ack.observe(0.02)
+    report = Report(
+        relay="shop", scope="", tolerated={}, counts=Counter([Verdict.VERIFIED])
+    )
+    text = (generate_latest(metrics.registry) + report.metrics()).decode()
+    samples = [line.split() for line in text.splitlines() if line[0] != "#"]
+    series = [
+        {"series": name, "values": f"{value}+{value}x5"}
+        if re.search("_total|_bucket", name)
+        else {"series": name, "values": f"{float(value):f}x5"}
+        for name, value in samples
+    ]
+    expected = [
+        expect(f"count(({query}) >= 0)", 1)
+        for _, query in queries("grafana-relay.json")
+    ]
+
+    run_promtool(
+        "promtool", tmp_path, [{"input_series": series, "promql_expr_test": expected}]
+    )
+
+
+@pytest.mark.parametrize("active", [0, 1])
+def test_slot_seen_by_a_relay_and_a_watch_is_shown_once(tmp_path, active):
+    series = [
+        {
+            "series": f'{name}{{job="{job}",instance="{job}:80",{SLOT}}}',
+            "values": f"{active if name == 'walferry_slot_active' else 1}x5",
+        }
+        for job in ("relay", "watch")
+        for name in exported()
+    ]
+    totals = {"Slots": 1, "Inactive slots": 1 - active, "Lost slots": 1, "Alarms": 1}
+    expected = [
+        expect(query, totals[title])
+        if title in totals
+        else expect(f"count({query})", 1)
+        for title, query in queries("grafana-slots.json")
+    ]
+
+    run_promtool(
+        "promtool", tmp_path, [{"input_series": series, "promql_expr_test": expected}]
+    )
