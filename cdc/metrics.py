@@ -6,6 +6,7 @@ depend on the time of day are computed when somebody looks.
 
 from __future__ import annotations
 
+import math
 import time
 from functools import partial
 from importlib.metadata import version
@@ -13,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
-from cdc.relay_states import State
+from cdc.relay_states import OPERATOR, State
 from slots.lsn import ZERO, Lsn
 
 if TYPE_CHECKING:
@@ -50,7 +51,8 @@ class RelayMetrics:
         )
         self.skipped = counter(
             "walferry_changes_skipped",
-            "Changes other than inserts, which are not published, by kind",
+            "Changes that are not published, by kind: those other than inserts, and"
+            " repeated or foreign inserts",
             ["kind"],
         )
         self.errors = counter(
@@ -95,7 +97,10 @@ class RelayMetrics:
             ),
             (
                 "walferry_oldest_unacked_seconds",
-                "Age of the oldest unacknowledged commit; 0 if none",
+                (
+                    "Age of the oldest unacknowledged commit; 0 if none. While the relay"
+                    " cannot read its slot, at least the time since it stopped reading"
+                ),
                 self.oldest_unacked_s,
             ),
         ):
@@ -141,6 +146,8 @@ class RelayMetrics:
         info.labels(version=version("walferry")).set(1)
         self.window: Window | None = None
         self._left_since_s: float | None = None  # Unix time
+        self._halted_since_s: float | None = None
+        self._backlog_s: float | None = None
         self.confirmed_lsn: Lsn = ZERO
         self.outage: Outage | None = None
         self.deleted_rows: DeletedRows | None = None
@@ -153,6 +160,10 @@ class RelayMetrics:
             self._state.labels(state=state.value).set(float(state is current))
         is_leader = current in (State.STREAMING, State.DRAINING)
         self._leader.set(float(is_leader))
+        if current in (State.STREAMING, State.STANDBY):
+            self._halted_since_s = None
+        elif current in (State.RETRYING, State.STUCK, *OPERATOR):
+            self._halted_since_s = self._halted_since_s or time.time()
 
     def acknowledged(self, batch: SentBatch, *, now_s: float) -> None:
         """Take note that a batch is acknowledged."""
@@ -184,6 +195,7 @@ class RelayMetrics:
         """Show the backlog of a polling relay; NaN if it cannot be measured."""
         self._backlog_events.set(events)
         self._backlog_age.set(age_s)
+        self._backlog_s = None if math.isnan(age_s) else age_s
 
     def show_parked(self, events: int) -> None:
         """Show how many events are parked."""
@@ -191,14 +203,20 @@ class RelayMetrics:
         self._parked.set(events)
 
     def oldest_unacked_s(self) -> float:
-        """Tell the age of the oldest unacknowledged commit in seconds, 0 if none.
+        """Return the age of the oldest unacknowledged commit in seconds, 0 if none.
 
-        It goes on counting between two sessions, until the next acknowledgement.
+        It keeps counting between two sessions. Events that are committed meanwhile are
+        in the backlog when polling. A slot reveals them only to its reader, so they
+        are assumed to wait from the moment that reading stopped.
         """
         since_s = self._left_since_s
         if since_s is None and self.window and self.window.oldest:
             since_s = self.window.oldest.committed_at_s
-        return 0.0 if since_s is None else max(0.0, time.time() - since_s)
+        ages_s = [0.0] if since_s is None else [0.0, time.time() - since_s]
+        if self._halted_since_s is not None:
+            halted_s = time.time() - self._halted_since_s
+            ages_s.append(halted_s if self._backlog_s is None else self._backlog_s)
+        return max(ages_s)
 
     def leave_window(self) -> None:
         """Take note that a session has ended, with what is in its window."""

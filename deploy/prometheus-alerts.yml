@@ -178,6 +178,14 @@ groups:
           summary: 'The polling relay at {{ $labels.instance }} is losing events'
           description: 'Outbox rows were deleted before the relay at {{ $labels.instance }} polled them, and were never published. cdc status shows how many, and when.'
           runbook: docs/runbook.md#walferryrowsdeleted
+      - alert: WalferryTopicLost
+        expr: walferry_slot_alarm{alarm="topic_lost"} == 1
+        labels:
+          severity: '{{ $labels.level }}'
+        annotations:
+          summary: 'Published events are gone from the broker'
+          description: 'The relay at {{ $labels.instance }} found a topic deleted, recreated or truncated. cdc status names it, and cdc audit lists the missing events.'
+          runbook: docs/runbook.md#walferrytopiclost
       - alert: WalferryBacklog
         expr: walferry_slot_alarm{alarm="backlog"} == 1
         labels:

@@ -276,14 +276,18 @@ def _missing_named(
 
 
 def _replaced(before: Slot, now: Slot) -> Finding:
+    changes = (
+        f"the changes between {before.position or 'its beginning'} and"
+        f" {now.position or 'now'}"
+    )
+    text = f"its consumer has missed {changes}"
+    remedy = "compare the consumer's data with the source, and backfill what is missing"
+    if before.is_walferry:
+        text = f"the new slot does not stream {changes}"
+        remedy = (
+            "no action is needed if `cdc resnapshot` recreated it; otherwise"
+            " `cdc check` lists the recovery options"
+        )
     return Finding(
-        Kind.REPLACED,
-        Level.WARNING,
-        "dropped and recreated: its consumer has missed the changes between"
-        f" {before.position or 'its beginning'} and {now.position or 'now'}",
-        "no action is needed if `cdc resnapshot` recreated it; otherwise `cdc check`"
-        " lists the recovery options"
-        if before.is_walferry
-        else "compare the consumer's data with the source, and backfill what is"
-        " missing",
+        Kind.REPLACED, Level.WARNING, f"dropped and recreated: {text}", remedy
     )

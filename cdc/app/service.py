@@ -22,6 +22,7 @@ from cdc.outbox import IS_COMPILED
 from cdc.parking.delivery import Parking
 from cdc.parking.outcomes import Outcomes
 from cdc.position import SourceMismatch
+from cdc.position.losses import lost_topics
 from cdc.relay.monitoring import Monitoring, SourceWatch
 from cdc.relay.retry import RetryPolicy
 from cdc.relay.supervisor import Supervisor
@@ -37,6 +38,7 @@ from slots.notify import AlarmLog, Webhook
 from slots.postgres import address
 from slots.program import echo
 from slots.state import Finding, Kind, Level
+from slots.text import counted
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -74,9 +76,9 @@ async def run_relay(settings: Settings) -> ExitCode:
     loop = asyncio.get_running_loop()
     # Until the loop is closed: one that comes late must not change the exit code.
     for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, service.stop)
+        loop.add_signal_handler(number, service.stop, number.name)
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as it is under nohup
-        loop.add_signal_handler(signal.SIGHUP, service.stop)
+        loop.add_signal_handler(signal.SIGHUP, service.stop, "SIGHUP")
     code = await service.run()
     if code is ExitCode.OPERATOR:
         echo(*service.screen(), err=True)
@@ -109,9 +111,11 @@ class Service:
             recovery=partial(self._source.automatic_recovery, sink),
         )
 
-    def stop(self) -> None:
+    def stop(self, signal_name: str = "") -> None:
         """Do what a signal asks for: stop in order, or at once the second time."""
         streams = self.supervisor.state is State.STREAMING
+        if self._session is not None:
+            self._session.stop_signal = signal_name
         self.supervisor.stop()
         if not self._is_console:
             return
@@ -258,8 +262,14 @@ class Service:
         elif outage is not None:
             finding = Kind.OUTAGE, Level.WARNING, outage.text, outage.remedy
             found.append(Finding(*finding))
+        position = self._session.certain if self._session else None
+        if lost := lost_topics(position, self._sink.lost_topics, time.time() * 1000):
+            text = "; ".join(one.text for one in lost)
+            found.append(Finding(Kind.TOPIC_LOST, Level.CRITICAL, text, lost[0].remedy))
         if parked:
-            text = f"{parked} events are parked because they cannot be delivered"
+            text = (
+                f"{counted(parked, 'event is', 'events are')} parked as undeliverable"
+            )
             remedy = "`cdc parked` shows the reasons and the next steps"
             found.append(Finding(Kind.PARKED, Level.WARNING, text, remedy))
         return found

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -28,7 +29,8 @@ class Problem:
 
 def losses_of(position: Position) -> list[Problem]:
     """Return the losses that a position records."""
-    return [Problem(one.text, one.remedy) for one in known_losses(position)]
+    losses = known_losses(position, time.time() * 1000)
+    return [Problem(one.text, one.remedy) for one in losses]
 
 
 @asynccontextmanager

@@ -12,7 +12,7 @@ from cdc.outbox.json_values import as_json
 from cdc.parking.entry import Outcome
 from cdc.relay_states import State
 from slots.state.limits import show_bytes, show_seconds
-from slots.text import shell_command
+from slots.text import counted, shell_command
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -128,7 +128,7 @@ def _lag(status: RelayStatus) -> Iterator[str]:
     if lag.wal_bytes is not None:
         yield f"{show_bytes(lag.wal_bytes)} of WAL"
     if lag.events is not None:
-        yield f"{lag.events:,} events"
+        yield counted(lag.events, "event")
     if age_s := lag.age_s or (status.leader and status.leader.oldest_unacked_s):
         yield f"oldest unacknowledged event {show_seconds(age_s)}"
 
@@ -148,7 +148,10 @@ def _last_stop(status: RelayStatus) -> Iterator[str]:
     elif position.last_stop is None:
         yield _field(label, "none recorded")
     if stop := position.last_stop:
-        yield _field(label, f"{_time(stop.at_ms)}: {stop.reason}")
+        reason = stop.reason
+        if stop.kind != "requested" and not status.problems:
+            reason = f"an error ({stop.kind}), since resolved"
+        yield _field(label, f"{_time(stop.at_ms)}: {reason}")
         if status.current_stop and stop.remedy:
             yield _field("remedy", stop.remedy)
             yield _field("runbook", stop.runbook)
@@ -196,7 +199,8 @@ def _scans(trace: Trace) -> Iterator[str]:
         end = " to the end" * all(one.is_complete for one in scans)
         numbers = ", ".join(str(one.partition) for one in scans)
         count = sum(one.records for one in scans)
-        text = f"{topic}, partition {numbers}: {count:,} records from {start}{end}"
+        read = f"{counted(count, 'record')} from {start}{end}"
+        text = f"{topic}, partition {numbers}: {read}"
         yield _field("topic", text)
     has_all = trace.events and all(one.records and one.table for one in trace.events)
     if not has_all and not all(one.is_complete for one in trace.scans):

@@ -16,6 +16,7 @@ from cdc.relay_states import State
 from cdc.sinks import remedies_of
 from slots.postgres import connect
 from slots.state.limits import show_seconds
+from slots.text import counted
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -148,9 +149,8 @@ async def _read_stored(sink: Sink, status: RelayStatus) -> None:
     log = store.log
     status.parked, status.skipped = len(log.events), len(log.skipped)
     if log.events:
-        reason = ": ".join(
-            ["events are parked", *(e.reason for e in log.entries.values())]
-        )
+        parked = f"{counted(len(log.events), 'event is', 'events are')} parked"
+        reason = ": ".join([parked, *(one.reason for one in log.entries.values())])
         status.problems.append(Problem(reason, "list them with `cdc parked`"))
 
 

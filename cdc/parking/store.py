@@ -21,6 +21,7 @@ from cdc.outbox.event import position_of
 from cdc.parking.entry import VERSION, Outcome, including
 from cdc.parking.log import CORRECTION, REMOVED, SETTLED, ParkedLog, document_of
 from cdc.position.gaps import unproven_between
+from slots.text import counted
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Collection, Iterable, Sequence
@@ -235,7 +236,8 @@ class ParkingStore:
             return
         if len(log.events) + len(events) > self._most:
             raise TooManyParked(
-                f"{len(log.events)} events are parked: that is the limit"
+                f"{counted(len(log.events), 'event is', 'events are')} parked:"
+                " that is the limit"
             )
         new = {position_of(event.headers): document_of(event) for event in events}
         fulfilled = [

@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
+
+from cdc.position.record import LostTopic
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from cdc.position.record import Position
+
+LOST_TOPIC_ALARM_MS: Final = 86_400_000
+"""The relay cannot see a repair, so the alarm ends by itself."""
 
 
 class Loss(Protocol):
@@ -22,7 +29,19 @@ class Loss(Protocol):
         ...
 
 
-def known_losses(position: Position) -> list[Loss]:
+def lost_topics(
+    position: Position | None, noticed: Mapping[str, int], now_ms: float
+) -> tuple[LostTopic, ...]:
+    """Return the stored and the newly noticed lost topics whose alarm is still up."""
+    stored = position.recovery.lost_topics if position else ()
+    return tuple(
+        LostTopic(topic, at_ms)
+        for topic, at_ms in sorted({**dict(stored), **noticed}.items())
+        if now_ms - at_ms < LOST_TOPIC_ALARM_MS
+    )
+
+
+def known_losses(position: Position, now_ms: float) -> list[Loss]:
     """Return the losses whose alarms have not been cleared."""
     losses = position.recovery.outage, position.polling.deleted_rows
-    return [one for one in losses if one is not None]
+    return [*filter(None, losses), *lost_topics(position, {}, now_ms)]

@@ -267,6 +267,30 @@ class LastStop(NamedTuple):
     runbook: str
 
 
+class LostTopic(NamedTuple):
+    """A topic that lost published events; ``at_ms`` is when the relay noticed."""
+
+    topic: str
+    at_ms: int
+
+    @property
+    def text(self) -> str:
+        """What was lost."""
+        at = datetime.fromtimestamp(self.at_ms / 1000, UTC)
+        return (
+            f"topic {self.topic} was found deleted, recreated or truncated at"
+            f" {at:%Y-%m-%d %H:%M:%S} UTC: events that were published to it are gone"
+        )
+
+    @property
+    def remedy(self) -> str:
+        """What an operator can do."""
+        return (
+            "`cdc audit` lists those that are still in the outbox, and prints the"
+            " command that publishes them again; this alarm ends after 24 hours"
+        )
+
+
 class Outage(NamedTuple):
     """A time without a slot: rows inserted and deleted again in it were not published.
 
@@ -396,6 +420,7 @@ class RecoveryState:
         failed: the transaction that stopped the last session, if one did.
         skipped: commit LSNs of the transactions that an operator has skipped.
         outage: the last period without a slot, until an operator accepts it.
+        lost_topics: topics that were recently found deleted or truncated.
 
     """
 
@@ -407,6 +432,7 @@ class RecoveryState:
     failed: FailedTransaction | None = None
     skipped: tuple[Lsn, ...] = ()
     outage: Outage | None = None
+    lost_topics: tuple[LostTopic, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

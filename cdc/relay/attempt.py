@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import time
 from abc import ABC, abstractmethod
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
@@ -15,6 +16,7 @@ from cdc.errors import (
     CdcError,
 )
 from cdc.parking.delivery import Parking
+from cdc.position.losses import lost_topics
 from cdc.relay.last_stop import stop_of, summarized
 from cdc.relay.leadership import ANSWER_LIMIT_S, store_position
 from cdc.relay.pump import Relay
@@ -63,6 +65,7 @@ class Attempt(ABC):
         self._parking = parking or Parking(config.parking, sink, metrics)
         self._relay: Relay | None = None
         self._is_stopping = False
+        self.stop_signal = ""
         self._saved: Position | None = None
 
     @property
@@ -141,8 +144,9 @@ class Attempt(ABC):
             await asyncio.gather(*monitors, return_exceptions=True)
 
     def _annotated(self, position: Position) -> Position:
+        lost = lost_topics(position, self._sink.lost_topics, time.time() * 1000)
         return replace(
-            self._parking.annotate(position),
+            self._parking.annotate(position).with_recovery(lost_topics=lost),
             appends_once=self._sink.appends_once,
             last_stop=summarized(position.last_stop),
         )
@@ -165,7 +169,7 @@ class Attempt(ABC):
         position = self._saved or self.certain
         if position is None or not checkpointer.is_up_to_date:
             return
-        stop = stop_of(exc, position.term)
+        stop = stop_of(exc, position.term, self.stop_signal)
         with suppress(TimeoutError):
             async with asyncio.timeout(_STOP_WRITE_S):
                 await self._save(replace(position, last_stop=stop))

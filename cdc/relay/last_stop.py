@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import socket
 import time
 from typing import Final
 
@@ -16,11 +18,13 @@ _TEXT_LIMIT: Final = 1500
 _SUMMARY_LIMIT: Final = 200
 
 
-def stop_of(exc: Exception | None, term: int) -> LastStop:
+def stop_of(exc: Exception | None, term: int, signal: str = "") -> LastStop:
     """Describe the error that ended a term; None is a requested stop."""
     now_ms = time.time_ns() // 1_000_000
     if exc is None:
-        return LastStop(term, now_ms, "requested", "stopped on request", "", "")
+        facts = filter(None, [signal, socket.gethostname(), f"pid {os.getpid()}"])
+        reason = printable(f"stopped on request ({', '.join(facts)})")
+        return LastStop(term, now_ms, "requested", reason, "", "")
     # The text of an unknown error may hold a secret.
     reason, remedy = f"internal error: {type(exc).__name__}", "see the relay's log"
     section = CdcError.section

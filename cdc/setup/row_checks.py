@@ -15,6 +15,7 @@ from cdc.table.snapshot.sample import read_sample
 from cdc.wiring import relay_of
 from slots.errors import PermissionDenied, SlotError
 from slots.postgres import connect
+from slots.text import counted
 
 if TYPE_CHECKING:
     from cdc.check_result import CheckResult
@@ -114,7 +115,8 @@ class RowChecks:
             return ok(_NAME, f"{name} has no rows to check yet")
         bad = [row for row in rows if self._problem(row)]
         if not bad:
-            return ok(_NAME, f"{len(rows)} sampled row(s) of {name} map to events")
+            verb = "maps to an event" if len(rows) == 1 else "map to events"
+            return ok(_NAME, f"{counted(len(rows), 'sampled row')} of {name} {verb}")
         # One example for each reason.
         examples = {
             self._problem(row).rpartition(": ")[2]: self._problem(row) for row in bad

@@ -56,6 +56,7 @@ class Kind(enum.StrEnum):
     PARKED = "parked"
     BACKLOG = "backlog"
     ROWS_DELETED = "rows_deleted"
+    TOPIC_LOST = "topic_lost"
     SLOT_COUNT = "slot_count"
     NO_WAL_LIMIT = "no_wal_limit"
     READING_FAILED = "reading_failed"
@@ -69,6 +70,7 @@ class Kind(enum.StrEnum):
             Kind.READING_FAILED,
             Kind.BACKLOG,
             Kind.ROWS_DELETED,
+            Kind.TOPIC_LOST,
         }
         words = "".join(word.capitalize() for word in self.split("_"))
         return f"Walferry{'' if is_of_server else 'Slot'}{words}"

@@ -20,6 +20,7 @@ from slots.page import Figure, Section
 from slots.postgres import address
 from slots.state import Finding, History, Kind, Level, Limits
 from slots.state.limits import show_seconds
+from slots.text import counted
 from slots.watch import View
 
 if TYPE_CHECKING:
@@ -35,7 +36,8 @@ async def findings(
     level = state.config.polling.backlog_age.level(backlog.age_s, was)
     if level is not Level.OK:
         age = show_seconds(backlog.age_s)
-        text = f"{backlog.events:,} events are waiting, the oldest for {age}"
+        waiting = counted(backlog.events, "event is", "events are")
+        text = f"{waiting} waiting, the oldest for {age}"
         remedy = "they are safe in the outbox; `cdc status` shows what delays them"
         found.append(Finding(Kind.BACKLOG, level, text, remedy))
     if await has_slot(state.connection, state.config):

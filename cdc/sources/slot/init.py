@@ -27,6 +27,7 @@ from slots.catalog import create_slot, get_slot, has_failover_slots, read
 from slots.errors import PermissionDenied, SlotError, SlotNotReady
 from slots.postgres import connect
 from slots.state.causes import describe_blocker
+from slots.text import counted
 
 if TYPE_CHECKING:
     from cdc.table.catalog.server import ServerInfo
@@ -120,7 +121,8 @@ async def _make_slot(
         )
         raise RequirementMissing(
             f"slot {config.slot} had to wait {timeout_s:g} s for"
-            f" {reading.blocker_count} open write transaction(s): {blockers}",
+            f" {counted(reading.blocker_count, 'open write transaction')}:"
+            f" {blockers}",
             hint="end them (SELECT pg_terminate_backend(pid), COMMIT PREPARED,"
             " ROLLBACK PREPARED), then run `cdc init` again",
         ) from exc

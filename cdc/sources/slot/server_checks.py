@@ -21,6 +21,7 @@ from slots.state import WalStatus
 from slots.state.causes import describe_consumer
 from slots.state.health import WAL_LIMIT, keep_more, wal_limit
 from slots.state.limits import MB
+from slots.text import counted
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -351,7 +352,8 @@ def _prepared_transactions(server: ServerInfo) -> CheckResult:
     oldest = server.old_prepared[0]
     return warning(
         name,
-        f"{len(server.old_prepared)} prepared transaction(s) older than ten minutes"
+        f"{counted(len(server.old_prepared), 'prepared transaction')}"
+        " older than ten minutes"
         f" retain WAL and block new slots; the oldest is {oldest!r}",
         "have its coordinator resolve it, or: "
         + statement("ROLLBACK PREPARED {};", oldest),
