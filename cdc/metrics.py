@@ -98,8 +98,8 @@ class RelayMetrics:
             (
                 "walferry_oldest_unacked_seconds",
                 (
-                    "Age of the oldest unacknowledged commit; 0 if none. While the relay"
-                    " cannot read its slot, at least the time since it stopped reading"
+                    "Age of the oldest unacknowledged commit; 0 if none. While the"
+                    " slot cannot be read, at least the time since reading stopped"
                 ),
                 self.oldest_unacked_s,
             ),

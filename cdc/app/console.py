@@ -179,7 +179,7 @@ def sentence(event: Mapping[str, Any]) -> str:
         return STATES.get(str(event.get("state"))) or f"Now {_text(event.get('state'))}"
     if is_first_start(event):
         return f"There is nothing to read from yet: {_text(event.get('reason'))}"
-    if name in SENTENCES:
+    if name in SENTENCES and _is_complete(SENTENCES[name], event):
         text = SENTENCES[name].format_map(_Shown(event))
         return _ONE.sub(lambda one: f"1 {one[1]}{' waits' if one[2] else ''}", text)
     # A library's own words stay as they are.
@@ -189,9 +189,17 @@ def sentence(event: Mapping[str, Any]) -> str:
     facts = [
         f"{field.removesuffix('_s').replace('_', ' ')} {shown[field]}"
         for field in event
-        if field not in _CONTEXT and not field.startswith("_")
+        if field not in _CONTEXT
+        and not field.startswith("_")
+        and event[field] is not None
     ]
     return f"{words}{reason}" + (f" ({', '.join(facts)})" if facts else "")
+
+
+def _is_complete(template: str, event: Mapping[str, Any]) -> bool:
+    """Return whether an event has a value for each field of its sentence."""
+    fields = set(re.findall(r"{(\w+)}", template)) - {"where"}
+    return all(event.get(field) is not None for field in fields)
 
 
 def is_first_start(event: Mapping[str, Any]) -> bool:
@@ -216,8 +224,6 @@ class _Shown(dict[str, Any]):
         if name == "where":
             # An alarm without a slot is about the server.
             return f"Slot {_text(self['slot'])}: " if self.get("slot") else ""
-        if value is None:
-            return "?"
         if isinstance(value, int | float) and not isinstance(value, bool):
             if name.endswith("_s") and not name.endswith("_per_s"):
                 return show_fine(value)
