@@ -101,7 +101,6 @@ class TracedEvent:
     written_ms: int | None = None
     earliest_ms: int = 0
     column_ms: int | None = None
-    is_lost: bool = False
     committed: str | None = None
     records: list[Location] = field(default_factory=list)
     consumers: list[ConsumerState] = field(default_factory=list)
@@ -140,10 +139,8 @@ class Trace:
 
     @property
     def is_found(self) -> bool:
-        """Whether an event was found, and none is absent without an explanation."""
-        return any(one.state != NOT_FOUND for one in self.events) and not any(
-            one.is_lost and one.state == NOT_FOUND for one in self.events
-        )
+        """Whether at least one event is accounted for."""
+        return any(one.state != NOT_FOUND for one in self.events)
 
     async def run(self, sink: Sink, probe: SourceProbe) -> None:
         """Query the relay's records, the tables, the sink and the inboxes."""
@@ -294,7 +291,6 @@ class Trace:
             elif retention.may_have_expired(absent):
                 event.reason = MEANINGS[Verdict.EXPIRED]
             else:
-                event.is_lost = True
                 event.reason = (
                     "the relay has passed the row, but the search found no record;"
                     " `cdc audit` reads the whole topic"

@@ -1,0 +1,16 @@
+"""A lost topic is remembered across restarts, for a day."""
+
+from cdc.position import parse
+from cdc.position.losses import LOST_TOPIC_ALARM_MS, known_losses, lost_topics
+from tests.unit.cdc.position.positions import position
+
+
+def test_lost_topic_is_stored_and_reported_until_its_alarm_ends():
+    lost = lost_topics(None, {"orders": 1000}, 2000)
+    stored = parse(position().with_recovery(lost_topics=lost).document())
+
+    (loss,) = known_losses(stored, 2000)
+
+    assert ("orders" in loss.text, "cdc audit" in loss.remedy) == (True, True)
+    assert lost_topics(stored, {"orders": 3000}, 4000) == (("orders", 3000),)
+    assert known_losses(stored, 1000 + LOST_TOPIC_ALARM_MS) == []
