@@ -44,4 +44,5 @@ def lost_topics(
 def known_losses(position: Position, now_ms: float) -> list[Loss]:
     """Return the losses whose alarms have not been cleared."""
     losses = position.recovery.outage, position.polling.deleted_rows
-    return [*filter(None, losses), *lost_topics(position, {}, now_ms)]
+    current: list[Loss] = [one for one in losses if one is not None]
+    return [*current, *lost_topics(position, {}, now_ms)]
