@@ -263,7 +263,7 @@ class Service:
             finding = Kind.OUTAGE, Level.WARNING, outage.text, outage.remedy
             found.append(Finding(*finding))
         position = self._session.certain if self._session else None
-        if lost := lost_topics(position, getattr(self._sink, "lost_topics", {}), time.time() * 1000):
+        if lost := lost_topics(position, self._sink.lost_topics, time.time() * 1000):
             text = "; ".join(one.text for one in lost)
             found.append(Finding(Kind.TOPIC_LOST, Level.CRITICAL, text, lost[0].remedy))
         if parked:

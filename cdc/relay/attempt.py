@@ -144,7 +144,7 @@ class Attempt(ABC):
             await asyncio.gather(*monitors, return_exceptions=True)
 
     def _annotated(self, position: Position) -> Position:
-        lost = lost_topics(position, getattr(self._sink, "lost_topics", {}), time.time() * 1000)
+        lost = lost_topics(position, self._sink.lost_topics, time.time() * 1000)
         return replace(
             self._parking.annotate(position).with_recovery(lost_topics=lost),
             appends_once=self._sink.appends_once,
