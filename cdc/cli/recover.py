@@ -27,7 +27,7 @@ from cdc.cli.unattended import ask_or_warn, warn
 from cdc.errors import ExitCode, SettingsError
 from slots.lsn import Lsn
 from slots.program import echo
-from slots.text import printable
+from slots.text import counted, printable
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -246,9 +246,9 @@ def _replay_lines(
     from cdc.table.snapshot.bounds import is_date
 
     verb = "would be published" if request.dry_run else "published"
-    yield f"{progress.published} rows {verb}, {progress.size_bytes} bytes"
+    yield f"{counted(progress.published, 'row')} {verb}, {progress.size_bytes} bytes"
     if progress.present:
-        yield f"{progress.present} rows already in the sink"
+        yield f"{counted(progress.present, 'row')} already in the sink"
     yield from withheld_lines(progress)
     if not progress.total and not request.unproven:
         yield f"no row matches {request.described()}"

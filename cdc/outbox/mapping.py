@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 from cdc.outbox.columns import AUTO, DEFAULT_TOPIC, ColumnMapping, Columns, Encoding
 from cdc.outbox.row import RowMapper
 from cdc.outbox.table_name import TableName
+from slots.text import counted
 
 if TYPE_CHECKING:
     from cdc.wal.changes import Relation
@@ -90,6 +91,6 @@ def _parse_name(text: str, offset: int) -> tuple[tuple[str, str], int]:
         offset += 1
     if len(parts) != 2:  # noqa: PLR2004 - schema and table
         raise ValueError(
-            f"{'.'.join(parts)!r} has {len(parts)} part(s), write schema.table"
+            f"{'.'.join(parts)!r} has {counted(len(parts), 'part')}, write schema.table"
         )
     return (parts[0], parts[1]), offset

@@ -23,6 +23,7 @@ from cdc.position.window import SentBatch, Window
 from cdc.relay.supervisor import uncancelled
 from cdc.sinks import PartialDelivery
 from slots.errors import SlotError
+from slots.text import counted
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -206,7 +207,7 @@ class Pump:
     ) -> Answer:
         """Await the sink; keep the first thing that goes wrong."""
         try:
-            what = f"the delivery of {sent.events} events from {first_id} on"
+            what = f"the delivery of {counted(sent.events, 'event')} from {first_id} on"
             return await uncancelled(asked, what)
         except Exception as exc:
             self._failure = self._failure or exc
@@ -371,7 +372,8 @@ class Relay:
         if not self.unacknowledged:
             return SinkUncertain(f"the position was not stored within {grace_s:g} s")
         return Undelivered(
-            f"stopped with {self.unacknowledged} events unacknowledged after"
+            f"stopped with {counted(self.unacknowledged, 'event')}"
+            " unacknowledged after"
             f" {grace_s:g} s; the position stays at {self._window.position}"
         )
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from slots.text import counted
+
 if TYPE_CHECKING:
     from datetime import datetime
 
@@ -66,12 +68,13 @@ class TablePruned:
     def lines(self, *, dry_run: bool) -> list[str]:
         """Return the report as lines of text."""
         would = "would be " if dry_run else ""
-        facts = [f"{self.deleted} rows {would}deleted"]
+        facts = [f"{counted(self.deleted, 'row')} {would}deleted"]
         if self.dropped:
             facts.append(f"{', '.join(self.dropped)} {would}dropped")
         if self.unacknowledged:
             facts.append(
-                f"{self.unacknowledged} rows are old enough, but not known to be"
+                f"{counted(self.unacknowledged, 'row is', 'rows are')}"
+                " old enough, but not known to be"
                 " acknowledged; they stay"
             )
         if self.unproven:
@@ -88,7 +91,8 @@ class TablePruned:
     def unproven_text(self) -> str:
         """Say which rows stay until an operator does something about them."""
         return (
-            f"{self.unproven} rows are old enough and may never have been published"
+            f"{counted(self.unproven, 'row is', 'rows are')}"
+            " old enough and may never have been published"
             " (written before this relay covered the table, or skipped); they stay"
         )
 

@@ -43,6 +43,7 @@ from cdc.sinks.kafka.exactly_once.fence import Fence
 from cdc.sinks.kafka.exactly_once.published_events import PublishedEvents
 from cdc.sinks.kafka.exactly_once.read_back import ReadBack
 from cdc.sinks.kafka.stores.compacted_topic import PROBE
+from slots.text import counted
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -174,7 +175,8 @@ async def _check_topic(
         return [failure("kafka.topic", seen, grant(settings, topic, *rights))]
     if known is None:
         return [_missing(settings, topic)]
-    found = ok("kafka.topic", f"topic {topic} has {known.partitions} partitions")
+    partitions = counted(known.partitions, "partition")
+    found = ok("kafka.topic", f"topic {topic} has {partitions}")
     if topic not in configs:
         return [
             found,

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from cdc.sinks.kafka.client.commands import create_topic
+from slots.text import counted
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -118,7 +119,7 @@ class HeldTopics:
         """Say the same of one topic."""
         return (
             f"topic '{topic}' {reasons.get(topic) or self._missing(topic)},"
-            f" {self._waiting[topic]} events wait"
+            f" {counted(self._waiting[topic], 'event waits', 'events wait')}"
         )
 
     def _missing(self, topic: str) -> str:

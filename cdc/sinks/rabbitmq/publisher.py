@@ -25,6 +25,7 @@ from cdc.sinks.rabbitmq.delivery import BatchDelivery, count
 from cdc.sinks.rabbitmq.destination import described, destination
 from cdc.sinks.rabbitmq.message import CHANNEL, body_size, too_large
 from cdc.sinks.rabbitmq.routes import FIRST_PAUSE_S, LONGEST_PAUSE_S, ROUTE_OF, Routes
+from slots.text import counted
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -203,12 +204,14 @@ class Publisher:
 
     def _trouble(self, key: str) -> str:
         reason, count = self._routes.held[key], self._routes.waiting(key)
-        return f"{described(key)} {reason}, {count} events wait"
+        waiting = counted(count, "event waits", "events wait")
+        return f"{described(key)} {reason}, {waiting}"
 
     def _alarm(self) -> str:
         return (
             f"RabbitMQ at {self._where} blocks publishers: {self._connection.blocked};"
-            f" {len(self._routes.sent)} events wait for its answer"
+            f" {counted(len(self._routes.sent), 'event waits', 'events wait')}"
+            " for its answer"
         )
 
     def _send(self) -> None:

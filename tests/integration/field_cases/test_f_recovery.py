@@ -338,7 +338,7 @@ async def test_replay_publishes_rows_again_beside_a_running_relay(
     )
 
     assert code == 0, err
-    assert "1 rows published" in out
+    assert "1 row published" in out
     (again,) = lines.replayed()
     (event,) = [one for one in lines.events() if one["key"] == "3"][:1]
     assert again == event["id"]

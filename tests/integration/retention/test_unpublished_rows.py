@@ -281,7 +281,7 @@ async def test_a_row_that_commits_during_the_remedy_stays_until_the_next_one(
         assert await relay.stop() == 0
     code, out, err = await shop.cdc("replay", "--yes", "--unproven", **both)
 
-    assert (code, out[:16]) == (0, "1 rows published"), err
+    assert (code, out[:15]) == (0, "1 row published"), err
     async with shop.process(**PRUNING, **both) as relay:
         await relay.streaming()
 

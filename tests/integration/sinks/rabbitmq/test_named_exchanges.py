@@ -68,7 +68,7 @@ async def test_messages_wait_for_their_exchange_and_others_flow(
         held = await sink.publish(finished(1, "a", missing))
         await (await sink.publish(batch(2)))
         (line,) = await eventually(lambda: sink.troubles)
-        assert "waits for its exchange, which does not exist, 1 events wait" in line
+        assert "waits for its exchange, which does not exist, 1 event waits" in line
         declare = commands.Exchange.Declare(exchange=missing, exchange_type="fanout")
         await queues.ask(declare)
         await queues.ask(commands.Queue.Declare(queue=f"{topic}-q", durable=True))

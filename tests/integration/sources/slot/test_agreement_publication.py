@@ -171,7 +171,7 @@ async def test_behind_a_gap_the_slot_keeps_what_only_it_has(on_18: FileRelay) ->
     assert "`cdc replay --unproven` can publish it later" in screen
     code, out, err = await shop.cdc("replay", "--yes", "--unproven")
     assert code == 0, err
-    assert out.startswith("1 rows published")
+    assert out.startswith("1 row published")
     assert [event["key"] for event in shop.events()][-1] == "between"
 
 

@@ -217,7 +217,7 @@ async def test_a_stop_that_is_not_acknowledged_in_time_says_how_much_is_open() -
 
     subject.stop(grace_s=0.05)
 
-    with pytest.raises(Undelivered, match="1 events unacknowledged"):
+    with pytest.raises(Undelivered, match="1 event unacknowledged"):
         await task
     assert stream.confirmed == 100
 
