@@ -60,6 +60,7 @@ class TableRow(NamedTuple):
         time_ms: it was not committed earlier, as far as the table tells.
         if_absent: its verdict if the sink has no record of it.
         may_be_updated: it has no time, and ``xid`` may be that of an update.
+        is_unselected: polling has passed it without selecting it.
 
     """
 
@@ -70,6 +71,7 @@ class TableRow(NamedTuple):
     time_ms: int | None
     if_absent: str
     may_be_updated: bool
+    is_unselected: bool
 
 
 class RowReader:
@@ -100,7 +102,8 @@ class RowReader:
         ((self._has_updates, self._alterations),) = await connection.rows(
             _CHANGES, {"table": oids[0]}
         )
-        facts = ROW_XID, self._time_ms(table), *_gap_conditions(table, gaps, position)
+        in_gap = _gap_conditions(table, gaps, position)
+        facts = ROW_XID, self._time_ms(table), *in_gap, in_a_gap(table, {}, position)
         query = sql.SQL("SELECT {} FROM {} {}").format(
             sql.SQL(", ").join([*columns, *facts]),
             selected_rows(table, self._selection),
@@ -112,7 +115,7 @@ class RowReader:
                 yield [self._mapped(mapper, values) for values in rows]
 
     def _mapped(self, mapper: RowMapper, values: Values) -> TableRow:
-        mapped, (digits, time_ms, by_time, by_xid) = values[:-4], values[-4:]
+        mapped, (digits, time_ms, by_time, by_xid, copied) = values[:-5], values[-5:]
         try:
             event = mapper.replayed(mapped, run_id="audit", now_ms=0)
             event_id, key = event.event_id, event.key
@@ -131,7 +134,8 @@ class RowReader:
         if event is None and outcome is Outcome.PUBLISHED:
             if_absent = Verdict.UNMAPPABLE.value
         written_ms = int(time_ms) if time_ms else None
-        fields = event_id, key, event, xid, written_ms, if_absent, may_be_updated
+        flags = may_be_updated, copied == b"t"
+        fields = event_id, key, event, xid, written_ms, if_absent, *flags
         return tuple.__new__(TableRow, fields)  # half the cost of the constructor
 
     def _time_ms(self, table: OutboxTable) -> sql.Composed:

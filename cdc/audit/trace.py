@@ -99,6 +99,7 @@ class TracedEvent:
     partition_key: bytes | int | None = None
     xid: int | None = None
     written_ms: int | None = None
+    is_unselected: bool = False
     earliest_ms: int = 0
     column_ms: int | None = None
     committed: str | None = None
@@ -274,7 +275,13 @@ class Trace:
             await search.read(
                 [topic], event.partition_key, start, lambda: bool(event.records)
             )
-        if is_expected and not event.records:
+        if event.is_unselected and not event.records:
+            event.state = NOT_FOUND
+            event.reason = (
+                "polling passed the row without selecting it, because its txid is 0 or"
+                " was copied; see `cdc replay --unproven --dry-run`"
+            )
+        elif is_expected and not event.records:
             has_column_times = bool(self.config.mapping.columns.timestamp)
             retention = Retention(await reader.cleanup(topic), has_column_times)
             absent = Absent(
@@ -390,6 +397,7 @@ def _of_row(
         partition_key=row.event.partition_key if row.event else None,
         xid=row.xid,
         written_ms=row.time_ms,
+        is_unselected=row.is_unselected and verdict is Verdict.UNPROVEN,
         earliest_ms=earliest_ms,
         column_ms=(row.event.timestamp_ms or None) if row.event else None,
     )
