@@ -43,8 +43,8 @@ ANSWER_LIMIT_S: Final = 30.0
 """For the catalog and for the start of a stream, on a loaded server too."""
 
 STOP_ALL: Final = (
-    "stop every relay of this name, including standbys (on Kubernetes: kubectl scale"
-    " --replicas=0 deployment/walferry), run this again, then start them again"
+    "stop every relay of this name, including standbys (on Kubernetes, scale its"
+    " Deployment to 0 replicas), run this again, then start them again"
 )
 
 _LOOK_S: Final = 1.0

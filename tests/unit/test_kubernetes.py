@@ -10,7 +10,6 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from cdc.relay.leadership import STOP_ALL
 from cdc.settings import Settings, load_settings
 from cdc.settings.loading import unknown_names
 
@@ -92,4 +91,4 @@ def test_everything_finds_the_pods_and_an_update_needs_none_to_go_first() -> Non
         not in manifest("command/job.yaml")["spec"]["template"]["metadata"]["labels"]
     )
     assert spec["strategy"]["rollingUpdate"]["maxUnavailable"] == 0
-    assert f"deployment/{deployment['metadata']['name']})" in STOP_ALL
+    assert deployment["metadata"]["name"] == "walferry"

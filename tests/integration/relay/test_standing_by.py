@@ -169,7 +169,7 @@ async def test_a_command_that_needs_the_lead_says_that_standbys_have_to_stop_too
             assert code == SLOT_WAIT
             assert "relay shop is already running: pid" in err
             assert "including standbys" in err
-            assert "kubectl scale --replicas=0 deployment/walferry" in err
+            assert "Deployment to 0 replicas" in err
             assert await standby.stop() == 0
         assert await leader.stop() == 0
 
