@@ -7,9 +7,11 @@ import uuid
 
 import pytest
 
-from cdc.errors import SinkUnavailable
+from cdc.errors import SinkUnavailable, SinkUncertain
 from tests.integration.sinks.rabbitmq.events import batch, numbers, sink_to
-from tests.servers.rabbitmq import Queues
+from tests.integration.sinks.rabbitmq.test_stream import stream_to
+from tests.servers.rabbitmq import Queues, Streams
+from tests.waiting import eventually
 from tests.servers.rabbitmq_cluster import rabbitmq_cluster
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.faults, pytest.mark.slow]
@@ -46,3 +48,26 @@ async def test_delivery_resumes_on_another_node_and_is_still_fenced(fault):
 
         async with Queues(nodes[1].url, name) as queues:
             assert await numbers(queues, name, 4) == [1, 2, 3, 4]
+
+
+@pytest.mark.timeout(600)
+async def test_stream_resumes_on_another_node_without_duplicates():
+    with rabbitmq_cluster() as nodes:
+        hosts = ",".join(node.stream_url.rpartition("@")[2] for node in nodes)
+        sink = stream_to(f"amqp://{hosts}", "orders")
+        await sink.make()
+        async with sink:
+            await (await sink.publish(batch(1, 2)))
+        await asyncio.to_thread(nodes[0].kill)
+
+        async def is_delivered():
+            sink.is_leader = True
+            try:
+                async with sink:
+                    await (await sink.publish(batch(1, 2, 3, 4)))
+            except (SinkUnavailable, SinkUncertain):  # the relay retries after these
+                return False
+            return True
+
+        await eventually(is_delivered, RESUME_LIMIT_S, what="the stream has a leader")
+        assert await numbers(Streams(nodes[1].url), "orders", 4) == [1, 2, 3, 4]

@@ -97,8 +97,8 @@ class SaslSettings(Group):
     password: Annotated[Password | None, UNSET] = Field(None, description="password")
     token_provider: Annotated[Factory | None, UNSET] = Field(
         None,
-        description="for `OAUTHBEARER`: `module:callable` that returns a token for"
-        " each new connection",
+        description="for `OAUTHBEARER`: `module:callable` that returns a token, or"
+        " `(token, expiry)`, for each new connection",
     )
     oauth_extensions: Annotated[str, BeforeValidator(_extensions_text)] = Field(
         "",
@@ -144,7 +144,8 @@ class KafkaSettings(Group):
     topic_replication: Annotated[int, Field(ge=0)] = Field(
         0,
         description="replication factor of event topics that the relay creates. 0"
-        " means 3, or the number of brokers if that is lower",
+        " means 3, or the number of brokers if that is lower; those that are down"
+        " count too",
     )
     compression: Literal["none", "gzip", "lz4", "snappy", "zstd"] = Field(
         "none",

@@ -166,3 +166,21 @@ async def test_trace_reads_a_bounded_range_and_names_consumer_groups(
     assert (record["topic"], record["partition"], record["offset"]) == (name, 0, offset)
     assert record["groups"] == {"ahead": True, "behind": False}
     assert sum(one["records"] for one in trace["searched"]["partitions"]) < 1100
+
+
+async def test_printed_remedy_restores_a_recreated_topic(stopped, topic, topics):
+    async with RelayProcess(stopped.settings) as relay:
+        await relay.streaming()
+        ids = await insert(stopped.source, 3)
+        await stopped.caught_up()
+        await relay.stop()
+    await topics.create_again(f"{topic}.order")
+
+    async with RelayProcess(stopped.settings) as relay:
+        line = await relay.logged(event="topic_lost")
+        assert "cdc audit" in line["remedy"]
+        report = await ask(stopped, "audit", code=FINDINGS)
+        await run_as_printed(stopped, *report["replay"])
+
+    records = await topics.read_to_end(f"{topic}.order")
+    assert sorted(dict(one.headers)["id"].decode() for one in records) == sorted(ids)

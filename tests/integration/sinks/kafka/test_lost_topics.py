@@ -53,3 +53,17 @@ async def test_idle_relay_reports_a_lost_topic(settings, topics, topic, fault):
         await getattr(topics, fault)(topic)
 
         await eventually(lambda: topic in sink.lost_topics, what="the loss is reported")
+
+
+async def test_partition_that_became_shorter_is_reported(kafka, topics, topic):
+    settings = options(kafka.bootstrap_servers, state_topic=f"{topic}.positions")
+    await KafkaSink(settings).positions.make()
+    await topics.create(topic)
+    async with (first := Relay(settings)).leading() as sink:
+        await publish(first, topic, 100)
+        # What a start finds after an unclean leader election.
+        sink.positions.offsets.topics[topic].offsets[0] += 50
+        await sink.positions.write_offsets(sink.positions.offsets)
+
+    async with Relay(settings).leading() as sink:
+        assert list(sink.lost_topics) == [topic]

@@ -106,3 +106,19 @@ def test_a_cluster_whose_positions_are_lower_does_not_hold_offsets_back() -> Non
     offsets.stored(at(7, epoch=1))
 
     assert offsets.known(TOPIC, "id") == [8]
+
+
+def test_topic_ids_survive_storage():
+    offsets = PublishedOffsets(topic_ids={"unfenced": "a", "recreated": "old"})
+    for name in ("recreated", "deleted", "unchanged"):
+        offsets.add(name, "new", [0])
+    del offsets.topic_ids["deleted"]
+
+    expected = {"unfenced": "a", "recreated": "old", "unchanged": "new"}
+    assert parse(offsets.document()).topic_ids == expected
+
+
+def test_topic_ids_are_read_from_a_record_of_0_2_0():
+    document = b'{"version":1,"producer_ids":[7],"topics":{"t":["id",[3]]}}'
+
+    assert parse(document).topic_ids == {"t": "id"}
