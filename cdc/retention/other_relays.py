@@ -12,8 +12,9 @@ from psycopg import sql
 
 from cdc.outbox import TableName
 from cdc.position import horizon_at
-from cdc.table.catalog.row_transactions import full_xid, has_txid
+from cdc.table.catalog.row_transactions import has_txid
 from cdc.table.catalog.statements import statement
+from cdc.table.catalog.xid_sql import full_xid
 from slots.lsn import Lsn
 from slots.text import shell_command
 

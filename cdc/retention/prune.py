@@ -31,15 +31,11 @@ from cdc.retention.rows import (
 )
 from cdc.table.catalog.history import server_started
 from cdc.table.catalog.partitions import Partition, read_partitions
-from cdc.table.catalog.row_transactions import (
-    SNAPSHOT_XMAX,
-    has_txid,
-    is_copied,
-    is_in_a_gap,
-)
+from cdc.table.catalog.row_transactions import has_txid, is_copied, is_in_a_gap
 from cdc.table.catalog.statements import statement
 from cdc.table.catalog.tables import TIME_TYPES, read_tables, require_rights
 from cdc.table.catalog.time_zones import read_zones
+from cdc.table.catalog.xid_sql import SNAPSHOT_XMAX
 from slots.errors import QueryInterrupted, ServerUnavailable
 from slots.postgres import statement_limit
 

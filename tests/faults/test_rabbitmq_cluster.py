@@ -11,8 +11,8 @@ from cdc.errors import SinkUnavailable, SinkUncertain
 from tests.integration.sinks.rabbitmq.events import batch, numbers, sink_to
 from tests.integration.sinks.rabbitmq.test_stream import stream_to
 from tests.servers.rabbitmq import Queues, Streams
-from tests.waiting import eventually
 from tests.servers.rabbitmq_cluster import rabbitmq_cluster
+from tests.waiting import eventually
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.faults, pytest.mark.slow]
 

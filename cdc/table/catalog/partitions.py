@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from psycopg import sql
 
 from cdc.outbox import TableName
-from cdc.table.catalog.row_transactions import full_xid
+from cdc.table.catalog.xid_sql import full_xid
 
 if TYPE_CHECKING:
     from slots.postgres import Connection

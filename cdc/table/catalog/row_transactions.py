@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 from psycopg import sql
 
 from cdc.position import UNCHANGED, copies_of
+from cdc.table.catalog.xid_sql import full_xid
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -22,21 +23,6 @@ if TYPE_CHECKING:
 
 COMMIT_TIME: Final = sql.SQL("pg_catalog.pg_xact_commit_timestamp(xmin)")
 """Of the row's transaction, where ``track_commit_timestamp`` is on and was then."""
-
-SNAPSHOT_XMAX: Final = sql.SQL(
-    "(SELECT pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::int8)"
-)
-"""Of the snapshot that the statement reads with. One read before would put rows near an
-epoch's end on the wrong side."""
-
-
-def full_xid(
-    xmin: sql.Composable, xmax: sql.Composable = SNAPSHOT_XMAX
-) -> sql.Composed:
-    """Return the expression for the 64 bits of a transaction id that has 32."""
-    return sql.SQL("({xmax} - (({xmax} - {xmin}::text::int8) & 4294967295))").format(
-        xmin=xmin, xmax=xmax
-    )
 
 
 ROW_XID: Final = full_xid(sql.SQL("xmin"))

@@ -18,8 +18,8 @@ from psycopg import sql
 
 from cdc.outbox import TableName
 from cdc.table.catalog.discovery import read_table_names
-from cdc.table.catalog.row_transactions import full_xid
 from cdc.table.catalog.statements import statement
+from cdc.table.catalog.xid_sql import full_xid
 from slots.errors import PermissionDenied
 
 if TYPE_CHECKING:

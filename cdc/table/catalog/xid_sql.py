@@ -1,0 +1,22 @@
+"""SQL that widens a 32-bit transaction id to 64 bits."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from psycopg import sql
+
+SNAPSHOT_XMAX: Final = sql.SQL(
+    "(SELECT pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::int8)"
+)
+"""Of the snapshot that the statement reads with. One read before would put rows near an
+epoch's end on the wrong side."""
+
+
+def full_xid(
+    xmin: sql.Composable, xmax: sql.Composable = SNAPSHOT_XMAX
+) -> sql.Composed:
+    """Return the expression for the 64 bits of a transaction id that has 32."""
+    return sql.SQL("({xmax} - (({xmax} - {xmin}::text::int8) & 4294967295))").format(
+        xmin=xmin, xmax=xmax
+    )
