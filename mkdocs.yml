@@ -14,7 +14,10 @@ validation:
   anchors: warn
 markdown_extensions:
   - tables
-  - pymdownx.superfences
+  - pymdownx.superfences:
+      custom_fences:
+        - name: mermaid
+          class: mermaid
   - toc:
       permalink: true
 nav:

@@ -16,7 +16,7 @@ from cdc.app.service import Service
 from cdc.errors import CdcError
 from cdc.metrics import RelayMetrics
 from cdc.outbox import mark_last
-from cdc.relay_states import State
+from cdc.relay_states import OPERATOR, TRANSITIONS, State
 from cdc.settings import Settings
 from cdc.testing import MemorySink
 from docs.lists import LISTS, MARKED, PAGES, ROOT, with_lists
@@ -101,6 +101,21 @@ def test_every_header_is_documented_in_its_order() -> None:
 
 def test_every_state_is_documented() -> None:
     assert set(State) == set(listed("metrics.md", "States"))
+
+
+def test_state_diagram_has_every_state_and_only_real_transitions() -> None:
+    text = (ROOT / "docs" / "metrics.md").read_text("utf-8")
+    nodes = {state.value: {state} for state in State} | {"operator": set(OPERATOR)}
+
+    drawn = {
+        (source, target)
+        for first, second in re.findall(r"(\w+) --> (\w+)", text)
+        for source in nodes[first]
+        for target in nodes[second]
+    }
+
+    assert {source for source, _ in drawn} | {State.STOPPED} == set(State)
+    assert [edge for edge in drawn if edge[1] not in TRANSITIONS[edge[0]]] == []
 
 
 def test_every_member_of_the_status_is_documented() -> None:
