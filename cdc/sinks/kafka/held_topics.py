@@ -1,4 +1,4 @@
-"""Events whose topic cannot be used yet: kept in order until it can."""
+"""Queues of events whose topic cannot be used yet."""
 
 from __future__ import annotations
 
@@ -27,10 +27,11 @@ _LONGEST_PAUSE_S: Final = 5.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Held:
-    """Events of one batch for one topic.
+    """The events of one batch for one topic.
 
     Attributes:
-        released: resolves when the delivery knows the record batches they are in.
+        released: resolves once they are submitted and the delivery tracks their record
+            batches.
 
     """
 
@@ -40,10 +41,10 @@ class Held:
 
 
 class HeldTopics:
-    """What waits for topics; bounded by the relay's window, as everything in flight.
+    """One queue per waiting topic. The relay's window bounds their total size.
 
     Args:
-        servers: where the topics are missing, for messages.
+        servers: the bootstrap servers, for messages.
 
     """
 
@@ -61,11 +62,11 @@ class HeldTopics:
 
     @property
     def topics(self) -> list[str]:
-        """Names of the topics, the one waited for longest first."""
+        """The waiting topics, longest-waiting first."""
         return list(self._queues)
 
     def hold(self, topic: str, events: list[Event], delivery: KafkaDelivery) -> None:
-        """Keep events behind those that wait for the same topic already."""
+        """Append events to the topic's queue."""
         held = Held(
             events=events,
             delivery=delivery,
@@ -76,9 +77,9 @@ class HeldTopics:
         self._waiting[topic] += len(events)
 
     def first(self, topic: str) -> Held | None:
-        """Return what has to be sent next; forget the topic when nothing is left.
+        """Return the head of a topic's queue; remove the queue if it is empty.
 
-        Deciding and forgetting are one step: no event can come in between and overtake.
+        Both happen in one step, so that no new event can overtake a queued one.
         """
         queue = self._queues.get(topic)
         if queue:
@@ -87,14 +88,14 @@ class HeldTopics:
         return None
 
     def release(self, topic: str, held: Held) -> None:
-        """Take the first off: it is sent."""
+        """Remove the head of the queue once it is submitted."""
         if not held.released.done():
             held.released.set_result(None)
             self._queues[topic].popleft()
             self._waiting[topic] -= len(held.events)
 
     def fail(self, error: CdcError) -> None:
-        """Give up everything; it comes again in another session."""
+        """Fail all queued events. The next session redelivers them."""
         for queue in self._queues.values():
             for held in queue:
                 fail(held.released, error)
@@ -102,13 +103,7 @@ class HeldTopics:
         self._waiting.clear()
 
     def lines(self, reasons: Mapping[str, str]) -> list[str]:
-        """Say what is waited for, and how much waits.
-
-        Args:
-            reasons: by topic, why it cannot be used, where there is more to say than
-                that it does not exist.
-
-        """
+        """Describe the waiting topics. A topic not in ``reasons`` does not exist."""
         listed = itertools.islice(self._queues, _LISTED)
         lines = [self.line(topic, reasons) for topic in listed]
         if more := len(self) - len(lines):
@@ -116,7 +111,7 @@ class HeldTopics:
         return lines
 
     def line(self, topic: str, reasons: Mapping[str, str]) -> str:
-        """Say the same of one topic."""
+        """Describe why one topic waits, and with how many events."""
         return (
             f"topic '{topic}' {reasons.get(topic) or self._missing(topic)},"
             f" {counted(self._waiting[topic], 'event waits', 'events wait')}"
@@ -130,14 +125,14 @@ class HeldTopics:
 
 
 def fail(future: asyncio.Future[None], error: CdcError) -> None:
-    """Fail a future that perhaps nobody awaits any more, without noise about that."""
+    """Fail a future without a warning if nobody awaits it any more."""
     if not future.done():
         future.set_exception(error)
         future.exception()
 
 
 def pauses_s() -> Iterator[float]:
-    """Yield how long to wait between two looks for a topic."""
+    """Yield the pauses between polls for a topic."""
     pause_s = _FIRST_PAUSE_S
     while True:
         yield pause_s

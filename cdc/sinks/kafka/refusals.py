@@ -1,4 +1,4 @@
-"""What a broker's answer means, and what is remembered of it for the next attempt."""
+"""Classifies failed batches, and remembers the limits that they reveal."""
 
 from __future__ import annotations
 
@@ -28,30 +28,29 @@ if TYPE_CHECKING:
     from cdc.sinks.kafka.settings import KafkaSettings
 
 _REFUSED: Final = frozenset({2, 17, 21, 35, 42, 43, 76, 87})
-"""Codes by which a broker says that it will never take a batch, whoever sends it."""
+"""Error codes that reject a batch permanently."""
 
 
 _MIB: Final = 1024 * 1024
 _MOMENT_MS: Final = 1000
-"""So old is what was just published."""
+"""A timestamp this close to now counts as the time of publishing."""
 
 
 @dataclass(slots=True)
 class LearnedLimits:
-    """What refusals have taught; lives as long as the sink, across its sessions.
+    """Limits learned from failed batches. They last across sessions.
 
     Attributes:
-        batch_limits: by topic, the most bytes a batch of several records may have.
-            Only ever lowered, so resending ends with records sent one by one.
-        clock_limits: by topic, how far in milliseconds a timestamp may be from now
-            before the time of publishing takes its place.
-        denied: topics to which a write was refused for want of a right. Their next
-            events are tried with a producer of their own.
-        stalled: topics of which a batch had no success in time while others had, with
-            what is known of the reason. Their next events wait like those of a denied
-            one, or each session would end for them and repeat the others.
-        unexplained: partitions for which the server had nothing but unexpected errors
-            until the time was up. The next time that is a refusal.
+        batch_limits: by topic, the size limit of a batch with several records. It only
+            decreases, so retries end with one record per batch.
+        clock_limits: by topic, how many milliseconds a timestamp may differ from now
+            before it is replaced with the time of publishing.
+        denied: topics whose writes were denied. Their next events are tried with a
+            separate producer.
+        stalled: topics that timed out while others made progress, with the reason. They
+            are isolated like denied ones; otherwise they would end every session.
+        unexplained: partitions that returned only UNKNOWN_SERVER_ERROR until the
+            timeout. A second time counts as a rejection.
         unproven: partitions whose last response was AppendUnproven. A recreated topic
             causes one; two in a row mean that the fence does not work.
         fence_faults: the evidence for that.
@@ -75,16 +74,16 @@ class LearnedLimits:
             )
 
     def is_apart(self, topic: str) -> bool:
-        """Tell whether events of a topic need a producer of their own."""
+        """Return whether a topic's events need a separate producer."""
         return topic in self.denied or topic in self.stalled
 
     def is_taken(self, topic: str) -> None:
-        """Take note that a topic takes events again."""
+        """Record that a topic accepts events again."""
         self.denied.discard(topic)
         self.stalled.pop(topic, None)
 
     def stall(self, batch: RecordBatch, message: BaseException | None) -> None:
-        """Take note of a batch without success, while others have it."""
+        """Record a batch that timed out while others were acknowledged."""
         if not isinstance(message, kafka_errors.UnknownError):
             last = "no answer" if message is None else one_line(message)
             self.stalled[batch.topic] = (
@@ -93,12 +92,12 @@ class LearnedLimits:
             )
 
     def batch_limit(self, topic: str, *limits: int) -> int:
-        """Return the most bytes a batch may have; a limit of 0 is not known."""
+        """Return the lowest size limit of a batch; 0 means unknown."""
         learnt = self.batch_limits.get(topic, 0)
         return min(limit for limit in (learnt, *limits) if limit)
 
     def verdict(self, batch: RecordBatch, exc: BaseException, now_ms: int) -> CdcError:
-        """Learn from what ended a batch, and name it."""
+        """Update the limits from a batch's failure, and return the error to raise."""
         if isinstance(exc, AppendUnproven):
             if batch.where in self.unproven:
                 self.fence_faults.append(str(exc))
@@ -116,13 +115,9 @@ class LearnedLimits:
     def silence(
         self, batch: RecordBatch, limit_s: float, message: BaseException | None
     ) -> CdcError:
-        """Name what it means that a batch has had no final answer in time.
+        """Return the error for a batch that timed out after ``limit_s``.
 
-        Args:
-            batch: its time is up.
-            limit_s: how long that was.
-            message: what the broker had to say meanwhile, if anything.
-
+        ``message`` is the broker's last retriable error, if there was one.
         """
         if isinstance(message, kafka_errors.UnknownError):
             if batch.where in self.unexplained:
@@ -182,7 +177,7 @@ class LearnedLimits:
 
 
 def refused(batch: RecordBatch, exc: BaseException) -> RecordRefused:
-    """Return the refusal of a batch; names the event at fault where that is known."""
+    """Return the error for a rejected batch, naming the event at fault if known."""
     culprit = getattr(exc, "event_id", None)
     event = f"event {culprit or batch.first_id}"
     others = batch.count - 1
@@ -208,9 +203,10 @@ def refused(batch: RecordBatch, exc: BaseException) -> RecordRefused:
 def larger_records(
     refusal: RecordTooLarge, settings: KafkaSettings, topic_limit_bytes: int
 ) -> str:
-    """Say what to set and to run so that a record that is too large is taken.
+    """Return the remedy for a record that is too large.
 
-    Only limits that are in its way are raised: a topic's may be above the relay's.
+    It raises only the limits that the record exceeds: the relay's, the topic's, or
+    both.
     """
     needed = -(-refusal.size_bytes // _MIB) * _MIB
     steps = []

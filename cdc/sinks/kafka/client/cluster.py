@@ -1,10 +1,9 @@
-"""Connections to a Kafka cluster: asking brokers, making topics, reading records.
+"""A client for metadata, topic creation and bounded reads.
 
-The client library's consumer is made for reading on and on: it fetches ahead in tasks
-of its own and repeats what fails without saying so. Here every request is awaited, what
-fails is repeated for a limited time, and the error says why. Nothing here joins a group
-or commits an offset, and asking for a topic never makes it: a broker might, with one
-partition and for good.
+aiokafka's consumer prefetches in the background and retries silently. Here every
+request is awaited, retries have a time limit, and errors state their cause. This client
+joins no group, commits no offset, and never lets a broker auto-create a topic, which
+might get a single partition.
 """
 
 from __future__ import annotations
@@ -82,19 +81,17 @@ _WITH_REPLICA: Final = 11
 
 
 class KafkaClient:
-    """Connections to a cluster.
+    """Connections to a cluster. It can be entered repeatedly.
 
-    May be entered again after it was left. Every call raises SinkDenied for want of a
-    right, and SinkUnavailable when the time is up.
+    Every call raises SinkDenied if an ACL is missing, and SinkUnavailable on a timeout.
 
     Args:
-        settings: ``request_timeout_s`` is how long reading may go without progress.
+        settings: ``request_timeout_s`` limits how long a read may make no progress.
         client_id: shown in the broker's logs and quotas.
 
     Attributes:
-        start_limit_s: for connecting and the first metadata.
-        close_limit_s: for leaving in order; then connections are cut.
-        connections: the library's client.
+        start_limit_s: time limit for connecting and fetching the first metadata.
+        close_limit_s: time limit for a clean disconnect; then sockets are aborted.
 
     """
 
@@ -141,11 +138,11 @@ class KafkaClient:
         self.connections = Connections(**arguments)
 
     async def _begin(self) -> None:
-        """Connect, within the time for that."""
+        """Connect. Subclasses extend this, within ``start_limit_s``."""
         await self.connections.bootstrap()
 
     async def discard(self) -> None:
-        """Disconnect within ``close_limit_s``, giving up what has no answer."""
+        """Disconnect within ``close_limit_s``, abandoning pending requests."""
         transports = self.connections.transports()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self.close_limit_s):
@@ -158,14 +155,12 @@ class KafkaClient:
             transport.abort()
 
     async def _end(self) -> None:
-        """Do what comes before disconnecting, within the same time."""
+        """Let a subclass clean up before disconnecting, within ``close_limit_s``."""
 
     async def ask(self, request_to: Callable[[int], Any]) -> Any:
         """Return the response of whichever broker answers first.
 
-        Args:
-            request_to: makes the request for the broker with this number.
-
+        ``request_to`` builds the request for a given broker id.
         """
         try:
             return await self.connections.ask_any(request_to)
@@ -175,7 +170,7 @@ class KafkaClient:
             ) from exc
 
     def _elsewhere(self) -> str | None:
-        """Say where brokers send their clients, if that is not where we were sent."""
+        """Return a hint if no advertised address is a bootstrap server."""
         given = {one.strip() for one in self.settings.bootstrap_servers.split(",")}
         brokers = self.connections.cluster.brokers()
         told = {f"{broker.host}:{broker.port}" for broker in brokers}
@@ -291,7 +286,7 @@ class KafkaClient:
         return await self._patiently(topic, lambda: self._look(topic))
 
     async def await_topic(self, topic: str) -> None:
-        """Wait until a topic that has just been made is known."""
+        """Wait until a newly created topic appears in the metadata."""
 
         async def look() -> None:
             if not await self._look(topic):
@@ -302,15 +297,10 @@ class KafkaClient:
     async def offset(
         self, topic: str, partition: int, at: int, *, isolation: int = READ_UNCOMMITTED
     ) -> int:
-        """Return an offset of a partition, -1 when there is none.
+        """Return an offset of an existing partition, or -1 if there is none.
 
-        Args:
-            topic: that exists.
-            partition: of it.
-            at: BEGINNING, END, or milliseconds since 1970 for the first record of that
-                time or later.
-            isolation: committed: END is before the first open transaction.
-
+        ``at`` is BEGINNING, END, or Unix milliseconds for the first record at or after
+        that time. With READ_COMMITTED, END is the last stable offset.
         """
         request = OffsetRequest(-1, isolation, [(topic, [(partition, at)])])
 
@@ -324,15 +314,15 @@ class KafkaClient:
         return await self._patiently(topic, ask)
 
     async def high_watermark(self, topic: str, partition: int) -> int:
-        """Return the offset behind the last record, committed or not."""
+        """Return the offset after the last record, committed or not."""
         return await self.offset(topic, partition, END)
 
     async def high_watermarks(
         self, places: Collection[TopicPartition]
     ) -> dict[TopicPartition, int]:
-        """Return the offset behind the last record of each partition.
+        """Return the high watermark of each partition.
 
-        Asks until all have answered: the caller sets a time limit.
+        Retries until all have answered, so the caller must set a time limit.
         """
         found: dict[TopicPartition, int] = {}
         while missing := [place for place in places if place not in found]:
@@ -358,7 +348,7 @@ class KafkaClient:
     ) -> AsyncGenerator[list[Any], None]:
         """Yield records up to the high watermark, even past an open transaction.
 
-        Past it, only those that are in no transaction: the others' fate is not known.
+        Past it, transactional records are skipped, because they may yet be aborted.
         """
         stable = await self.offset(topic, partition, END, isolation=READ_COMMITTED)
         end = await self.high_watermark(topic, partition)
@@ -399,12 +389,11 @@ class KafkaClient:
     async def records(
         self, topic: str, partition: int, start: int, end: int
     ) -> AsyncGenerator[list[Any], None]:
-        """Yield committed records in pieces, from one offset up to before another.
+        """Yield the committed records from ``start`` up to but excluding ``end``.
 
-        A piece is what a broker answers at once: a mebibyte, or one record batch. The
-        end is reached even when transaction markers, aborted records or records that
-        compaction has removed stand before it: what counts is the offset that comes
-        next, not the last record.
+        Each list is one fetch response: a mebibyte, or one record batch. Progress is
+        tracked by the next offset, so markers, aborted records and compacted gaps
+        before the end do not stall it.
         """
         while start < end:
             fetch = partial(self._fetch, topic, partition, start, READ_COMMITTED)
@@ -414,9 +403,9 @@ class KafkaClient:
                 yield wanted
 
     async def prove_readable(self, topic: str, partition: int) -> None:
-        """Raise SinkDenied unless we may read, whether there is a record or not.
+        """Raise SinkDenied unless we may read the topic, even if it is empty.
 
-        A broker asks for that right only where something is fetched.
+        A broker checks the Read ACL only on a fetch.
         """
         end = await self.high_watermark(topic, partition)
 
@@ -492,7 +481,7 @@ class KafkaClient:
     async def _patiently(
         self, topic: str, attempt: Callable[[], Awaitable[Answer]]
     ) -> Answer:
-        """Try until it works, with fresh metadata after a failure."""
+        """Retry for ``request_timeout_s``, refreshing metadata after each failure."""
         loop = asyncio.get_running_loop()
         limit_s = self.settings.request_timeout_s
         deadline = loop.time() + limit_s
@@ -525,7 +514,7 @@ class KafkaClient:
         return int(leader)
 
     async def _look(self, topic: str) -> list[int]:
-        """Return a topic's partitions; learn who leads them."""
+        """Refresh a topic's metadata, and return its partitions."""
         limit_s = self.settings.request_timeout_s
         answer = await self.connections.describe([topic], limit_s=limit_s)
         ((code, _, _, partitions),) = answer.topics
@@ -538,7 +527,7 @@ class KafkaClient:
 def by_topic(
     places: Iterable[TopicPartition], *details: object
 ) -> list[tuple[str, list[Any]]]:
-    """Group partitions as requests have them, each alone or with details."""
+    """Group partitions by topic for a request, appending ``details`` to each."""
     topics: defaultdict[str, list[Any]] = defaultdict(list)
     for topic, partition in places:
         topics[topic].append((partition, *details) if details else partition)
@@ -546,11 +535,11 @@ def by_topic(
 
 
 class _Stuck(KafkaError):  # type: ignore[misc] # aiokafka has no types
-    """A fetch brought nothing, though the end is further on."""
+    """A fetch returned nothing, although the end has not been reached."""
 
 
 def _only(answer: Any) -> Sequence[Any]:
-    """Return what is said of the one partition that was asked about."""
+    """Return the fields of the only partition in a response."""
     for _topic, partitions in answer.topics:
         for _partition, *said in partitions:
             return tuple(said)
@@ -564,7 +553,7 @@ def _raise_for(code: int, topic: str) -> None:
 
 
 def _raise_if_denied(topic: str, exc: Exception) -> None:
-    """Raise what trying again does not cure."""
+    """Raise errors that a retry cannot fix."""
     if isinstance(exc, TopicAuthorizationFailedError):
         raise SinkDenied(
             f"topic {topic}: this user may not read it, or it does not exist",

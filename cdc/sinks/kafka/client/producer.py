@@ -1,12 +1,11 @@
-"""Sends record batches to the brokers that lead their partitions.
+"""Sends record batches to the leaders of their partitions.
 
-A broker has one request of ours at a time, with one batch of each partition. So batches
-of a partition arrive in the order in which they were given, and one that is sent again
-takes its old place; the broker recognises it by its numbers and appends it once.
+Each broker has one request in flight, with at most one batch per partition. Batches
+therefore arrive in the order of submission, also after a retry, and the broker discards
+a duplicate by its sequence number.
 
-The client library has the connections and encodes records. Its own producer sends what
-is queued behind a batch that has failed for good, and waits without a limit while a
-broker is away.
+aiokafka's own producer is not used: it continues after a batch has failed permanently,
+and waits forever for an unavailable broker.
 """
 
 from __future__ import annotations
@@ -36,14 +35,14 @@ if TYPE_CHECKING:
     Answered = Callable[[RecordBatch, int | Exception], None]
 
 SEQUENCE_NUMBERS: Final = 1 << 31
-"""So many there are; then they begin again at 0."""
+"""Sequence numbers wrap around to 0 at this value."""
 
 _CORRUPT_TRIES: Final = 5
-"""A damaged transfer is whole the next time. But brokers before 2.4 say the same of a
-record that they will never take, such as one without a key for a compacted topic."""
+"""CORRUPT_MESSAGE is usually transient. But brokers before 2.4 also return it for
+permanent rejections, such as a record without a key in a compacted topic."""
 
 _PAUSE_S: Final = 0.1
-"""Before a batch is sent again, and between two looks for a partition's leader."""
+"""Between retries of a batch, and between polls for a partition's leader."""
 
 _THROTTLED_PAUSES_S: Final = (0.1, 0.2, 0.5, 1.0, 2.0, 4.0)
 _FRAMING_BYTES: Final = 64
@@ -60,17 +59,14 @@ _CHECK_LIMIT_S: Final = 5.0
 
 
 class Producer(KafkaClient):
-    """An idempotent producer, from start to throwing away; never started again.
+    """An idempotent producer. It cannot be restarted once it is discarded.
 
-    A batch that fails for good stops it: nothing behind that batch is sent.
+    A permanent failure stops it, so that no later batch overtakes the failed one.
 
     Attributes:
-        before_send: called right before record batches are written to a broker; an
-            error of ours keeps them from being, and fails them.
-        producer_id: given by the cluster.
-        epoch: of that id.
-        is_stopped: nothing more is sent.
-        error_messages: by partition, why a batch is being sent again.
+        before_send: called right before a request is written. If it raises, the
+            request's batches fail unsent.
+        error_messages: by partition, why its batch is being retried.
         log_ends: by fenced partition, the lowest offset that a new append can have.
 
     """
@@ -100,7 +96,7 @@ class Producer(KafkaClient):
         await self._identify()
 
     async def _identify(self) -> None:
-        """Have the cluster give us a producer id."""
+        """Request a producer id."""
         while True:
             answer = await self.ask(lambda _: InitProducerIdRequest(None, 0))
             error = for_code(answer.error_code)
@@ -112,17 +108,17 @@ class Producer(KafkaClient):
             await asyncio.sleep(_PAUSE_S)
 
     def take_identity(self, producer_id: int, epoch: int) -> None:
-        """Send under another producer id, before anything has been sent."""
+        """Use another producer id. Call it before anything is sent."""
         self.producer_id, self.epoch = producer_id, epoch
 
     def continue_as(self, other: Producer) -> None:
-        """Send in the name of another producer, to topics that it does not use."""
+        """Share a producer's id and sequence numbers, for topics it does not use."""
         self.take_identity(other.producer_id, other.epoch)
         self._next_sequence = other._next_sequence
         self.log_ends = other.log_ends
 
     def forget(self, topic: str) -> None:
-        """Begin again with the numbers of a topic, of which nothing was appended."""
+        """Reset the sequence numbers of a topic to which nothing was appended."""
         for place in [place for place in self._next_sequence if place.topic == topic]:
             del self._next_sequence[place]
 
@@ -132,17 +128,17 @@ class Producer(KafkaClient):
             await asyncio.wait(self._tasks)
 
     def new_batch(self, topic: str, partition: int, limit_bytes: int) -> RecordBatch:
-        """Return an empty record batch that takes records up to a size."""
+        """Return an empty record batch with a size limit."""
         return RecordBatch(
             topic, partition, limit_bytes=limit_bytes, compression=self._codec
         )
 
     async def submit(self, batch: RecordBatch, answered: Answered) -> None:
-        """Queue a record batch; ``answered`` gets its first offset, or why it failed.
+        """Queue a batch; ``answered`` receives its base offset or its error.
 
-        One batch of a partition may wait behind the one on its way. The batch's
-        ``delivery_timeout_s`` run from now on. Raises SinkUncertain when there is no
-        room until then, and after :meth:`fail_queued`.
+        Each partition has room for one batch besides the one in flight. Raises
+        SinkUncertain if there is no room within ``delivery_timeout_s``, or after
+        :meth:`fail_queued`.
         """
         loop = asyncio.get_running_loop()
         limit_s = self.settings.delivery_timeout_s
@@ -173,19 +169,13 @@ class Producer(KafkaClient):
         records: Sequence[tuple[bytes, bytes | None]],
         limit_bytes: int = _APPEND_BYTES,
     ) -> int:
-        """Append keys and values to a topic's first partition, all or none.
+        """Append records to a topic's first partition atomically, in one batch.
 
-        For what is no event, with nothing else on its way. After anything but success
-        the producer is stopped and has to be replaced.
+        This is for the relay's own state, with nothing else in flight. Any failure
+        stops the producer, which must then be replaced.
 
-        Returns:
-            how many were appended, from the first on: those that do not fit into one
-            batch are left out, never the first.
-
-        Raises:
-            SinkUncertain: refused, or the outcome is unknown.
-            SinkDenied, SinkUnavailable: as they say.
-
+        Returns how many records were appended: as many as fit, and at least one. Raises
+        SinkUncertain if they were rejected or the outcome is unknown.
         """
         limit_bytes = min(limit_bytes, self.settings.max_request_bytes)
         batch = self.new_batch(topic, 0, limit_bytes)
@@ -214,22 +204,22 @@ class Producer(KafkaClient):
         return batch.count
 
     def stop_sending(self) -> None:
-        """Let nothing leave that has not left yet; what has left is still answered.
+        """Send no more requests. Those in flight still get their responses.
 
-        What is queued has no outcome until :meth:`fail_queued`.
+        Queued batches have no outcome until :meth:`fail_queued`.
         """
         self.is_stopped = True
         self._has_room.set()
 
     def fail_queued(self) -> None:
-        """Fail what will not be sent, after :meth:`stop_sending`."""
+        """Fail the queued batches, after :meth:`stop_sending`."""
         self._is_given_up = True
         queued = [batch for queue in self._queues.values() for batch in queue]
         self._queues.clear()
         self._fail(queued, KafkaError("not sent: the producer is closed"))
 
     def halt(self) -> None:
-        """Send nothing more, at once; answers that are missing fail."""
+        """Stop at once, and fail both queued and in-flight batches."""
         self.stop_sending()
         for task in self._tasks:
             task.cancel()
@@ -244,7 +234,7 @@ class Producer(KafkaClient):
                 asyncio.get_running_loop().call_soon(answered, batch, error)
 
     def _dispatch_soon(self) -> None:
-        """Send what is queued, together with what is queued in the same moment."""
+        """Dispatch in the next loop iteration, so that batches share a request."""
         if self._queues and not self._is_dispatch_due:
             self._is_dispatch_due = True
             asyncio.get_running_loop().call_soon(self._dispatch)
@@ -265,7 +255,7 @@ class Producer(KafkaClient):
             self._has_room.set()
 
     def _next_requests(self) -> dict[int, list[RecordBatch]]:
-        """Take batches off their queues; return them by broker."""
+        """Dequeue the next batches, grouped by leader."""
         leader_of = self.connections.cluster.leader_for_partition
         requests: defaultdict[int, list[RecordBatch]] = defaultdict(list)
         sizes: defaultdict[int, int] = defaultdict(int)
@@ -332,7 +322,7 @@ class Producer(KafkaClient):
         return await self.connections.produce(leader, topics)
 
     def _take_answer(self, batch: RecordBatch, found: tuple[Any, ...]) -> None:
-        """Take what a broker says of one partition."""
+        """Process one partition of a produce response."""
         _, code, offset, *_ = found
         place = batch.place
         log_end = self.log_ends.get(place)
@@ -355,7 +345,7 @@ class Producer(KafkaClient):
             answered(batch, offset)
 
     def _judge(self, batch: RecordBatch, error: Exception) -> None:
-        """Send a batch again after a pause, or fail it and stop."""
+        """Retry a batch after a pause, or fail it and stop the producer."""
         if getattr(error, "invalid_metadata", False):
             self.connections.force_metadata_update()
         if self.is_stopped or not _may_pass(error, batch.tries):
@@ -377,7 +367,7 @@ class Producer(KafkaClient):
 
 
 def producer_for_checks(settings: KafkaSettings, client_id: str) -> Producer:
-    """Return one that makes no topics and tries everything once, for five seconds."""
+    """Return a producer with five-second timeouts that creates no topics."""
     changes = {
         "request_timeout_s": _CHECK_LIMIT_S,
         "delivery_timeout_s": _CHECK_LIMIT_S,
@@ -400,7 +390,7 @@ def _resolve(
 
 
 def _may_pass(error: Exception, tries: int) -> bool:
-    """Tell whether a batch may succeed when it is sent again."""
+    """Return whether a retry may succeed."""
     if isinstance(error, kafka_errors.CorruptRecordException):
         return tries < _CORRUPT_TRIES
     if getattr(error, "errno", 0) in THROTTLED:
@@ -411,10 +401,10 @@ def _may_pass(error: Exception, tries: int) -> bool:
 
 
 def _explained(found: tuple[Any, ...], batch: RecordBatch) -> Exception:
-    """Return a refusal with what the broker says besides the code.
+    """Return the error of a rejected batch, with the broker's details.
 
-    From version 8 on it names the records that are at fault, by their place in the
-    batch, and the reason; before that there is nothing to say.
+    Since Produce version 8, the response has the index of each invalid record and the
+    reason.
     """
     code, (records, text) = found[1], found[5:] or ((), None)
     error: Any = for_code(code)()

@@ -1,4 +1,4 @@
-"""Which topics exist, whether we may write to them, and what they take."""
+"""Looks up and creates topics, with their limits and our ACLs on them."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ _REQUIRE_LIMIT_S: Final = 2.0
 _REQUIRE_PAUSE_S: Final = 0.2
 _PRODUCER_EXPIRATION: Final = "producer.id.expiration.ms"
 _PRODUCER_EXPIRATION_MS: Final = 86_400_000
-"""Kafka's default, for where we may not know it."""
+"""Kafka's default, used if the broker's settings cannot be read."""
 _AS_ADMIN: Final = "have a cluster administrator run that command"
 _WITHOUT_PARTITIONS: Final = (
     UnknownTopicOrPartitionError,
@@ -55,19 +55,18 @@ _WITHOUT_PARTITIONS: Final = (
 
 @dataclass(slots=True)
 class Topic:
-    """A topic that exists.
+    """A topic that exists. Settings that cannot be read are 0 or empty.
 
     Attributes:
-        partitions: how many, whether their leaders are available or not.
-        limit_bytes: ``max.message.bytes``, 0 when we may not know it.
-        age_limit_ms: how old a record's time may be: half of what is left of a topic's
-            retention, and of a broker's memory of a producer. Both count from that
-            time, and without the second a batch sent again is appended again.
-        topic_id: another one when it is deleted and made again; empty where the broker
-            tells none.
-        min_in_sync: ``min.insync.replicas``, 0 when we may not know it.
-        compression: ``compression.type``, empty when we may not know it.
-        unkeyed: partitions in turn, for events without a key.
+        partitions: their number, including those without a leader.
+        limit_bytes: ``max.message.bytes``.
+        age_limit_ms: the greatest age of a record's timestamp: half of the shorter of
+            topic retention and producer expiration. Both count from that timestamp, and
+            an expired producer's retries are appended twice.
+        topic_id: changes when the topic is recreated; empty before Kafka 2.8.
+        min_in_sync: ``min.insync.replicas``.
+        compression: ``compression.type``.
+        unkeyed: round-robin partitions for events without a key.
 
     """
 
@@ -82,7 +81,7 @@ class Topic:
 
 
 class IllegalTopic(RecordRefused):
-    """No topic can have the name that an event asks for."""
+    """An event's topic name is not legal in Kafka."""
 
     def __init__(self, name: str, wrong: str) -> None:
         super().__init__(
@@ -93,14 +92,11 @@ class IllegalTopic(RecordRefused):
 
 
 class TopicDirectory:
-    """Looks topics up, and makes them where that is allowed.
-
-    Args:
-        client: connected; its settings say whether and how to make topics.
+    """Caches topics, and creates missing ones if the client's settings allow it.
 
     Attributes:
-        reasons: by topic, why it cannot be used, when that is not just its absence.
-        denied: topics that we may not use, with the rights that we lack.
+        reasons: by topic, why it cannot be used, unless it is merely missing.
+        denied: by topic, the ACL operations that we lack.
 
     """
 
@@ -116,10 +112,10 @@ class TopicDirectory:
         self.denied: dict[str, tuple[str, ...]] = {}
 
     def known(self, name: str) -> Topic | None:
-        """Return a topic that is known to exist, with its present partitions.
+        """Return a cached topic with its current partition count.
 
-        The client refreshes its metadata by itself: growth shows here, and a topic that
-        has been deleted is not known any more.
+        The client refreshes metadata in the background, so this reflects added
+        partitions and deleted topics.
         """
         topic = self._topics.get(name)
         if topic is None:
@@ -134,17 +130,14 @@ class TopicDirectory:
         return topic
 
     def replicas(self, name: str) -> tuple[int, int]:
-        """Return the replicas of a known topic, and how many brokers there are."""
+        """Return a cached topic's replication factor and the live broker count."""
         cluster = self._client.connections.cluster
         partitions = self._client.connections.partitions(name).values()
         fewest = min(len(partition.replicas) for partition in partitions)
         return fewest, len(cluster.brokers())
 
     async def require(self, names: Collection[str]) -> None:
-        """Raise unless all of them exist or could be made, and may be written to.
-
-        RequirementMissing, or SinkDenied for want of a right.
-        """
+        """Raise RequirementMissing or SinkDenied unless all topics are writable."""
         clock = asyncio.get_running_loop().time
         deadline = clock() + _REQUIRE_LIMIT_S
         missing = list(names)
@@ -170,7 +163,7 @@ class TopicDirectory:
             )
 
     async def existing(self, names: Collection[str]) -> list[Topic]:
-        """Return those topics that exist and may be written to; none is made."""
+        """Return the topics that exist and are writable, without creating any."""
         found = await self._described(names) if names else {}
         usable = [name for name, is_usable in found.items() if is_usable]
         if usable:
@@ -178,10 +171,10 @@ class TopicDirectory:
         return [self._topics[name] for name in usable if name in self._topics]
 
     async def find(self, names: Collection[str]) -> None:
-        """Look topics up; while no broker answers they count as missing.
+        """Look topics up; they count as missing while no broker answers.
 
-        Raises IllegalTopic. SinkUnavailable only after ``delivery_timeout_s``: the
-        servers may have moved, and another session begins at the bootstrap servers.
+        Raises IllegalTopic. Raises SinkUnavailable only after ``delivery_timeout_s``:
+        the brokers may have moved, and a new session starts from the bootstrap servers.
         """
         if not names:
             return
@@ -200,13 +193,9 @@ class TopicDirectory:
             self._unanswered_since = None
 
     async def look_up(self, names: Collection[str]) -> None:
-        """Get to know those that exist, and make the others where that is allowed.
+        """Cache the topics that exist, and create the others if that is allowed.
 
-        Raises:
-            IllegalTopic: a name is.
-            SinkDenied: we are not let in to make topics.
-            SinkUnavailable: no broker answers.
-
+        Raises IllegalTopic, SinkDenied if creation is denied, and SinkUnavailable.
         """
         for name in names:
             wrong = check_topic(name)
@@ -222,9 +211,9 @@ class TopicDirectory:
             await self._remember(usable)
 
     async def _described(self, names: Collection[str]) -> dict[str, bool]:
-        """Return the topics that are there or hidden from us, and whether we may write.
+        """Return whether each topic is writable, omitting those known to be missing.
 
-        The reasons are shown at any time, so the old one stays until there is another.
+        A reason can be displayed at any time, so it stays until it is replaced.
         """
         answer = await self._client.ask(lambda _: TopicsRequest(names))
         found = {}
@@ -243,7 +232,7 @@ class TopicDirectory:
         return found
 
     def _judge(self, name: str, error: Any, topic: tuple[Any, ...]) -> bool | None:
-        """Note the reason why a topic cannot be used; None when it is not there."""
+        """Record why a topic is unusable. Return if it is usable; None if missing."""
         if error is InvalidTopicError:
             raise IllegalTopic(name, "reported by the broker")
         had_reason = name in self.reasons
@@ -265,7 +254,7 @@ class TopicDirectory:
         self.denied.pop(name, None)
 
     def _deny(self, name: str, *rights: str) -> bool:
-        """Note the rights that we lack; return False, for "may not be used"."""
+        """Record the missing ACL operations, and return False."""
         self.denied[name] = rights
         self.reasons[name] = lacking(self._settings, name, *rights)
         return False
@@ -313,10 +302,7 @@ class TopicDirectory:
     async def configs(
         self, names: Collection[str], keys: Collection[str]
     ) -> dict[str, dict[str, str]]:
-        """Return settings of topics; nothing of a topic whose settings we may not see.
-
-        Raises SinkUnavailable when no broker answers.
-        """
+        """Return topic settings, omitting topics whose settings we may not read."""
         resources = [(ConfigResourceType.TOPIC, name, list(keys)) for name in names]
         return await self._configs(lambda _: resources)
 
@@ -345,7 +331,7 @@ class TopicDirectory:
         }
 
     async def _producer_expiration(self) -> int:
-        """Return after how long a broker forgets a producer, or the default of that."""
+        """Return how long a broker remembers an idle producer, in milliseconds."""
         kind, key = ConfigResourceType.BROKER, _PRODUCER_EXPIRATION
         try:
             brokers = await self._configs(lambda node: [(kind, str(node), [key])])
@@ -357,7 +343,7 @@ class TopicDirectory:
 
 
 def lacking(settings: KafkaSettings, topic: str, *rights: str) -> str:
-    """Say that we lack rights on a topic, and how an administrator grants them."""
+    """Describe the missing ACLs on a topic, with the command that grants them."""
     return (
         f"may not be used: {principal_of(settings)} lacks {' and '.join(rights)} on it"
         f" ({grant(settings, topic, *rights)}; also remove any Deny ACL)"
@@ -378,7 +364,7 @@ def without_transactional_id(settings: KafkaSettings, name: str) -> SinkDenied:
 
 
 def grant(settings: KafkaSettings, topic: str, *rights: str) -> str:
-    """Return the command that gives us rights on a topic."""
+    """Return the command that grants us ACLs on a topic."""
     if settings.delivery == "exactly_once" and "Write" in rights:
         rights = (*dict.fromkeys((*rights, "Read")),)  # for the read-back
     return _allow(settings, rights, "--topic", topic)

@@ -1,9 +1,9 @@
-"""Locks out earlier producers of this relay, partition by partition.
+"""Fences earlier producers of this relay, partition by partition.
 
-Each start takes the next epoch of one producer id, then begins a transaction with all
-of the relay's partitions and aborts it without a record. That leaves a marker in each.
-From the marker on the broker refuses every older epoch (error 47), also what has been
-on its way for long. Events themselves are in no transaction.
+Each start takes the next epoch of one producer id. It then begins a transaction on all
+of the relay's partitions and aborts it empty, which leaves a marker in each. After the
+marker, the broker rejects every older epoch (error 47), even in a request that was
+delayed. Events themselves are never sent in a transaction.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ if TYPE_CHECKING:
     from cdc.sinks.kafka.client.cluster import KafkaClient
 
 _TRANSACTION_LIMIT_MS: Final = 60_000
-"""After it the broker would end a transaction of a relay that died in the middle. The
-next start does that at once."""
+"""The broker aborts a transaction that is open for this long. If a relay dies during
+one, the next start aborts it at once."""
 
 _PAUSE_S: Final = 0.02
 """A coordinator is busy for some milliseconds after each transaction."""
@@ -52,18 +52,14 @@ _LATER: Final = (
 
 
 class Fence:
-    """Takes a transactional id over, and marks partitions with its new epoch.
+    """Acquires a transactional id, and writes markers with its new epoch.
 
-    Nothing here has a time limit of its own: callers set one.
-
-    Args:
-        client: connected.
-        transactional_id: one for each relay, the same at each start.
+    The methods have no time limit; callers must set one.
 
     Attributes:
-        producer_id: stays the same as long as the cluster remembers the id.
-        epoch: one more, or a few, at each start.
-        transactional_id: as given.
+        transactional_id: unique to the relay, and the same at each start.
+        producer_id: stays the same as long as the cluster remembers that id.
+        epoch: increases with each start.
 
     """
 
@@ -77,7 +73,7 @@ class Fence:
         self._turn = asyncio.Lock()
 
     async def take_over(self) -> None:
-        """Get the next epoch; whoever has an older one can begin no transaction."""
+        """Get the next epoch, so that older ones can begin no transaction."""
         self._require_support()
         request = InitProducerIdRequest(self.transactional_id, _TRANSACTION_LIMIT_MS)
         answer = await self._ask(request, lambda answer: [answer.error_code])
@@ -86,7 +82,7 @@ class Fence:
     async def prove_rights(self) -> None:
         """Raise ``TransactionalIdAuthorizationFailed`` unless we may use the id.
 
-        Changes nothing: a relay may be running under it.
+        Has no side effects, because a relay may be running under that id.
         """
         self._require_support()
         request = EndTxnRequest(self.transactional_id, _NOBODY, 0, _ABORT)
@@ -106,12 +102,13 @@ class Fence:
             )
 
     async def mark(self, partitions: Collection[TopicPartition]) -> set[str]:
-        """Have a marker written to each partition; they arrive some time later.
+        """Ask the coordinator to write a marker to each partition.
 
-        The answer proves nothing: a partition without a leader may have been left out.
+        Markers are written asynchronously, and a partition without a leader may be
+        skipped, so only the read-back proves the fence.
 
-        Returns the topics that we may not write to; they get none. Raises KafkaError:
-        ``InvalidProducerEpoch`` when a later start has taken over.
+        Returns the topics that were skipped because we may not write to them. Raises
+        ``InvalidProducerEpoch`` if a later start has taken over.
         """
         who = self.transactional_id, self.producer_id, self.epoch
         denied: set[str] = set()
@@ -130,7 +127,7 @@ class Fence:
         return denied
 
     async def _ask(self, request: Any, codes_of: Callable[[Any], Iterable[int]]) -> Any:
-        """Ask the coordinator until it has done what is asked."""
+        """Send a request to the coordinator, retrying transient errors."""
         connections = self._client.connections
         while True:
             try:
@@ -162,9 +159,9 @@ def _is_denied(partitions: Iterable[tuple[int, int]]) -> bool:
 
 
 def _errors_but_denials(answer: Any) -> Iterable[int]:
-    """Return the errors of an answer, unless it is for want of a right.
+    """Return a response's error codes, or none if a topic was denied.
 
-    One partition's error keeps the coordinator from adding the others.
+    One denied partition makes the coordinator report an error for all others.
     """
     if any(_is_denied(partitions) for _, partitions in answer.errors):
         return []

@@ -1,7 +1,7 @@
-"""Reads what earlier producers of this relay got into the log, up to our own marker.
+"""Reads what earlier producers of this relay wrote, up to the fence's marker.
 
-The marker is the proof of everything at once: what came in before it has been read, and
-what comes later the broker refuses.
+Reaching the marker proves both halves of exactly-once delivery: all that they wrote
+before it has been read, and the broker rejects all that they send later.
 """
 
 from __future__ import annotations
@@ -43,17 +43,16 @@ class ReadBack:
     """Reads partitions from given offsets up to the fence's marker.
 
     Args:
-        client: connected.
-        fence: whose marker ends a partition.
-        producer_ids: earlier ones of this relay.
-        published: takes the events that are found.
+        producer_ids: this relay's earlier producer ids.
+        published: collects the events that are found.
 
     Attributes:
         denied: topics that we may not read.
-        compressed: topics that brokers compress in a way for which we lack the library.
-        deleted: partitions of which records were deleted before they could be read.
+        compressed: topics that the broker compresses with a codec that is not
+            installed.
+        deleted: partitions that lost records before they could be read.
         truncated: topics with a partition that ends before its starting offset.
-        ends: where the marker of each partition ends that has been read.
+        ends: the offset after the marker, for each partition that was read.
         unread_ends: high watermarks of the partitions that cannot be read.
 
     """
@@ -77,14 +76,10 @@ class ReadBack:
         self.unread_ends: dict[TopicPartition, int] = {}
 
     async def run(self, unread: dict[TopicPartition, int], *, limit_s: float) -> None:
-        """Read until each partition's marker has been seen, or the time is up.
+        """Read until every marker is found, or for at most ``limit_s``.
 
-        Args:
-            unread: where to begin, by partition; those that are done are taken out.
-            limit_s: how long it may take.
-
-        Raises Superseded when the marker of a later start is found.
-
+        ``unread`` has the next offset of each partition. It is updated in place, and
+        finished partitions are removed. Raises Superseded at a later start's marker.
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limit_s):
@@ -92,7 +87,7 @@ class ReadBack:
                     await self._read_leaders(unread)
 
     async def _read_leaders(self, unread: dict[TopicPartition, int]) -> None:
-        """Read from all brokers at once, until each has no more or has failed."""
+        """Read from all leaders concurrently, until each is finished or has failed."""
         leader_of = self._client.connections.cluster.leader_for_partition
         leaders: defaultdict[int, list[TopicPartition]] = defaultdict(list)
         for place in unread:
@@ -116,7 +111,7 @@ class ReadBack:
         places: list[TopicPartition],
         unread: dict[TopicPartition, int],
     ) -> bool:
-        """Read partitions of one broker; tell whether it has answered for all."""
+        """Read the partitions of one leader; return False after any error."""
         while places := [place for place in places if place in unread]:
             topics: defaultdict[str, list[tuple[int, int, int]]] = defaultdict(list)
             for place in places:
@@ -145,7 +140,7 @@ class ReadBack:
         data: bytes | None,
         unread: dict[TopicPartition, int],
     ) -> bool:
-        """Take the answer for one partition; tell whether there is one."""
+        """Process one partition of a fetch response; return False after an error."""
         error = for_code(code)
         if error is OffsetOutOfRangeError:
             beginning = await self._client.offset(
@@ -175,7 +170,7 @@ class ReadBack:
     def _scan(
         self, place: TopicPartition, data: bytes, unread: dict[TopicPartition, int]
     ) -> None:
-        """Take what is ours among record batches; end at the marker."""
+        """Collect this relay's records, and stop at the marker."""
         fence = self._fence
         for batch in batches_in(data):
             if batch.next_offset - batch.record_count > unread[place]:

@@ -1,8 +1,8 @@
-"""Appends each event once, whatever ends a relay, without a transaction around events.
+"""Appends each event once across crashes, without sending events in transactions.
 
-Before the first event goes to a topic, its partitions are *covered*: the fence locks
-out earlier producers of this relay, and what they got in is read back, to be left out.
-From then on it costs nothing.
+A topic is *covered* before its first event is sent: earlier producers of this relay are
+fenced, and the events that they wrote are read back so that they can be skipped. After
+that, there is no cost per event.
 """
 
 from __future__ import annotations
@@ -42,15 +42,15 @@ if TYPE_CHECKING:
     from cdc.sinks.kafka.stores.positions import KafkaPositions
 
 TAKE_OVER_LIMIT_S: Final = 15.0
-"""For the transaction coordinator, which may be moving to another broker."""
+"""Allows for a transaction coordinator that is moving to another broker."""
 
 _TOUCHES: Final = 2
-"""Markers that fit into half of the time after which a broker forgets a producer: it
-may leave one out."""
+"""Markers to write within half of a broker's producer expiration, so that one may be
+missed."""
 
 _SOON_S: Final = 10.0
-"""After a transaction that may have been left open. A broker ends it after a minute,
-and locks the producer out that has begun it: this one."""
+"""Retry this soon if a transaction may have been left open. After a minute the broker
+would abort it and fence this producer."""
 
 _NOT_IMPLEMENTED: Final = (
     IncompatibleBrokerVersion,
@@ -65,17 +65,16 @@ _log = structlog.get_logger("cdc.sinks.kafka")
 
 
 class ExactlyOnce:
-    """Keeps events from being appended twice, as long as one producer lives.
+    """Prevents duplicates for the lifetime of one producer.
 
     Args:
-        producer: connected; it publishes under the fence's producer id from now on.
-        positions: has read the relay's position, and keeps the offsets beside it.
-        transactional_id: of the relay.
+        producer: connected; it will publish under the fence's producer id.
+        positions: has read the relay's position, and stores the offsets with it.
 
     Attributes:
-        offsets: where the next start has to begin to read.
+        offsets: where the next start begins its read-back.
         reasons: by topic, why it is not covered yet.
-        unreadable: topics that cannot be read back, and get events at least once.
+        unreadable: topics that cannot be read back, and so are at-least-once.
         on_truncated: called with the topics that have lost acknowledged records.
 
     """
@@ -101,9 +100,9 @@ class ExactlyOnce:
         self.on_truncated: Callable[[set[str]], None] = lambda _: None
 
     async def take_over(self) -> None:
-        """Take the transactional id over, and publish under its next epoch.
+        """Acquire the transactional id, and publish under its next epoch.
 
-        Raises SinkDenied for want of a right, SinkUnavailable when the time is up.
+        Raises SinkDenied if an ACL is missing, and SinkUnavailable on a timeout.
         """
         fence, offsets = self._fence, self.offsets
         try:
@@ -140,11 +139,11 @@ class ExactlyOnce:
             )
 
     def covers(self, topic: Topic) -> bool:
-        """Tell whether events may be sent to all partitions of a topic."""
+        """Return whether all partitions of a topic are fenced and read back."""
         return self._covered.get(topic.name, 0) >= topic.partitions
 
     async def cover(self, topics: Collection[Topic], *, limit_s: float) -> None:
-        """Cover topics as far as there is time; ``reasons`` has the others."""
+        """Fence and read back topics. ``reasons`` explains those left unfinished."""
         wanted = {
             topic.name: topic.partitions
             for topic in topics
@@ -165,7 +164,7 @@ class ExactlyOnce:
     async def _fence_and_read(
         self, topics: Collection[Topic], wanted: Mapping[str, int], limit_s: float
     ) -> dict[str, str]:
-        """Fence partitions and read them back; return by topic what has failed."""
+        """Fence partitions and read them back; return the failures by topic."""
         try:
             async with asyncio.timeout(limit_s):
                 starts = await self._starts(topics, wanted)
@@ -213,10 +212,10 @@ class ExactlyOnce:
         return True
 
     def _obstacle(self, place: TopicPartition) -> str:
-        """Say why a partition takes no marker now; empty when it does.
+        """Return why a partition cannot accept a marker now; empty if it can.
 
-        A transaction would wait for it, and with that one every other topic, and every
-        later start of this relay.
+        A transaction that waited for it would block every other topic, and every later
+        start of this relay.
         """
         known = self._producer.connections.partitions(place.topic).get(place.partition)
         if known is None:
@@ -234,10 +233,10 @@ class ExactlyOnce:
     async def _starts(
         self, topics: Collection[Topic], wanted: Mapping[str, int]
     ) -> dict[TopicPartition, int]:
-        """Return from where on each partition that is not covered has to be read.
+        """Return the read-back offset of each partition that is not covered.
 
-        One that is not stored has no event of this relay in it: it is stored before the
-        first one is sent.
+        A partition's offset is stored before its first event is sent. One without a
+        stored offset therefore has no event of this relay, and starts at its end.
         """
         ids = {topic.name: topic.topic_id for topic in topics if topic.name in wanted}
         # One that was made again may have fewer partitions.
@@ -269,9 +268,9 @@ class ExactlyOnce:
     async def _read_back(
         self, starts: dict[TopicPartition, int], compressed: set[str], limit_s: float
     ) -> set[str]:
-        """Read partitions up to their markers; those without one stay in ``starts``.
+        """Read partitions up to their markers; unfinished ones stay in ``starts``.
 
-        Returns the topics that have to be read for events to be sent, and may not.
+        Returns the topics that must wait because we may not read them.
         """
         reading = ReadBack(
             self._producer, self._fence, self.offsets.producer_ids, self._published
@@ -325,13 +324,13 @@ class ExactlyOnce:
         return set()
 
     def accept(self, batch: EventBatch) -> None:
-        """Note a batch before any of its events is sent or held."""
+        """Record a batch before any of its events is sent or queued."""
         self.offsets.send(batch.events[-1].headers)
         if batch.is_late:
             self._published.add_late(batch.events)
 
     def unsent(self, topic: Topic, events: Sequence[Event]) -> Sequence[Event]:
-        """Return those of the next events that an earlier start has not delivered."""
+        """Return the events that no earlier start has delivered."""
         published = self._published
         if published and self.offsets.position > published.last:
             published.clear()  # none that was read back can come any more
@@ -340,13 +339,13 @@ class ExactlyOnce:
         return [one for one in events if published.must_send(one, topic.partitions)]
 
     def has(self, event: Event) -> bool:
-        """Tell whether an event was read back."""
+        """Return whether the read-back has found an event."""
         return self._published.has(event)
 
     async def touch(self) -> NoReturn:
-        """Write markers now and then, so that no broker forgets this producer.
+        """Write markers periodically, so that no broker forgets this producer.
 
-        A replica that is made anew knows only producers that stand in the log.
+        A rebuilt replica knows only the producers that still appear in its log.
         """
         touched_at = time.monotonic()
         while True:

@@ -1,7 +1,4 @@
-"""A compacted topic with one partition, in which relays keep what they have to know.
-
-Any number of relays share it. Its producer is replaced after a failure.
-"""
+"""A compacted topic with one partition, which stores the state of many relays."""
 
 from __future__ import annotations
 
@@ -57,20 +54,16 @@ _RESTRICTED: Final = (
 )
 
 PROBE: Final = (b"#check", None)
-"""A tombstone of a key that no relay has: whatever it says is removed is not there."""
+"""A tombstone for a key that no relay uses, so writing it changes nothing."""
 
 
 class KeptTopic:
-    """One topic, and a producer for it.
-
-    Args:
-        settings: how to reach the cluster; the time limits of events are its limits.
-        client_id: shown in the broker's logs and quotas.
+    """One topic, and a producer that is replaced after a failure.
 
     Attributes:
-        check_name: of the result of :meth:`check`.
-        setting: that names the topic.
-        contents: what it keeps, for messages.
+        check_name: the name of the result of :meth:`check`.
+        setting: the setting that names the topic.
+        contents: what the topic stores, for messages.
 
     """
 
@@ -93,12 +86,12 @@ class KeptTopic:
 
     @property
     def connected(self) -> Producer | None:
-        """The producer, while there is one that has no failure behind it."""
+        """The current producer, unless it has failed."""
         producer = self._producer
         return None if producer is None or producer.is_stopped else producer
 
     async def make(self) -> list[str]:
-        """Make the topic if it does not exist; say what was made."""
+        """Create the topic if it is missing; return what was created."""
         topic = self._topic
         async with KafkaClient(self._settings, self._client_id) as client:
             if await client.partitions(topic):
@@ -126,9 +119,9 @@ class KeptTopic:
         return [f"topic {topic} created (compacted, replication factor {replicas})"]
 
     async def check(self) -> list[CheckResult]:
-        """Test whether what is kept would stay, on connections of its own.
+        """Check on separate connections that the topic is writable and compacted.
 
-        Writes a tombstone of no key, and changes nothing that is kept.
+        Writes only :data:`PROBE`.
         """
         try:
             async with producer_for_checks(self._settings, self._client_id) as producer:
@@ -155,10 +148,7 @@ class KeptTopic:
         )
 
     async def _flaw(self, client: KafkaClient) -> tuple[CheckResult | None, str]:
-        """Return why the topic would not keep what it is given, and how it is cleaned.
-
-        That is empty where its settings are not shown.
-        """
+        """Return why the topic is unsuitable, and its cleanup policy if readable."""
         topic, name, kept = self._topic, self.check_name, self.contents
         partitions = await client.partitions(topic)
         if not partitions:
@@ -196,7 +186,7 @@ class KeptTopic:
             )
 
     async def _ready(self) -> Producer:
-        """Return a producer that has no failure behind it."""
+        """Return a working producer, replacing one that has failed."""
         producer = self._producer
         if producer is not None and producer.is_stopped:
             await self._discard()

@@ -1,8 +1,7 @@
-"""From which offsets on the next start has to read back, for each partition.
+"""The offset in each partition at which the next start begins its read-back.
 
-Everything of ours before them is acknowledged, and lies before the stored position.
-They are stored beside the position, now and then: older ones only make the next start
-read more.
+All of the relay's records before it are acknowledged, and precede the stored position.
+Offsets are stored less often than the position; stale ones only lengthen the read-back.
 """
 
 from __future__ import annotations
@@ -21,16 +20,15 @@ VERSION: Final = 1
 _KNOWN_PRODUCERS: Final = 8
 
 TRANSACTION: Final = TRANSACTION_LENGTH
-"""So long is the part of ``cdc.position`` that all events of a transaction share."""
+"""Length of the prefix of ``cdc.position`` that identifies a transaction."""
 
 
 @dataclass(slots=True)
 class TopicOffsets:
-    """One topic's.
+    """The read-back offsets of one topic.
 
     Attributes:
-        topic_id: another one when the topic was deleted and made again; empty where the
-            broker tells none.
+        topic_id: changes when the topic is recreated; empty before Kafka 2.8.
         offsets: by partition.
 
     """
@@ -40,16 +38,16 @@ class TopicOffsets:
 
 
 class PublishedOffsets:
-    """What a relay stores of the partitions that it has published to.
+    """What a relay stores about the partitions that it has published to.
 
-    Transactions and positions are texts as ``cdc.position`` begins, which compare as
-    positions do.
+    Transactions and positions are prefixes of ``cdc.position``, which sort in commit
+    order.
 
     Attributes:
-        topics: by name, as they are stored.
-        producer_ids: those that have published, the latest last.
+        topics: the stored offsets, by topic.
+        producer_ids: the ids that have published, oldest first.
         topic_ids: of the topics that were published to, under either guarantee.
-        sent: the last transaction of which an event was sent or read back.
+        sent: the latest transaction with an event that was sent or read back.
         position: all transactions before it are stored.
 
     """
@@ -69,7 +67,7 @@ class PublishedOffsets:
         self._sample_sent = b""
 
     def add_producer(self, producer_id: int) -> bool:
-        """Take note of who publishes now; tell whether it is the one of before."""
+        """Record the current producer id; return whether it is unchanged."""
         is_same = self.producer_ids[-1:] == [producer_id]
         if not is_same:
             others = [one for one in self.producer_ids if one != producer_id]
@@ -77,7 +75,7 @@ class PublishedOffsets:
         return is_same
 
     def known(self, topic: str, topic_id: str) -> list[int]:
-        """Return the stored offsets of a topic; none of one that was made again."""
+        """Return a topic's stored offsets, or zeros if it was recreated."""
         stored = self.topics.get(topic)
         if stored is None:
             return []
@@ -86,26 +84,26 @@ class PublishedOffsets:
         return list(stored.offsets) if is_same else [0] * len(stored.offsets)
 
     def add(self, topic: str, topic_id: str, offsets: list[int]) -> None:
-        """Take a topic's partitions: none before these offsets has to be read back."""
+        """Set the offsets before which a topic need not be read back."""
         self.topics[topic] = TopicOffsets(topic_id, offsets)
         self.topic_ids.setdefault(topic, topic_id)
         self._acknowledged[topic] = list(offsets)
         self._sample.pop(topic, None)
 
     def send(self, headers: Iterable[tuple[str, bytes | None]]) -> None:
-        """Take note of the latest event, before it is sent."""
+        """Record the latest event before it is sent."""
         self.sent = max(self.sent, transaction_of(headers))
 
     def acknowledged(self, topic: str, partition: int, next_offset: int) -> None:
-        """Take note of where our last batch or marker in a partition ends."""
+        """Record the offset after our latest batch or marker in a partition."""
         self._acknowledged[topic][partition] = next_offset
 
     def stored(self, position: bytes) -> None:
-        """Move on, given that all transactions before a position are stored.
+        """Advance the offsets, now that all transactions before a position are stored.
 
-        Offsets wait until the position has passed all that had been sent, or read back,
-        when they were noted. With partitions added, an event that is still to come can
-        stand before acknowledged ones.
+        A sample of offsets is used only once the position has passed everything that
+        was sent or read back when it was taken. After partitions are added, an event
+        that is still to be redelivered can precede acknowledged ones.
         """
         self.position = position
         if position > self.sent:
@@ -137,14 +135,14 @@ class PublishedOffsets:
 
 
 def transaction_of(headers: Iterable[tuple[str, bytes | None]]) -> bytes:
-    """Return which transaction an event is of; empty for one read from the table."""
+    """Return an event's transaction; empty for an event read from the table."""
     return (dict(headers).get("cdc.position") or b"")[:TRANSACTION]
 
 
 def parse(document: bytes | None) -> PublishedOffsets:
-    """Read a record; one that cannot be read counts as none.
+    """Parse a stored record. An unreadable one counts as empty.
 
-    Raises OperatorNeeded for another version. The first releases wrote no number.
+    Raises OperatorNeeded for another format version. Early releases wrote none.
     """
     if document is None:
         return PublishedOffsets()
