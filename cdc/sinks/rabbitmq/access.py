@@ -1,6 +1,6 @@
-"""What a relay needs of a broker before it publishes: login, exchange, rights.
+"""Logs in to RabbitMQ, and checks the exchange and the user's permissions.
 
-Every refusal names what is missing, and the command that mends it.
+Each error names what is missing, and the command that fixes it.
 """
 
 from __future__ import annotations
@@ -41,24 +41,20 @@ MISSING: Final = "waits for its exchange, which does not exist"
 _UNEXPLAINED: Final = "waits for its exchange, which is missing or forbidden"
 
 NO_TOPIC: Final = "access to topic"
-"""In the refusal of a single routing key."""
+"""Appears in the broker's error when a topic permission denies a routing key."""
 
 _EXCHANGE: Final = re.compile(r"exchange '(.*?)(?:' in vhost|\.\.\.$)", re.DOTALL)
 """The broker cuts a reply text at 255 bytes."""
 
 
 class Broker:
-    """The RabbitMQ of the settings.
-
-    Args:
-        settings: where it is, and the exchange.
-        relay: its name.
+    """The configured RabbitMQ.
 
     Attributes:
         where: its nodes, for messages.
-        exchange: that events go to; empty where each row names its own.
-        refuses_routes: it has refused a routing key. There may be many such, and each
-            would end a connection, with all that is on its way: they are asked for.
+        exchange: empty if each row names its own.
+        refuses_routes: a routing key has been denied. Each denial ends a connection
+            with all messages in flight, so routes are then checked before use.
 
     """
 
@@ -88,7 +84,7 @@ class Broker:
         return connection
 
     async def login(self) -> tuple[Address, ssl.SSLContext | None]:
-        """Return where to connect, with the password that the file has now."""
+        """Return the address and TLS context, rereading the password file."""
         address, file = self._address, self._settings.password_file
         if file is not None:
             try:
@@ -106,8 +102,8 @@ class Broker:
     async def require_exchange(self, connection: Connection) -> None:
         """Raise RequirementMissing unless the exchange exists.
 
-        Publishing to a missing one would close the channel, with all that is on its
-        way. Those that rows name may come later, see :meth:`obstacle`.
+        Publishing to a missing one would close the channel with all messages in flight.
+        Exchanges that rows name may be created later; see :meth:`obstacle`.
         """
         if not self.exchange:
             return
@@ -171,7 +167,7 @@ class Broker:
     ) -> None:
         """Raise ChannelClosed unless the user may publish to an exchange.
 
-        Publishes a message in a transaction, and takes it back.
+        Publishes a message in a transaction, and rolls it back.
         """
         channel = await connection.open_channel()
         key = "walferry" if routing_key is None else routing_key
@@ -189,9 +185,9 @@ class Broker:
             await connection.close_channel(channel)
 
     async def make_exchange(self) -> list[str]:
-        """Make the exchange where it is missing; say what was made.
+        """Create the exchange if it is missing; return what was created.
 
-        Those that rows name are made by whoever reads from them.
+        Exchanges that rows name are left to their consumers.
         """
         connection = await self.connect()
         try:
@@ -219,13 +215,7 @@ class Broker:
         await connection.close_channel(channel)
 
     def refusal(self, exc: ChannelClosed, *, queue: str = "") -> CdcError:
-        """Return our error for a request that the broker has refused.
-
-        Args:
-            exc: the refusal.
-            queue: that it is about; empty where it is about the exchange.
-
-        """
+        """Translate a refusal. ``queue`` is empty if it concerns the exchange."""
         text = f"RabbitMQ at {self.where}: {exc}"
         found = _EXCHANGE.search(str(exc))
         exchange = found[1] if found else self.exchange
@@ -257,11 +247,11 @@ class Broker:
         return shlex.join([*words, self._address.user, exchange, ".*", "^$"])
 
     def grant(self, queue: str = "", *, is_for_any: bool = False) -> str:
-        """Return the command that gives a user of its own all rights it needs.
+        """Return the command that grants a dedicated user all it needs.
 
         Args:
-            queue: that it is to make and bind, too.
-            is_for_any: it is to publish to whatever exchange a row names.
+            queue: a queue that it must also create and bind.
+            is_for_any: it must publish to any exchange that a row names.
 
         """
         names = [re.escape(name) for name in (self.exchange, queue) if name]

@@ -1,4 +1,4 @@
-"""What ``cdc check`` says of a RabbitMQ, on a connection of its own, tried once."""
+"""The RabbitMQ checks of ``cdc check``: one attempt, on a separate connection."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 async def check_broker(broker: Broker) -> list[CheckResult]:
-    """Test login, exchange and rights; stop at the first that fails."""
+    """Check the login, exchange and permissions; stop at the first failure."""
     name = "rabbitmq.broker"
     found = []
     try:
@@ -43,7 +43,7 @@ async def check_broker(broker: Broker) -> list[CheckResult]:
 
 
 async def _prove_rights(broker: Broker, connection: Connection) -> None:
-    """Raise SinkDenied for a right that a relay would miss."""
+    """Raise SinkDenied if a permission that the relay needs is missing."""
     # Another name than the relay's, which may run.
     queue = queue_of(f"check-{secrets.token_hex(8)}")
     try:

@@ -1,7 +1,4 @@
-"""A connection to RabbitMQ by AMQP 0.9.1: login, questions, and what the broker says.
-
-What is rare is encoded and decoded by pamqp.
-"""
+"""An AMQP 0.9.1 connection. Infrequent frames are encoded and decoded by pamqp."""
 
 from __future__ import annotations
 
@@ -80,13 +77,13 @@ def _unvalidated(kind: type) -> type:
 
 
 class Connection(Link):
-    """A connection that is open; made by :func:`connect`.
+    """An open connection, created by :func:`connect`.
 
     Attributes:
-        frame_max: bytes of a frame that the broker takes.
-        version: the first number of the broker's version; 0 where it does not say.
-        blocked: why the broker takes nothing at the moment; empty while it does.
-        on_frame: called with each frame of the channel that is published on.
+        frame_max: the negotiated frame size limit.
+        version: the broker's major version; 0 if unknown.
+        blocked: the resource alarm that blocks publishing; empty if there is none.
+        on_frame: called with each frame on the publishing channel.
 
     """
 
@@ -104,7 +101,7 @@ class Connection(Link):
         self.on_frame: Callable[[Any], None] = lambda _frame: None
 
     async def login(self, address: Address) -> None:
-        """Agree on how to speak, and open the virtual host."""
+        """Negotiate the protocol, log in, and open the virtual host."""
         self.write(frame.marshal(ProtocolHeader(0, 9, 1), 0))
         start = await self.expect(0, [commands.Connection.Start.name])
         version = str((start.server_properties or {}).get("version", ""))
@@ -155,7 +152,7 @@ class Connection(Link):
         self._free_channels.append(channel)
 
     async def close(self) -> None:
-        """Say goodbye if the broker listens, and disconnect in any case."""
+        """Close the connection cleanly if the broker responds, or else abort it."""
         if self.lost is None and not self.blocked:
             with contextlib.suppress(CdcError, TimeoutError):
                 async with asyncio.timeout(CLOSE_LIMIT_S):
@@ -204,7 +201,7 @@ class Connection(Link):
                     self.on_frame(found)
 
     def _channel_closed(self, channel: int, found: commands.Channel.Close) -> None:
-        """Hand on a refusal, unless whoever asked has given up."""
+        """Pass a refusal to its caller, unless that has stopped waiting."""
         answer, _ = self.waiting(channel)
         if answer is not None:
             answer.set_exception(ChannelClosed(found.reply_code or 0, found.reply_text))

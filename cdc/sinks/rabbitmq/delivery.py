@@ -1,4 +1,4 @@
-"""What a batch waits for, and what each routing key has taken."""
+"""Tracks the delivery of a batch, and counts delivered events by routing key."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from cdc.errors import CdcError
 
 MOST_COUNTED: Final = 1000
-"""A routing key may have the name of every customer in it."""
+"""Limits the routing keys that are counted; there may be one per customer."""
 
 
 class BatchDelivery:
@@ -30,25 +30,25 @@ class BatchDelivery:
         self.done = PartialDelivery()
 
     def report_progress(self) -> None:
-        """Tell the relay how much is left."""
+        """Report the undelivered events and bytes to the relay."""
         if self.done.on_progress is not None and not self.done.done():
             self.done.on_progress(self.open, self.open_bytes)
 
     def arrived(self, messages: int = 1) -> None:
-        """Count those that are delivered."""
+        """Count messages as delivered."""
         self.open -= messages
         if not self.open and not self.done.done():
             self.done.set_result(None)
 
     def fail(self, error: CdcError) -> None:
-        """Give it up, without noise where nobody awaits it any more."""
+        """Fail the delivery, without a warning if nobody awaits it any more."""
         if not self.done.done():
             self.done.set_exception(error)
             self.done.exception()
 
 
 def count(taken: dict[str, Taken], arrived: Mapping[str, int]) -> None:
-    """Add what each routing key has taken, and forget those of long ago."""
+    """Add delivered events by routing key, evicting the least recently used keys."""
     now_s = time.time()
     for route, events in arrived.items():
         before = taken.pop(route, None)

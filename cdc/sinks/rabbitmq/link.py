@@ -1,7 +1,4 @@
-"""A socket to a RabbitMQ: opened to the first node that answers, read until it ends.
-
-A protocol stands on it. Every answer has a time limit, and a silent broker is noticed.
-"""
+"""The socket under both RabbitMQ protocols, with timeouts and heartbeats."""
 
 from __future__ import annotations
 
@@ -21,7 +18,7 @@ LIMIT_S: Final = 10.0
 """For connecting to a node, and for each answer."""
 
 HEARTBEAT_S: Final = 10
-"""The broker drops a silent connection after two to three of them, and only then lets
+"""The broker drops a connection after two to three missed heartbeats. Only then can
 another relay publish."""
 
 CONNECTION_GONE: Final = "check CDC_RABBITMQ__URL and that the broker is running"
@@ -31,12 +28,12 @@ _NOBODY: Final = (None, ())
 
 
 class Link:
-    """A connection that is open; a subclass speaks its protocol.
+    """An open connection. A subclass implements the protocol.
 
     Attributes:
-        beat: a heartbeat of the protocol.
-        lost: what ended the connection; None while it is there.
-        on_change: called when ``lost``, or what a subclass adds to it, has changed.
+        beat: the protocol's heartbeat frame.
+        lost: the error that ended the connection; None while it is open.
+        on_change: called when ``lost`` or a subclass's state has changed.
 
     """
 
@@ -57,7 +54,7 @@ class Link:
         self.on_change: Callable[[], None] = lambda: None
 
     async def login(self, address: Address) -> None:
-        """Agree on how to speak, and open the virtual host."""
+        """Negotiate the protocol, log in, and open the virtual host."""
         raise NotImplementedError
 
     @property
@@ -66,10 +63,10 @@ class Link:
         return self._where
 
     def write(self, data: bytes) -> None:
-        """Send frames; what the socket does not take yet is kept.
+        """Send frames, buffering what the socket does not accept yet.
 
-        A connection that is just ending blocks publishers: the reader notices next, and
-        fails what waits for an answer.
+        Data for a closing connection is dropped. The reader task then fails all pending
+        requests.
         """
         # uvloop raises RuntimeError for a closed socket, asyncio does not.
         if not self._writer.is_closing():
@@ -81,7 +78,7 @@ class Link:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def abort(self, reason: CdcError) -> None:
-        """Disconnect at once; whoever waits for an answer gets the reason."""
+        """Disconnect at once, and fail pending requests with this error."""
         if self.lost is not None:
             return
         self.lost = reason
@@ -113,7 +110,7 @@ class Link:
         )
 
     async def expect(self, number: int, names: Sequence[str] = ()) -> Any:
-        """Return the next answer with a number."""
+        """Wait for the next response with a channel or correlation number."""
         if self.lost is not None:
             raise self.lost
         answer = asyncio.get_running_loop().create_future()
@@ -130,12 +127,12 @@ class Link:
             del self._answers[number]
 
     def waiting(self, number: int) -> tuple[asyncio.Future[Any] | None, Sequence[str]]:
-        """Return who waits for an answer with a number, and the names it may have."""
+        """Return the future that awaits a number, and the responses it accepts."""
         answer, names = self._answers.get(number, _NOBODY)
         return (None, ()) if answer is None or answer.done() else (answer, names)
 
     def _take_frames(self) -> None:
-        """Take the whole frames at the beginning of the buffer, and remove them."""
+        """Process and remove the complete frames at the start of the buffer."""
         raise NotImplementedError
 
     async def _beat(self, beat_s: float) -> None:

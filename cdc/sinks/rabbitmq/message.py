@@ -1,8 +1,7 @@
-"""An event as the frames of AMQP's ``basic.publish``. Pure.
+"""Encodes an event as the frames of AMQP's ``basic.publish``. Pure.
 
-Written here and not by a library because this runs for each event: a library's frames
-cost twenty times as much. Where there is a compiler, ``_frames.c`` makes those of
-ordinary events.
+This runs for every event, and a library's encoder costs twenty times as much. If it was
+compiled, ``_frames.c`` encodes ordinary events.
 """
 
 from __future__ import annotations
@@ -29,10 +28,10 @@ if TYPE_CHECKING:
     from cdc.outbox import Event
 
 KEY: Final = "cdc.key"
-"""The header with the event's key: a message has none."""
+"""The header for the event's key, since AMQP messages have no key."""
 
 NULL: Final = "cdc.null"
-"""The header of an event without a value: a message without a body has an empty one."""
+"""Marks a NULL payload, since AMQP cannot tell it from an empty body."""
 
 CHANNEL: Final = 1
 """The channel that everything is published on."""
@@ -61,18 +60,18 @@ _Kept = TypeVar("_Kept")
 
 
 class _IsFinished(Exception):
-    """The row holds a message that somebody else has made."""
+    """The row holds a prebuilt message."""
 
 
 class MessageEncoder:
-    """Makes messages for one connection.
+    """Encodes messages for one connection.
 
     Args:
-        exchange: that they go to; empty where each row names its own.
+        exchange: empty if each row names its own.
         content_type: of every message; empty for none.
-        frame_max: bytes of a frame that the broker takes.
-        max_message_bytes: a larger body is refused here: the broker would close the
-            channel, and every event on its way would come again.
+        frame_max: the broker's frame size limit.
+        max_message_bytes: a larger body is rejected here. The broker would close the
+            channel, and all events in flight would be redelivered.
         scope_of: returns the order scope for a topic and headers.
         virtual_host: of the connection.
 
@@ -103,10 +102,7 @@ class MessageEncoder:
         self._names: dict[str, bytes] = {}
 
     def encode(self, event: Event, delivery: object = None) -> Message:
-        """Return the message of an event, to be counted by a delivery.
-
-        Raises RecordRefused for what the broker would never take.
-        """
+        """Return an event's message; raise RecordRefused if it can never be sent."""
         topic, key, headers = event.topic, event.key, event.headers
         route, method = self._methods.get(topic) or self._method(event)
         mark, frames = event.event_id, None
@@ -163,7 +159,7 @@ class MessageEncoder:
         return _kept(self._methods, topic, (destination(exchange, key, own), method))
 
     def _finished(self, event: Event, delivery: object) -> Message:
-        """Return the message that the row holds."""
+        """Return the row's prebuilt message."""
         position = reference_of(event.headers)
         try:
             found = finished_message(event)
@@ -251,7 +247,7 @@ class MessageEncoder:
         return b"".join(parts)
 
     def _name(self, name: str, event: Event) -> bytes:
-        """Return how a header with a text begins."""
+        """Return the encoded name and type tag of a text header."""
         if name == FINISHED:
             # Never kept: so each of them is noticed, and other events pay nothing.
             raise _IsFinished
@@ -280,7 +276,7 @@ def _copies(name: str, value: bytes | None, event: Event) -> bytes:
 
 
 def _kept(known: dict[str, _Kept], name: str, encoded: _Kept) -> _Kept:
-    """Keep what was encoded, unless there is ever something new."""
+    """Cache an encoding, in a cache of bounded size."""
     if len(known) < _MOST_KEPT:
         known[name] = encoded
     return encoded
@@ -293,7 +289,7 @@ def too_large(
     size: int,
     limit: int,
 ) -> RecordTooLarge:
-    """Return the error for an event whose value the broker would never take."""
+    """Return the error for an event whose payload is too large."""
     return RecordTooLarge(
         f"event {event_id} is too large for RabbitMQ: {size} bytes, {limit} are"
         " allowed",
@@ -305,7 +301,7 @@ def too_large(
 
 
 def body_size(frames: bytes) -> int:
-    """Return the size of a message's body, as its second frame has it."""
+    """Return a message's body size, from its content header frame."""
     _, _, method = _FRAME.unpack_from(frames)
     _, _, size = _CONTENT.unpack_from(frames, method + FRAME_OVERHEAD + _FRAME.size)
     return int(size)

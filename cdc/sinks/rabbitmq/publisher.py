@@ -1,7 +1,7 @@
-"""Publishes on one connection: sends, takes confirmations, tries again what came back.
+"""Publishes on one connection, handles confirms, and retries returned messages.
 
-:mod:`cdc.sinks.rabbitmq.routes` keeps the order. Whatever ends the connection fails
-every delivery that is open; the events come again.
+:mod:`cdc.sinks.rabbitmq.routes` keeps the order. When the connection ends, every
+pending delivery fails, and the next session redelivers its events.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ if TYPE_CHECKING:
     from cdc.sinks.rabbitmq.connection import Connection
 
 MOST_LINES: Final = 20
-"""So many routing keys are named. A key may have the name of every customer in it."""
+"""Limits the routing keys listed as troubles; there may be one per customer."""
 
 TICK_S: Final = 0.1
-"""How often held routes and the oldest message are looked at."""
+"""Interval for retrying held routes and checking the confirm timeout."""
 
 _TOO_LARGE: Final = re.compile(r"message size (\d+) .*max size (\d+)")
 
@@ -52,20 +52,18 @@ _log = structlog.get_logger("cdc.sinks.rabbitmq")
 
 
 class Publisher:
-    """Sends events to one exchange.
+    """Publishes events on one channel.
 
     Args:
-        connection: logged in, not published on yet.
-        encode: returns the message of an event, for a delivery.
-        broker: what refusals are explained by.
-        limit_s: how long a confirmation may take, not counting the time in which the
-            broker has an alarm.
-        before_send: called before anything leaves; an error of ours that it raises ends
-            the publisher.
-        taken: counts what is delivered, by routing key.
+        connection: logged in, and not yet used for publishing.
+        encode: returns the message for an event and its delivery.
+        broker: translates the broker's refusals into errors.
+        limit_s: timeout for a confirm, not counting time under a resource alarm.
+        before_send: called before each write. If it raises, the publisher fails.
+        taken: counts delivered events by routing key.
 
     Attributes:
-        suspects: what was in flight when the broker objected to an unnamed message.
+        suspects: the messages in flight when the broker rejected one without naming it.
 
     """
 
@@ -103,7 +101,7 @@ class Publisher:
         self.broken: CdcError | None = None
 
     async def start(self) -> None:
-        """Have the broker confirm what is published from now on."""
+        """Enable publisher confirms."""
         connection = self._connection
         await connection.open_channel(CHANNEL)
         await connection.ask(CHANNEL, commands.Confirm.Select())
@@ -114,7 +112,7 @@ class Publisher:
         )
 
     async def stop(self) -> None:
-        """Send nothing more, and fail what is open."""
+        """Stop sending, and fail pending deliveries."""
         self.fail(SinkUncertain("closed before the broker had confirmed"))
         count(self._taken, self._arrived)
         tasks = [*self._looking.values(), *filter(None, [self._ticker])]
@@ -136,10 +134,10 @@ class Publisher:
     def accept(
         self, events: Sequence[Event]
     ) -> tuple[BatchDelivery, RecordRefused | None]:
-        """Take events behind all that came before them, and send what may be sent.
+        """Queue events in order, and send those that may be sent now.
 
-        Returns the delivery, and the refusal of the first event that the broker would
-        never take: that one and what is behind it are not accepted.
+        Returns the delivery, and the error for the first event that is rejected
+        permanently. That event and all later ones are not queued.
         """
         delivery, refused = BatchDelivery(), None
         messages: list[Message] = []
@@ -170,7 +168,7 @@ class Publisher:
 
     @property
     def troubles(self) -> list[str]:
-        """What is waited for, one line each."""
+        """One line for each cause of delay."""
         held = self._waiting()
         lines = [self._trouble(key) for key in islice(held, MOST_LINES)]
         if more := sum(1 for _ in held):
@@ -182,7 +180,7 @@ class Publisher:
         return lines
 
     def fail(self, error: CdcError) -> None:
-        """End it: the first error is what every open delivery gets."""
+        """Fail every pending delivery with the first error."""
         if self.broken is None:
             self.broken = error
         for delivery in self._deliveries:
@@ -191,7 +189,7 @@ class Publisher:
         self._progress.set()
 
     def _refusals(self, events: Iterator[Event]) -> Iterator[RecordRefused]:
-        """Find all others at once: for each alone what is sent would come again."""
+        """Find all further rejections now, since each would cost a session."""
         for event in events:
             try:
                 self._encode(event, None)
@@ -231,12 +229,12 @@ class Publisher:
         self._connection.write(b"".join([message.frames for message in taken]))
 
     def _end(self, error: CdcError) -> None:
-        """Fail, and have the broker take nothing of what is still on its way."""
+        """Fail, and abort the connection so that buffered data is not sent."""
         self.fail(error)
         self._connection.abort(error)
 
     def _take(self, found: Any) -> None:
-        """Take a frame of the channel that is published on."""
+        """Handle a frame on the publishing channel."""
         match found:
             case commands.Basic.Ack():
                 self._delivered(
@@ -289,7 +287,7 @@ class Publisher:
         return SinkUncertain(f"RabbitMQ at {self._where}: {text}")
 
     def _changed(self) -> None:
-        """Notice that the connection is lost, or that an alarm began or ended."""
+        """Handle a lost connection, or the start or end of a resource alarm."""
         if isinstance(self._connection.lost, ProtocolViolation):
             self.suspects = [*self._routes.sent.values()]
         if self._connection.lost is not None:
@@ -300,7 +298,7 @@ class Publisher:
             _log.info("broker_answers")
 
     def _tell(self) -> None:
-        """Log routing keys that have stopped, and those that go on."""
+        """Log the routing keys that were held or have resumed."""
         for key in self._held - self._routes.held.keys():
             self._held.remove(key)
             _log.info("route_found", topic=key)
@@ -312,7 +310,7 @@ class Publisher:
                 _log.warning("route_held", topic=key, trouble=self._trouble(key))
 
     async def _look_for(self, exchange: str) -> None:
-        """Let messages go to an exchange that rows name, as soon as it takes them."""
+        """Poll an exchange that rows name, until it accepts messages."""
         pause_s = FIRST_PAUSE_S
         while self.broken is None:
             async with self._one_at_a_time:
@@ -336,7 +334,7 @@ class Publisher:
             self._end(CdcError(f"messages cannot be sent again: {exc!r}"))
 
     async def _watch(self) -> None:
-        """Try held routes again, and notice a broker that confirms nothing."""
+        """Retry held routes, and enforce the confirm timeout."""
         clock = asyncio.get_running_loop().time
         last = clock()
         while self.broken is None:

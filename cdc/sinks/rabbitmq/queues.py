@@ -1,4 +1,4 @@
-"""Queues that a user names: makes one that loses nothing, and looks at others."""
+"""Creates and checks the queues that a user names with ``--queue``."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ _MOST_ARGUMENTS: Final = 30
 
 
 async def make_queue(broker: Broker, name: str) -> list[str]:
-    """Bind a queue to the exchange, and make it where it is missing.
+    """Bind a queue to every routing key; return what was created.
 
-    It gets every event. One that is there stays as it is. Says what was made.
+    A missing queue is created. An existing one keeps its arguments.
     """
     _require_valid(name)
     if not broker.exchange:
@@ -60,7 +60,7 @@ async def make_queue(broker: Broker, name: str) -> list[str]:
 
 
 async def check_queue(broker: Broker, name: str) -> CheckResult:
-    """Tell whether a queue may lose events, as far as its arguments say."""
+    """Check whether a queue's arguments allow it to lose events."""
     try:
         _require_valid(name)
         connection = await broker.connect()
@@ -101,7 +101,7 @@ def _require_valid(name: str) -> None:
 async def _require_one_binding(
     broker: Broker, connection: Connection, name: str
 ) -> None:
-    """Raise RequirementMissing where one binding is not for every routing key."""
+    """Raise RequirementMissing unless one binding can match every routing key."""
     declare = request(
         commands.Exchange.Declare,
         exchange=broker.exchange,
@@ -136,7 +136,7 @@ async def _exists(broker: Broker, connection: Connection, name: str) -> bool:
 async def _settings_of(
     broker: Broker, connection: Connection, name: str
 ) -> QueueSettings | None:
-    """Find out how a queue was made; None where the broker does not say."""
+    """Return a queue's arguments, or None if the broker does not reveal them."""
     queue: QueueSettings | None = QueueSettings()
     for _ in range(_MOST_ARGUMENTS):
         if queue is None:

@@ -29,15 +29,14 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 MOST_SENT: Final = 2000
-"""So many unconfirmed messages keep a broker busy. More would only come again after a
+"""Limit of unconfirmed messages. More add no throughput, only duplicates after a
 crash."""
 
 MOST_ROUTES: Final = 10_000
-"""With more, those without a message are forgotten: a key may have the name of every
-customer in it."""
+"""Above this, idle routes are forgotten; there may be one per customer."""
 
 CAREFUL_S: Final = 30.0
-"""So long after a refusal every message of a route waits for the one before it."""
+"""For this long after a nack, a route sends one message at a time."""
 
 IDLE_S: Final = 1.0
 """A route that was unused for this long may have lost its binding meanwhile."""
@@ -68,16 +67,16 @@ class _Route:
 
 
 class Routes:
-    """The messages of one connection.
+    """The unconfirmed and waiting messages of one connection.
 
     Args:
-        ask_for_each: a route has to be found, and not only the exchange of a row.
+        ask_for_each: look up each route, instead of only each exchange that rows name.
 
     Attributes:
-        sent: without an answer, by tag, the oldest first.
-        held: routes that do not take messages, and why.
-        unknown: exchanges that rows have named, with the routes that wait for them; or
-            each route by itself.
+        sent: unconfirmed messages by delivery tag, oldest first.
+        held: routes that do not accept messages, with the reason.
+        unknown: exchanges (or routes) that are still being looked up, with the routes
+            that wait for them.
         missing: those of them that do not exist.
 
     """
@@ -105,7 +104,7 @@ class Routes:
         return len(self._queue) >= MOST_SENT
 
     def add(self, messages: Sequence[Message]) -> None:
-        """Take messages behind all that came before them."""
+        """Append messages in order."""
         self._queue.extend(messages)
         for key in dict.fromkeys(map(ROUTE_OF, messages)):
             if key not in self._routes:
@@ -124,7 +123,7 @@ class Routes:
             others.append(key)
 
     def found(self, exchange: str) -> None:
-        """Let the messages of an exchange go."""
+        """Release the messages that wait for an exchange."""
         self._found.add(exchange)
         self.missing.discard(exchange)
         for key in self.unknown.pop(exchange):
@@ -133,7 +132,7 @@ class Routes:
             self._backlog.wake(key)
 
     def missed(self, exchange: str, reason: str, *, is_missing: bool = False) -> None:
-        """Say why the messages of an exchange wait."""
+        """Record why an exchange's messages wait."""
         for key in self.unknown[exchange]:
             self._hold(key, reason)
         if is_missing:
@@ -142,12 +141,12 @@ class Routes:
             self.missing.discard(exchange)
 
     def drop(self) -> list[Message]:
-        """Return what need not wait for a missing exchange: it is done with."""
+        """Remove and return the non-mandatory messages of missing exchanges."""
         keys = chain.from_iterable(map(self.unknown.__getitem__, self.missing))
         return [*chain.from_iterable(map(self._backlog.drop_optional, keys))]
 
     def take(self, now: float) -> list[Message]:
-        """Return what is to be sent now, in order."""
+        """Return the messages to send now, in order."""
         taken: list[Message] = []
         if len(self.sent) > MOST_SENT - MOST_SENT // 4:
             # A full window is filled up by many at once: single messages cost the
@@ -192,7 +191,7 @@ class Routes:
         return self._backlog.messages.get(message.number) is message
 
     def _tagged(self, message: Message, route: _Route, now: float) -> Message:
-        """Return a message that is sent now, as the broker will know it."""
+        """Assign a message its delivery tag, and record it as sent."""
         self._last_tag = message.tag = tag = self._last_tag + 1
         message.sent_at = now
         self.sent[tag] = message
@@ -200,9 +199,9 @@ class Routes:
         return message
 
     def confirmed(self, tag: int, now: float, *, multiple: bool) -> list[Message]:
-        """Take the broker's ``ack``; return what is delivered now.
+        """Handle an ``ack``; return the messages that are now delivered.
 
-        It also confirms what came back: then nothing of that is delivered.
+        The broker also acks returned messages, which do not count as delivered.
         """
         delivered: list[Message] = []
         for message in self._answered(tag, multiple=multiple):
@@ -210,9 +209,9 @@ class Routes:
         return delivered
 
     def refused(self, tag: int, now: float, *, multiple: bool) -> list[Message]:
-        """Take the broker's ``nack``: a queue is full, or failed.
+        """Handle a ``nack``, which means that a queue is full or has failed.
 
-        Returns what is delivered now: it may have waited for nothing but this answer.
+        Returns the confirmed messages that were only waiting for this response.
         """
         delivered: list[Message] = []
         for message in self._answered(tag, multiple=multiple):
@@ -222,10 +221,10 @@ class Routes:
         return delivered
 
     def returned(self, key: str, mark: str) -> bool:
-        """Take a message that no queue gets; tell whether it is one of ours.
+        """Handle an unroutable message; return whether it matches one in flight.
 
-        Where two have the same mark, the first is taken for it: that repeats one, and
-        loses none. Its confirmation is yet to come.
+        If two have the same id, the first is assumed, which can duplicate a message but
+        not lose one. Its ``ack`` follows later.
         """
         route = self._routes.get(key)
         if route is None:
@@ -263,7 +262,7 @@ class Routes:
         return [self.sent.pop(one) for one in tags]
 
     def _settle(self, message: Message, now: float, delivered: list[Message]) -> None:
-        """Take an answer; add what is delivered now."""
+        """Settle a message, and append those now delivered to ``delivered``."""
         message.is_settled = True
         route = self._routes[message.route]
         sent = route.sent

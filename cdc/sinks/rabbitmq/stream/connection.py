@@ -36,7 +36,7 @@ _ANSWER: Final = struct.Struct(">IH")
 _TUNE: Final = struct.Struct(">II")
 _SHORT: Final = struct.Struct(">H")
 _UNASKED: Final = 0
-"""What the broker says by itself is waited for under this number."""
+"""The number under which unsolicited frames are awaited."""
 
 
 class Refused(Exception):
@@ -54,11 +54,11 @@ class Refused(Exception):
 
 
 class StreamConnection(Link):
-    """A connection that is open; made by ``connect_by``.
+    """An open connection, created by ``connect_by``.
 
     Attributes:
-        frame_max: bytes of a frame that the broker takes.
-        on_frame: called with what the broker says without being asked.
+        frame_max: the negotiated frame size limit.
+        on_frame: called with each unsolicited frame.
 
     """
 
@@ -73,7 +73,7 @@ class StreamConnection(Link):
         self.on_frame: Callable[[int, bytes], None] = lambda _command, _content: None
 
     async def login(self, address: Address) -> None:
-        """Agree on how to speak, and open the virtual host."""
+        """Negotiate the protocol, log in, and open the virtual host."""
         where = f"RabbitMQ at {self._where}"
         await self.ask(Command.PEER_PROPERTIES, pairs({"product": "walferry"}))
         await self.ask(Command.SASL_HANDSHAKE)
@@ -97,9 +97,9 @@ class StreamConnection(Link):
         self.keep_alive(beat_s)
 
     async def ask(self, command: Command, content: bytes = b"") -> bytes:
-        """Send a request and return what its answer has beside the code.
+        """Send a request, and return the response without its status code.
 
-        Raises Refused, and what ended the connection.
+        Raises Refused, or the error that ended the connection.
         """
         self._last_number += 1
         number = self._last_number

@@ -1,10 +1,11 @@
-"""RabbitMQ streams: each event is in the stream once, in the order of the commits.
+"""RabbitMQ streams: each event is stored once, in commit order.
 
-The broker remembers the last number of each publisher, and leaves out what is not above
-it. The number of an event comes from its position, so it is the same whenever the event
-is sent again. A publisher belongs to one history of one start of Postgres, and to the
-outbox tables: behind a restored backup or a promotion, and with another table, events
-may have the same positions again.
+The broker remembers each publisher's last publishing id, and discards messages whose id
+is not higher. An event's id is derived from its position, so a resent event has the
+same one.
+
+A publisher's name depends on the Postgres history and start, and on the outbox tables.
+Positions can recur after a restore or a promotion, or with another table.
 """
 
 from __future__ import annotations
@@ -59,15 +60,7 @@ _PLUGIN: Final = "5552, after rabbitmq-plugins enable rabbitmq_stream"
 
 
 class StreamSink(BrokerSink):
-    """Publishes to a stream; lives across sessions, with a connection for each.
-
-    Args:
-        settings: the stream has the name of the exchange.
-        relay: its name.
-        positions: keep them.
-        parking: keeps the events that the stream refuses.
-
-    """
+    """Publishes to the stream named by the exchange setting."""
 
     _connection: StreamConnection
     _ticker: asyncio.Task[None]
@@ -155,21 +148,21 @@ class StreamSink(BrokerSink):
 
     @property
     def appends_once(self) -> bool:
-        """The broker leaves repeats out."""
+        """The broker discards duplicates."""
         return True
 
     @property
     def troubles(self) -> Sequence[str]:
-        """A connection that is lost, and nothing else."""
+        """Only a lost connection is reported."""
         return [] if self._broken is None else [str(self._broken)]
 
     async def check(self, constant_topics: Sequence[str]) -> list[CheckResult]:
-        """Test the broker, then where the positions are kept."""
+        """Check the broker, then the position store."""
         del constant_topics
         return [*await self._check_broker(), *await self.positions.check()]
 
     async def make(self) -> list[str]:
-        """Make the stream if it does not exist; say what was made."""
+        """Create the stream if it is missing; return what was created."""
         connection = await self._connect()
         try:
             if await self._exists(connection):
@@ -224,10 +217,10 @@ class StreamSink(BrokerSink):
             raise
 
     async def _number(self, event: Event, *, is_late: bool) -> tuple[int, int]:
-        """Return publisher and publishing id of an event.
+        """Return an event's publisher and publishing id.
 
-        Events without a position of their own, and those that are late, cannot be told
-        from repeats by a number: they get one that the broker does not compare.
+        Late events and those without a position cannot be deduplicated by id, so they
+        use an unnamed publisher, whose ids the broker does not compare.
         """
         found = None
         if self.is_leader and not is_late:
@@ -238,7 +231,7 @@ class StreamSink(BrokerSink):
         return await self._publisher(found.part), found.number
 
     async def _publisher(self, part: str) -> int:
-        """Return the publisher for a part of the WAL; the first time it is declared."""
+        """Return the publisher for a part of the WAL, declaring it on first use."""
         if part not in self._publishers:
             number, name = len(self._publishers), ""
             if part:
@@ -290,7 +283,7 @@ class StreamSink(BrokerSink):
         return message
 
     def _refusal(self, event: Event, size: int) -> RecordTooLarge | None:
-        """Return the error for an event that no frame has room for."""
+        """Return the error for an event that exceeds the frame size."""
         limit = self._connection.frame_max - OVERHEAD - MESSAGE_OVERHEAD
         if size <= limit:
             return None
@@ -317,7 +310,7 @@ class StreamSink(BrokerSink):
         self._connection.write(b"".join(frames))
 
     def _take(self, command: int, content: bytes) -> None:
-        """Take what the broker says by itself."""
+        """Handle an unsolicited frame."""
         where = f"stream {self._stream} on RabbitMQ at {self._broker.where}"
         if command == Command.CONFIRM:
             publisher, numbers = confirmed(content)
@@ -337,12 +330,12 @@ class StreamSink(BrokerSink):
             self._fail(self._connection.lost)
 
     def _end(self, error: CdcError) -> None:
-        """Fail, and have the broker take nothing of what is still on its way."""
+        """Fail, and abort the connection so that buffered data is not sent."""
         self._fail(error)
         self._connection.abort(error)
 
     def _fail(self, error: CdcError) -> None:
-        """Give every open delivery the first error."""
+        """Fail every pending delivery with the first error."""
         if self._broken is None:
             self._broken = error
         for delivery, _, _ in self._sent.values():
@@ -350,7 +343,7 @@ class StreamSink(BrokerSink):
         self._sent.clear()
 
     async def _watch(self) -> None:
-        """Notice a broker that confirms nothing."""
+        """Enforce the confirm timeout."""
         clock = asyncio.get_running_loop().time
         last = clock()
         while self._broken is None:
