@@ -75,6 +75,7 @@ class Application:
                 savepoint = connection.transaction(force_rollback=kind == "undone")
                 await stack.enter_async_context(savepoint)
             event = await self._insert(connection, table, topic, key)
+        event.is_in_savepoint = kind != "plain"
         return [] if kind == "undone" else [event]
 
     async def emit(self, key, topic="orders", *, is_oversized=False):

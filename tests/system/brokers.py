@@ -51,6 +51,9 @@ class Broker(contextlib.AsyncExitStack):
     async def has_probe(self, number):
         return any(_is_probe(one, number) for one in await self.records())
 
+    async def stored_position(self, _database):
+        """Return the relay's position record, if this sink may resend what follows."""
+
 
 class JsonLines(Broker):
     async def open(self, _servers):
@@ -62,6 +65,11 @@ class JsonLines(Broker):
             "CDC_JSONL__PATH": str(self._path),
             "CDC_OUTBOX__TOPIC": "{aggregatetype}",
         }
+
+    async def stored_position(self, _database):
+        with contextlib.suppress(FileNotFoundError):
+            stored = json.loads(self._path.with_suffix(".jsonl.position").read_text())
+            return stored.get(self.name, {}).get("position")
 
     async def delete_parking_store(self):
         self._path.with_suffix(".jsonl.parked").unlink(missing_ok=True)
@@ -165,6 +173,10 @@ class Rabbitmq(Broker):
             "CDC_RABBITMQ__MAX_MESSAGE_BYTES": str(SIZE_LIMIT),
         }
 
+    async def stored_position(self, database):
+        query = "SELECT position FROM walferry_position WHERE name = %s"
+        return next(iter(await database.sql(query, self.name)), None)
+
     async def create_topic(self, topic):
         await self._queues.bind(self.name, f"{topic}.*")
 
@@ -193,6 +205,7 @@ class Rabbitmq(Broker):
 
 class Stream(Rabbitmq):
     create_topic = Broker.create_topic
+    stored_position = Broker.stored_position
 
     async def open(self, servers):
         server = await servers.rabbitmq()

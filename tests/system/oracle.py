@@ -40,6 +40,7 @@ class Event:
     id: str = ""
     is_rejectable: bool = False
     has_sequence: bool = True
+    is_in_savepoint: bool = False
     # The first event of its transaction, if others committed while that was open.
     opened_with: int | None = None
 
@@ -83,8 +84,17 @@ class History:
     recovered_keys: set[str] = field(default_factory=set)
     # Committed before a relay last started, stopped or reconnected.
     interrupted: set[int] = field(default_factory=set)
+    # How many streamed copies there were once the stored position had passed them.
+    checkpointed: dict[int, int] = field(default_factory=dict)
+    # Their row no longer has the server, transaction or contents of its record.
+    unmatchable: set[int] = field(default_factory=set)
     # Committed before something that a RabbitMQ stream cannot deduplicate across.
     renumbered: set[int] = field(default_factory=set)
+
+    def note_rewrite(self):
+        """A rewritten row keeps its transaction only in the column ``txid``."""
+        events = self.committed.values()
+        self.unmatchable |= {one.number for one in events if not one.has_sequence}
 
 
 class Anomaly(NamedTuple):
@@ -178,17 +188,38 @@ def _duplicate(history, number, records):
     streamed = [record for record in records if not record.run]
     if len(records) <= 1:
         return Exemption.REPLAY
-    if sink in {"jsonl", "rabbitmq"} and number in history.interrupted:
-        return Exemption.AT_LEAST_ONCE
+    if sink in {"jsonl", "rabbitmq"} and _may_be_resent(history, number, streamed):
+        recovered = [record for record in records[1:] if record.run]
+        # Recovery cannot read RabbitMQ back, but has to omit what a file holds.
+        if sink == "rabbitmq" or not recovered:
+            return Exemption.AT_LEAST_ONCE
+        records = [records[0], *recovered]
     if sink == "stream" and (len(streamed) <= 1 or number in history.renumbered):
         return Exemption.STREAM
     if number in history.repolled:
         return Exemption.LOST_POLL
-    if history.settings["ids"] == "serial" and len(streamed) <= 1:
+    if history.settings["ids"] == "serial" and _cannot_match(history, number, records):
         return Exemption.REUSABLE_IDS
     return (
         _resent_after_compaction(history, records[-1]) if len(streamed) <= 1 else None
     )
+
+
+def _may_be_resent(history, number, streamed):
+    """An interruption resends only the events since the stored position."""
+    allowed = history.checkpointed.get(number, len(streamed))
+    return number in history.interrupted and len(streamed) <= allowed
+
+
+def _cannot_match(history, number, records):
+    """Tell if recovery had no way to recognize the earlier copies of a numeric id."""
+    runs = [record.run for record in records]
+    if None in runs[1:] or len(set(runs)) < len(runs):
+        return False  # the stream does not match by id, and a run knows its own records
+    if runs[0] or number in history.unmatchable:
+        return True  # a recovered record does not name its transaction
+    event = history.committed.get(number)
+    return bool(event and event.is_in_savepoint and not event.has_sequence)
 
 
 def _resent_after_compaction(history, record):

@@ -220,6 +220,7 @@ async def failover(system):
     await system.application.aclose()
     await system.database.fail_over(keeps_slot=keeps_slot)
     system.history.renumbered |= system.history.committed.keys()
+    system.history.unmatchable |= system.history.committed.keys()
     system.may_stop = not keeps_slot and system.source == "slot"
 
 
@@ -237,6 +238,7 @@ async def lossy_failover(system):
             await system.stop_relays(signal.SIGKILL)
     history.lost_in_failover |= history.committed.keys() - kept.keys()
     history.renumbered |= history.committed.keys()
+    history.unmatchable |= history.committed.keys()
     history.committed = kept
     await system.application.aclose()
     await system.database.fail_over(wal_end=wal_end, keeps_slot=rng.random() < 0.75)
@@ -274,6 +276,7 @@ async def rewrite_rows(system):
         "VACUUM FULL {table}",
     ]
     await _migrate(system, system.rng.choice(statements))
+    system.history.note_rewrite()
 
 
 @step("ddl")

@@ -9,6 +9,7 @@ import json
 import os
 import signal
 import time
+from collections import Counter
 from typing import NamedTuple
 
 from tests.relays import warm
@@ -183,8 +184,28 @@ class System(contextlib.AsyncExitStack):
             await self.broker.create_topic(self.missing_topics.pop())
 
     async def start_relay(self):
+        await self._note_checkpoint()
         process = await warm.start("cdc.cli", ["run"], self.environment)
         self.relays.append(Relay(process, self.note, self._note_interruption))
+
+    async def _note_checkpoint(self):
+        """Count the copies of the events that the stored position has passed."""
+        stored = await self.broker.stored_position(self.database)
+        if not stored or "end_lsn" not in stored:
+            return
+        high, low = (int(part, 16) for part in stored["end_lsn"].split("/"))
+        epoch = stored["epoch"] - len(stored["epoch_starts"])
+        end = f"{epoch:04X}-{high:08X}{low:08X}"
+        # The position passes a parked event before that is delivered.
+        parked = {
+            one.key for one in self.history.committed.values() if one.is_rejectable
+        }
+        streamed = [one for one in await self.broker.records() if not one.run]
+        copies = Counter(one.number for one in streamed)
+        newest = {one.number: one for one in streamed}
+        for number, record in newest.items():
+            if record.headers["cdc.position"] < end and record.key not in parked:
+                self.history.checkpointed.setdefault(number, copies[number])
 
     def _note_interruption(self):
         history = self.history
@@ -241,6 +262,7 @@ class System(contextlib.AsyncExitStack):
 
     async def judge(self, *, is_final=False):
         """Ask the oracle; return the exempt anomalies and raise on any other."""
+        await self._note_checkpoint()
         rows = await self.application.rows()
         records = await self.broker.records()
         found = anomalies(self.history, records, rows, is_final=is_final)

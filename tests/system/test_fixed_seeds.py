@@ -12,8 +12,8 @@ import pytest
 from tests.system.scenario import SETTINGS, Scenario
 from tests.system.steps import STEPS
 
-SEEDS = (*range(12), 17, 19, 27, 28, 33, 45, 302, 50198)
-SCENARIOS = [Scenario.draw(seed) for seed in SEEDS]
+LINES = Path(__file__).with_name("fixed_scenarios.txt").read_text().splitlines()
+SCENARIOS = [Scenario.parse(line) for line in LINES if not line.startswith("#")]
 
 
 @pytest.mark.faults

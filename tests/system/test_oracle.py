@@ -54,6 +54,43 @@ def test_duplicate_needs_both_an_at_least_once_sink_and_an_interruption():
     assert violations([1, 1, 2], interrupted={1}) == [("duplicated", 1)]
 
 
+def test_interruption_excuses_no_copy_from_before_the_stored_position():
+    restarted = {"settings": "sink=jsonl", "interrupted": {1, 2}}
+
+    assert violations([1, 2, 2], checkpointed={1: 1}, **restarted) == []
+    assert violations([1, 1, 2], checkpointed={1: 2}, **restarted) == []
+    assert violations([1, 2, 1], checkpointed={1: 1}, **restarted) == [
+        ("duplicated", 1)
+    ]
+
+
+def test_recovery_may_repeat_an_event_only_in_a_sink_that_it_cannot_read():
+    records = [1, 2, record(2, "resnapshot")]
+
+    assert violations(records, "sink=rabbitmq", interrupted={2}) == []
+    assert violations(records, "sink=jsonl", interrupted={2}) == [("duplicated", 2)]
+
+
+@pytest.mark.parametrize(
+    ("runs", "unmatchable", "is_exempt"),
+    [
+        ([None, "first"], set(), False),
+        ([None, "first"], {2}, True),
+        (["first", "second"], set(), True),
+        (["first", "first"], {2}, False),
+        (["first", None], {2}, False),
+    ],
+)
+def test_numeric_id_excuses_only_a_copy_that_cannot_be_matched(
+    runs, unmatchable, is_exempt
+):
+    records = [1, *(record(2, run) for run in runs)]
+
+    found = violations(records, "ids=serial", unmatchable=unmatchable)
+
+    assert found == ([] if is_exempt else [("duplicated", 2)])
+
+
 @pytest.mark.parametrize("has_sequence", [False, True])
 @pytest.mark.parametrize("opened_with", [None, 1])
 def test_only_a_slow_row_without_seq_may_overtake_a_streamed_event(
