@@ -68,6 +68,8 @@ SENTENCES: Final[Mapping[str, str]] = {
     # The sink
     "position_store_made": "Position store: {what}",
     "broker_silent": "{trouble}",
+    "delivery_delayed": "Delivery delayed: {trouble}",
+    "delivery_resumed": "Delivery resumed for all keys",
     "broker_answers": "The broker is responding again",
     **{
         event: sentence

@@ -18,6 +18,7 @@ import structlog
 from cdc.errors import CdcError, SinkUncertain
 from cdc.outbox.event import position_of
 from cdc.outbox.event_position import transaction_of
+from cdc.parking.live import LiveRejections
 from cdc.parking.log import DETAILED, RefusedEvent
 from cdc.parking.policy import ASKED, Refusals
 from cdc.parking.rejections import Rejections
@@ -111,6 +112,7 @@ class Parking:
 
     _source: Batches
     _release: Release
+    _live: LiveRejections
     _position: Position
 
     def __init__(
@@ -168,6 +170,7 @@ class Parking:
         return self
 
     async def __aexit__(self, *exc: object) -> None:
+        self._sink.rejection_handler = None
         listener, self._listener = self._listener, None
         if listener is not None:
             listener.cancel()
@@ -272,6 +275,9 @@ class Parking:
         self._release = Release(
             store, self._settings, self._refusals, self._failed.reasons, reader
         )
+        self._live = self._sink.rejection_handler = LiveRejections(
+            self._settings, self._release, self.log.scope, self._keep
+        )
         if store.place is not None and store.denial is None:
             listening = self._listen(store.place)
             self._listener = asyncio.create_task(listening, name="parking")
@@ -327,6 +333,7 @@ class Parking:
         ):
             if self._round is None:
                 self._is_due = False
+                await self._live.before_round()
                 self._round = self._release.round(self._reached, self._position.epoch)
             if retried := await anext(self._round, None):
                 return retried
@@ -358,13 +365,21 @@ class Parking:
     async def publish(self, batch: EventBatch) -> Delivery:
         """Park or skip rejected events, and give the sink the rest."""
         if batch.is_late:
-            positions = {position_of(event.headers) for event in batch.events}
-            return _Retry(self, await self._sink.publish(batch), positions)
+            positions = self._release.track(batch)
+            return Retry(self, await self._sink.publish(batch), positions)
         if not batch.has_refused:
             return await self._sink.publish(batch)
         refused = [
             one for one in batch.events if isinstance(one, RefusedEvent) and one.reason
         ]
+        await self._keep(refused)
+        events = [event for event in batch.events if event.topic]
+        if not events:
+            return completed()
+        return await self._sink.publish(replace(batch, events=events))
+
+    async def _keep(self, refused: Sequence[RefusedEvent]) -> None:
+        """Durably park or skip events, and count them."""
         await self._store.keep(refused)
         await self._store.trim(self._prefix(self._source.confirmed))
         self._metrics.show_parked(len(self.log.events))
@@ -372,10 +387,6 @@ class Parking:
             if not event.is_behind:
                 policy = "skip" if event.is_skipped else "park"
                 self._metrics.refused.labels(policy=policy).inc()
-        events = [event for event in batch.events if event.topic]
-        if not events:
-            return completed()
-        return await self._sink.publish(replace(batch, events=events))
 
     async def delivered(self, positions: set[str]) -> None:
         """Note that the sink has acknowledged retried events."""
@@ -392,18 +403,23 @@ def completed() -> Delivery:
     return done
 
 
-class _Retry:
-    """A delivery of retried events, complete once they have left the store."""
+class Retry:
+    """A delivery of retried events, complete once they have left the store.
+
+    Attributes:
+        delivery: the sink's own.
+
+    """
 
     def __init__(
         self, parking: Parking, delivery: Delivery, positions: set[str]
     ) -> None:
         self._parking = parking
-        self._delivery = delivery
+        self.delivery = delivery
         self._positions = positions
 
     def __await__(self) -> Generator[Any, None, None]:
-        yield from self._delivery.__await__()
+        yield from self.delivery.__await__()
         yield from self._parking.delivered(self._positions).__await__()
 
 

@@ -70,6 +70,7 @@ class Release:
         self._open: dict[str, tuple[set[str], set[str]]] = {}
         self._turn = asyncio.Lock()
         self._is_running = False
+        self._batch_of: dict[str, set[str]] = {}
         self.in_flight: set[str] = set()
         self.waits_for = ""
 
@@ -107,8 +108,34 @@ class Release:
         self._is_running = False
         await self._answer()
 
+    def track(self, batch: EventBatch) -> set[str]:
+        """Return the positions to pass to :meth:`delivered` when a batch completes.
+
+        :meth:`take_back` removes positions from this very set.
+        """
+        positions = {position_of(event.headers) for event in batch.events}
+        self._batch_of |= dict.fromkeys(positions, positions)
+        return positions
+
+    def take_back(self, position: str, reason: str = "") -> bool:
+        """Leave a retried event parked; return False if it is no retry in flight.
+
+        Without a reason, the event only waits for an earlier one.
+        """
+        positions = self._batch_of.pop(position, None)
+        if positions is None:
+            return False
+        # Otherwise the completion of its batch would delete it from the store.
+        positions.remove(position)
+        self.in_flight.remove(position)
+        if reason:
+            self._failed[position] = reason
+        return True
+
     async def delivered(self, positions: set[str]) -> None:
         """Remove retried events that the sink has acknowledged."""
+        for position in positions:
+            del self._batch_of[position]
         await self._remove(positions)
         self.in_flight -= positions
         await self._answer()

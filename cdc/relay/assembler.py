@@ -63,7 +63,7 @@ class Assembler:
         resume_filter: skips what an earlier session published; None skips nothing.
         refusals: tells which events are not to be delivered; by default a row that
             cannot be an event is an error.
-        batch_bytes: a batch of this size is full.
+        batch_bytes: a batch of this size is full; None for the default.
 
     Attributes:
         transaction: the one whose commit has not been read yet.
@@ -82,13 +82,13 @@ class Assembler:
         resume_filter: ResumeFilter | None = None,
         *,
         refusals: Refusals | None = None,
-        batch_bytes: int = BATCH_BYTES,
+        batch_bytes: int | None = None,
     ) -> None:
         self._decode = decoder.decode
         self._relations = relations
         self._filter = resume_filter
         self._refusals = refusals or Refusals()
-        self._batch_bytes = batch_bytes
+        self._batch_bytes = batch_bytes or BATCH_BYTES
         self._now_us = 0
         self.transaction: Begin | None = None
         self._rows = 0  # outbox rows of it so far; the newest event is the last of them

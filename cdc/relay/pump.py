@@ -19,9 +19,10 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from cdc.errors import CdcError, DecodingFailed, SinkUncertain, StreamLost, Undelivered
 from cdc.outbox import batch_of
+from cdc.parking.delivery import Retry
 from cdc.position.window import SentBatch, Window
 from cdc.relay.supervisor import uncancelled
-from cdc.sinks import PartialDelivery
+from cdc.sinks import PartialDelivery, Withdrawn
 from slots.errors import SlotError
 from slots.text import counted
 
@@ -105,6 +106,7 @@ class Pump:
         self._failure: Exception | None = None
         self._is_lingering = False
         self._is_stopping = False
+        self._has_withdrawn = False
 
     async def __aenter__(self) -> Self:
         await self._deliveries.__aenter__()
@@ -153,7 +155,8 @@ class Pump:
 
     async def _hand_over(self, batch: EventBatch) -> None:
         """Wait for room, then give a batch to the sink."""
-        while self._window.is_full:
+        # A withdrawn batch never leaves the window.
+        while self._window.is_full and not self._has_withdrawn:
             self._room.clear()
             await self._room.wait()
         is_waiting = bool(self._sink.troubles)
@@ -174,8 +177,10 @@ class Pump:
             first = part.events[0]
             accepted = self._sink.publish(part)
             delivery = await self._answer(accepted, sent, first.event_id)
-            if isinstance(delivery, PartialDelivery):
-                delivery.on_progress = partial(self._shrink, sent)
+            own = delivery.delivery if isinstance(delivery, Retry) else delivery
+            if isinstance(own, PartialDelivery):
+                own.on_progress = partial(self._shrink, sent)
+                own.on_rejected = partial(_count_rejected, sent)
             queue_of = first.topic if is_split else sent
             queue = self._queues.get(queue_of)
             if queue is None:
@@ -190,17 +195,30 @@ class Pump:
         self._acknowledged(self._window.position, self._window.last, done)
 
     async def _settle(self, queue_of: object) -> None:
-        """Await the deliveries of one queue; what follows meanwhile, too."""
+        """Await a queue's deliveries in order, including those appended meanwhile."""
         queue = self._queues[queue_of]
         while queue:
             delivery, sent, first_id = queue.popleft()
-            await self._answer(delivery, sent, first_id)
+            if not await self._answer(self._completes(delivery), sent, first_id):
+                self._has_withdrawn = True
+                self._room.set()
+                continue
             self._window.acknowledge(sent)
             self._room.set()
             self._acknowledged(self._window.position, self._window.last, sent)
             if self._is_lingering and not self.linger_s:
                 self._source.interrupt()
         del self._queues[queue_of]
+
+    async def _completes(self, delivery: Delivery) -> bool:
+        """Await a delivery; return False if a stop has withdrawn its batch."""
+        try:
+            await delivery
+        except Withdrawn:
+            if not self._is_stopping:
+                raise
+            return False
+        return True
 
     async def _answer(
         self, asked: Awaitable[Answer], sent: SentBatch, first_id: str
@@ -212,6 +230,10 @@ class Pump:
         except Exception as exc:
             self._failure = self._failure or exc
             raise
+
+
+def _count_rejected(sent: SentBatch) -> None:
+    sent.refused += 1
 
 
 def _by_topic(batch: EventBatch) -> list[EventBatch]:
@@ -256,6 +278,7 @@ class Relay:
         parking: Parking | None = None,
     ) -> None:
         self._source = source
+        self._sink = sink
         self._checkpointer = checkpointer
         self._window = metrics.window = Window(window_bytes, source.confirmed)
         carried = parking.carry(source) if parking else source
@@ -297,6 +320,7 @@ class Relay:
         self._reason = self._reason or reason
         self._bound(grace_s)
         self._pump.stop()
+        self._sink.wind_down(grace_s)
 
     def _bound(self, limit_s: float) -> None:
         """Give what is left of the run a limit, unless it has an earlier one."""

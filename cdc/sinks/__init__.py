@@ -3,7 +3,8 @@
 Start at ``interface``, which defines what a sink must do; this package exports it for
 custom sinks. A built-in sink is one folder plus its name in ``registry``; ``jsonl`` is
 the smallest example. ``stores`` has the Postgres tables that a sink can use if its
-broker cannot store state.
+broker cannot store state. ``sender`` is the base of sinks that send one event at a
+time.
 """
 
 from cdc.sinks.deprecated import (
@@ -27,14 +28,17 @@ from cdc.sinks.interface import (
     PartialDelivery,
     PositionStore,
     PublishedIdReader,
+    RejectionHandler,
     Sink,
     StoredPosition,
     Taken,
+    Withdrawn,
     WriteInterval,
     remedies_of,
 )
 from cdc.sinks.reader import Record, RecordReader, Retained
 from cdc.sinks.registry import BUILT_IN
+from cdc.sinks.sender import Sender, Throttled
 
 # Deprecated aliases.
 Kept = StoredPosition
@@ -65,11 +69,15 @@ __all__ = [
     "ReadBack",
     "Record",
     "RecordReader",
+    "RejectionHandler",
     "Retained",
+    "Sender",
     "Sink",
     "StoredPosition",
     "Taken",
     "TellsPositions",
+    "Throttled",
+    "Withdrawn",
     "WriteInterval",
     "remedies_of",
 ]

@@ -42,8 +42,17 @@ Raises:
     SinkUncertain: failed, or the outcome is unknown; the events must be sent again.
     SinkDenied: credentials or rights are refused.
     SinkUnavailable: nobody answers.
+    Withdrawn: the relay is stopping, and the sink will not finish this batch.
 
 """
+
+
+class Withdrawn(SinkUncertain):
+    """The sink gave up a batch although it was not asked to stop.
+
+    After :meth:`Sink.wind_down` this is no failure: the position stays before the
+    batch, and the next start sends it.
+    """
 
 
 class PartialDelivery(asyncio.Future[None]):
@@ -54,10 +63,40 @@ class PartialDelivery(asyncio.Future[None]):
     Attributes:
         on_progress: set by the relay; called with the number of events that are not
             durable yet, and their bytes.
+        on_rejected: set by the relay; called for each event that its
+            :class:`RejectionHandler` has stored, before that event counts as progress.
 
     """
 
     on_progress: Callable[[int, int], None] | None = None
+    on_rejected: Callable[[], None] | None = None
+
+
+class RejectionHandler(Protocol):
+    """Lets a sink reject single events without ending the session.
+
+    The relay parks or skips the events that it takes over. Their batch is complete
+    only after :meth:`flush`.
+    """
+
+    def accepts(self, event: Event) -> bool:
+        """Tell whether :meth:`reject` is allowed; if not, raise RecordRefused."""
+        ...
+
+    def reject(self, event: Event, reason: str) -> None:
+        """Take over an event that the destination will never accept."""
+        ...
+
+    def withhold(self, event: Event) -> bool:
+        """Take over an event if an earlier one with its key is parked.
+
+        Call it for each new event, and for a rejected event's queued successors.
+        """
+        ...
+
+    async def flush(self) -> None:
+        """Durably store the events taken over so far."""
+        ...
 
 
 class Connectable(Protocol):
@@ -136,6 +175,9 @@ class Sink(ABC):
         is_leader: set before the sink is entered by the holder of the relay's lock,
             who may fence earlier starts. Reset it when the sink is left.
         history: set with ``is_leader``. Positions are unique within one history.
+        rejection_handler: set by the relay while it streams, if it can park or skip.
+        preferred_batch_bytes: the size at which a streamed batch is full, if the
+            default is too coarse. The position advances a batch at a time.
 
     """
 
@@ -152,6 +194,8 @@ class Sink(ABC):
     before_send: Callable[[], None] | None = None
     is_leader: bool = False
     history: str = ""
+    rejection_handler: RejectionHandler | None = None
+    preferred_batch_bytes: int | None = None
 
     async def __aenter__(self) -> Self:
         """Connect; raise SinkUnavailable or SinkDenied."""
@@ -167,6 +211,13 @@ class Sink(ABC):
 
         Raises what a Delivery raises.
         """
+
+    def wind_down(self, limit_s: float) -> None:
+        """Prepare for a stop: the relay waits ``limit_s`` for the open deliveries.
+
+        A sink that cannot finish a batch in that time may fail it with Withdrawn.
+        """
+        del limit_s
 
     async def until_lost(self) -> None:
         """Raise the error that ends the connection, so that an idle relay reconnects.

@@ -74,7 +74,12 @@ class PollSession(Attempt):
             mapping = replace(self._config.mapping, epoch=position.epoch)
             relations = _Relations(mapping)
             refusals = self._parking.refusals(position.end_lsn, position)
-            assembler = Assembler(pgoutput.Decoder(), relations, refusals=refusals)
+            assembler = Assembler(
+                pgoutput.Decoder(),
+                relations,
+                refusals=refusals,
+                batch_bytes=self._sink.preferred_batch_bytes,
+            )
             source = ReplicationSource(stream, assembler, relations, self._metrics)
             checkpointer = _Checkpointer(
                 lease.positions, position, source, self._metrics, stream

@@ -158,6 +158,7 @@ class Session(Attempt):
                 if self.cutoff is None
                 else self.cutoff.filter_for(lease, position, info),
                 refusals=self._parking.refusals(lease.start, position),
+                batch_bytes=self._sink.preferred_batch_bytes,
             )
             batches = ReplicationSource(stream, assembler, relations, self._metrics)
             checkpointer = Checkpointer(

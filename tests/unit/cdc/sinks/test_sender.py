@@ -1,0 +1,293 @@
+"""A sender inside a relay: order, backoff, rejections while streaming, and stops."""
+
+import asyncio
+from collections import Counter
+from contextlib import asynccontextmanager
+
+import pytest
+
+from cdc.errors import (
+    RecordRefused,
+    SinkDenied,
+    SinkUnavailable,
+    SinkUncertain,
+    Undelivered,
+)
+from cdc.sinks import Sender, Throttled, Withdrawn
+from cdc.sinks.sender import OUTAGE_KEYS
+from cdc.testing import MemoryParking
+from tests.unit.cdc.parking.test_delivery import Shop, at
+from tests.unit.cdc.relay.parts import (
+    COMMIT_SIZE,
+    ScriptedStream,
+    event,
+    relation,
+    relay,
+    transaction,
+)
+from tests.waiting import eventually
+
+
+class Scripted(Sender):
+    """Raises ``errors[id]``, or ``errors["*"]`` for every event, or waits for it."""
+
+    max_delay_s = 0.01
+
+    def __init__(self):
+        self.parking = MemoryParking()
+        self.errors = {}
+        self.events = []
+        self.attempts = Counter()
+        self.busy = set()
+        self.peak = 0
+
+    async def send(self, event):
+        assert event.key not in self.busy
+        self.attempts[event.event_id] += 1
+        self.busy.add(event.key)
+        self.peak = max(self.peak, len(self.busy))
+        try:
+            await asyncio.sleep(0)
+            error = self.errors.get(event.event_id) or self.errors.get("*")
+            if isinstance(error, asyncio.Event):
+                await error.wait()
+            elif error:
+                raise error
+        finally:
+            self.busy.remove(event.key)
+        self.events.append(event)
+
+
+def shop_with(policy="park", **changes):
+    shop = Shop(policy, **changes)
+    shop.sink = Scripted()
+    shop.started()
+    return shop
+
+
+def play(stream, keys, first=1):
+    """Commit one event per key, each in its own transaction; return the last end."""
+    for number, key in enumerate(keys, first):
+        stream.play(*transaction(1000 * number, relation(), event(number, str(key))))
+    return 1000 * number + COMMIT_SIZE
+
+
+async def confirmed(stream, end):
+    await eventually(lambda: stream.confirmed == end)
+
+
+def published(shop):
+    return shop.metrics.registry.get_sample_value("walferry_events_published_total")
+
+
+@asynccontextmanager
+async def running(sink, **options):
+    stream = ScriptedStream()
+    async with sink:
+        subject = relay(stream, sink, **options)
+        task = asyncio.create_task(subject.run(grace_s=5.0))
+        try:
+            yield stream, subject, task
+        finally:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+
+
+async def test_keys_are_concurrent_up_to_the_limit_and_each_in_order():
+    shop = shop_with()
+    async with shop.session() as stream:
+        await confirmed(stream, play(stream, [n % 40 for n in range(400)]))
+
+    assert shop.sink.peak == shop.sink.concurrency
+    by_key = sorted(shop.sink.events, key=lambda one: int(one.key))
+    expected = [f"id-{n + 1}" for key in range(40) for n in range(key, 400, 40)]
+    assert [one.event_id for one in by_key] == expected
+    assert shop.sink.taken["outbox.event.order"].events == 400
+
+
+@pytest.mark.parametrize(
+    ("policy", "parks_key", "parked", "sent"),
+    [
+        ("park", True, [1, 3, 4], [2, 5]),
+        ("park", False, [1], [2, 3, 4, 5]),
+        ("skip", True, [], [2, 3, 4, 5]),
+    ],
+)
+async def test_rejection_follows_the_policy_within_the_session(
+    policy, parks_key, parked, sent
+):
+    shop = shop_with(policy, parks_key=parks_key)
+    shop.sink.errors["id-1"] = RecordRefused("no")
+    async with shop.session() as stream:
+        await confirmed(stream, play(stream, "aba"))
+        await confirmed(stream, play(stream, "ab", first=4))
+
+    assert shop.parked() == [f"id-{n}" for n in parked]
+    assert sorted(shop.ids()) == [f"id-{n}" for n in sent]
+    assert published(shop) == len(sent)
+    assert len(shop.log.skipped) == (policy == "skip")
+
+
+@pytest.mark.parametrize("error", [RecordRefused("no"), SinkDenied("no")])
+async def test_denial_or_rejection_under_stop_ends_the_session(error):
+    shop = shop_with("stop")
+    shop.sink.errors["id-1"] = error
+
+    with pytest.raises(type(error)):
+        await shop.fails(*transaction(1000, relation(), event(1), event(2)))
+
+    assert (shop.ids(), shop.stream.confirmed) == ([], 0)
+
+
+async def test_position_waits_until_the_rejected_event_is_stored():
+    shop = shop_with()
+    shop.sink.errors["id-1"] = RecordRefused("no")
+
+    async def run():
+        async with shop.session() as stream:
+            shop.place.failing = SinkUnavailable("the disk is full")
+            play(stream, "ab")
+            await eventually(lambda: stream.is_finished)
+
+    with pytest.raises(SinkUnavailable):
+        await run()
+
+    assert shop.stream.confirmed == 0
+
+
+async def test_failed_retry_stays_parked_and_a_later_one_frees_the_key():
+    shop = shop_with()
+    shop.sink.errors = dict.fromkeys(["id-1", "id-2"], RecordRefused("no"))
+    async with shop.session() as stream:
+        await confirmed(stream, play(stream, "aba"))
+        del shop.sink.errors["id-2"]
+        answer = await shop.answer(await shop.ask("retry"))
+        assert answer["done"] == [at(2000)]
+        assert "rejected" in answer["left"][at(1000)]
+        await confirmed(stream, play(stream, "ab", first=4))
+        assert shop.parked() == ["id-1", "id-3", "id-4"]
+        assert published(shop) == 2
+
+        shop.sink.errors.clear()
+        await shop.ask("retry")
+        await shop.has_parked(0)
+        await confirmed(stream, play(stream, "a", first=6))
+
+    assert shop.ids() == ["id-2", "id-5", "id-1", "id-3", "id-4", "id-6"]
+    assert published(shop) == 6
+
+
+@pytest.mark.parametrize("error", [RecordRefused("no"), SinkUncertain("500")])
+async def test_failure_of_all_keys_parks_nothing(error):
+    shop = shop_with()
+    shop.sink.max_attempts = 1
+    shop.sink.errors["*"] = error
+    async with shop.session() as stream:
+        end = play(stream, range(OUTAGE_KEYS + 2))
+        await eventually(lambda: shop.sink.attempts["id-1"] > 1)
+        assert shop.sink.troubles
+        shop.sink.errors.clear()
+        await confirmed(stream, end)
+        assert not shop.sink.troubles
+
+    assert (shop.parked(), len(shop.ids())) == ([], OUTAGE_KEYS + 2)
+
+
+async def test_run_of_bad_events_is_parked_once_another_succeeds():
+    shop = shop_with()
+    shop.sink.errors = {f"id-{n}": RecordRefused("no") for n in range(1, 31)}
+    async with shop.session() as stream:
+        await confirmed(stream, play(stream, range(40)))
+
+    assert (len(shop.parked()), len(shop.ids())) == (30, 10)
+
+
+async def test_event_that_fails_while_others_succeed_is_parked_at_the_limit():
+    shop = shop_with()
+    shop.sink.max_attempts, shop.sink.timeout_s = 2, 0.05
+    shop.sink.errors["id-1"] = asyncio.Event()
+    async with shop.session() as stream:
+        play(stream, "a")
+        await eventually(lambda: shop.sink.attempts["id-1"] > 3)
+        assert shop.parked() == []
+
+        def parked_amid_traffic(numbers=iter(range(2, 10_000))):  # noqa: B008
+            play(stream, "b", first=next(numbers))
+            return shop.parked()
+
+        assert await eventually(parked_amid_traffic) == ["id-1"]
+
+
+async def test_throttling_pauses_every_key():
+    sink, clock = Scripted(), asyncio.get_running_loop().time
+    sink.errors["id-1"] = Throttled("429", 0.3)
+    async with running(sink) as (stream, _, _):
+        began = clock()
+        play(stream, "a")
+        await eventually(lambda: sink.troubles)
+        play(stream, "b", first=2)
+        await eventually(lambda: sink.events)
+
+    assert clock() - began >= 0.29
+
+
+async def test_stuck_keys_leave_the_window_to_the_others():
+    sink = Scripted()
+    sink.errors = dict.fromkeys(["id-1", "id-60"], SinkUnavailable("no"))
+    async with running(sink, window_bytes=8000, batch_bytes=8000) as (stream, _, _):
+        end = play(stream, range(500))
+        await eventually(lambda: len(sink.events) == 498)
+        assert stream.confirmed == 0
+        sink.errors.clear()
+        await confirmed(stream, end)
+
+
+async def test_stop_finishes_the_begun_batch_and_withdraws_the_backlog():
+    sink = Scripted()
+    sink.errors["*"] = gate = asyncio.Event()
+    async with running(sink, window_bytes=8000, batch_bytes=2000) as run:
+        stream, subject, task = run
+        play(stream, "a" * 200)
+        await eventually(lambda: subject._window.is_full)
+        subject.stop(grace_s=60)
+        gate.set()
+        await task
+
+    assert 0 < len(sink.events) < 20
+    # The last transaction may end in the next batch.
+    assert stream.confirmed >= 1000 * (len(sink.events) - 1)
+    assert stream.confirmed <= 1000 * len(sink.events) + COMMIT_SIZE
+
+
+async def test_stop_is_clean_if_the_begun_batch_is_too_slow():
+    sink = Scripted()
+    sink.errors["*"] = asyncio.Event()
+    async with running(sink) as (stream, subject, task):
+        play(stream, "aa")
+        await eventually(lambda: sink.attempts)
+        subject.stop(grace_s=1)
+        await task
+
+    assert stream.confirmed == 0
+
+
+async def test_stop_reports_a_failing_event():
+    sink = Scripted()
+    sink.errors["*"] = SinkUnavailable("no")
+    async with running(sink) as (stream, subject, task):
+        play(stream, "a")
+        await eventually(lambda: sink.troubles)
+        subject.stop(grace_s=0.1)
+        with pytest.raises(Undelivered):
+            await task
+
+
+async def test_withdrawal_without_a_stop_is_a_failure():
+    sink = Scripted()
+    async with running(sink) as (stream, _, task):
+        sink.wind_down(60)
+        play(stream, "a")
+        with pytest.raises(Withdrawn):
+            await task
+
+    assert stream.confirmed == 0
