@@ -1,8 +1,8 @@
-"""The window: batches that a sink has and has not acknowledged, and the position.
+"""Tracks the batches in flight, and the position that their acknowledgements allow.
 
-A batch gives back its share of the window as soon as it is acknowledged, in any order
-(rule 16). Only the position waits: it is where the acknowledged prefix ends, never goes
-back, and follows the server's keepalives only while nothing is in flight (rule 1).
+A batch frees its share of the window as soon as it is acknowledged, in any order. The
+position is the end of the contiguous acknowledged prefix. It never goes back, and
+follows the server's keepalives only while nothing is in flight.
 """
 
 from __future__ import annotations

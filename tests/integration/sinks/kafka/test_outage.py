@@ -77,7 +77,7 @@ async def test_what_is_published_while_the_broker_is_away_arrives_once_in_order(
 async def test_no_answer_in_time_is_an_unknown_outcome_and_breaks_the_sink(
     kafka_proxy: Proxy, topics: Topics, topic: str
 ) -> None:
-    """Rule 10; the broker has the records, so sending them again repeats them."""
+    """The broker has the records, so resending them creates duplicates."""
     await topics.create(topic)
     sink = KafkaSink(options(kafka_proxy.address, delivery_timeout_s=1.0))
 

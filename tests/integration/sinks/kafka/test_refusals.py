@@ -312,7 +312,7 @@ async def test_an_error_is_named_with_its_topic_and_breaks_the_sink(
     code: int,
     error: type[CdcError],
 ) -> None:
-    """Rule 10: after a failed batch the producer is not used any more."""
+    """A producer is not used again after a failed batch."""
     await topics.create(topic)
     sink = KafkaSink(options(produce_proxy.address))
     produce_proxy.fail_produce(code)

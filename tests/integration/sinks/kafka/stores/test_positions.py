@@ -215,7 +215,7 @@ async def test_a_position_is_kept_over_a_restart_of_the_broker_between_two_write
 async def test_no_answer_in_time_is_an_unknown_outcome_and_the_next_write_goes_through(
     kafka_proxy: Proxy, topics: Topics, topic: str
 ) -> None:
-    """Rule 10: what has failed once sends nothing more, another producer does."""
+    """A producer that has failed sends nothing more; a new one replaces it."""
     await topics.create(topic, configs=COMPACTED)
     given = options(kafka_proxy.address, delivery_timeout_s=1.0)
     async with positions_in(given, topic) as store:
