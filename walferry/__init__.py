@@ -3,8 +3,16 @@
 Needs nothing but the caller's own driver.
 """
 
-from walferry.errors import NoTransaction, UsageError
+from walferry.errors import NoTransaction, PermanentError, TransientError, UsageError
 from walferry.inbox import Inbox, Message
 from walferry.outbox import emit
 
-__all__ = ["Inbox", "Message", "NoTransaction", "UsageError", "emit"]
+__all__ = [
+    "Inbox",
+    "Message",
+    "NoTransaction",
+    "PermanentError",
+    "TransientError",
+    "UsageError",
+    "emit",
+]

@@ -11,6 +11,14 @@ class NoTransaction(UsageError):
     """The connection is in no transaction: nothing holds event and change together."""
 
 
+class TransientError(Exception):
+    """Raised by an inbox handler: retry with backoff, and do not count the attempt."""
+
+
+class PermanentError(Exception):
+    """Raised by an inbox handler: park the message without further attempts."""
+
+
 class PartitionLost(RuntimeError):
     """Another consumer has the partition by now: this one may store nothing."""
 

@@ -16,10 +16,18 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from uuid import UUID
 
 from walferry.errors import UsageError
-from walferry.storable import check_json, check_raw_json, check_text, reject_depth
+from walferry.storable import (
+    check_json,
+    check_raw_json,
+    check_size,
+    check_text,
+    reject_depth,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
+
+BINARY: Final = (bytes, bytearray, memoryview)
 
 # By default the relay stops at an event whose topic is illegal, and all others wait.
 _IN_A_TOPIC: Final = re.compile(r"[A-Za-z0-9._-]{1,200}")
@@ -32,7 +40,7 @@ class OutboxRow(NamedTuple):
     aggregatetype: str
     aggregateid: str
     type: str
-    payload: str | None
+    payload: str | bytes | None
     headers: str | None
 
 
@@ -70,6 +78,20 @@ def outbox_row(
     )
 
 
+def raw_payload(payload: bytes, *, is_bytea: bool) -> str | bytes | None:
+    """Validate a payload of bytes, and return it as the column takes it."""
+    if is_bytea:
+        check_size(len(payload), "the payload")
+        return payload
+    try:
+        return _jsonb(payload, "the payload")
+    except UsageError as exc:
+        raise UsageError(
+            f"{exc}. For a binary format such as Avro, use an outbox table whose"
+            " payload column is bytea"
+        ) from None
+
+
 def _event_id(given: UUID | str | None) -> str:
     try:
         return str(UUID(str(given)) if given else new_id())
@@ -81,14 +103,14 @@ def _jsonb(value: object, what: str) -> str | None:
     """Return JSON that Postgres can store."""
     text = json_text(value, what)
     if text is not None:
-        is_raw = isinstance(value, (bytes, bytearray, memoryview))
+        is_raw = isinstance(value, BINARY)
         (check_raw_json if is_raw else check_json)(text, what)
     return text
 
 
 def _name(value: object, what: str) -> str:
     """Return a name or a number as text."""
-    if value is None or isinstance(value, (bytes, bytearray, memoryview)):
+    if value is None or isinstance(value, BINARY):
         raise UsageError(f"the {what} is {value!r}, but must be a string or a number")
     # A driver may take the name of an Enum for it, and str() that of its class, too.
     text = str(value.value if isinstance(value, Enum) else value)
@@ -113,7 +135,7 @@ def json_text(value: object, what: str) -> str | None:
     if value is None:
         return None
     try:
-        if isinstance(value, (bytes, bytearray, memoryview)):
+        if isinstance(value, BINARY):
             return bytes(value).decode()
         return json.dumps(
             value,

@@ -7,9 +7,10 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Protocol, overload
 from uuid import UUID
 
+from walferry.close_guard import watch_event
 from walferry.connections import Query, run
 from walferry.errors import UsageError
-from walferry.event import outbox_row
+from walferry.event import BINARY, outbox_row, raw_payload
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Mapping
@@ -20,14 +21,14 @@ if TYPE_CHECKING:
 TABLE: Final = "public.outbox"
 
 _COLUMNS: Final = "id, aggregatetype, aggregateid, type, payload"
-# Through text: a driver may have been told to encode jsonb itself.
-_VALUES: Final = (
-    "CAST(CAST($1 AS text) AS uuid), $2, $3, $4, CAST(CAST($5 AS text) AS jsonb)"
-)
-_WITHOUT_HEADERS: Final = f"({_COLUMNS}) VALUES ({_VALUES})"
-_WITH_HEADERS: Final = (
-    f"({_COLUMNS}, headers) VALUES ({_VALUES}, CAST(CAST($6 AS text) AS jsonb))"
-)
+# Cast through text, because a driver may be configured to encode jsonb itself.
+_JSONB: Final = "CAST(CAST(${} AS text) AS jsonb)"
+_IS_BYTEA: Final = """
+SELECT CAST('bytea' AS regtype) IN (t.oid, t.typbasetype) AS is_bytea
+FROM pg_catalog.pg_attribute JOIN pg_catalog.pg_type AS t ON t.oid = atttypid
+WHERE attrelid = CAST(CAST($1 AS text) AS regclass) AND attname = 'payload'
+"""
+_ONLY_IF_BYTEA: Final = f"SELECT true FROM ({_IS_BYTEA}) AS payload WHERE is_bytea"
 _HAS_HEADERS: Final = """
 SELECT true FROM pg_catalog.pg_attribute
 WHERE attrelid = CAST(CAST($1 AS text) AS regclass) AND attname = 'headers'
@@ -95,8 +96,9 @@ def emit(  # noqa: PLR0913 - one call that says all of an event
         aggregate_type: what the event is about: ``order``. The topic has it.
         key: which one: events of one key stay in order.
         event_type: what has happened: ``OrderPlaced``.
-        payload: anything that JSON has a form for, a dataclass or a model of pydantic
-            too; bytes are taken for JSON text; None is a null value.
+        payload: any JSON-serializable value, dataclass or pydantic model; None for a
+            null value. Bytes are stored unchanged in a ``bytea`` column, and must be
+            JSON text for any other column.
         headers: further ones of the record. The current trace of OpenTelemetry is
             added.
         event_id: the event's id, where you have one; a new UUID otherwise.
@@ -106,27 +108,60 @@ def emit(  # noqa: PLR0913 - one call that says all of an event
     Returns the event's id.
 
     """
-    row = outbox_row(aggregate_type, key, event_type, payload, headers, event_id)
-    steps = insert(row, table, needs_headers=bool(headers))
-    return run(connection, steps, autocommit=autocommit)
+    raw = bytes(payload) if isinstance(payload, BINARY) else None
+    value = payload if raw is None else None
+    row = outbox_row(aggregate_type, key, event_type, value, headers, event_id)
+    steps = _insert_event(row, raw, table, needs_headers=bool(headers))
+    result = run(connection, steps, autocommit=autocommit)
+    watch_event(connection, quoted(table))
+    return result
 
 
-def insert(row: OutboxRow, table: str, *, needs_headers: bool = True) -> Steps[UUID]:
-    """Write a row, and return its id.
+def _insert_event(
+    row: OutboxRow, raw: bytes | None, table: str, *, needs_headers: bool
+) -> Steps[UUID]:
+    """Insert an event, with its payload in the form that the column takes."""
+    is_bytea = yield from has_bytea_payload(table, recheck=raw is not None)
+    if raw is not None:
+        row = row._replace(payload=raw_payload(raw, is_bytea=is_bytea))
+    elif is_bytea and isinstance(row.payload, str):
+        row = row._replace(payload=row.payload.encode())
+    steps = insert(row, table, needs_headers=needs_headers, is_bytea=is_bytea)
+    return (yield from steps)
+
+
+def has_bytea_payload(table: str, *, recheck: bool) -> Steps[bool]:
+    """Return whether the payload column is ``bytea``.
+
+    With ``recheck`` only a positive answer is cached, so a conversion is noticed.
+    """
+    sql = _ONLY_IF_BYTEA if recheck else _IS_BYTEA
+    rows = yield Query(sql, (quoted(table),), is_cached=True)
+    return bool(rows and rows[0][0])
+
+
+def insert(
+    row: OutboxRow, table: str, *, needs_headers: bool = True, is_bytea: bool = False
+) -> Steps[UUID]:
+    """Insert a row and return its id.
 
     Debezium's table has no headers column. Trace headers, which the caller did not ask
     for, are omitted there.
     """
     name = quoted(table)
+    payload = "CAST($5 AS bytea)" if is_bytea else _JSONB.format(5)
+    values = f"CAST(CAST($1 AS text) AS uuid), $2, $3, $4, {payload}"
     if row.headers and (yield Query(_HAS_HEADERS, (name,), is_cached=True)):
-        yield Query(f"INSERT INTO {name} {_WITH_HEADERS}", row, has_rows=False)
+        rest = f"({_COLUMNS}, headers) VALUES ({values}, {_JSONB.format(6)})"
+        yield Query(f"INSERT INTO {name} {rest}", row, has_rows=False)
     elif row.headers and needs_headers:
         raise UsageError(
             f"{table} has no headers column, which headers and tasks need. Run:"
             f" ALTER TABLE {name} ADD headers jsonb;"
         )
     else:
-        yield Query(f"INSERT INTO {name} {_WITHOUT_HEADERS}", row[:-1], has_rows=False)
+        rest = f"({_COLUMNS}) VALUES ({values})"
+        yield Query(f"INSERT INTO {name} {rest}", row[:-1], has_rows=False)
     return UUID(row.id)
 
 

@@ -26,6 +26,10 @@ if TYPE_CHECKING:
 _QUOTED: Final = re.compile(r'"((?:[^"]|"")+)"')
 
 
+class PendingRow:
+    """The base class of the mapped outbox rows."""
+
+
 def add_row(session: Any, row: OutboxRow, table: str) -> None:
     """Add a row to what the session will write."""
     added = _mapped(table)()
@@ -45,7 +49,7 @@ def _mapped(table: str) -> type:
         quoted_name(part.replace('""', '"'), quote=True)
         for part in _QUOTED.findall(quoted(table))
     )
-    mapped = type("OutboxRow", (), {})
+    mapped = type("OutboxRow", (PendingRow,), {})
     registry().map_imperatively(
         mapped,
         outbox_table(MetaData(), name, *schema),

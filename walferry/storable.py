@@ -31,6 +31,11 @@ def check_text(text: str, what: str) -> None:
             f"{what} contains the lone surrogate {text[exc.start]!a}, which is invalid"
             " Unicode: remove it"
         ) from None
+    check_size(size, what)
+
+
+def check_size(size: int, what: str) -> None:
+    """Raise UsageError if a value of this many bytes is too large to store."""
     if size > MAX_BYTES:
         raise UsageError(
             f"{what} has {size} bytes, and the limit is {MAX_BYTES}: store the data"

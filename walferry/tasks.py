@@ -14,9 +14,10 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 
 from walferry.callers import is_entered_by_thread_pool
+from walferry.close_guard import watch_request, watch_scope, watch_task
 from walferry.connections import IDLE, run
 from walferry.errors import NoTransaction, UsageError
-from walferry.outbox import TABLE, insert
+from walferry.outbox import TABLE, insert, quoted
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -52,7 +53,7 @@ def tasks_in(connection: Any = None, *, using: str | None = None) -> Iterator[No
 
         connection = connections[using]
     if not is_entered_by_thread_pool():
-        with _setting(_named, [connection]):
+        with _setting(_named, [connection]), watch_scope(connection):
             yield
         return
     if not _is_request.get():
@@ -64,7 +65,8 @@ def tasks_in(connection: Any = None, *, using: str | None = None) -> Iterator[No
     shared = _named.get()
     shared.append(connection)
     try:
-        yield
+        with watch_scope(connection):
+            yield
     finally:
         shared.remove(connection)
 
@@ -72,7 +74,11 @@ def tasks_in(connection: Any = None, *, using: str | None = None) -> Iterator[No
 @contextmanager
 def request_scope() -> Iterator[None]:
     """Share what ``tasks_in()`` names among the threads that serve one request."""
-    with _setting(_named, [*_named.get([])]), _setting(_is_request, value=True):
+    with (
+        _setting(_named, [*_named.get([])]),
+        _setting(_is_request, value=True),
+        watch_request(),
+    ):
         yield
 
 
@@ -155,7 +161,12 @@ def write_task(connection: Any, row: OutboxRow, table: str = TABLE) -> None:
         from walferry.sqlalchemy_row import add_row
 
         add_row(connection, row, table)
-        return
+    else:
+        _insert_now(connection, row, table)
+    watch_task(connection, quoted(table))
+
+
+def _insert_now(connection: Any, row: OutboxRow, table: str) -> None:
     try:
         pending = run(connection, insert(row, table))
     except NoTransaction:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from walferry.connections import Query, run
-from walferry.outbox import TABLE, quoted
+from walferry.outbox import TABLE, has_bytea_payload, quoted
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -55,10 +55,14 @@ def assert_emitted(
 
 
 def _read(table: str) -> Steps[list[Emitted]]:
+    is_bytea = yield from has_bytea_payload(table, recheck=True)
+    payload, parse = (
+        ("payload", bytes) if is_bytea else ("CAST(payload AS text)", json.loads)
+    )
     rows = yield Query(
         "SELECT CAST(id AS text), aggregatetype, aggregateid, type,"
         # Through to_jsonb: Debezium's table has neither headers nor created_at.
-        " CAST(payload AS text), to_jsonb(o) ->> 'headers'"
+        f" {payload}, to_jsonb(o) ->> 'headers'"
         f" FROM {quoted(table)} AS o"
         # Within a transaction the ids of emit() grow.
         " ORDER BY CAST(to_jsonb(o) ->> 'created_at' AS timestamptz), id"
@@ -69,7 +73,7 @@ def _read(table: str) -> Steps[list[Emitted]]:
             aggregate_type=row[1],
             key=row[2],
             type=row[3],
-            payload=None if row[4] is None else json.loads(row[4]),
+            payload=None if row[4] is None else parse(row[4]),
             headers=json.loads(row[5] or "{}"),
         )
         for row in rows

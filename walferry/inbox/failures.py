@@ -15,6 +15,7 @@ from walferry.connections import Query
 from walferry.errors import UsageError
 from walferry.inbox.message import Arrival, Message, ordering_keys, require_content
 from walferry.inbox.tables import DURABLY
+from walferry.inbox.transient import is_permanent, is_transient
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -151,12 +152,14 @@ def count_failure(
 
     Raises UsageError in the transaction that took it: there it looks like done.
     """
+    if is_transient(error):
+        return False
+    if is_permanent(error) or isinstance(arrival.message, ParkedMessage):
+        attempts = 1
     if isinstance(error, BaseException):
         error = f"{type(error).__name__}: {error}"
     # Postgres stores no NUL, and no half of a character.
     text = str(error).replace("\0", "")[:_ERROR_LENGTH].encode("utf-8", "replace")
-    if isinstance(arrival.message, ParkedMessage):
-        attempts = 1
     values = (*_stored(consumer, arrival, _AWAITS_REDELIVERY), text.decode(), attempts)
     rows = yield Query(_COUNT.format(**tables._asdict()), values)
     if rows:

@@ -81,6 +81,7 @@ class Inbox:
         handler: Handler[Awaitable[object]],
         *,
         retry_delay_s: float = ...,
+        transient_timeout_s: float = ...,
     ) -> Coroutine[Any, Any, Outcome]: ...
 
     @overload
@@ -91,6 +92,7 @@ class Inbox:
         handler: Handler[None],
         *,
         retry_delay_s: float = ...,
+        transient_timeout_s: float = ...,
     ) -> Outcome: ...
 
     def process(
@@ -100,6 +102,7 @@ class Inbox:
         handler: Handler[Any],
         *,
         retry_delay_s: float = 1.0,
+        transient_timeout_s: float = 240.0,
     ) -> Any:
         """Apply a message once, or park it. Acknowledge it when this returns.
 
@@ -109,10 +112,13 @@ class Inbox:
             message: as the broker's client delivered it.
             handler: called with the connection and a :class:`Message`, in the
                 transaction that stores the event's id. It must not commit.
-            retry_delay_s: the wait after the handler has raised.
+            retry_delay_s: the wait after a failed attempt, and the first wait after a
+                transient error.
+            transient_timeout_s: how long to retry transient errors before raising the
+                last one. The default is below Kafka's ``max.poll.interval.ms``.
 
-        Returns ``"applied"``, ``"duplicate"`` or ``"parked"``. Raises
-        if a failure cannot be recorded: do not acknowledge the message then.
+        Returns ``"applied"``, ``"duplicate"`` or ``"parked"``. If it raises, do not
+        acknowledge the message.
 
         """
         if isinstance(message, (str, UUID, Mapping)):
@@ -122,7 +128,9 @@ class Inbox:
             )
         arrival = self._arrival(message)
         require_content(arrival.message)
-        work = self._processor(database, handler).process(arrival, retry_delay_s)
+        work = self._processor(database, handler).process(
+            arrival, retry_delay_s, transient_timeout_s
+        )
         return complete(database, work)
 
     @overload

@@ -4,33 +4,49 @@ from __future__ import annotations
 
 import inspect
 import logging
+import random
 import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal
 
+from walferry.connections import Query
 from walferry.errors import UsageError
 from walferry.inbox import failures
 from walferry.inbox.taking import is_taken, take_one
+from walferry.inbox.transient import causes, is_disconnect, is_transient
 from walferry.transactions import ask, committed, is_async, is_open, transaction
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from walferry.connections import Steps
     from walferry.inbox.message import Arrival, Message
     from walferry.inbox.tables import Tables
 
 Outcome = Literal["applied", "duplicate", "parked"]
 
-_ROLLED_BACK: Final = "the handler rolled back the transaction"
+_MIN_BACKOFF_S: Final = 0.05
+_MAX_BACKOFF_S: Final = 10.0
+
+# COMMIT evaluates a holdable cursor, and this one's cast fails. While it is open, a
+# handler's commit therefore rolls back instead of storing the id with half of the
+# effect. Closing it succeeds only in the same transaction, and only if that is intact.
+_COMMIT_REFUSED: Final = "walferry: an inbox handler must not commit"
+_FORBID_COMMIT: Final = f"""
+DECLARE walferry_handler NO SCROLL CURSOR WITH HOLD FOR
+SELECT CAST('{_COMMIT_REFUSED} in backend ' || pg_catalog.pg_backend_pid() AS int)
+"""
+_ALLOW_COMMIT: Final = "CLOSE walferry_handler"
+
+_ROLLED_BACK: Final = (
+    "the handler rolled back its transaction, or caught a database error without a"
+    " savepoint"
+)
 _log: Final = logging.getLogger("walferry.inbox")
 
 
 class _Misuse(UsageError):
     """A mistake in the call, which must not be counted against the message."""
-
-
-class _TransactionEnded(RuntimeError):
-    """The transaction was no longer open when the handler finished."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,17 +60,27 @@ class Processor:
     attempts: int
     by_key: bool
 
-    async def process(self, arrival: Arrival, retry_delay_s: float) -> Outcome:
+    async def process(
+        self, arrival: Arrival, retry_delay_s: float, transient_timeout_s: float
+    ) -> Outcome:
         """Return once the message is applied or parked."""
         self._require_no_transaction()
-        while (outcome := await self._attempt(arrival)) is None:
-            if is_async(self.database):
-                import asyncio
-
-                await asyncio.sleep(retry_delay_s)
-            else:
-                time.sleep(retry_delay_s)  # noqa: ASYNC251 - runs without an event loop
-        return outcome
+        deadline = time.monotonic() + transient_timeout_s
+        backoff_s = max(retry_delay_s, _MIN_BACKOFF_S)
+        while True:
+            try:
+                if outcome := await self._attempt(arrival):
+                    return outcome
+                wait_s = retry_delay_s
+            except Exception as error:
+                remaining_s = deadline - time.monotonic()
+                if remaining_s <= 0 or not is_transient(error):
+                    raise
+                await self._note_transient(arrival, error)
+                # Jitter keeps two deadlocked consumers from colliding again.
+                wait_s = min(backoff_s * random.uniform(0.5, 1), remaining_s)  # noqa: S311
+                backoff_s = min(backoff_s * 2, max(retry_delay_s, _MAX_BACKOFF_S))
+            await self._sleep(wait_s)
 
     async def retry_parked(self) -> int:
         """Try each parked message once, in order; return how many were applied."""
@@ -77,7 +103,13 @@ class Processor:
                 continue
             lookup = failures.find(self.tables, self.consumer, event_id)
             if arrival := await committed(self.database, lookup):
-                outcome = await self._attempt(arrival)
+                try:
+                    outcome = await self._attempt(arrival)
+                except Exception as error:
+                    if not is_transient(error):
+                        raise
+                    await self._note_transient(arrival, error)
+                    outcome = "parked"
                 applied += outcome == "applied"
                 if outcome == "parked":
                     blocked.add(queue)
@@ -90,13 +122,38 @@ class Processor:
                 " before you acknowledge the message: commit or roll back first"
             )
 
+    async def _sleep(self, seconds: float) -> None:
+        if is_async(self.database):
+            import asyncio
+
+            await asyncio.sleep(seconds)
+        else:
+            time.sleep(seconds)  # noqa: ASYNC251 - runs without an event loop
+
+    async def _note_transient(self, arrival: Arrival, error: Exception) -> None:
+        """Log a transient error. Raise if a lost connection cannot be replaced."""
+        names = self.consumer, arrival.event_id
+        _log.warning("consumer %r hit a transient error on event %r: %r", *names, error)
+        if is_disconnect(error):
+            await committed(self.database, _execute("SELECT 1"))
+
     async def _attempt(self, arrival: Arrival) -> Outcome | None:
-        """Return None if the message failed and has attempts left."""
+        """Return None if the message failed and has attempts left.
+
+        Transient errors are raised without being counted.
+        """
         try:
             return await self._apply(arrival)
         except _Misuse as misuse:
             raise UsageError(str(misuse)) from None
         except Exception as error:
+            if any(_COMMIT_REFUSED in str(cause) for cause in causes(error)):
+                raise UsageError(
+                    f"the handler tried to commit event {arrival.event_id} itself, and"
+                    " was rolled back: remove its commit()"
+                ) from error
+            if is_transient(error):
+                raise
             names = self.consumer, arrival.event_id
             _log.warning("consumer %r failed on event %r", *names, exc_info=True)
             count = failures.count_failure(
@@ -106,11 +163,6 @@ class Processor:
                 if not await ask(connection, count):
                     return None
                 if await self._is_taken(connection, arrival):
-                    if isinstance(error, _TransactionEnded):
-                        raise UsageError(
-                            f"the handler committed event {arrival.event_id} itself, so"
-                            " it may be only partly applied: remove its commit()"
-                        ) from error
                     return "duplicate"
         _log.error("consumer %r parked event %r", *names)
         return "parked"
@@ -121,19 +173,13 @@ class Processor:
             if not await ask(connection, take):
                 is_duplicate = await self._is_taken(connection, arrival)
                 return "duplicate" if is_duplicate else "parked"
+            await ask(connection, _execute(_FORBID_COMMIT))
+            await self._call_handler(connection, arrival.message)
             try:
-                await self._call_handler(connection, arrival.message)
+                await ask(connection, _execute(_ALLOW_COMMIT))
             except Exception as error:
-                if not is_open(connection):
-                    raise _TransactionEnded(repr(error)) from error
-                raise
-            if not is_open(connection):
-                raise _TransactionEnded("the handler ended the transaction")
-            # After a database error that the handler caught, COMMIT would silently roll
-            # back. This query raises instead.
-            if await self._is_taken(connection, arrival):
-                return "applied"
-            raise RuntimeError(_ROLLED_BACK)
+                raise RuntimeError(_ROLLED_BACK) from error
+            return "applied"
         raise RuntimeError(_ROLLED_BACK)  # psycopg's block swallows psycopg.Rollback
 
     async def _is_taken(self, connection: Any, arrival: Arrival) -> bool:
@@ -152,3 +198,7 @@ class Processor:
             )
         if inspect.isawaitable(result):
             await result
+
+
+def _execute(sql: str) -> Steps[None]:
+    yield Query(sql, has_rows=False)

@@ -86,3 +86,18 @@ async def test_debezium_table_in_another_schema(database, library, monkeypatch) 
             await send(tenant="a")
         await database.execute(str(raised.value).partition("Run: ")[2])
         assert await send(tenant="a") == {"tenant": "a", "traceparent": "t"}
+
+
+async def test_bytea_column_stores_bytes_unchanged(database, library) -> None:
+    await database.execute("CREATE TABLE raw (LIKE outbox INCLUDING ALL)")
+    binary = bytes(range(256))
+    async with opened(library, database.dsn) as connection:
+        with pytest.raises(UsageError, match="bytea"):
+            await result(emit(connection, "order", 1, "Placed", binary))
+        await database.execute("ALTER TABLE raw ALTER payload TYPE bytea USING NULL")
+        for payload in (binary, memoryview(b"\\x00"), b"", None, {"a": "ü\\"}):
+            await result(emit(connection, "order", 1, "Placed", payload, table="raw"))
+        events = await result(emitted(connection, table="raw"))
+
+    stored = [binary, b"\\x00", b"", None, '{"a":"ü\\\\"}'.encode()]
+    assert [event.payload for event in events] == stored

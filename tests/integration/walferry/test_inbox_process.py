@@ -13,10 +13,13 @@ from sqlalchemy import NullPool, create_engine, orm
 from sqlalchemy.ext import asyncio as aio
 
 from tests.services.transactions import known_to_django, result, uri
-from walferry import Inbox, Message, UsageError, emit
+from walferry import Inbox, Message, PermanentError, TransientError, UsageError, emit
+from walferry.connections import Query
+from walferry.transactions import ask, complete
 
 pytestmark = pytest.mark.postgres
 INBOX = Inbox("billing", attempts=1)
+TERMINATE = "SELECT pg_terminate_backend(pg_backend_pid())"
 APPLIED = "SELECT array_agg(type ORDER BY seq) FROM outbox"
 
 
@@ -118,18 +121,114 @@ def test_handler_that_silently_loses_its_transaction_has_failed(db, handler):
     assert INBOX.retry_parked(db, apply) == 1
 
 
+def statements(any_db, *scripts):
+    """Return a handler that applies the event and then runs the next script.
+
+    An error in a statement that starts with ``?`` is swallowed.
+    """
+    scripts = iter(scripts)
+
+    def execute(sql):
+        yield Query(sql, has_rows=False)
+
+    async def work(connection, message):
+        await result(apply(connection, message))
+        for sql in next(scripts, []):
+            with suppress(Exception if sql[0] == "?" else ()):
+                await ask(connection, execute(sql.lstrip("?")), autocommit=True)
+
+    return lambda connection, message: complete(any_db, work(connection, message))
+
+
+def raising(sqlstate):
+    return f"DO 'BEGIN RAISE SQLSTATE ''{sqlstate}''; END'"
+
+
+async def test_half_applied_event_is_never_applied_or_duplicate(database, any_db):
+    def process(name, *script):
+        return result(INBOX.process(any_db, event(name), statements(any_db, script)))
+
+    with pytest.raises(UsageError, match="remove its commit"):
+        await process("a", "COMMIT", "SELECT 1 / 0")
+    if hasattr(any_db, "in_atomic_block"):  # Django chains the swallowed error
+        with pytest.raises(UsageError, match="remove its commit"):
+            await process("b", "?COMMIT", "SELECT 1")
+        assert await process("b", "SELECT 1 / 0") == "parked"
+    else:
+        assert await process("b", "?COMMIT", "SELECT 1") == "parked"
+    assert await process("c", "ROLLBACK", "BEGIN") == "parked"
+    assert await process("d", "?SELECT 1 / 0") == "parked"
+    assert await database.value(APPLIED) is None
+
+    assert (
+        await process("a", "SAVEPOINT s", "?SELECT 1 / 0", "ROLLBACK TO s") == "applied"
+    )
+    assert await result(INBOX.retry_parked(any_db, apply)) == 3
+    assert await database.value(APPLIED) == ["a", "b", "c", "d"]
+
+
 @pytest.mark.parametrize(
     "any_db", ["psycopg2", "sessionmaker", "engine"], indirect=True
 )
-@pytest.mark.parametrize("then_raises", [False, True])
-def test_handler_that_commits_is_reported(any_db, then_raises):
-    def handler(connection, _message):
-        connection.commit()
-        if then_raises:
-            raise ZeroDivisionError
-
+def test_handler_that_commits_is_reported_and_rolled_back(any_db):
     with pytest.raises(UsageError, match="remove its commit"):
-        INBOX.process(any_db, event("a"), handler)
+        INBOX.process(any_db, event("a"), lambda connection, _: connection.commit())
+    assert INBOX.process(any_db, event("a"), apply) == "applied"
+
+
+async def test_transient_errors_use_no_attempts(database, any_db):
+    handler = statements(any_db, [raising("55P03")], [raising("40P01")])
+
+    outcome = await result(INBOX.process(any_db, event("a"), handler, retry_delay_s=0))
+
+    assert outcome == "applied"
+    assert await database.value(APPLIED) == ["a"]
+
+
+@pytest.mark.parametrize(
+    "any_db", ["asyncpg pool", "engine", "async sessionmaker", "Django"], indirect=True
+)
+async def test_lost_connection_is_replaced(database, any_db):
+    handler = statements(any_db, [TERMINATE])
+
+    outcome = await result(INBOX.process(any_db, event("a"), handler, retry_delay_s=0))
+
+    assert outcome == "applied"
+    assert await database.value(APPLIED) == ["a"]
+
+
+@pytest.mark.parametrize("any_db", ["psycopg", "psycopg2", "asyncpg"], indirect=True)
+@pytest.mark.parametrize("script", [TERMINATE, f"?{TERMINATE}"])
+async def test_lost_bare_connection_raises(database, any_db, db, script):
+    with pytest.raises(Exception, match="connection"):
+        await result(INBOX.process(any_db, event("a"), statements(any_db, [script])))
+    assert INBOX.process(db, event("a"), apply) == "applied"
+    assert await database.value(APPLIED) == ["a"]
+
+
+def test_table_lock_raises_at_the_time_limit_and_parks_nothing(database, db):
+    db.execute("SET lock_timeout = '10ms'")
+    db.commit()
+    with psycopg.connect(database.dsn) as migration:
+        migration.execute("LOCK outbox")
+        with pytest.raises(psycopg.errors.LockNotAvailable):
+            INBOX.process(db, event("a"), apply, transient_timeout_s=0.2)
+    assert INBOX.process(db, event("a"), apply) == "applied"
+
+
+def test_handler_marks_errors_as_transient_or_permanent(db):
+    inbox = Inbox("billing", attempts=2)
+    errors = [TransientError(), TransientError(), PermanentError(), TransientError()]
+
+    def handler(_connection, _message):
+        raise errors.pop(0) from psycopg.errors.LockNotAvailable()
+
+    assert inbox.process(db, event("a"), handler, retry_delay_s=0) == "parked"
+    assert inbox.retry_parked(db, handler) == 0
+    assert not INBOX.failed(db, event("b"), TransientError())
+    assert inbox.failed(db, event("c"), PermanentError())
+    parked = [(one.event_id, one.attempts) for one in inbox.parked(db)]
+    assert (parked, errors) == ([("a", 1), ("c", 1)], [])
 
 
 async def asynchronous(_connection, _message):

@@ -1,0 +1,196 @@
+"""A task or event that follows the commit is stored, or the caller gets an error."""
+
+from contextlib import closing, nullcontext, suppress
+from typing import Annotated
+
+import httpx
+import psycopg
+import psycopg2
+import pytest
+from dramatiq import Message
+from fastapi import Depends, FastAPI
+from sqlalchemy import NullPool, create_engine, text
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+
+from tests.services.shop import OUTBOX, make_app
+from tests.services.transactions import opened, result, uri
+from walferry import NoTransaction, emit
+from walferry.asgi import TasksMiddleware
+from walferry.celery import tasks_in
+from walferry.dramatiq import OutboxBroker
+
+pytestmark = pytest.mark.postgres
+STORED = "SELECT count(*) FROM outbox"
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Order(Base):
+    __tablename__ = "orders"
+    id: Mapped[int] = mapped_column(primary_key=True)
+
+
+@pytest.fixture
+async def engine(database):
+    await database.execute("CREATE TABLE orders (id serial PRIMARY KEY)")
+    return create_engine(uri(database.dsn, "postgresql+psycopg"), poolclass=NullPool)
+
+
+@pytest.fixture
+def task():
+    with make_app("memory://", amqp=OUTBOX) as app:
+        yield lambda order_id, **options: app.send_task("mail", [order_id], **options)
+
+
+def commit_order(session):
+    session.add(order := Order())
+    session.commit()
+    return order
+
+
+async def post(dependency, endpoint):
+    api = FastAPI()
+    api.add_middleware(TasksMiddleware)
+
+    @api.post("/")
+    def place(connection: Annotated[object, Depends(dependency)]):
+        endpoint(connection)
+
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(api)) as http:
+        return await http.post("http://test/")
+
+
+async def test_endpoint_sends_after_its_commit(database, engine, task):
+    def dependency():
+        with Session(engine) as session, tasks_in(session):
+            yield session
+
+    def endpoint(session):
+        order = commit_order(session)
+        task(order.id)
+        emit(session, "order", order.id, "Placed", {})
+
+    assert (await post(dependency, endpoint)).status_code == 200
+    assert await database.value(STORED) == 2
+
+
+async def test_dramatiq_message_after_the_commit_is_stored(database, engine):
+    broker = OutboxBroker(url="amqp://127.0.0.1:1", middleware=[])
+    with Session(engine) as session, tasks_in(session):
+        broker.enqueue(Message("q", "mail", (commit_order(session).id,), {}, {}))
+    assert await database.value(STORED) == 1
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(
+    ("ending", "stored"),
+    [("close", 1), ("commit", 1), ("rollback", 0), ("raise", 0), ("change", 0)],
+)
+async def test_session_ends_after_the_scope(
+    database, engine, task, is_async, ending, stored
+):
+    async def work(session):
+        with tasks_in(session):
+            session.add(order := Order())
+            await result(session.commit())
+            await result(session.refresh(order))
+            task(order.id)
+        if ending == "raise":
+            raise ZeroDivisionError
+        if ending == "change":
+            session.add(Order())
+        elif ending != "close":
+            await result(getattr(session, ending)())
+
+    error = {"raise": ZeroDivisionError, "change": NoTransaction}.get(ending)
+    with pytest.raises(error) if error else nullcontext():
+        if is_async:
+            url = uri(database.dsn, "postgresql+asyncpg")
+            async with AsyncSession(
+                create_async_engine(url, poolclass=NullPool)
+            ) as own:
+                await work(own)
+        else:
+            with Session(engine) as own:
+                await work(own)
+
+    assert await database.value(STORED) == stored
+    assert await database.value("SELECT count(*) FROM orders") == 1
+
+
+def test_without_a_scope_closing_the_session_raises(engine, task):
+    for send in (
+        lambda session, order: task(order.id, outbox=session),
+        lambda session, order: emit(session, "order", order.id, "Placed", {}),
+    ):
+        session = Session(engine)
+        send(session, order := commit_order(session))
+        with pytest.raises(NoTransaction, match="discarded"):
+            session.close()
+        assert order not in session
+
+
+async def test_deliberate_rollbacks_stay_silent(database, engine, task):
+    with Session(engine) as session, tasks_in(session):
+        session.execute(text("INSERT INTO orders DEFAULT VALUES"))
+        task(1)
+    with Session(engine) as session, tasks_in(session):
+        order = commit_order(session)
+        with suppress(ZeroDivisionError), session.begin_nested():
+            task(order.id)
+            raise ZeroDivisionError
+    with Session(engine) as session:
+        emit(session, "order", 1, "Placed", {})
+    assert await database.value(STORED) == 0
+
+
+async def test_session_on_a_connection_leaves_the_commit_to_it(database, engine, task):
+    with engine.begin() as connection, Session(connection) as own, tasks_in(own):
+        own.execute(text("SELECT 1"))
+        task(1)
+    assert await database.value(STORED) == 1
+
+
+async def test_closing_a_connection_raises(database, engine, task):
+    connections = [
+        engine.connect(),
+        psycopg.connect(database.dsn),
+        await psycopg.AsyncConnection.connect(database.dsn),
+    ]
+    for connection in connections:
+        with tasks_in(connection):
+            await result(emit(connection, "order", 1, "Placed", {}))
+        with pytest.raises(NoTransaction, match="discarded"):
+            await result(connection.close())
+        assert connection.closed
+
+    async with opened("Django", database.dsn, begin=False) as connection:
+        connection.set_autocommit(False)
+        connection.cursor().execute("SELECT 1")
+        task(1)
+        with pytest.raises(NoTransaction, match="discarded"):
+            connection.close()
+
+
+@pytest.mark.parametrize("ending", ["close", "commit", "rollback"])
+async def test_middleware_checks_psycopg2_after_the_request(database, task, ending):
+    def dependency():
+        with closing(psycopg2.connect(database.dsn)) as connection:
+            with tasks_in(connection):
+                yield connection
+            getattr(connection, ending)()
+
+    with pytest.raises(NoTransaction) if ending == "close" else nullcontext():
+        await post(dependency, lambda _connection: task(1))
+    assert await database.value(STORED) == (ending == "commit")
+
+
+def test_psycopg2_outside_a_request_logs_a_warning(database, task, caplog):
+    with closing(psycopg2.connect(database.dsn)) as connection, tasks_in(connection):
+        task(1)
+    assert [one.levelname for one in caplog.records if one.name == "walferry"] == [
+        "WARNING"
+    ]
