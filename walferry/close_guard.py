@@ -5,6 +5,9 @@ such a query. A task that is sent next joins a transaction that nobody will comm
 Sending cannot fail and neither can the end of ``tasks_in()``, because the caller may
 still commit or roll back. The loss is only certain when the connection is closed, and
 no driver has an event for that, so a guard replaces ``close`` on the instance.
+
+The guard raises and never commits. A task that follows a commit looks exactly like one
+that precedes a write which the caller then abandons, and that one must not be sent.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ import sys
 import weakref
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 from walferry.connections import Query
 from walferry.errors import NoTransaction
@@ -51,13 +54,6 @@ _check_after_request: Final[ContextVar[list[Any]]] = ContextVar("walferry_unguar
 _log: Final = logging.getLogger("walferry")
 
 
-class _Writes(NamedTuple):
-    """What the open transaction has written."""
-
-    to_outbox: bool = False
-    elsewhere: bool = False
-
-
 class _Guard:
     """Tracks one connection's outbox writes, and stands in for its ``close``."""
 
@@ -66,8 +62,8 @@ class _Guard:
         self._connection = weakref.ref(connection)
         self.tables: set[str] = set()
         self.scopes = 0
-        self.follows_commit = False
-        self.handled_error: BaseException | None = None
+        # An id, because the exception's traceback refers to the connection.
+        self.handled_error_id: int | None = None
         self.is_installed = "close" not in getattr(connection, "__dict__", ["close"])
         if self.is_installed:
             connection.close = self
@@ -76,7 +72,6 @@ class _Guard:
 
             session = getattr(connection, "sync_session", connection)
             event.listen(session, "after_commit", self._after_commit)
-            event.listen(session, "after_rollback", self._after_rollback)
 
     def __call__(self) -> Any:
         connection = self._connection()
@@ -84,38 +79,35 @@ class _Guard:
             return None
         # Read here: an AsyncSession runs the coroutine in another task.
         error = sys.exc_info()[1]
-        if error is not None and error is not self.handled_error:
+        if error is not None and id(error) != self.handled_error_id:
             self.tables.clear()
         return complete(connection, self._close(connection))
 
     async def _close(self, connection: Any) -> None:
         try:
-            writes = await self.writes(connection)
-            if writes.to_outbox and self.follows_commit and not writes.elsewhere:
-                await _result(connection.commit())
-            elif writes.to_outbox and (self.follows_commit or not writes.elsewhere):
+            if await self.would_lose_rows(connection):
                 raise NoTransaction(_DISCARDED)
         finally:
             self.tables.clear()
-            self.follows_commit, self.handled_error = False, None
-            await _result(type(connection).close(connection))
+            closing = type(connection).close(connection)
+            if inspect.isawaitable(closing):
+                await closing
 
-    async def writes(self, connection: Any) -> _Writes:
-        """Return what closing the connection now would discard."""
+    async def would_lose_rows(self, connection: Any) -> bool:
+        """Return whether the open transaction has written outbox rows and nothing else.
+
+        Discarding them together with a business write is an ordinary rollback.
+        """
         # A failed transaction or a lost connection has already raised to the caller.
         with suppress(Exception):
             if self.tables and is_open(connection):
-                writes = await ask(connection, _written_tables(self.tables))
-                return _with_unflushed(connection, writes)
-        return _Writes()
+                written = await ask(connection, _written_tables(self.tables))
+                return written | _unflushed(connection) == {"outbox"}
+        return False
 
     def _after_commit(self, session: Any) -> None:
         if not session.in_nested_transaction():
             self.tables.clear()
-            self.follows_commit = self.scopes > 0
-
-    def _after_rollback(self, _session: Any) -> None:
-        self.follows_commit = False
 
 
 def watch_task(connection: Any, table: str) -> None:
@@ -124,7 +116,13 @@ def watch_task(connection: Any, table: str) -> None:
     if _owns_transaction(connection):
         guard = _guard(connection)
         guard.tables.add(table)
-        guard.handled_error = sys.exc_info()[1]
+        guard.handled_error_id = id(sys.exc_info()[1])
+
+
+def unwatch(connection: Any) -> None:
+    """Allow the rows written so far to be discarded, as a test's are."""
+    if hasattr(connection, "commit") and (guard := _guards.get(_unwrapped(connection))):
+        guard.tables.clear()
 
 
 def watch_event(connection: Any, table: str) -> None:
@@ -180,9 +178,9 @@ def watch_request() -> Iterator[None]:
 
 def _leave_psycopg2_scope(connection: Any, guard: _Guard) -> None:
     """Fall back to a later check or a warning: a C type's methods are read-only."""
-    writes = complete(connection, guard.writes(connection))
+    is_at_risk = complete(connection, guard.would_lose_rows(connection))
     guard.tables.clear()
-    if not writes.to_outbox or writes.elsewhere:
+    if not is_at_risk:
         return
     later = _check_after_request.get(None)
     if later is not None:
@@ -226,25 +224,17 @@ def _owns_transaction(connection: Any) -> bool:
     return hasattr(connection, "commit")
 
 
-def _written_tables(outboxes: set[str]) -> Steps[_Writes]:
+def _written_tables(outboxes: set[str]) -> Steps[set[str]]:
+    """Return the kinds of table with uncommitted writes: "outbox" and "other"."""
     rows = yield Query(_WRITTEN_TABLES, (sorted(outboxes),))
-    is_outbox = {bool(row[0]) for row in rows}
-    return _Writes(to_outbox=True in is_outbox, elsewhere=False in is_outbox)
+    return {"outbox" if row[0] else "other" for row in rows}
 
 
-def _with_unflushed(connection: Any, writes: _Writes) -> _Writes:
-    """Add the changes that a session has not sent to the database yet."""
+def _unflushed(connection: Any) -> set[str]:
+    """Return the kinds of table that a session's next flush would write to."""
     if not _is_session(connection):
-        return writes
+        return set()
     from walferry.sqlalchemy_row import PendingRow
 
     changed = [*connection.new, *connection.dirty, *connection.deleted]
-    is_outbox = {isinstance(one, PendingRow) for one in changed}
-    return _Writes(
-        writes.to_outbox or True in is_outbox, writes.elsewhere or False in is_outbox
-    )
-
-
-async def _result(value: Any) -> None:
-    if inspect.isawaitable(value):
-        await value
+    return {"outbox" if isinstance(one, PendingRow) else "other" for one in changed}

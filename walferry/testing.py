@@ -6,6 +6,7 @@ import json
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from walferry.close_guard import unwatch
 from walferry.connections import Query, run
 from walferry.outbox import TABLE, has_bytea_payload, quoted
 
@@ -35,6 +36,7 @@ def emitted(connection: Any, *, table: str = TABLE) -> Any:
     Those of its own transaction are among them, so a test need not commit. With an
     asynchronous connection the call has to be awaited.
     """
+    unwatch(connection)
     return run(connection, _read(table), autocommit=True)
 
 
@@ -51,6 +53,7 @@ def assert_emitted(
     What is not given may be anything. With an asynchronous connection the call has to
     be awaited.
     """
+    unwatch(connection)
     return run(connection, _only(event_type, key, payload, table), autocommit=True)
 
 

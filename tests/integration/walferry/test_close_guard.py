@@ -1,4 +1,4 @@
-"""A task or event that follows the commit is stored, or the caller gets an error."""
+"""A task or event that follows the commit is never discarded silently."""
 
 from contextlib import closing, nullcontext, suppress
 from typing import Annotated
@@ -19,6 +19,7 @@ from walferry import NoTransaction, emit
 from walferry.asgi import TasksMiddleware
 from walferry.celery import tasks_in
 from walferry.dramatiq import OutboxBroker
+from walferry.testing import emitted
 
 pytestmark = pytest.mark.postgres
 STORED = "SELECT count(*) FROM outbox"
@@ -73,21 +74,40 @@ async def test_endpoint_sends_after_its_commit(database, engine, task):
         task(order.id)
         emit(session, "order", order.id, "Placed", {})
 
-    assert (await post(dependency, endpoint)).status_code == 200
-    assert await database.value(STORED) == 2
+    with pytest.raises(NoTransaction, match="discarded"):
+        await post(dependency, endpoint)
+    assert await database.value(STORED) == 0
 
 
-async def test_dramatiq_message_after_the_commit_is_stored(database, engine):
-    broker = OutboxBroker(url="amqp://127.0.0.1:1", middleware=[])
+async def test_task_of_an_abandoned_write_is_never_stored(database, engine, task):
+    session = Session(engine)
+    with tasks_in(session):
+        earlier = commit_order(session)
+        session.add(abandoned := Order(id=earlier.id + 1))
+        task(abandoned.id)
+        session.expunge(abandoned)
+    with suppress(NoTransaction):
+        session.close()
+    assert await database.value(STORED) == 0
+
+
+def test_rows_that_a_test_has_inspected_may_be_discarded(engine, task):
     with Session(engine) as session, tasks_in(session):
+        task(commit_order(session).id)
+        assert len(emitted(session)) == 1
+
+
+async def test_dramatiq_message_after_the_commit_raises(database, engine):
+    broker = OutboxBroker(url="amqp://127.0.0.1:1", middleware=[])
+    with pytest.raises(NoTransaction), Session(engine) as session, tasks_in(session):
         broker.enqueue(Message("q", "mail", (commit_order(session).id,), {}, {}))
-    assert await database.value(STORED) == 1
+    assert await database.value(STORED) == 0
 
 
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize(
     ("ending", "stored"),
-    [("close", 1), ("commit", 1), ("rollback", 0), ("raise", 0), ("change", 0)],
+    [("close", 0), ("commit", 1), ("rollback", 0), ("raise", 0), ("change", 0)],
 )
 async def test_session_ends_after_the_scope(
     database, engine, task, is_async, ending, stored
@@ -105,7 +125,7 @@ async def test_session_ends_after_the_scope(
         elif ending != "close":
             await result(getattr(session, ending)())
 
-    error = {"raise": ZeroDivisionError, "change": NoTransaction}.get(ending)
+    error = {"raise": ZeroDivisionError, "close": NoTransaction}.get(ending)
     with pytest.raises(error) if error else nullcontext():
         if is_async:
             url = uri(database.dsn, "postgresql+asyncpg")

@@ -18,8 +18,9 @@ from hypothesis import strategies as st
 from pydantic import BaseModel
 
 from walferry import UsageError, emit
-from walferry.event import json_text, new_id, outbox_row
+from walferry.event import json_text, new_id, outbox_row, raw_payload
 from walferry.outbox import quoted
+from walferry.storable import MAX_BYTES
 
 ID = UUID("0197f0d2-0000-7000-8000-000000000001")
 
@@ -145,3 +146,23 @@ def test_importing_it_brings_no_library_along() -> None:
     )
     loaded = set(done.stdout.split())
     assert not loaded - set(sys.stdlib_module_names) - {"walferry", "__main__"}
+
+
+@given(st.binary())
+def test_bytea_column_takes_any_bytes_unchanged(payload):
+    assert raw_payload(payload, is_bytea=True) == payload
+
+
+def test_bytea_column_rejects_oversized_payload():
+    with pytest.raises(UsageError, match="limit"):
+        raw_payload(bytes(MAX_BYTES + 1), is_bytea=True)
+
+
+def test_json_column_takes_bytes_of_json_text():
+    assert raw_payload('{"a": "é"}'.encode(), is_bytea=False) == '{"a": "é"}'
+
+
+@pytest.mark.parametrize("payload", [b"\xff", b"\0\0\0\0\1", b"plain"])
+def test_json_column_rejects_other_bytes_and_suggests_bytea(payload):
+    with pytest.raises(UsageError, match="bytea"):
+        raw_payload(payload, is_bytea=False)
