@@ -7,7 +7,8 @@ import asyncpg
 import psycopg
 import psycopg2
 import pytest
-from django.db import connections
+from django.db import DatabaseError, connections
+from django.db.transaction import atomic
 from pika import BasicProperties
 from sqlalchemy import NullPool, create_engine, orm
 from sqlalchemy.ext import asyncio as aio
@@ -160,9 +161,16 @@ async def test_half_applied_event_is_never_applied_or_duplicate(database, any_db
     assert await process("d", "?SELECT 1 / 0") == "parked"
     assert await database.value(APPLIED) is None
 
-    assert (
-        await process("a", "SAVEPOINT s", "?SELECT 1 / 0", "ROLLBACK TO s") == "applied"
-    )
+    def recover_with_atomic(connection, message):
+        apply(connection, message)
+        with suppress(DatabaseError), atomic(using=connection.alias):
+            fail(connection, message)
+
+    if hasattr(any_db, "in_atomic_block"):  # only atomic() clears Django's error flag
+        assert INBOX.process(any_db, event("a"), recover_with_atomic) == "applied"
+    else:
+        script = "SAVEPOINT s", "?SELECT 1 / 0", "ROLLBACK TO s"
+        assert await process("a", *script) == "applied"
     assert await result(INBOX.retry_parked(any_db, apply)) == 3
     assert await database.value(APPLIED) == ["a", "b", "c", "d"]
 
