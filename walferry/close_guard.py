@@ -54,6 +54,10 @@ _check_after_request: Final[ContextVar[list[Any]]] = ContextVar("walferry_unguar
 _log: Final = logging.getLogger("walferry")
 
 
+class PendingRow:
+    """Marks the ORM objects that a session will flush as outbox rows."""
+
+
 class _Guard:
     """Tracks one connection's outbox writes, and stands in for its ``close``."""
 
@@ -234,7 +238,5 @@ def _unflushed(connection: Any) -> set[str]:
     """Return the kinds of table that a session's next flush would write to."""
     if not _is_session(connection):
         return set()
-    from walferry.sqlalchemy_row import PendingRow
-
     changed = [*connection.new, *connection.dirty, *connection.deleted]
     return {"outbox" if isinstance(one, PendingRow) else "other" for one in changed}

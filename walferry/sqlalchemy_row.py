@@ -16,6 +16,7 @@ from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.orm import registry
 from sqlalchemy.sql.elements import quoted_name
 
+from walferry.close_guard import PendingRow
 from walferry.connections import require_transaction
 from walferry.outbox import quoted
 from walferry.sqlalchemy import outbox_table
@@ -24,10 +25,6 @@ if TYPE_CHECKING:
     from walferry.event import OutboxRow
 
 _QUOTED: Final = re.compile(r'"((?:[^"]|"")+)"')
-
-
-class PendingRow:
-    """The base class of the mapped outbox rows."""
 
 
 def add_row(session: Any, row: OutboxRow, table: str) -> None:
