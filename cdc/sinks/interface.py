@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple, Protocol, Self, T
 from cdc.errors import (
     CdcError,
     RecordRefused,
+    RequirementMissing,
     SinkDenied,
     SinkUnavailable,
     SinkUncertain,
@@ -366,6 +367,13 @@ class PositionStore(Connectable, Protocol):
     async def write(self, kept: StoredPosition) -> None:
         """Keep it; durable when this returns. Clears older terms of that name."""
         ...
+
+    async def remove_position(self, name: str) -> None:
+        """Remove what is stored under a name, for ``cdc destroy``."""
+        raise RequirementMissing(
+            f"this sink's position store cannot remove the position of {name}",
+            hint="delete it yourself, or implement remove_position() in the store",
+        )
 
     async def check(self) -> list[CheckResult]:
         """Test whether positions could be kept and would stay."""

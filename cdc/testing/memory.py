@@ -241,6 +241,10 @@ class MemoryPositions(PositionStore):
         if known is None or known.term <= kept.term:
             self.kept[kept.name] = kept
 
+    async def remove_position(self, name: str) -> None:
+        """Forget a relay."""
+        self.kept.pop(name, None)
+
     async def check(self) -> list[CheckResult]:
         """Nothing can be wrong with it."""
         return [ok("memory.positions", "kept until the process ends")]

@@ -94,6 +94,10 @@ class SidecarPositions(DiskWork):
         """
         await self._in_thread(lambda: self._write(kept))
 
+    async def remove_position(self, name: str) -> None:
+        """Remove a relay's entry, and the file if that was the last one."""
+        await self._in_thread(lambda: self._remove(name))
+
     async def check(self) -> list[CheckResult]:
         """Test whether the file could be replaced, and what it holds be read."""
         try:
@@ -126,6 +130,20 @@ class SidecarPositions(DiskWork):
             entries[kept.name] = {"term": kept.term, "position": position}
             try:
                 self._replace(orjson.dumps(entries, option=orjson.OPT_APPEND_NEWLINE))
+            except OSError as exc:
+                raise _not_written(self._path, exc) from exc
+
+    def _remove(self, name: str) -> None:
+        with self._locked():
+            entries = _entries(self._path)
+            entries.pop(name, None)
+            try:
+                if entries:
+                    self._replace(
+                        orjson.dumps(entries, option=orjson.OPT_APPEND_NEWLINE)
+                    )
+                else:
+                    self._path.unlink(missing_ok=True)
             except OSError as exc:
                 raise _not_written(self._path, exc) from exc
 

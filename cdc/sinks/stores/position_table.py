@@ -12,6 +12,7 @@ import structlog
 from cdc.errors import RequirementMissing
 from cdc.sinks import PositionStore, StoredPosition, WriteInterval
 from cdc.sinks.stores.source_table import SourceTable
+from slots.errors import PermissionDenied
 
 _IDLE_BYTES: Final = 16 * 1024 * 1024
 _READ: Final = "SELECT term, position::text FROM {} WHERE name = %s"
@@ -73,6 +74,18 @@ CREATE TABLE IF NOT EXISTS {} (
                 _log.warning("position_store_made", what=made)
             await self._change(_WRITE, *row)
         self._has_written = True
+
+    async def remove_position(self, name: str) -> None:
+        """Delete a relay's row. Unlike the relay itself, this needs DELETE."""
+        await self._locate("name = %s", name)
+        try:
+            await self._ask("DELETE FROM {} WHERE name = %s", name)
+        except PermissionDenied as exc:
+            exc.hint = (
+                f"run this again as the owner of table {self._place}, or with DELETE"
+                " on it"
+            )
+            raise
 
     async def _try(self) -> None:
         # Planned, not done: that finds the columns and the key.

@@ -40,9 +40,14 @@ def new_tables(
     return {name: oid for name, oid in tables.items() if known and oid not in known}
 
 
+def additions_name(relay: str) -> str:
+    """Return the name under which a relay's added tables are stored."""
+    return f"{relay}+added"
+
+
 async def read_additions(positions: PositionStore, position: Position) -> Position:
     """Return the additions that the relay has yet to take over; there may be none."""
-    name = f"{position.name}+added"
+    name = additions_name(position.name)
     if stored := await positions.read(name):
         added = parse_stored(stored)
         is_taken = added.stored_at_ms == position.coverage.additions_at_ms

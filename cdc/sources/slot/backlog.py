@@ -53,7 +53,19 @@ async def read_backlog(
     position: Position,
     backlog: DiskSet,
 ) -> None:
-    """Add table, id and key of each row that the next session will publish.
+    """Add each of the :func:`pending_rows` to a set."""
+    async with aclosing(pending_rows(connection, config, info, position)) as rows:
+        async for row in rows:
+            backlog.add([row])
+
+
+async def pending_rows(
+    connection: Connection,
+    config: RelayConfig,
+    info: SourceInfo,
+    position: Position | None,
+) -> AsyncGenerator[tuple[str, str, bytes | None], None]:
+    """Yield table, id and key of each row that the next session will publish.
 
     The connection is in a transaction, and the slot is not in use.
     """
@@ -76,13 +88,13 @@ async def read_backlog(
     async with aclosing(_changes(connection, config, info)) as changes:
         async for change in changes:
             if isinstance(change, Begin):
-                is_due = _is_due(change, position)
+                is_due = position is None or _is_due(change, position)
             elif (
                 is_due
                 and isinstance(change, Insert)
                 and (mapper := mapper_of(change.relation))
             ):
-                backlog.add([(str(mapper.table), *mapper.id_and_key(change.values))])
+                yield str(mapper.table), *mapper.id_and_key(change.values)
 
 
 def _is_due(begun: Begin, position: Position) -> bool:

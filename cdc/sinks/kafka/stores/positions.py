@@ -141,6 +141,16 @@ class KafkaPositions(KeptTopic):
             for key in older[: max(0, count - len(records))]:
                 del known[key]
 
+    async def remove_position(self, name: str) -> None:
+        """Write tombstones for a relay's positions and offsets, oldest term first."""
+        async with self._turn:
+            producer = await self._ready()
+            await self._read(producer, name)
+            known = self._keys.pop(name)
+            left = [(key, None) for key in sorted(known, key=lambda k: (known[k], k))]
+            while left:
+                left = left[await self._append(producer, left) :]
+
     def _due_offsets(self, kept: StoredPosition) -> list[tuple[bytes, bytes | None]]:
         """Return the offsets, if they are to be stored with a position."""
         if not (self.offsets.producer_ids or self.offsets.topic_ids):

@@ -1,0 +1,33 @@
+"""The plan that ``cdc destroy`` shows and then executes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+
+class Removal(NamedTuple):
+    """Something that belongs to the relay, and the call that removes it."""
+
+    what: str
+    run: Callable[[], Awaitable[object]]
+
+
+@dataclass(slots=True)
+class Teardown:
+    """What removing a relay involves.
+
+    Attributes:
+        removals: in the order of execution. The position comes last, because a rerun
+            needs it to recognize the rest as this relay's.
+        kept: what stays although the settings name it, each with the reason.
+        obstacles: why the relay may only be removed with ``--force``.
+
+    """
+
+    removals: list[Removal] = field(default_factory=list)
+    kept: list[str] = field(default_factory=list)
+    obstacles: list[str] = field(default_factory=list)

@@ -1,0 +1,235 @@
+"""``cdc destroy``: removes what a relay has created, whichever source it read.
+
+It never touches outbox rows or published events.
+"""
+
+from __future__ import annotations
+
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING
+
+from cdc.errors import OperatorNeeded, RequirementMissing, SinkDenied
+from cdc.parking.log import ParkedLog
+from cdc.position.identity import Verdict, compare, recorded_tables
+from cdc.relay.leadership import STOP_ALL, UnreadablePosition, parse_stored
+from cdc.relay.lock import lock_holder
+from cdc.relay.ownership import refuse_foreign, require_stopped
+from cdc.relay.teardown import Removal, Teardown
+from cdc.sinks import remedies_of
+from cdc.sinks.stores.source_table import SourceTable
+from cdc.sources.polling import destroy as polling_part
+from cdc.sources.polling.lease import locked
+from cdc.sources.polling.requirements import identify
+from cdc.sources.polling.state import open_connection
+from cdc.sources.slot import destroy as slot_part
+from cdc.sources.slot.added_tables import additions_name
+from cdc.table.catalog.identity import read_catalog
+from cdc.wiring import relay_of, sink_of
+from slots.errors import DatabaseMissing, PermissionDenied, ServerUnavailable, SlotBusy
+from slots.postgres import connect
+from slots.text import counted
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable
+
+    from cdc.position import Position
+    from cdc.settings import Settings
+    from cdc.sinks import ParkingPlace
+    from slots.postgres.pooled import PooledConnection
+
+
+def refuse_obstacles(teardown: Teardown) -> None:
+    """Raise OperatorNeeded if removing the relay may lose events."""
+    if teardown.obstacles:
+        raise OperatorNeeded(
+            f"nothing was removed: {'; '.join(teardown.obstacles)}",
+            hint="resolve that first, or accept the loss: cdc destroy --force --yes",
+        )
+
+
+class Destroy:
+    """Finds and removes the slot, publication, polls and stored state of one relay."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._reads_slot = settings.source == "slot"
+        self._slot, self._polling = (
+            relay_of(settings.model_copy(update={"source": name}))
+            for name in ("slot", "polling")
+        )
+        self._name = self._slot.name
+        self._sink = sink_of(settings)
+        self._seen_stopped: Position | None = None
+
+    async def plan(self) -> Teardown:
+        """Return what would be removed. Raises if the relay is running, anywhere."""
+        async with self._planned(with_lock=False) as teardown:
+            return teardown
+
+    async def run(self, *, force: bool, on_removed: Callable[[str], None]) -> None:
+        """Plan again under the relay's lock, and remove everything."""
+        async with self._planned(with_lock=True) as teardown:
+            if not force:
+                refuse_obstacles(teardown)
+            for removal in teardown.removals:
+                await removal.run()
+                on_removed(removal.what)
+
+    @asynccontextmanager
+    async def _planned(self, *, with_lock: bool) -> AsyncIterator[Teardown]:
+        teardown, sink = Teardown(), self._sink
+        async with remedies_of(sink), AsyncExitStack() as stack:
+            connection = await self._connect(stack, teardown, with_lock=with_lock)
+            # Stores that are tables are gone or out of reach with their database.
+            has_positions, has_parking = (
+                connection is not None or not isinstance(store, SourceTable)
+                for store in (sink.positions, sink.parking)
+            )
+            stored: list[Removal] = []
+            position = None
+            if has_positions:
+                if connection is None or not with_lock:  # else the lock has opened it
+                    await stack.enter_async_context(sink.positions)
+                stored, position = await self._read_positions(teardown)
+            if connection is not None:
+                await self._plan_source(stack, connection, position, teardown)
+            elif position is not None:
+                await self._require_stopped(position, "", 0)
+            if has_parking and sink.parking is not None:
+                await stack.enter_async_context(sink.parking)
+                await self._plan_parking(sink.parking, teardown)
+            teardown.removals += stored
+            yield teardown
+
+    async def _connect(
+        self, stack: AsyncExitStack, teardown: Teardown, *, with_lock: bool
+    ) -> PooledConnection | None:
+        """Connect as polling does, which works for every role and through a pooler."""
+        config = self._polling
+        try:
+            connection = await stack.enter_async_context(open_connection(config))
+        except DatabaseMissing:
+            return None
+        except ServerUnavailable as exc:
+            teardown.obstacles.append(f"the server cannot be reached ({exc})")
+            teardown.kept.append("whatever is on the server: it cannot be reached")
+            return None
+        if with_lock:
+            await stack.enter_async_context(locked(config, self._sink.positions))
+        elif holder := await lock_holder(connection, self._name):
+            raise SlotBusy(f"relay {self._name} is running: {holder}", hint=STOP_ALL)
+        return connection
+
+    async def _read_positions(
+        self, teardown: Teardown
+    ) -> tuple[list[Removal], Position | None]:
+        positions, removals, position = self._sink.positions, [], None
+        names = {
+            additions_name(self._name): "its record of added tables",
+            self._name: "its stored position",
+        }
+        for name, what in names.items():
+            stored = None
+            with suppress(RequirementMissing):  # the store itself does not exist
+                stored = await positions.read(name)
+            if stored is None:
+                continue
+            removals.append(Removal(what, partial(positions.remove_position, name)))
+            if name == self._name:
+                try:
+                    position = parse_stored(stored)
+                except UnreadablePosition as exc:
+                    teardown.obstacles.append(str(exc))
+        return removals, position
+
+    async def _plan_source(
+        self,
+        stack: AsyncExitStack,
+        connection: PooledConnection,
+        position: Position | None,
+        teardown: Teardown,
+    ) -> None:
+        if position is not None and not await self._is_here(
+            connection, position, teardown
+        ):
+            position = None
+        has_polls = False
+        try:
+            has_polls = await polling_part.plan_removal(
+                connection, self._polling, teardown
+            )
+        except PermissionDenied:
+            # The poll table of another relay is none of this role's business.
+            if position.polling.poll if position else not self._reads_slot:
+                raise
+        # The settings of a polling relay still name a slot, which is somebody else's.
+        if (
+            position.polling.poll is None
+            if position
+            else self._reads_slot and not has_polls
+        ):
+            direct = await stack.enter_async_context(await connect(self._slot.target))
+            await slot_part.plan_removal(direct, self._slot, position, teardown)
+
+    async def _is_here(
+        self, connection: PooledConnection, position: Position, teardown: Teardown
+    ) -> bool:
+        """Tell whether a position describes this database; raise if it is another's."""
+        server = await identify(connection)
+        tables = recorded_tables(position)
+        catalog = await read_catalog(connection, self._slot.source, tables)
+        found = compare(
+            position, catalog, system_id=server.system_id, database=server.database
+        )
+        refuse_foreign(self._slot, found)
+        await self._require_stopped(position, server.database, server.started_us)
+        was_recreated = (
+            found.verdict is Verdict.OTHER_DATABASE
+            and position.identity.database == server.database
+        )
+        if found.is_elsewhere and not was_recreated:
+            teardown.obstacles.append(
+                f"{found.reason}, so the stored position may be that of another relay"
+                " with the same name"
+            )
+        return not found.is_elsewhere
+
+    async def _require_stopped(
+        self, position: Position, database: str, started_us: int
+    ) -> None:
+        if position != self._seen_stopped:
+            await require_stopped(
+                self._sink.positions, position, database=database, started_us=started_us
+            )
+            self._seen_stopped = position
+
+    async def _plan_parking(self, place: ParkingPlace, teardown: Teardown) -> None:
+        log = ParkedLog(self._name, 0)
+        try:
+            keys = await _read_parked(place, log)
+        except SinkDenied as exc:
+            # Most relays never park anything, and have no access to the store.
+            teardown.kept.append(f"the parking store: {exc}")
+            if self._seen_stopped and self._seen_stopped.parking.has_parked:
+                teardown.obstacles.append("events are parked")
+            return
+        if log.events:
+            parked = counted(len(log.events), "event is", "events are")
+            teardown.obstacles.append(f"{parked} parked (cdc parked list)")
+        if keys:
+            what = f"{counted(len(keys), 'record')} in the parking store"
+            erase = partial(place.append, [(key, None) for key in sorted(keys)])
+            teardown.removals.append(Removal(what, erase))
+
+
+async def _read_parked(place: ParkingPlace, log: ParkedLog) -> set[str]:
+    """Fill a relay's log; return the keys of all its records, readable or not."""
+    keys: set[str] = set()
+    async for piece in place.read():
+        for key, document in piece.records:
+            log.take(key, document)
+            if document is None:
+                keys.discard(key)
+            elif log.name_of(key) is not None:
+                keys.add(key)
+    return keys

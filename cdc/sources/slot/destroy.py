@@ -1,0 +1,118 @@
+"""The slot source's part of ``cdc destroy``: its slot and its publication."""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
+
+from cdc.errors import CdcError
+from cdc.relay.ownership import require_own_tables
+from cdc.relay.teardown import Removal
+from cdc.sources.slot.backlog import pending_rows
+from cdc.sources.slot.requirements import require
+from cdc.table.catalog.identity import published_tables
+from cdc.table.catalog.statements import statement
+from cdc.table.catalog.tables import read_tables
+from cdc.table.requirements.init import run_ddl
+from slots.catalog import drop_slot, get_slot
+from slots.errors import SlotBusy, SlotError
+from slots.postgres import SCAN_LIMIT_S, statement_limit
+from slots.state.causes import describe_consumer
+from slots.text import counted
+
+if TYPE_CHECKING:
+    from cdc.position import Position
+    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.teardown import Teardown
+    from slots.postgres import Connection
+
+# A slot does not record its publication, so any other pgoutput slot may be using ours,
+# unless a different publication has that slot's name.
+_PUBLICATION: Final = """
+SELECT p.puballtables OR EXISTS (
+           SELECT FROM pg_catalog.pg_depend d
+            WHERE d.refclassid = p.tableoid AND d.refobjid = p.oid
+              AND d.classid <> 'pg_catalog.pg_publication_rel'::regclass),
+       (SELECT min(s.slot_name::text) FROM pg_catalog.pg_replication_slots s
+         WHERE s.database = pg_catalog.current_database() AND s.plugin = 'pgoutput'
+           AND s.slot_name <> %(slot)s
+           AND NOT EXISTS (SELECT FROM pg_catalog.pg_publication own
+                            WHERE own.pubname = s.slot_name AND own.oid <> p.oid))
+  FROM pg_catalog.pg_publication p WHERE p.pubname = %(publication)s
+"""
+
+
+async def plan_removal(
+    connection: Connection,
+    config: RelayConfig,
+    position: Position | None,
+    teardown: Teardown,
+) -> None:
+    """Add the slot and the publication to a plan; raise SlotBusy for a slot in use.
+
+    ``position`` is None unless it describes this database.
+    """
+    name = config.source.slot
+    slot = await get_slot(connection, name)
+    if slot is not None and slot.database != connection.info.dbname:
+        teardown.kept.append(f"slot {name}: it belongs to another database")
+    elif slot is not None:
+        if slot.active:
+            raise SlotBusy(
+                f"slot {name} is in use by {describe_consumer(slot)}",
+                hint="stop that consumer first, if the slot is this relay's",
+            )
+        if position is None or position.identity.slot != name:
+            published = await published_tables(connection, config.source.publication)
+            await require_own_tables(connection, config, published)
+            teardown.obstacles.append(
+                f"no stored position proves that slot {name} belongs to this relay"
+            )
+        teardown.obstacles += await _pending(connection, config, position)
+        drop = partial(drop_slot, connection, name)
+        teardown.removals.append(Removal(f"slot {name}", drop))
+    if config.source.uses_publication:
+        await _plan_publication(connection, config, teardown)
+
+
+async def _pending(
+    connection: Connection, config: RelayConfig, position: Position | None
+) -> list[str]:
+    slot = config.source.slot
+    try:
+        info = await require(connection, config.source)
+        async with (
+            statement_limit(connection, SCAN_LIMIT_S),
+            connection.transaction(),
+            aclosing(pending_rows(connection, config, info, position)) as rows,
+        ):
+            count = sum([1 async for _ in rows])
+    except (CdcError, SlotError) as exc:
+        return [f"it is unknown whether slot {slot} has pending events: {exc}"]
+    pending = counted(count, "event is", "events are")
+    return [f"{pending} pending in slot {slot}"] if count else []
+
+
+async def _plan_publication(
+    connection: Connection, config: RelayConfig, teardown: Teardown
+) -> None:
+    source = config.source
+    names = {"slot": source.slot, "publication": source.publication}
+    found = await connection.row(_PUBLICATION, names)
+    if found is None:
+        return
+    is_open_ended, other_slot = found
+    what = f"publication {source.publication}"
+    ours = {table.oid for table in await read_tables(connection, source.tables, "")}
+    listed = await published_tables(connection, source.publication)
+    if is_open_ended or any(table.oid not in ours for table in listed):
+        teardown.kept.append(f"{what}: it also covers other tables")
+    elif other_slot is not None:
+        teardown.kept.append(f"{what}: slot {other_slot} may use it")
+    else:
+        drop = statement("DROP PUBLICATION {};", sql.Identifier(source.publication))
+        run = partial(run_ddl, connection, drop, denied=f"{what} may not be dropped")
+        teardown.removals.append(Removal(what, run))
