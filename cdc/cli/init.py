@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from cdc.settings import Settings
     from cdc.settings.loading import Given
-    from cdc.setup.plan import Plan
+    from cdc.table.requirements.plan import Plan
 
 _SHOWN_TABLES: Final = 5
 
@@ -132,9 +132,7 @@ def init(
     new = additions(proposed, given) if proposed else {}
     settings = validated(proposed | given.values)
     if print_only:
-        # Polling needs txid and seq, and an existing table may lack them.
-        alters = upgrade or (bool(proposed) and settings.source == "polling")
-        _print_sql(settings, new, upgrade=alters, only_upgrade=upgrade and not proposed)
+        _print_sql(settings, new, upgrade=upgrade, is_proposal=bool(proposed))
     else:
         _save(settings, given, new, upgrade=upgrade, yes=yes)
         _create(settings, queues or (), upgrade=upgrade)
@@ -167,17 +165,17 @@ def _from_table(name: str, given: Given, *, may_ask: bool, err: bool) -> dict[st
 
 
 def _print_sql(
-    settings: Settings, new: dict[str, Any], *, upgrade: bool, only_upgrade: bool
+    settings: Settings, new: dict[str, Any], *, upgrade: bool, is_proposal: bool
 ) -> None:
     from cdc.settings.writing import as_toml
-    from cdc.setup.init import init_statements, upgrade_outbox
+    from cdc.setup.plan import script, upgrade_script
     from cdc.table.catalog.statements import comment
 
     statements = [comment(line) for line in as_toml(new).splitlines() if line]
-    if upgrade:
-        statements += run_to_end(upgrade_outbox(settings, print_only=True))
-    if not only_upgrade:
-        statements += init_statements(settings)
+    if upgrade and not is_proposal:
+        statements += run_to_end(upgrade_script(settings))
+    else:
+        statements += run_to_end(script(settings, upgrade=upgrade))
     # Escaping would change the names in it, so only a terminal gets that.
     for line in "\n".join(statements).split("\n"):
         typer.echo(printable(line) if sys.stdout.isatty() else line, color=True)
@@ -195,40 +193,45 @@ def _save(
     if not (upgrade or new):
         sink_of(settings)  # a mistake in the settings comes before any connection
     plan = run_to_end(read_plan(settings, upgrade=upgrade))
-    alters = upgrade or plan.upgrade
+    alters = upgrade or any(step.alters for step in plan.tables)
     what = (
         "txid, seq and any other missing objects" if alters else "the missing objects"
     )
     action = f"{what} at {address(target_of(settings))}?"
     if not new:
         _point_to_outboxes(settings, given)
-        _show(plan, settings, upgrade=upgrade)
+        _show(plan, settings, upgrade=upgrade, asks=not yes and sys.stdin.isatty())
         ask(f"Create {action}", yes=yes)
         return
     echo(f"Settings for {given.toml}:", *_indented(as_toml(new).splitlines()))
     _preview(settings)
-    _show(plan, settings, upgrade=upgrade)
+    _show(plan, settings, upgrade=upgrade, asks=not yes)
     confirm(f"Write {given.toml}, and create {action}", yes=yes)
     add_to_file(given.toml, new)
     echo(f"{given.toml} written")
 
 
-def _show(plan: Plan, settings: Settings, *, upgrade: bool) -> None:
-    """Print the statements on existing tables; raise if several things are missing."""
+def _show(plan: Plan, settings: Settings, *, upgrade: bool, asks: bool) -> None:
+    """Print what the plan changes; raise if several of its steps would fail."""
     from cdc.wiring import target_of
     from slots.postgres import address
 
-    if statements := "\n".join((*plan.upgrade, *plan.publication)):
-        echo("Statements on existing tables:", *_indented(statements.split("\n")))
-    if plan.upgrade:
+    if asks and (objects := [step.creates for step in plan.steps if step.creates]):
+        echo("New objects in the database:", *_indented(objects))
+    if altering := [one for step in plan.steps if step.alters for one in step.sql]:
+        lines = "\n".join(altering).split("\n")
+        echo("Statements on existing tables:", *_indented(lines))
+    if any(step.alters for step in plan.tables):
         print_warning(
             "new columns change the result of SELECT *, which breaks prepared"
             " statements and INSERT ... SELECT * that use it"
         )
-    # A single obstacle is reported by its own step. An upgrade needs only ownership.
-    if len(plan.obstacles) > 1 and not upgrade:
-        arguments = [one for one in sys.argv[1:] if one != "--yes"]
-        echo("What is missing:", *_indented(plan.obstacles), err=True)
+    # The server decides about a single obstacle: a managed service may grant more than
+    # its catalog shows. An upgrade needs only ownership.
+    obstacles = [one for step in plan.steps for one in step.obstacles]
+    if len(obstacles) > 1 and not upgrade:
+        arguments = [one for one in sys.argv[1:] if one not in {"--yes", "-y"}]
+        echo("What is missing:", *_indented(dict.fromkeys(obstacles)), err=True)
         raise RequirementMissing(
             f"{address(target_of(settings))} is not ready, and nothing was changed",
             hint="an administrator can run the SQL from: "
@@ -241,7 +244,7 @@ def _create(settings: Settings, queues: Sequence[str], *, upgrade: bool) -> None
     from cdc.wiring import sink_of
 
     if upgrade:
-        echo(*run_to_end(upgrade_outbox(settings, print_only=False)))
+        echo(*run_to_end(upgrade_outbox(settings)))
         try:
             sink_of(settings)
         except SettingsError as exc:

@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from cdc.check_result import CheckResult
     from cdc.sinks import PositionStore
     from cdc.table.catalog.server import ServerInfo
+    from cdc.table.requirements.plan import Catalog, Plan
     from slots.postgres import Connection
 
 
@@ -32,8 +33,15 @@ class SourceSetup(Protocol):
         There is no store when the sink has failed its checks.
         """
 
-    async def init(self, positions: PositionStore) -> list[str]:
-        """Create what is missing, outbox tables included; return a line for each."""
+    async def plan(self, catalog: Catalog | None, role: str, *, upgrade: bool) -> Plan:
+        """Return the steps for the outbox tables and this source; change nothing.
 
-    def statements(self, role: str) -> list[str]:
-        """Return the SQL that a DBA runs for this role once the outbox tables exist."""
+        Args:
+            catalog: None to plan for an empty database.
+            role: the relay's role, for the grants.
+            upgrade: add ``txid`` and ``seq`` even if the source does not need them.
+
+        """
+
+    async def init(self, positions: PositionStore) -> list[str]:
+        """Execute the plan for the current catalog; return a line for each change."""

@@ -1,32 +1,25 @@
-"""``cdc init``, for any source and any sink."""
+"""Executes the plan of ``cdc init``, for any source and any sink."""
 
 from __future__ import annotations
 
-import os
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from cdc.errors import CdcError, SettingsError
 from cdc.parking.store import required_parking_place
+from cdc.setup.plan import UP_TO_DATE
 from cdc.sources.registry import setup_of
-from cdc.table.catalog.server import read_server
-from cdc.table.catalog.statements import comment, identifier, table_statements
-from cdc.table.catalog.tables import grant
-from cdc.table.requirements.init import create_tables
-from cdc.table.requirements.upgrade import pending_upgrade, upgrade_tables
+from cdc.table.requirements.init import refuse_unfit_tables, table_steps
+from cdc.table.requirements.plan import execute, read_catalog
 from cdc.wiring import relay_of, sink_of
 from slots.errors import SlotError
 from slots.postgres import connect
-from slots.postgres.target import defaults, parse
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from cdc.settings import Settings
     from cdc.sinks import Sink
-
-_UP_TO_DATE: Final = "the outbox tables are up to date"
-_ANY_ROLE: Final = "<the role of the relay>"
 
 
 async def make_source(settings: Settings, queues: Sequence[str] = ()) -> list[str]:
@@ -48,38 +41,6 @@ async def make_source(settings: Settings, queues: Sequence[str] = ()) -> list[st
     return done + await setup_of(settings).init(positions)
 
 
-def init_statements(settings: Settings) -> list[str]:
-    """Return the SQL with which a DBA prepares the database; connects to nothing.
-
-    Without a DSN the relay's role is unknown, and its grants are commented out.
-    """
-    source, parts = relay_of(settings).source, parse(settings.postgres.dsn)
-    is_known = bool(parts) or not os.environ.keys().isdisjoint({"PGUSER", "PGSERVICE"})
-    role = (defaults(parts) | parts).get("user", _ANY_ROLE) if is_known else _ANY_ROLE
-    privileges = ["SELECT", "DELETE"] if settings.retention.keep_s else ["SELECT"]
-    statements = [
-        *table_statements(source),
-        *setup_of(settings).statements(role),
-        *(
-            f"GRANT USAGE ON SCHEMA {identifier(schema)} TO {identifier(role)};"
-            for schema in dict.fromkeys(table.schema for table in source.tables)
-        ),
-        *(f"{grant(table, role, *privileges)};" for table in source.tables),
-        *_sink_statements(settings, role),
-    ]
-    return [
-        comment(" ".join(one.split())) if _ANY_ROLE in one else one
-        for one in dict.fromkeys(statements)
-    ]
-
-
-def _sink_statements(settings: Settings, role: str) -> list[str]:
-    try:
-        return sink_of(settings).setup_sql(role)
-    except SettingsError as exc:
-        return [comment(f"SQL for the sink, if it needs any, is missing: {exc}")]
-
-
 def with_queues(sink: Sink) -> Sink:
     """Return the sink; raise SettingsError if ``--queue`` does not apply to it."""
     if not sink.has_queues:
@@ -90,15 +51,11 @@ def with_queues(sink: Sink) -> Sink:
     return sink
 
 
-async def upgrade_outbox(settings: Settings, *, print_only: bool) -> list[str]:
-    """Add ``txid`` and ``seq`` to the outbox tables, or return the SQL that does."""
+async def upgrade_outbox(settings: Settings) -> list[str]:
+    """Create the outbox tables, or add ``txid`` and ``seq``; return what was done."""
     config = relay_of(settings)
     async with await connect(config.target) as connection:
-        if print_only:
-            return await pending_upgrade(connection, config.source) or [
-                comment(_UP_TO_DATE)
-            ]
-        done = await create_tables(
-            connection, config.source, await read_server(connection)
-        )
-        return done + await upgrade_tables(connection, config.source) or [_UP_TO_DATE]
+        catalog = await read_catalog(connection, config.source)
+        await refuse_unfit_tables(catalog, config.source)
+        steps = await table_steps(catalog, config.source, upgrade=True)
+        return await execute(connection, steps) or [UP_TO_DATE]

@@ -1,158 +1,127 @@
-"""What ``cdc init`` would do to existing tables, and what would stop it."""
+"""Assembles the plan of ``cdc init`` for any source and sink, and writes it as SQL."""
 
 from __future__ import annotations
 
-from dataclasses import replace
-from typing import TYPE_CHECKING, Final, NamedTuple
+import os
+from typing import TYPE_CHECKING, Final
 
-from cdc.check_result import Status
-from cdc.sources.polling import poll_table
-from cdc.sources.slot.server_checks import requirements
-from cdc.table.catalog.server import read_server
-from cdc.table.catalog.statements import (
-    add_to_publication,
-    create_publication,
-    grant_replication,
-    identifier,
-)
-from cdc.table.catalog.tables import read_tables
-from cdc.table.requirements.tables import is_table
-from cdc.table.requirements.upgrade import pending_upgrade
-from cdc.wiring import relay_of
-from slots.catalog import get_slot
+from cdc.errors import SettingsError
+from cdc.sinks.stores.source_table import tables_of
+from cdc.sources.registry import setup_of
+from cdc.table.catalog.statements import comment, identifier
+from cdc.table.catalog.tables import grant
+from cdc.table.requirements.plan import Plan, Step, read_catalog
+from cdc.wiring import relay_of, sink_of
+from slots.errors import SlotError
 from slots.postgres import connect
+from slots.postgres.target import defaults, parse
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from cdc.relay.leadership import RelayConfig
     from cdc.settings import Settings
-    from cdc.table.catalog.source_config import SourceConfig
-    from cdc.table.catalog.tables import Table
-    from slots.postgres import Connection
+    from cdc.table.requirements.plan import Catalog
 
-_PRIVILEGES: Final = """
-SELECT CURRENT_USER::text,
-       EXISTS (SELECT FROM pg_catalog.pg_roles
-                WHERE rolname = CURRENT_USER AND (rolreplication OR rolsuper)
-                   OR rolname = 'rds_replication'
-                      AND pg_catalog.pg_has_role(oid, 'USAGE')),
-       pg_catalog.has_database_privilege(pg_catalog.current_database(), 'CREATE'),
-       ARRAY(SELECT nspname::text FROM pg_catalog.pg_namespace
-              WHERE NOT pg_catalog.has_schema_privilege(oid, 'CREATE')),
-       ARRAY(SELECT oid::int8 FROM pg_catalog.pg_class
-              WHERE oid = ANY (%s::oid[])
-                AND NOT pg_catalog.pg_has_role(relowner, 'USAGE'))
-"""
-_SHOWN: Final = 5
-
-
-class _Privileges(NamedTuple):
-    role: str
-    may_replicate: bool
-    may_publish: bool
-    closed_schemas: list[str]
-    foreign_tables: list[int]
-    """The oids of outbox tables that the role does not own."""
-
-
-class Plan(NamedTuple):
-    """The result of reading the catalog; nothing has been changed.
-
-    Attributes:
-        upgrade: the statements that add ``txid`` and ``seq`` to existing tables.
-        publication: the statement that adds existing tables to the publication.
-        obstacles: each missing privilege or server setting.
-
-    """
-
-    upgrade: list[str]
-    publication: list[str]
-    obstacles: list[str]
+UP_TO_DATE: Final = "the outbox tables are up to date"
+_ANY_ROLE: Final = "<the role of the relay>"
+_UNSEEN: Final = "The database was not reached, so this script assumes an empty one."
+_PRINT_TIMEOUT_S: Final = 3.0
 
 
 async def read_plan(settings: Settings, *, upgrade: bool) -> Plan:
-    """Return the plan for these settings; polling always upgrades its tables."""
+    """Return the plan for the database as it is now; nothing is changed."""
     config = relay_of(settings)
-    source, is_polling = config.source, settings.source == "polling"
     async with await connect(config.target) as connection:
-        tables = await read_tables(connection, source.tables, source.publication)
-        existing = [table for table in tables if is_table(table)]
-        altering: list[str] = []
-        if existing and (upgrade or is_polling):
-            names = tuple(table.table_name for table in existing)
-            altering = await pending_upgrade(connection, replace(source, tables=names))
-        unlisted = _unlisted(existing) if source.uses_publication else []
-        (row,) = await connection.rows(_PRIVILEGES, [[one.oid for one in existing]])
-        held = _Privileges(*row)
-        obstacles = [
-            *_creation_obstacles(tables, held),
-            *_ownership_obstacles(existing if altering else unlisted, held),
-            *await (
-                _polling_obstacles(connection, config, held)
-                if is_polling
-                else _slot_obstacles(connection, source, tables[0], held)
-            ),
-        ]
-    return Plan(altering, _publishing(source, unlisted), obstacles)
+        catalog = await read_catalog(connection, config.source)
+        return await _plan(settings, catalog, upgrade=upgrade)
 
 
-def _unlisted(tables: Sequence[Table]) -> list[Table]:
+async def script(settings: Settings, *, upgrade: bool) -> list[str]:
+    """Return the plan as SQL for a DBA, including the steps that are already done.
+
+    Without a DSN the relay's role is unknown, and its grants are commented out.
+    """
+    plan = await (
+        read_plan(settings, upgrade=True) if upgrade else _printable_plan(settings)
+    )
+    statements = dict.fromkeys(one for step in plan.steps for one in step.sql)
     return [
-        one for one in tables if not (one.is_listed or one.is_published or one.root)
+        comment(" ".join(one.split())) if _ANY_ROLE in one else one
+        for one in statements
     ]
 
 
-def _publishing(source: SourceConfig, unlisted: Sequence[Table]) -> list[str]:
-    if not unlisted:
-        return []
-    if not unlisted[0].has_publication:
-        return [create_publication(source.publication, source.tables)]
-    names = [table.table_name for table in unlisted]
-    return [add_to_publication(source.publication, names)]
+async def upgrade_script(settings: Settings) -> list[str]:
+    """Return only the SQL that the outbox tables still need."""
+    plan = await read_plan(settings, upgrade=True)
+    pending = [one for step in plan.tables if step.run for one in step.sql]
+    return pending or [comment(UP_TO_DATE)]
 
 
-def _creation_obstacles(tables: Sequence[Table], held: _Privileges) -> Iterator[str]:
-    for schema in dict.fromkeys(one.schema for one in tables if one.oid is None):
-        if schema in held.closed_schemas:
-            yield (
-                f"CREATE TABLE needs: GRANT CREATE ON SCHEMA {identifier(schema)}"
-                f" TO {identifier(held.role)};"
-            )
+async def _printable_plan(settings: Settings) -> Plan:
+    """Plan for the database if it can be reached, and otherwise for an empty one."""
+    config = relay_of(settings)
+    if _role(settings) != _ANY_ROLE:
+        try:
+            connection = await connect(config.target, timeout_s=_PRINT_TIMEOUT_S)
+        except SlotError:
+            pass  # the DBA may have yet to create the role or the database
+        else:
+            async with connection:
+                catalog = await read_catalog(connection, config.source)
+                return await _plan(settings, catalog, upgrade=False)
+    plan = await _plan(settings, None, upgrade=False)
+    return plan._replace(sink=[*plan.sink, Step([comment(_UNSEEN)])])
 
 
-def _ownership_obstacles(tables: Sequence[Table], held: _Privileges) -> Iterator[str]:
-    foreign = set(held.foreign_tables)
-    if names := [str(one.table_name) for one in tables if one.oid in foreign]:
-        listed = ", ".join(names[:_SHOWN]) + (", ..." if names[_SHOWN:] else "")
-        yield f"only the owner may alter or publish {listed}"
+async def _plan(settings: Settings, catalog: Catalog | None, *, upgrade: bool) -> Plan:
+    role = _role(settings)
+    plan = await setup_of(settings).plan(catalog, role, upgrade=upgrade)
+    return plan._replace(
+        access=[*plan.access, _outbox_grants(settings, role)],
+        sink=await _sink_steps(settings, catalog, role),
+    )
 
 
-async def _polling_obstacles(
-    connection: Connection, config: RelayConfig, held: _Privileges
-) -> list[str]:
-    table = poll_table.default_name(config)
-    is_missing = await poll_table.find(connection, config) is None
-    if is_missing and table.schema in held.closed_schemas:
-        return [f"CREATE TABLE {table} needs CREATE on its schema"]
-    return []
+def _role(settings: Settings) -> str:
+    parts = parse(settings.postgres.dsn)
+    if not parts and os.environ.keys().isdisjoint({"PGUSER", "PGSERVICE"}):
+        return _ANY_ROLE
+    return str((defaults(parts) | parts).get("user", _ANY_ROLE))
 
 
-async def _slot_obstacles(
-    connection: Connection, source: SourceConfig, table: Table, held: _Privileges
-) -> list[str]:
-    server = await read_server(connection)
-    found = [
-        f"{one.detail}: {one.remedy}"
-        for one in requirements(server, source)
-        if one.status is Status.FAILURE
-    ]
-    if source.uses_publication and not (table.has_publication or held.may_publish):
-        found.append(
-            "CREATE PUBLICATION needs: GRANT CREATE ON DATABASE"
-            f" {identifier(server.database)} TO {identifier(held.role)};"
-        )
-    if not held.may_replicate and await get_slot(connection, source.slot) is None:
-        statement = grant_replication(held.role, has_rds_role=server.has_rds_role)
-        found.append(f"the slot needs: {statement}")
-    return found
+def _outbox_grants(settings: Settings, role: str) -> Step:
+    tables = relay_of(settings).source.tables
+    privileges = ["SELECT", "DELETE"] if settings.retention.keep_s else ["SELECT"]
+    return Step(
+        [
+            *(
+                f"GRANT USAGE ON SCHEMA {identifier(schema)} TO {identifier(role)};"
+                for schema in dict.fromkeys(table.schema for table in tables)
+            ),
+            *(f"{grant(table, role, *privileges)};" for table in tables),
+        ]
+    )
+
+
+async def _sink_steps(
+    settings: Settings, catalog: Catalog | None, role: str
+) -> list[Step]:
+    """Describe the sink's tables, which its stores create on their own connections."""
+    try:
+        sink = sink_of(settings)
+    except SettingsError as exc:
+        text = f"SQL for the sink, if it needs any, is missing: {exc}"
+        return [Step([comment(text)])]
+    if catalog is None:
+        return [Step(sink.setup_sql(role))]
+    steps = []
+    for store in tables_of(sink):
+        place = await store.place()
+        if store is sink.parking and settings.on_refused != "park":
+            continue
+        if not place.exists:
+            creates = f"table {place.schema}.{store.name}"
+            obstacles = catalog.obstacles_to_creating(place.schema)
+            steps.append(Step((), creates=creates, obstacles=obstacles))
+        elif place.grant:
+            steps.append(Step((), obstacles=[f"{store.name} needs: {place.grant}"]))
+    return [*steps, Step(sink.setup_sql(role))]

@@ -8,7 +8,7 @@ first: on another one, a position could pass events whose parking was rolled bac
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, ClassVar, Final, TypeVar
+from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple, TypeVar
 
 from psycopg import sql
 
@@ -86,6 +86,19 @@ _CANCELED: Final = "57014"
 _READ_ONLY: Final = "25006"
 
 
+class Place(NamedTuple):
+    """Where a store's table is, or would be created.
+
+    Attributes:
+        grant: the statements that the role needs to use an existing table, if any.
+
+    """
+
+    schema: str
+    exists: bool
+    grant: str
+
+
 class SourceTable:
     """A table with one purpose; a subclass says which.
 
@@ -117,6 +130,7 @@ class SourceTable:
     ) -> None:
         self._schemas = [schema, *fallbacks]
         self._is_located = False
+        self._exists = False
         self._target = target
         self._schema = schema
         self._connection: Connection | None = None
@@ -167,10 +181,20 @@ class SourceTable:
             raise
         return [f"table {self._place} created"]
 
+    async def place(self) -> Place:
+        """Look for the table; :meth:`setup_sql` then refers to the one found."""
+        try:
+            found = await self._find()
+            self._exists = bool(found)
+            is_denied = self._exists and not found[0][0]
+            return Place(self._schema, self._exists, self._grant() if is_denied else "")
+        finally:
+            await self._disconnect()
+
     def setup_sql(self, role: str) -> list[str]:
         """Return the statements that create the table and let a role use it."""
-        # The outbox table's schema is the only one that is known to exist.
-        schema = self._schemas[:2][-1]
+        # For a new table, only the outbox table's schema is known to exist.
+        schema = self._schema if self._exists else self._schemas[:2][-1]
         table = sql.Identifier(schema, self.name).as_string(None)
         return [
             self.create.strip().replace("{}", table) + ";",
@@ -363,8 +387,12 @@ def _guarded(changes: str) -> str:
     return _ON_SAME_SERVER.format(started=_STARTED, changes=changes)
 
 
+def tables_of(sink: Sink) -> list[SourceTable]:
+    """Return those stores of a sink that are tables in the source database."""
+    stores: tuple[object, ...] = sink.positions, sink.parking
+    return [store for store in stores if isinstance(store, SourceTable)]
+
+
 def setup_sql_of(sink: Sink, role: str) -> list[str]:
     """Return the setup SQL for those stores of a sink that are tables."""
-    stores: tuple[object, ...] = sink.positions, sink.parking
-    tables = [store for store in stores if isinstance(store, SourceTable)]
-    return [statement for table in tables for statement in table.setup_sql(role)]
+    return [one for table in tables_of(sink) for one in table.setup_sql(role)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from cdc.check_result import CheckResult, failure, ok, warning
+from cdc.check_result import CheckResult, Status, failure, ok, warning
 from cdc.errors import CdcError
 from cdc.outbox import TableName
 from cdc.relay.leadership import RelayConfig, stored_position
@@ -17,14 +17,16 @@ from cdc.sources.polling.state import inspect, open_connection, refuse_slot_rela
 from cdc.table.catalog.history import is_empty
 from cdc.table.catalog.server import ServerInfo, read_server
 from cdc.table.catalog.tables import read_tables
-from cdc.table.requirements.init import create_tables, run_ddl
-from cdc.table.requirements.require import refuse_failures, require_outbox
-from cdc.table.requirements.upgrade import upgrade_tables
+from cdc.table.requirements.init import creation_step, refuse_unfit_tables, table_steps
+from cdc.table.requirements.plan import Catalog, Plan, Step, execute, read_catalog
+from cdc.table.requirements.require import refuse_failures
+from cdc.table.requirements.server import common_requirements
+from cdc.table.requirements.tables import table_requirements
 from slots.errors import SlotBusy, SlotError
 from slots.postgres import SCAN_LIMIT_S, Connection, statement_limit
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Sequence
 
     from cdc.sinks import PositionStore
 
@@ -103,17 +105,9 @@ class PollingSetup:
             if stored is not None:
                 await require_own_position(connection, config, stored)
             await refuse_slot_relay(connection, config, stored)
-            done = await prepare_tables(connection, config)
-            table = await poll_table.find(connection, config)
-            if table is None or stored is not None or config.first_snapshot:
+            done, start = await _prepare(connection, config)
+            if stored is not None or not (started := await execute(connection, start)):
                 return done
-            statement = poll_table.start_statement(table, config).encode()
-            async with (
-                statement_limit(connection, SCAN_LIMIT_S),
-                connection.within(None),
-            ):
-                if not (await connection.execute(statement)).rowcount:
-                    return done
         # The position marks the relay as a polling one before it has ever run.
         with suppress(SlotBusy):
             async with lead(config, positions) as lease:
@@ -121,36 +115,72 @@ class PollingSetup:
                 await lease.write(position)
                 if any(table.gaps for table in position.coverage.covered):
                     done += [_EARLIER_ROWS, *await lease.state.renamed()]
-        return [*done, "polling starts with the next commit", NO_DELETES]
+        return [*done, *started]
 
-    def statements(self, role: str) -> list[str]:
-        """Return the SQL for the poll table, its first row and the privileges."""
-        config, table = self._config, poll_table.default_name(self._config)
-        start = (
-            [] if config.first_snapshot else [poll_table.start_statement(table, config)]
-        )
-        return [
-            "-- An existing table needs txid and seq: cdc init --upgrade --print",
-            poll_table.create_statement(table),
-            *start,
-            grant(table, poll_table.PRIVILEGES, role),
-        ]
+    async def plan(self, catalog: Catalog | None, role: str, *, upgrade: bool) -> Plan:
+        """Return the steps for the tables, the first poll and the privileges."""
+        del upgrade  # polling always needs txid and seq
+        return await _plan(catalog, self._config, role)
+
+
+async def _plan(catalog: Catalog | None, config: RelayConfig, role: str) -> Plan:
+    found = catalog and await poll_table.find(catalog.connection, config)
+    table = found or poll_table.default_name(config)
+    create = poll_table.create_statement(table)
+    if catalog is None:
+        note = "-- Existing or multiple tables also need: cdc init --upgrade --print"
+        polls = Step([note, create])
+    elif found:
+        polls = Step([create])
+    else:
+        polls = creation_step(catalog, table, poll_table.create_statement, create)
+    checks = await check_polling(catalog.connection, config) if catalog else []
+    access = Step(
+        [grant(table, poll_table.PRIVILEGES, role)],
+        obstacles=[
+            f"{one.detail}: {one.remedy}"
+            for one in checks
+            if one.name == "polling.access" and one.status is Status.FAILURE
+        ],
+    )
+    return Plan(
+        await table_steps(catalog, config.source, upgrade=True),
+        [polls],
+        [] if config.first_snapshot else [_start_step(table, config)],
+        [access],
+    )
+
+
+def _start_step(table: TableName, config: RelayConfig) -> Step:
+    statement = poll_table.start_statement(table, config)
+
+    async def run(connection: Connection) -> list[str]:
+        async with statement_limit(connection, SCAN_LIMIT_S), connection.within(None):
+            is_first = (await connection.execute(statement.encode())).rowcount
+        return ["polling starts with the next commit", NO_DELETES] if is_first else []
+
+    return Step([statement], run)
 
 
 async def prepare_tables(connection: Connection, config: RelayConfig) -> list[str]:
     """Create or upgrade the outbox tables and the poll table; return what was done."""
-    await identify(connection)
-    server = await read_server(connection)
-    done = await create_tables(connection, config.source, server)
-    await require_outbox(connection, config.source)
-    done += await upgrade_tables(connection, config.source)
-    if await poll_table.find(connection, config) is None:
-        table = poll_table.default_name(config)
-        denied = f"role {server.role} may not create table {table}"
-        await run_ddl(connection, poll_table.create_statement(table), denied=denied)
-        done.append(f"table {table} created")
-    refuse_failures(await check_polling(connection, config))
+    done, _ = await _prepare(connection, config)
     return done
+
+
+async def _prepare(
+    connection: Connection, config: RelayConfig
+) -> tuple[list[str], Sequence[Step]]:
+    """Execute the plan up to its start; return what was done, and the other steps."""
+    await identify(connection)
+    refuse_failures(common_requirements(await read_server(connection)))
+    catalog = await read_catalog(connection, config.source)
+    await refuse_unfit_tables(catalog, config.source)
+    refuse_failures(table_requirements(catalog.existing, config.source))
+    plan = await _plan(catalog, config, catalog.server.role)
+    done = await execute(connection, [*plan.tables, *plan.objects])
+    refuse_failures(await check_polling(connection, config))
+    return done, plan.start
 
 
 async def unpolled_rows(

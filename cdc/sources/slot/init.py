@@ -18,10 +18,15 @@ from cdc.table.catalog.server import read_server
 from cdc.table.catalog.statements import (
     add_to_publication,
     create_publication,
+    ensure_publication,
+    grant_replication,
+    identifier,
 )
+from cdc.table.catalog.statements import create_slot as create_slot_statement
 from cdc.table.catalog.tables import read_tables
 from cdc.table.requirements.check import CONNECT_TIMEOUT_S
-from cdc.table.requirements.init import create_tables, run_ddl
+from cdc.table.requirements.init import refuse_unfit_tables, run_ddl, table_steps
+from cdc.table.requirements.plan import Plan, Step, execute, read_catalog
 from cdc.table.requirements.require import refuse_failures
 from slots.catalog import create_slot, get_slot, has_failover_slots, read
 from slots.errors import PermissionDenied, SlotError, SlotNotReady
@@ -32,10 +37,50 @@ from slots.text import counted
 if TYPE_CHECKING:
     from cdc.table.catalog.server import ServerInfo
     from cdc.table.catalog.source_config import SourceConfig
+    from cdc.table.requirements.plan import Catalog
     from slots.postgres import Connection, Target
 
 SLOT_TIMEOUT_S: Final = 30.0
-"""A slot waits for every write transaction that is open when it is made."""
+"""Creating a slot waits for every open write transaction."""
+
+_PUBLISHES_SCHEMAS_SINCE: Final = 150000
+_SCHEMAS: Final = """
+SELECT n.nspname::text FROM pg_catalog.pg_publication p
+  JOIN pg_catalog.pg_publication_namespace s ON s.pnpubid = p.oid
+  JOIN pg_catalog.pg_namespace n ON n.oid = s.pnnspid
+ WHERE p.pubname = %s
+"""
+_MAY_PUBLISH: Final = """
+SELECT COALESCE(
+    (SELECT pg_catalog.pg_has_role(pubowner, 'USAGE')
+       FROM pg_catalog.pg_publication WHERE pubname = %s),
+    pg_catalog.has_database_privilege(pg_catalog.current_database(), 'CREATE'))
+"""
+_MAY_REPLICATE: Final = """
+SELECT EXISTS (SELECT FROM pg_catalog.pg_roles
+                WHERE rolname = CURRENT_USER AND (rolreplication OR rolsuper)
+                   OR rolname = 'rds_replication'
+                      AND pg_catalog.pg_has_role(oid, 'USAGE'))
+"""
+
+
+async def plan(
+    catalog: Catalog | None,
+    config: SourceConfig,
+    *,
+    upgrade: bool = False,
+    slot_timeout_s: float = SLOT_TIMEOUT_S,
+) -> Plan:
+    """Return the steps for the outbox tables, the publication and, last, the slot.
+
+    A slot decodes each change with the catalog of its time, so a publication that is
+    created later does not exist for older changes.
+    """
+    return Plan(
+        await table_steps(catalog, config, upgrade=upgrade),
+        await _publication_steps(catalog, config) if config.uses_publication else [],
+        [await _slot_step(catalog, config, slot_timeout_s)],
+    )
 
 
 async def init(
@@ -45,62 +90,108 @@ async def init(
     with_slot: bool = True,
     slot_timeout_s: float = SLOT_TIMEOUT_S,
 ) -> list[str]:
-    """Make outbox tables, publication and slot where missing; say what was made.
+    """Execute the plan; return what was done. A rerun resumes after a failure.
 
-    Run again after a failure, it goes on where it stopped.
-
-    Raises RequirementMissing when a right, a setting or a table of the user's own is
-    missing, or something that exists does not fit; nothing that exists was changed.
+    Raises RequirementMissing when a privilege, a setting or the user's own table is
+    missing, or when an existing object does not fit.
     """
     async with await connect(target, timeout_s=CONNECT_TIMEOUT_S) as connection:
-        server = await read_server(connection)
-        refuse_failures(requirements(server, config))
-        slot = await get_slot(connection, config.slot)
-        if slot is not None:
+        refuse_failures(requirements(await read_server(connection), config))
+        catalog = await read_catalog(connection, config)
+        server = catalog.server
+        if (slot := await get_slot(connection, config.slot)) is not None:
             refuse_failures(slot_requirements(slot, server, config))
-        done = await create_tables(connection, config, server)
-        if config.uses_publication:
-            done += await _make_publication(connection, config, server)
+        await refuse_unfit_tables(catalog, config)
+        if catalog.existing:
+            # The server's own refusal to publish such a table would have no remedy.
+            found = coverage(catalog.existing, config, server.version)
+            refuse_failures(one for one in found if one.name.startswith("outbox."))
+        steps = await plan(catalog, config, slot_timeout_s=slot_timeout_s)
+        done = await execute(connection, [*steps.tables, *steps.objects])
         tables = await read_tables(connection, config.tables, config.publication)
         refuse_failures(coverage(tables, config, server.version))
-        if slot is None and with_slot:
-            older = [
-                table for table in config.tables if await has_rows(connection, table)
-            ]
-            await _make_slot(connection, config, server, slot_timeout_s)
-            done.append(f"slot {config.slot} created ({config.plugin})")
-            done += [
+        return done + await execute(connection, steps.start if with_slot else ())
+
+
+async def _publication_steps(
+    catalog: Catalog | None, config: SourceConfig
+) -> list[Step]:
+    name = config.publication
+    if catalog is None:
+        return [Step([create_publication(name, config.tables)])]
+    server, has_publication = catalog.server, catalog.tables[0].has_publication
+    schemas = await _published_schemas(catalog, name)
+    unlisted = [
+        table
+        for table in catalog.tables
+        if not (table.is_listed or table.is_published or table.root)
+        and not (table.oid is None and (table.all_tables or table.schema in schemas))
+    ]
+    names = [table.table_name for table in unlisted]
+    obstacles = catalog.obstacles_to_altering(unlisted)
+    ((may_publish,),) = await catalog.connection.rows(_MAY_PUBLISH, [name])
+    if has_publication:
+        steps = [Step([ensure_publication(name, config.tables)])]
+        if not unlisted:
+            return steps
+        statement = add_to_publication(name, names)
+        done = [f"publication {name}: {table} added" for table in names]
+        obstacle = f"only the owner may alter publication {name}"
+    else:
+        steps, statement = [], create_publication(name, config.tables)
+        done = [f"publication {name} created"]
+        obstacle = (
+            "CREATE PUBLICATION needs: GRANT CREATE ON DATABASE"
+            f" {identifier(server.database)} TO {identifier(server.role)};"
+        )
+
+    async def run(connection: Connection) -> list[str]:
+        denied = f"role {server.role} may not publish the outbox"
+        await run_ddl(connection, statement, denied=denied)
+        return done
+
+    step = Step(
+        [statement],
+        run,
+        creates="" if has_publication else f"publication {name}",
+        alters=any(table.oid is not None for table in unlisted),
+        obstacles=obstacles if may_publish else [*obstacles, obstacle],
+    )
+    return [*steps, step]
+
+
+async def _published_schemas(catalog: Catalog, publication: str) -> set[str]:
+    """Return the schemas whose new tables the publication includes by itself."""
+    if catalog.server.version < _PUBLISHES_SCHEMAS_SINCE:
+        return set()
+    return {name for (name,) in await catalog.connection.rows(_SCHEMAS, [publication])}
+
+
+async def _slot_step(
+    catalog: Catalog | None, config: SourceConfig, timeout_s: float
+) -> Step:
+    exists = catalog and await get_slot(catalog.connection, config.slot)
+    sql = [create_slot_statement(config.slot, config.plugin, if_missing=bool(exists))]
+    if catalog is None or exists:
+        return Step(sql)
+    server = catalog.server
+
+    async def run(connection: Connection) -> list[str]:
+        older = [table for table in config.tables if await has_rows(connection, table)]
+        await _make_slot(connection, config, server, timeout_s)
+        return [
+            f"slot {config.slot} created ({config.plugin})",
+            *(
                 f"{table} has rows from before the slot: `cdc run` skips them,"
                 " `cdc resnapshot --all` publishes them"
                 for table in older
-            ]
-    return done
+            ),
+        ]
 
-
-async def _make_publication(
-    connection: Connection, config: SourceConfig, server: ServerInfo
-) -> list[str]:
-    name = config.publication
-    tables = await read_tables(connection, config.tables, name)
-    # What is wrong with a table is said before the server refuses to publish it.
-    refuse_failures(
-        result
-        for result in coverage(tables, config, server.version)
-        if result.name.startswith("outbox.")
-    )
-    denied = f"role {server.role} may not publish the outbox"
-    if not tables[0].has_publication:
-        statement = create_publication(name, config.tables)
-        await run_ddl(connection, statement, denied=denied)
-        return [f"publication {name} created"]
-    unlisted = [
-        table.table_name
-        for table in tables
-        if not (table.is_listed or table.is_published or table.root)
-    ]
-    if unlisted:
-        await run_ddl(connection, add_to_publication(name, unlisted), denied=denied)
-    return [f"publication {name}: {table} added" for table in unlisted]
+    ((may_replicate,),) = await catalog.connection.rows(_MAY_REPLICATE)
+    grant = grant_replication(server.role, has_rds_role=server.has_rds_role)
+    obstacles = [] if may_replicate else [f"the slot needs: {grant}"]
+    return Step(sql, run, creates=f"slot {config.slot}", obstacles=obstacles)
 
 
 async def _make_slot(

@@ -14,13 +14,14 @@ from cdc.relay.leadership import WrongSource, begun_position, stored_position
 from cdc.retention import REMEDY
 from cdc.sources.slot.added_tables import record_additions
 from cdc.sources.slot.checks import PUBLICATION_AGE, check_replication
-from cdc.sources.slot.init import init
+from cdc.sources.slot.init import init, plan
 from cdc.sources.slot.lease import inspect, prepare, require_own_slot
 from cdc.sources.slot.premade_slot import skip_undecodable
 from cdc.sources.slot.requirements import require
-from cdc.sources.slot.server_checks import SLOT_EXISTS, missing_slot
-from cdc.table.catalog.statements import ensure_replication, replication_statements
+from cdc.sources.slot.server_checks import SLOT_EXISTS, missing_slot, requirements
+from cdc.table.catalog.statements import ensure_replication
 from cdc.table.catalog.tables import read_tables
+from cdc.table.requirements.plan import Step
 from slots.catalog import get_slot
 from slots.errors import SlotError
 from slots.postgres import connect
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     from cdc.sinks import PositionStore
     from cdc.sources.slot.lease import RelayState
     from cdc.table.catalog.server import ServerInfo
+    from cdc.table.requirements.plan import Catalog, Plan
     from slots.postgres import Connection
 
 
@@ -114,17 +116,22 @@ class ReplicationSetup:
             done.append("the slot is left to `cdc run`, which publishes its snapshot")
         return done
 
-    def statements(self, role: str) -> list[str]:
-        """Return the SQL for the privilege, the publication and the slot."""
-        *statements, slot = replication_statements(self._config.source)
+    async def plan(self, catalog: Catalog | None, role: str, *, upgrade: bool) -> Plan:
+        """Return the steps for the tables, publication, slot and privilege."""
+        source = self._config.source
+        steps = await plan(catalog, source, upgrade=upgrade)
         if self._config.first_snapshot:
-            slot = "-- The first `cdc run` creates the slot, with its snapshot."
-        return [
-            *statements,
-            slot,
-            "-- The slot requires wal_level = logical, which takes a restart to set.",
-            ensure_replication(role),
-        ]
+            note = "-- The first `cdc run` creates the slot, with its snapshot."
+            steps = steps._replace(start=[Step([note])])
+        server = Step(
+            ["-- The slot requires wal_level = logical, which takes a restart to set."],
+            obstacles=[
+                f"{one.detail}: {one.remedy}"
+                for one in (requirements(catalog.server, source) if catalog else ())
+                if one.status is Status.FAILURE
+            ],
+        )
+        return steps._replace(access=[server, Step([ensure_replication(role)])])
 
 
 async def _with_position(

@@ -65,18 +65,6 @@ def _create_schema(schema: str) -> str:
     return f"CREATE SCHEMA IF NOT EXISTS {identifier(schema)}; "
 
 
-def replication_statements(config: SourceConfig) -> list[str]:
-    """Return the statements that create the publication and, last, the slot.
-
-    A slot decodes with the catalogs of the change's own time, so a publication that is
-    created later does not exist for older changes.
-    """
-    slot = create_slot(config.slot, config.plugin)
-    if config.uses_publication:
-        return [create_publication(config.publication, config.tables), slot]
-    return [slot]
-
-
 def fits_default_columns(config: SourceConfig) -> bool:
     """Tell whether the default outbox table has every mapped column."""
     columns = set(re.findall(r"^    (\w+) ", _OUTBOX.read_text("utf-8"), re.MULTILINE))
@@ -125,13 +113,28 @@ def set_publication(publication: str, option: str) -> str:
     return f"ALTER PUBLICATION {identifier(publication)} SET ({option});"
 
 
-def create_slot(slot: str, plugin: str) -> str:
+def ensure_publication(publication: str, tables: Sequence[TableName]) -> str:
+    """Return a statement that creates the publication unless it exists."""
+    return _block(
+        "BEGIN IF NOT EXISTS (SELECT FROM pg_catalog.pg_publication WHERE pubname ="
+        f" {sql_literal(publication)}) THEN {create_publication(publication, tables)}"
+        " END IF; END"
+    )
+
+
+def create_slot(slot: str, plugin: str, *, if_missing: bool = False) -> str:
     """Return the statement for the slot: a failover slot on Postgres 17 and later."""
     create = statement(
         "PERFORM pg_catalog.pg_create_logical_replication_slot({}, {}", slot, plugin
     )
+    guard = statement(
+        "IF EXISTS (SELECT FROM pg_catalog.pg_replication_slots WHERE slot_name = {})"
+        " THEN RETURN; END IF; ",
+        slot,
+    )
     return _block(
-        "BEGIN IF pg_catalog.current_setting('server_version_num')::int >= 170000"
+        f"BEGIN {guard if if_missing else ''}"
+        "IF pg_catalog.current_setting('server_version_num')::int >= 170000"
         f" THEN {create}, failover => true); ELSE {create}); END IF; END"
     )
 

@@ -11,17 +11,24 @@ from cdc.errors import RequirementMissing
 from cdc.table.catalog.statements import (
     create_table,
     fits_default_columns,
+    table_statements,
 )
-from cdc.table.catalog.tables import read_candidates, read_tables
-from cdc.table.requirements.tables import is_twin
-from cdc.table.requirements.upgrade import upgrade_tables
+from cdc.table.catalog.tables import read_candidates
+from cdc.table.requirements.plan import Step
+from cdc.table.requirements.require import refuse_failures
+from cdc.table.requirements.tables import is_table, is_twin, table_requirements
+from cdc.table.requirements.upgrade import pending_upgrade, run_upgrade
 from slots.errors import PermissionDenied, ServerRefused
 from slots.postgres import statement_limit
 from slots.text import shell_command
 
 if TYPE_CHECKING:
-    from cdc.table.catalog.server import ServerInfo
+    from collections.abc import Callable, Sequence
+
+    from cdc.outbox import TableName
     from cdc.table.catalog.source_config import SourceConfig
+    from cdc.table.catalog.tables import Table
+    from cdc.table.requirements.plan import Catalog
     from slots.postgres import Connection
 
 
@@ -30,14 +37,71 @@ _LOCK_LIMIT_S: Final = 10.0
 """For DDL: longer than that is somebody's open transaction, not a busy moment."""
 
 
-async def create_tables(
-    connection: Connection, config: SourceConfig, server: ServerInfo
-) -> list[str]:
-    """Create the outbox tables that are missing; return a line for each."""
-    tables = await read_tables(connection, config.tables, config.publication)
-    existing = await read_candidates(connection, tables)
-    missing = [table.table_name for table in tables if table.oid is None]
-    for table in missing:
+async def table_steps(
+    catalog: Catalog | None, config: SourceConfig, *, upgrade: bool
+) -> list[Step]:
+    """Return the steps that create the outbox tables and add ``txid`` and ``seq``."""
+    statements = table_statements(config)
+    if catalog is None:
+        return [Step(statements)]
+    steps = [
+        Step([statement])
+        if table.oid is not None
+        else creation_step(catalog, table.table_name, create_table, statement)
+        for table, statement in zip(catalog.tables, statements, strict=True)
+    ]
+    if upgrade:
+        # A view is rejected, with a better message, before any step runs.
+        tables = [one for one in catalog.tables if one.oid is None or is_table(one)]
+    else:
+        # Events of several tables are only ordered if the tables share a sequence.
+        tables = [one for one in catalog.tables if one.oid is None]
+    return steps + await _upgrade_steps(catalog, config, tables)
+
+
+def creation_step(
+    catalog: Catalog, table: TableName, create: Callable[[TableName], str], printed: str
+) -> Step:
+    """Return the step that creates a table; a DBA's script may add its schema."""
+
+    async def run(connection: Connection) -> list[str]:
+        denied = f"role {catalog.server.role} may not create table {table}"
+        await run_ddl(connection, create(table), denied=denied)
+        return [f"table {table} created"]
+
+    obstacles = catalog.obstacles_to_creating(table.schema)
+    return Step([printed], run, creates=f"table {table}", obstacles=obstacles)
+
+
+async def _upgrade_steps(
+    catalog: Catalog,
+    config: SourceConfig,
+    tables: Sequence[Table],
+) -> list[Step]:
+    names = tuple(table.table_name for table in tables)
+    statements = await pending_upgrade(
+        catalog.connection, replace(config, tables=names), catalog.missing
+    )
+    altered = [table.table_name for table in tables if table.oid is not None]
+
+    async def run(connection: Connection) -> list[str]:
+        await run_upgrade(connection, statements)
+        return [
+            f"table {table} upgraded: txid and seq record its order"
+            for table in (names if altered else ())
+        ]
+
+    obstacles = catalog.obstacles_to_altering(tables)
+    step = Step(statements, run, alters=bool(altered), obstacles=obstacles)
+    return [step] if statements else []
+
+
+async def refuse_unfit_tables(catalog: Catalog, config: SourceConfig) -> None:
+    """Raise RequirementMissing for a view, or a table that must not be created."""
+    views = [table for table in catalog.existing if not is_table(table)]
+    refuse_failures(table_requirements(views, config))
+    existing = await read_candidates(catalog.connection, catalog.tables)
+    for table in catalog.missing:
         # One that differs in case alone is probably a typo.
         twin = next((other for other in existing if is_twin(table, other)), None)
         if twin is not None:
@@ -52,13 +116,6 @@ async def create_tables(
                 hint="create it yourself first, or leave CDC_OUTBOX__COLUMNS__*,"
                 " CDC_OUTBOX__TOPIC and CDC_RECORD__HEADERS at their defaults",
             )
-    for table in missing:
-        denied = f"role {server.role} may not create table {table}"
-        await run_ddl(connection, create_table(table), denied=denied)
-    if len(missing) > 1:
-        # Their events are only ordered among each other if they share a sequence.
-        await upgrade_tables(connection, replace(config, tables=tuple(missing)))
-    return [f"table {table} created" for table in missing]
 
 
 async def run_ddl(connection: Connection, statement: str, *, denied: str) -> None:

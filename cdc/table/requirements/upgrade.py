@@ -8,19 +8,26 @@ from cdc.errors import RequirementMissing
 from slots.errors import PermissionDenied, SlotError
 from slots.postgres import SCAN_LIMIT_S, statement_limit
 from walferry.errors import UsageError
-from walferry.upgrade import upgrade_statements
+from walferry.upgrade import planned_statements
 
 if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+
+    from cdc.outbox import TableName
     from cdc.table.catalog.source_config import SourceConfig
     from slots.postgres import Connection
 
 
-async def pending_upgrade(connection: Connection, config: SourceConfig) -> list[str]:
-    """Return the statements that the outbox tables still need."""
+async def pending_upgrade(
+    connection: Connection, config: SourceConfig, new: Collection[TableName] = ()
+) -> list[str]:
+    """Return the statements that the outbox tables need once ``new`` are created."""
     try:
         async with connection.within(None):
             return list(
-                await upgrade_statements(connection, [*map(str, config.tables)])
+                await planned_statements(
+                    connection, [*map(str, config.tables)], [*map(str, new)]
+                )
             )
     except UsageError as exc:
         raise RequirementMissing(
@@ -36,9 +43,8 @@ async def is_upgraded(connection: Connection, config: SourceConfig) -> bool:
         return False
 
 
-async def upgrade_tables(connection: Connection, config: SourceConfig) -> list[str]:
-    """Upgrade the outbox tables without a rewrite; resumes after an interruption."""
-    statements = await pending_upgrade(connection, config)
+async def run_upgrade(connection: Connection, statements: Sequence[str]) -> None:
+    """Run the statements of :func:`pending_upgrade`."""
     try:
         # A concurrent index build waits for open transactions and blocks no writer.
         # The statements that do block writers set a short lock timeout themselves.
@@ -52,7 +58,3 @@ async def upgrade_tables(connection: Connection, config: SourceConfig) -> list[s
             if isinstance(exc, PermissionDenied)
             else "run `cdc init --upgrade` again when no long transaction uses them",
         ) from exc
-    tables = config.tables if statements else ()
-    return [
-        f"table {table} upgraded: txid and seq record its order" for table in tables
-    ]

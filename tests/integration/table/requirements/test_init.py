@@ -10,8 +10,7 @@ import pytest
 
 from cdc.errors import RequirementMissing
 from cdc.outbox import TableName
-from cdc.sources.slot.init import init
-from cdc.table.catalog.statements import replication_statements, table_statements
+from cdc.sources.slot.init import init, plan
 from cdc.table.requirements import init as making
 from tests.integration.table.requirements.stage import PARTITIONED
 
@@ -48,9 +47,8 @@ async def test_the_statements_shown_are_enough_by_themselves(
     stage = bare_stage
     wanted = stage.wanted(TABLES)
 
-    await stage.run(
-        "\n".join(table_statements(wanted) + replication_statements(wanted))
-    )
+    steps = (await plan(None, wanted)).steps
+    await stage.run("\n".join(one for step in steps for one in step.sql))
 
     assert await stage.unmet(wanted) == []
     assert await init(stage.target, wanted) == []

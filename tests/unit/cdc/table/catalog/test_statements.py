@@ -1,16 +1,18 @@
 from __future__ import annotations
 
+import asyncio
+
 from cdc.outbox import TableName
+from cdc.sources.slot.init import plan
 from cdc.table.catalog import statements
 from cdc.table.catalog.source_config import SourceConfig
-from cdc.table.catalog.statements import replication_statements, table_statements
 
 ODD = TableName('We.ird "Sch"', "Out,box*")
 DEFAULT_GROUPS = (("id",), ("aggregatetype",), ("aggregateid",), ("payload",))
 
 
 def init_statements(config):
-    return table_statements(config) + replication_statements(config)
+    return [one for step in asyncio.run(plan(None, config)).steps for one in step.sql]
 
 
 def wanted(

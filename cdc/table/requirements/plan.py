@@ -1,0 +1,136 @@
+"""The plan that ``cdc init`` shows, executes and prints, and the catalog it is for."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from cdc.table.catalog.server import read_server
+from cdc.table.catalog.statements import identifier
+from cdc.table.catalog.tables import read_tables
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable, Sequence
+
+    from cdc.outbox import TableName
+    from cdc.table.catalog.server import ServerInfo
+    from cdc.table.catalog.source_config import SourceConfig
+    from cdc.table.catalog.tables import Table
+    from slots.postgres import Connection
+
+_PRIVILEGES: Final = """
+SELECT ARRAY(SELECT nspname::text FROM pg_catalog.pg_namespace),
+       ARRAY(SELECT nspname::text FROM pg_catalog.pg_namespace
+              WHERE pg_catalog.has_schema_privilege(oid, 'CREATE')),
+       ARRAY(SELECT oid::int8 FROM pg_catalog.pg_class
+              WHERE oid = ANY (%s::oid[]) AND pg_catalog.pg_has_role(relowner, 'USAGE'))
+"""
+_SHOWN: Final = 5
+
+
+@dataclass(frozen=True)
+class Step:
+    """One change to the database.
+
+    Attributes:
+        sql: the statements, as ``--print`` writes them.
+        run: executes the step, and returns a line for each thing that it did. None if
+            the object exists, or if the step is only for a DBA.
+        creates: the new object, such as ``table public.outbox``.
+        alters: the step changes or publishes a table that already exists.
+        obstacles: what the catalog says will make ``run`` fail, each with its remedy.
+
+    """
+
+    sql: Sequence[str]
+    run: Callable[[Connection], Awaitable[list[str]]] | None = None
+    creates: str = ""
+    alters: bool = False
+    obstacles: Sequence[str] = ()
+
+
+class Plan(NamedTuple):
+    """The steps of ``cdc init``, in the order in which a DBA runs them.
+
+    Attributes:
+        tables: create the outbox tables, and add ``txid`` and ``seq``.
+        objects: create the publication or the poll table.
+        start: fix the point from which events are published.
+        access: grant the relay's role its privileges.
+        sink: create the sink's tables.
+
+    """
+
+    tables: Sequence[Step]
+    objects: Sequence[Step] = ()
+    start: Sequence[Step] = ()
+    access: Sequence[Step] = ()
+    sink: Sequence[Step] = ()
+
+    @property
+    def steps(self) -> list[Step]:
+        """All steps."""
+        return [step for part in self for step in part]
+
+
+async def execute(connection: Connection, steps: Iterable[Step]) -> list[str]:
+    """Run the pending steps in order; return a line for each thing that was done."""
+    done: list[str] = []
+    for step in steps:
+        if step.run is not None:
+            done += await step.run(connection)
+    return done
+
+
+@dataclass(frozen=True)
+class Catalog:
+    """What exists in the database, and what the connected role may do there.
+
+    A function that is given None instead plans for an empty database.
+    """
+
+    connection: Connection
+    server: ServerInfo
+    tables: Sequence[Table]
+    schemas: frozenset[str]
+    writable_schemas: frozenset[str]
+    owned_oids: frozenset[int]
+
+    @property
+    def existing(self) -> list[Table]:
+        """The configured tables that exist."""
+        return [table for table in self.tables if table.oid is not None]
+
+    @property
+    def missing(self) -> list[TableName]:
+        """The configured tables that do not exist."""
+        return [table.table_name for table in self.tables if table.oid is None]
+
+    def obstacles_to_creating(self, schema: str) -> list[str]:
+        """Return what keeps the role from creating a table in a schema."""
+        name, role = identifier(schema), identifier(self.server.role)
+        if schema not in self.schemas:
+            return [f"CREATE TABLE needs: CREATE SCHEMA {name} AUTHORIZATION {role};"]
+        if schema not in self.writable_schemas:
+            grant = f"GRANT USAGE, CREATE ON SCHEMA {name} TO {role};"
+            return [f"CREATE TABLE needs: {grant}"]
+        return []
+
+    def obstacles_to_altering(self, tables: Iterable[Table]) -> list[str]:
+        """Return what keeps the role from altering or publishing these tables."""
+        names = [
+            str(table.table_name)
+            for table in tables
+            if table.oid is not None and table.oid not in self.owned_oids
+        ]
+        listed = ", ".join(names[:_SHOWN]) + (", ..." if names[_SHOWN:] else "")
+        return [f"only the owner may alter or publish {listed}"] if names else []
+
+
+async def read_catalog(connection: Connection, config: SourceConfig) -> Catalog:
+    """Read the catalog; this needs no privilege."""
+    tables = await read_tables(connection, config.tables, config.publication)
+    (row,) = await connection.rows(_PRIVILEGES, [[table.oid for table in tables]])
+    return Catalog(
+        connection, await read_server(connection), tables, *map(frozenset, row)
+    )
