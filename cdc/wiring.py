@@ -12,6 +12,7 @@ from cdc.outbox.mapping import Encoding
 from cdc.relay.leadership import PollingConfig, RelayConfig
 from cdc.retention import Retention
 from cdc.settings import column_names
+from cdc.settings.redacted import by_name
 from cdc.sinks import BUILT_IN, custom
 from cdc.sinks.kind import OutboxNaming
 from cdc.sinks.registry import sink_kinds
@@ -81,6 +82,7 @@ def relay_of(settings: Settings) -> RelayConfig:
             publication=settings.slot.publication,
             tables=parse_tables(settings.outbox.tables),
             required_columns=mapping.required_columns(),
+            column_settings=_column_settings(settings, mapping),
             time_column=settings.retention.age_column,
             time_zone=settings.retention.time_zone,
         ),
@@ -97,6 +99,25 @@ def relay_of(settings: Settings) -> RelayConfig:
             backlog_age=parse_age_threshold(settings.polling.backlog_age),
         ),
     )
+
+
+def _column_settings(settings: Settings, mapping: EventMapping) -> dict[str, str]:
+    """Return, by required column, the setting that names it."""
+    # The aggregate type comes last: it is only required if a template uses it.
+    roles = sorted(
+        type(settings.outbox.columns).model_fields, key="aggregate_type".__eq__
+    )
+    found: dict[str, str] = {}
+    for role in roles:
+        for column in getattr(mapping.columns, role):
+            found.setdefault(column, f"CDC_OUTBOX__COLUMNS__{role.upper()}")
+    for column in {group[-1] for group in mapping.required_columns()} - found.keys():
+        found[column] = " and ".join(
+            name
+            for name, value in by_name(settings).items()
+            if f"{{{column}}}" in str(value)
+        )
+    return found
 
 
 def retention_of(settings: Settings, keep_s: float) -> Retention:

@@ -269,7 +269,7 @@ def _point_to_outboxes(settings: Settings, given: Given) -> None:
 def _preview(settings: Settings) -> None:
     """Show the newest row as a record, and whatever is wrong with the sampled rows."""
     from cdc.check_result import Status
-    from cdc.setup.existing_table import setting_at_fault
+    from cdc.setup.remedies import setting_at_fault
     from cdc.setup.row_checks import RowChecks
 
     checks = RowChecks(settings)
@@ -298,9 +298,10 @@ def _preview(settings: Settings) -> None:
             print_finding(result)
     # Saved settings are never overwritten, and a slot would start to retain WAL.
     if checks.rows and all(row.problem for row in checks.rows):
+        setting = setting_at_fault(checks.rows[0].problem, settings)
         raise RequirementMissing(
             "no sampled row can be published with these settings; nothing was changed",
-            hint=f"change {setting_at_fault(str(checks.rows[0].problem), settings)},"
+            hint=f"{f'change {setting}' if setting else 'fix the cause shown above'},"
             " then run the command again",
         )
 

@@ -10,6 +10,7 @@ from cdc.outbox import TableName, parse_tables
 from cdc.settings import column_names
 from cdc.settings.loading import validated
 from cdc.settings.redacted import by_name
+from cdc.setup.remedies import topic_setting
 from cdc.sinks.registry import sink_kinds
 from cdc.table.catalog.discovery import read_event_tables, read_table_names
 from cdc.table.catalog.tables import read_tables
@@ -145,27 +146,7 @@ def settings_for(
 
 def left_out(table: Table, settings: Settings) -> list[Unmapped]:
     """Return the columns of a table that these settings do not publish."""
-    return unmapped_columns(table.types, mapping_of(settings), _topic_setting(settings))
-
-
-def setting_at_fault(problem: str, settings: Settings) -> str:
-    """Return the setting to change, given why a row cannot be published."""
-    roles = {
-        "its id is NULL": "ID",
-        "its headers column": "HEADERS",
-        "its partition column": "PARTITION",
-        "its timestamp column": "TIMESTAMP",
-        "neither key nor payload": "PAYLOAD",
-    }
-    for words, role in roles.items():
-        if words in problem:
-            return f"CDC_OUTBOX__COLUMNS__{role}"
-    return _topic_setting(settings)
-
-
-def _topic_setting(settings: Settings) -> str:
-    sink = sink_kinds().get(settings.sink)
-    return _SETTINGS["topic"] if sink is None else sink.topic_setting
+    return unmapped_columns(table.types, mapping_of(settings), topic_setting(settings))
 
 
 def _roles(

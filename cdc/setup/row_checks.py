@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from cdc.check_result import failure, ok, warning
 from cdc.errors import ColumnMissing, SettingsError
+from cdc.setup.remedies import setting_at_fault
 from cdc.table.catalog.tables import TIME_TYPES, read_tables, require_rights
 from cdc.table.catalog.time_zones import read_zones
 from cdc.table.requirements.column_types import check_types
@@ -125,7 +126,10 @@ class RowChecks:
             f"{len(bad)} of {len(rows)} sampled rows of {name} would be rejected: "
             + "; ".join(list(examples.values())[:_SHOWN])
         )
-        remedy = "correct the settings, or these rows and the code that writes them"
+        remedy = "correct these rows and the code that writes them"
+        faults = (setting_at_fault(one, self._settings) for one in examples.values())
+        if names := sorted(set(filter(None, faults))):
+            remedy = f"change {' and '.join(names)}, or {remedy}"
         if self._config.on_refused != "stop":
             return warning(_NAME, detail, remedy)
         result = failure if any(map(self._is_ahead, bad)) else warning

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
@@ -29,6 +29,7 @@ class SourceConfig:
         required_columns: groups of names; of each group every table must deliver at
             least one. A group has several while a renamed column's old name is still
             in the WAL.
+        column_settings: by required column, the setting that names it.
         time_column: tells when a row was written, where a table has it. It does not
             change when the row does.
         time_zone: of that column, if its type has none; empty if unknown.
@@ -40,6 +41,7 @@ class SourceConfig:
     publication: str
     tables: tuple[TableName, ...]
     required_columns: tuple[tuple[str, ...], ...]
+    column_settings: Mapping[str, str] = field(default_factory=dict, compare=False)
     time_column: str = "created_at"
     time_zone: str = ""
 

@@ -110,11 +110,16 @@ async def refuse_unfit_tables(catalog: Catalog, config: SourceConfig) -> None:
                 hint=f"if that is the one: CDC_OUTBOX__TABLES={shell_command(twin)}",
             )
         if not fits_default_columns(config):
+            custom = dict.fromkeys(
+                config.column_settings.get(group[-1], "the column settings")
+                for group in config.required_columns
+                if not fits_default_columns(replace(config, required_columns=(group,)))
+            )
             raise RequirementMissing(
                 f"table {table} does not exist, and the mapped columns differ from"
                 " those that `cdc init` would create",
-                hint="create it yourself first, or leave CDC_OUTBOX__COLUMNS__*,"
-                " CDC_OUTBOX__TOPIC and CDC_RECORD__HEADERS at their defaults",
+                hint="name an existing table in CDC_OUTBOX__TABLES or create it yourself;"
+                f" for the default table, change {' and '.join(custom)}",
             )
 
 

@@ -6,6 +6,7 @@ from difflib import get_close_matches
 from typing import TYPE_CHECKING, Final
 
 from cdc.check_result import CheckResult, failure, ok
+from cdc.outbox import Columns
 from cdc.table.catalog.statements import (
     fits_default_columns,
 )
@@ -24,13 +25,7 @@ _OTHER_KINDS: Final = {
     "m": "a materialized view",
     "f": "a foreign table",
 }
-_DEFAULT_ROLES: Final = {
-    "id": "id",
-    "aggregatetype": "aggregate_type",
-    "aggregateid": "key",
-    "type": "type",
-    "payload": "payload",
-}
+_ROLE_PREFIX: Final = "CDC_OUTBOX__COLUMNS__"
 _SIMILAR: Final = 0.75
 
 
@@ -85,20 +80,22 @@ def _missing_column(
 ) -> CheckResult:
     mapped = {name for names in config.required_columns for name in names}
     free = {name: kind for name, kind in table.types.items() if name not in mapped}
-    if role := _DEFAULT_ROLES.get(group[-1]):
-        # By meaning, not by spelling: aggregate_id is not a typo of aggregatetype.
-        near = next(iter(candidates(role, free)), None)
-        remedy = (
-            f"CDC_OUTBOX__COLUMNS__{role.upper()}={shell_command(near or 'COLUMN')}"
-        )
+    column, setting = group[-1], config.column_settings.get(group[-1], "")
+    role = setting.removeprefix(_ROLE_PREFIX).lower()
+    # A default name is matched by meaning: aggregate_id is no typo of aggregatetype.
+    is_default = getattr(Columns(), role, ()) == group
+    near = None if is_default else near_match(column, free)
+    if setting.startswith(_ROLE_PREFIX):
+        near = near or next(iter(candidates(role, free)), None)
+        remedy = f"{setting}={shell_command(near or 'COLUMN')}"
         if near is None and role not in REQUIRED:
             remedy += " (empty if there is none)"
-        command = shell_command("cdc", "init", "--table", table.table_name)
-        remedy += f"; or have all columns mapped: {command}"
+        if is_default:
+            command = shell_command("cdc", "init", "--table", table.table_name)
+            remedy += f"; or have all columns mapped: {command}"
     else:
-        near = near_match(group[-1], free)
-        what = f"{near} instead" if near else "an existing column"
-        remedy = f"map {what} (CDC_OUTBOX__COLUMNS__..., the topic or a header)"
+        other = f"{{{near}}}" if near else "an existing column"
+        remedy = f"replace {{{column}}} with {other} in {setting or 'the settings'}"
     detail = f"table {table.table_name} has no column {' or '.join(group)}"
     detail += (
         f"; near match: {near}" if near else f" (it has {', '.join(table.columns)})"

@@ -1,11 +1,14 @@
 """``cdc init`` says what it leaves out, what it alters, and all that is missing."""
 
+import json
 import re
 import shlex
 
 import pytest
 
-from tests.integration.setup.test_check_and_print import as_dba
+from tests.integration.setup.test_check_and_print import PUBLISHED, as_dba, insert
+from tests.relays.process import RelayProcess
+from tests.released.capture import CUSTOM_SINK
 
 pytestmark = pytest.mark.postgres
 
@@ -38,11 +41,91 @@ async def test_polling_shows_its_new_columns_before_asking(project):
 
 
 @pytest.mark.usefixtures("plain_role")
-async def test_all_missing_privileges_are_reported_at_once(project):
+@pytest.mark.parametrize(
+    ("source_kind", "missing"),
+    [
+        ("slot", ["CREATE TABLE", "CREATE PUBLICATION", "REPLICATION"]),
+        ("polling", ["CREATE TABLE"]),
+    ],
+)
+async def test_all_missing_privileges_are_reported_at_once(
+    project, tmp_path, source_kind, missing
+):
+    """The sink's position table comes first, and must not hide the others."""
+    (tmp_path / "own.py").write_text(CUSTOM_SINK)
+    project.settings |= {
+        "CDC_SOURCE": source_kind,
+        "CDC_SINK": "own:Sink",
+        "CDC_OUTBOX__TABLES": "public.outbox,public.second",
+    }
+
     shown = await project.cdc("init", "--yes", code=3)
 
-    for missing in ("CREATE TABLE", "CREATE PUBLICATION", "REPLICATION"):
-        assert missing in shown
+    assert [one for one in missing if one in shown] == missing
     (command,) = re.findall(r"cdc (init.* --print)", shown)
     await as_dba(project, await project.cdc(*command.split()))
     assert await project.check("failure") == {}
+    assert "up to date" in await project.cdc("init", "--upgrade", "--print")
+    async with RelayProcess(project.settings) as relay:
+        await relay.streaming()
+        await insert(project, "order", "second")
+        await relay.shows(PUBLISHED, 1)
+
+
+@pytest.mark.usefixtures("plain_role")
+async def test_printed_sql_upgrades_a_table_that_the_role_cannot_see(project, tmp_path):
+    await project.sql(
+        "CREATE SCHEMA app; CREATE TABLE app.events (id int, key text, payload jsonb);"
+        "INSERT INTO app.events VALUES (1, 'old', '1')"
+    )
+    project.settings["CDC_SOURCE"] = "polling"
+
+    shown = await project.cdc(*INIT, "--yes", code=3)
+    assert "only the owner" in shown
+    assert "needs SELECT" in shown
+    await as_dba(project, await project.cdc(*INIT, "--print"))
+    await project.sql("INSERT INTO app.events VALUES (2, 'new', '[2]')")
+    await project.cdc(*INIT, "--yes")
+
+    async with RelayProcess(project.settings) as relay:
+        await relay.shows(PUBLISHED, 1)
+    (record,) = map(json.loads, (tmp_path / "events.jsonl").read_text().splitlines())
+    assert record["key"] == "new"
+
+
+async def test_printed_sql_extends_an_existing_setup(project):
+    await project.cdc("init")
+    await project.sql("CREATE TABLE second (LIKE outbox INCLUDING ALL)")
+    project.settings["CDC_OUTBOX__TABLES"] = "public.outbox,public.second"
+
+    await as_dba(project, await project.cdc("init", "--print"))
+
+    assert await project.check("failure") == {}
+
+
+async def test_printed_sql_of_a_finished_setup_also_fits_an_empty_database(project):
+    await project.cdc("init")
+    script = await project.cdc("init", "--print")
+    await project.source.drop_slot()
+    await project.sql("DROP PUBLICATION walferry; DROP TABLE outbox")
+
+    await as_dba(project, script)
+
+    assert {"slot.exists", "publication.covers"} <= (await project.check("ok")).keys()
+
+
+async def test_remedies_name_the_setting_that_is_wrong(project):
+    await project.cdc("init")
+    await project.sql("ALTER TABLE outbox ADD tenant text")
+    await insert(project, "order")
+
+    missing = await project.check(
+        "failure",
+        CDC_OUTBOX__COLUMNS__KEY="tenent",
+        CDC_RECORD__HEADERS='{"at": "{createdat}"}',
+    )
+    rejected = await project.check("failure", CDC_OUTBOX__COLUMNS__ID="tenant")
+
+    assert "CDC_OUTBOX__COLUMNS__KEY=tenant" in missing["outbox.columns"]
+    assert "{created_at} in CDC_RECORD__HEADERS" in missing["outbox.columns"]
+    assert "CDC_OUTBOX__COLUMNS__ID" in rejected["outbox.sample"]
