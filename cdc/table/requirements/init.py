@@ -118,8 +118,8 @@ async def refuse_unfit_tables(catalog: Catalog, config: SourceConfig) -> None:
             raise RequirementMissing(
                 f"table {table} does not exist, and the mapped columns differ from"
                 " those that `cdc init` would create",
-                hint="name an existing table in CDC_OUTBOX__TABLES or create it yourself;"
-                f" for the default table, change {' and '.join(custom)}",
+                hint="name an existing table in CDC_OUTBOX__TABLES or create it"
+                f" yourself; for the default table, change {' and '.join(custom)}",
             )
 
 
