@@ -6,6 +6,7 @@ import os
 from typing import TYPE_CHECKING, Final
 
 from cdc.errors import SettingsError
+from cdc.sinks.stores.parking_table import TableParking
 from cdc.sinks.stores.source_table import tables_of
 from cdc.sources.registry import setup_of
 from cdc.table.catalog.statements import comment, identifier
@@ -116,7 +117,7 @@ async def _sink_steps(
     steps = []
     for store in tables_of(sink):
         place = await store.place()
-        if store is sink.parking and settings.on_refused != "park":
+        if isinstance(store, TableParking) and settings.on_refused != "park":
             continue
         if not place.exists:
             creates = f"table {place.schema}.{store.name}"

@@ -129,3 +129,28 @@ async def test_remedies_name_the_setting_that_is_wrong(project):
     assert "CDC_OUTBOX__COLUMNS__KEY=tenant" in missing["outbox.columns"]
     assert "{created_at} in CDC_RECORD__HEADERS" in missing["outbox.columns"]
     assert "CDC_OUTBOX__COLUMNS__ID" in rejected["outbox.sample"]
+
+
+@pytest.mark.parametrize("source_kind", ["slot", "polling"])
+async def test_earlier_rows_of_an_orm_table_are_published_as_previewed(
+    project, tmp_path, source_kind
+):
+    await project.sql(
+        'CREATE TABLE "OutboxMessages" ("Id" int, "AggregateId" bigint, "EventType"'
+        ' varchar(40), "Content" text, "Metadata" jsonb, "Attempts" int);'
+        """INSERT INTO "OutboxMessages" VALUES (1, 7, 'Paid', '"é"', '{"a":"b"}', 0)"""
+    )
+    project.settings |= {"CDC_SOURCE": source_kind, "CDC_SNAPSHOT": "outbox"}
+
+    shown = await project.cdc("init", "--table", "outboxmessages", "--yes")
+    async with RelayProcess(project.settings) as relay:
+        await relay.streaming()
+        await relay.stop()
+
+    (record,) = map(json.loads, (tmp_path / "events.jsonl").read_text().splitlines())
+    assert f"topic   {record['topic']}\n    key     7\n" in shown
+    assert record["key"] == "7"
+    assert "é" in str(record["value"])
+    assert {"id": "1", "type": "Paid", "a": "b"}.items() <= dict(
+        record["headers"]
+    ).items()
