@@ -1,6 +1,8 @@
-"""What a service imports: events into its transactions, and each event taken once.
+"""The library that services import: transactional events, tasks and an inbox.
 
-Needs nothing but the caller's own driver.
+Start with ``outbox.py`` for ``emit()``, ``tasks.py`` for Celery and Dramatiq, and
+``inbox/`` for consumers. ``connections.py`` runs their queries on the caller's own
+driver, so the package has no dependencies and never imports the relay.
 """
 
 from walferry.errors import NoTransaction, PermanentError, TransientError, UsageError

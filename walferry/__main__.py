@@ -1,4 +1,4 @@
-"""``python -m walferry``: what a service's database needs now and then."""
+"""``python -m walferry``: commands that create and prune the inbox tables."""
 
 from __future__ import annotations
 
@@ -21,20 +21,21 @@ from walferry.inbox.tables import SCHEMA
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-# A step takes milliseconds. What holds the table for longer is a migration: not now.
+# Each batch takes milliseconds, so a longer wait means that a migration has the table.
 _LIMITS: Final = {"lock_timeout": "5s", "statement_timeout": "60s"}
 _OPTIONS: Final = " ".join(f"-c {name}={value}" for name, value in _LIMITS.items())
 _CONNECT_S: Final = 10
-# Of PgBouncer. Set later, the limits would stay on a connection that others use, too.
+# PgBouncer's error for the limits above. SET is no substitute, because it would stay in
+# effect on a server connection that other clients share.
 _TAKES_NO_LIMITS: Final = "unsupported startup parameter"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run a command; return its exit code."""
+    """Run a command and return its exit code."""
     options = _parser().parse_args(arguments)
     try:
         written = options.run(options)
-    except Exception as exc:  # noqa: BLE001 - of a driver that is not known here
+    except Exception as exc:  # noqa: BLE001 - the driver's exception types vary
         message = " ".join(str(exc).split()) or type(exc).__name__
         is_usage = isinstance(exc, UsageError)
         if not is_usage and not options.dsn:
@@ -80,7 +81,7 @@ def _parser() -> argparse.ArgumentParser:
 
 def _prune(options: argparse.Namespace) -> str:
     keep = duration(options.keep)
-    # As SQLAlchemy writes it, too: postgresql+asyncpg://
+    # Accept SQLAlchemy URLs such as postgresql+asyncpg://.
     dsn = re.sub(r"^(postgres\w*)\+\w+:", r"\1:", options.dsn)
     arguments = {"keep": keep, "consumer": options.consumer, "schema": options.schema}
     if find_spec("psycopg"):
@@ -104,7 +105,7 @@ def _with_psycopg(dsn: str, arguments: dict[str, Any]) -> int:
     except psycopg.OperationalError as exc:
         if _TAKES_NO_LIMITS not in str(exc):
             raise
-        # Prepared statements may be another client's there.
+        # Prepared statements are unsafe on PgBouncer's shared connections.
         opened = psycopg.connect(dsn, prepare_threshold=None, **options)
     with opened as connection:
         deleted: int = prune(connection, **arguments)

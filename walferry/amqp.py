@@ -1,8 +1,9 @@
-"""Finished messages for RabbitMQ, as rows of the outbox. Pure.
+"""Encodes prebuilt RabbitMQ messages as outbox rows. Does no I/O.
 
-The relay publishes such a message as it is: to its own exchange, with its own
-properties. The row's header ``amqp.message`` has all but the body: that is the payload.
-Its aggregate type says the same, for a relay that does not read headers.
+The relay publishes a prebuilt message unchanged, with its own exchange and properties.
+The row's payload holds the body, and its ``amqp.message`` header holds the rest. The
+aggregate type is ``amqp.message`` too, so that a relay which ignores headers still
+recognizes the row.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 
 FINISHED: Final = "amqp.message"
 MOST_MS: Final = 2**32 - 1
-"""The latest that RabbitMQ lets a message expire: after 49 days."""
+"""The longest message expiration that RabbitMQ accepts, about 49 days."""
 
 _NOT_IN_A_TOPIC: Final = re.compile(r"[^A-Za-z0-9._-]")
 _MOST_BYTES: Final = 255
@@ -52,9 +53,9 @@ _TYPE_LENGTH: Final = 200
 
 
 class Message(NamedTuple):
-    """A message and where it goes.
+    """An AMQP message and its destination.
 
-    ``properties`` are those of AMQP by their names; ``headers`` is one of them.
+    ``properties`` maps AMQP property names, including ``headers``, to their values.
     """
 
     exchange: str
@@ -67,17 +68,17 @@ class Message(NamedTuple):
 def message_row(
     task_id: str, task: str, message: Message, virtual_host: str | None = None
 ) -> OutboxRow:
-    """Make the row of a task's message.
+    """Build the outbox row for a task message.
 
-    Raises UsageError for what the relay could not publish as it is.
+    Raises UsageError if the relay could not publish the message unchanged.
     """
-    # Celery passes on all options, and an AMQP client ignores those it does not know.
+    # Celery passes all of its options as properties; AMQP clients ignore unknown ones.
     properties = {
         name: value
         for name, value in message.properties.items()
         if value is not None and name in _PROPERTIES
     }
-    # In the outbox such a message would hold up the relay, and all that comes after it.
+    # Once stored, an invalid message would block the relay and every later event.
     for problem in _problems(message, properties):
         raise UsageError(f"task {task} cannot be sent: {problem}")
     form, body = _as_text(message.body)
@@ -95,7 +96,7 @@ def message_row(
         properties["headers"] = _for_jsonb(properties["headers"], [], typed)
         if typed:
             header["typed_headers"] = typed
-    # The row has an id of its own: a task's id comes again when it is tried again.
+    # The row gets a new id, because a retry reuses the task's id.
     return outbox_row(
         FINISHED,
         task_id,
@@ -107,10 +108,10 @@ def message_row(
 
 
 def _for_jsonb(value: Any, path: list[str | int], typed: list[object]) -> object:
-    """Return a header as jsonb can store it.
+    """Convert a header value to one that jsonb can store.
 
-    Each value that is only approximated there adds ``[path, type, exact value]`` to
-    ``typed``, from which the relay restores it.
+    For each value that jsonb can only approximate, ``[path, type, exact value]`` is
+    appended to ``typed``, from which the relay restores it.
     """
     match value:
         case Mapping():
@@ -130,7 +131,7 @@ def _for_jsonb(value: Any, path: list[str | int], typed: list[object]) -> object
 
 
 def _decimal(value: Decimal) -> list[int] | None:
-    """Return AMQP's scale and digits; None for a number that has to stay text."""
+    """Return AMQP's scale and digits, or None if the number does not fit them."""
     exponent = value.as_tuple().exponent
     if not isinstance(exponent, int) or -exponent not in range(256):
         return None
@@ -139,7 +140,7 @@ def _decimal(value: Decimal) -> list[int] | None:
 
 
 def _problems(message: Message, properties: Mapping[str, Any]) -> Iterator[str]:
-    """Say what RabbitMQ or the relay would refuse."""
+    """Yield each reason why RabbitMQ or the relay would reject the message."""
     if "user_id" in properties:
         yield (
             "RabbitMQ validates the user_id property against the publishing user, which"
@@ -166,7 +167,7 @@ def _problems(message: Message, properties: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _unfit(value: object) -> Iterator[str]:
-    """Say what AMQP has no form for in a header."""
+    """Yield a problem for each part of a header that AMQP cannot encode."""
     if isinstance(value, int) and not -(2**63) <= value < 2**63:
         yield f"a header has a number of more than 64 bits: {value}"
     elif isinstance(value, Mapping):
@@ -180,12 +181,12 @@ def _unfit(value: object) -> Iterator[str]:
 
 
 def _as_text(body: bytes) -> tuple[str, str]:
-    """Return a form that jsonb takes, and the body in it."""
+    """Return an encoding that jsonb can store, and the body in that encoding."""
     try:
         text = body.decode()
     except UnicodeDecodeError:
         text = "\0"
-    # Postgres has no text with a zero in it.
+    # Postgres cannot store NUL in text.
     if "\0" in text:
         return "base64", b64encode(body).decode()
     return "text", text

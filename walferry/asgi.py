@@ -10,8 +10,8 @@ from walferry.tasks import request_scope
 class TasksMiddleware:
     """ASGI middleware: ``api.add_middleware(TasksMiddleware)``.
 
-    FastAPI runs each ``def`` dependency in a copy of the request's context. This gives
-    all copies one place for the session that ``tasks_in()`` names.
+    FastAPI runs each ``def`` dependency in a copy of the request's context. This
+    middleware lets all copies share the session that was passed to ``tasks_in()``.
     """
 
     def __init__(self, app: Any) -> None:

@@ -1,4 +1,4 @@
-"""What the call stack says about a call, where frameworks offer no other signal."""
+"""Inspects the call stack where a framework offers no other way to detect a caller."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ _THREAD_POOLS: Final = ("anyio.", "trio.", "asgiref.", "concurrent.futures.")
 
 
 def is_entered_by_thread_pool() -> bool:
-    """Tell whether a thread pool is entering a context manager for a block elsewhere.
+    """Return whether a thread pool is entering a context manager for another thread.
 
-    Context variables that are set now are then invisible to that block.
+    Context variables set in the pool's thread are invisible to the ``with`` block.
     """
     for module, code in _stack():
         is_entering = (
@@ -27,7 +27,7 @@ def is_entered_by_thread_pool() -> bool:
 
 
 def is_called_by(modules: tuple[str, ...], *, unless_inside: object) -> bool:
-    """Tell whether one of the modules is a more recent caller than a function."""
+    """Return whether one of the modules is on the stack, nearer than the function."""
     boundary = getattr(unless_inside, "__code__", None)
     for module, code in _stack():
         if module.startswith(modules):

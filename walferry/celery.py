@@ -1,10 +1,9 @@
-"""Celery's tasks as part of the database transaction.
+"""Sends Celery tasks as part of the database transaction.
 
-    app = Celery("shop", amqp="walferry.celery:OutboxAMQP")
-
-``delay()`` in a transaction writes the finished message into the outbox, and the relay
-publishes it as Celery would have. Outside a transaction a task goes to the broker at
-once, which has to confirm it.
+Enable it with ``Celery("shop", amqp="walferry.celery:OutboxAMQP")``. Inside a
+transaction, ``delay()`` writes the prebuilt message to the outbox, and the relay
+publishes it as Celery would have. Outside one, the task goes directly to the broker
+with publisher confirms.
 """
 
 from __future__ import annotations
@@ -30,11 +29,11 @@ if TYPE_CHECKING:
 __all__ = ["OutboxAMQP", "StrictOutboxAMQP", "check_broker", "tasks_in"]
 
 CONFIRM_TIMEOUT_S: Final = 10.0
-"""A broker without memory or disk takes messages and confirms none."""
+"""During a memory or disk alarm, RabbitMQ accepts messages but never confirms them."""
 
 # "memory" is for tests that look for their tasks in the outbox table.
 _SUPPORTED: Final = {"amqp", "amqps", "pyamqp", "librabbitmq", "memory"}
-# They send periodic tasks, callbacks and the next task of a chain or chord.
+# These modules send periodic tasks, callbacks and the next task of a chain or chord.
 _CELERY_SENDERS: Final = (
     "celery.app.builtins",
     "celery.app.trace",
@@ -52,7 +51,7 @@ def check_broker(app: Any) -> None:
 
 
 def _require_rabbitmq(app: Any) -> None:
-    # From the URL's text: kombu would import the broker's client, which may be missing.
+    # Parse the URL by hand: kombu would import a client that may not be installed.
     for url in _broker_urls(app):
         scheme = url.partition("://")[0].partition("+")[0] if "://" in url else "amqp"
         name = app.conf.broker_transport or scheme.lower()
@@ -82,11 +81,11 @@ def _address(broker: Any) -> tuple[str, str, int, str]:
 
 
 class OutboxAMQP(AMQP):  # type: ignore[misc]
-    """Sends tasks through the outbox.
+    """A Celery ``amqp`` class that sends tasks through the outbox.
 
     Attributes:
-        table: the outbox table with its schema.
-        using: the only one of Django's databases whose transactions count.
+        table: the schema-qualified outbox table.
+        using: a Django database alias; transactions in other databases are ignored.
         strict: raise NoTransaction for a task that is sent outside a transaction.
 
     """
@@ -103,7 +102,7 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
 
     @property
     def producer_pool(self) -> Any:
-        """Connections for what goes to the broker at once, with confirms."""
+        """The producer pool for direct sends, with publisher confirms enabled."""
         if self._producer_pool is None:
             connection = self.app.connection_for_write(
                 transport_options={"confirm_publish": True}
@@ -112,7 +111,7 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
             self._producer_pool.limit = self.app.pool.limit
         return self._producer_pool
 
-    # All that sends a task calls what this returns.
+    # Celery sends every task through the function that this method returns.
     def _create_task_sender(self) -> Callable[..., Any]:
         send: Callable[..., Any] = super()._create_task_sender()
 
@@ -127,8 +126,8 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
                 try:
                     return send(producer, name, message, **options)
                 except (OSError, OperationalError):
-                    # A broker that confirms nothing answers no goodbye either, and the
-                    # pool would wait for it without a limit.
+                    # A broker that withholds confirms also ignores a close request, and
+                    # the pool would wait for the reply forever.
                     producer.connection.collect()
                     raise
 
@@ -138,7 +137,7 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
                 row = message_row(task_id, name, finished, virtual_host)
                 write_task(connection, row, self.table)
 
-            # There is nothing to reconnect to.
+            # Celery's retry reconnects to the broker, which is not involved here.
             options["retry"] = False
             channel = _OutboxChannel(write, self.app.conf.event_exchange)
             return send(_OutboxProducer(channel), name, message, **options)
@@ -172,15 +171,15 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
         return virtual_host if driver == "amqp" else None
 
     def _ends_running_task(self, task_id: str, body: Any) -> bool:
-        """Tell whether a message is of ``self.retry()`` or ``self.replace()``.
+        """Return whether a message comes from ``self.retry()`` or ``self.replace()``.
 
-        Both raise an exception next, which rolls back the transaction around them, and
-        the message must not go with it.
+        Both go on to raise an exception, which rolls back the enclosing transaction.
+        The message must survive that rollback.
         """
         running = self.app.current_worker_task
         if running is None:
             return False
-        # The last of several tasks that replace one has its id.
+        # When a canvas replaces a task, its last task inherits the id.
         following = body[2] if isinstance(body, tuple) else body
         return task_id == running.request.id or _has_task(following, running.request.id)
 
@@ -192,7 +191,7 @@ class StrictOutboxAMQP(OutboxAMQP):
 
 
 def _has_task(part: Any, task_id: str) -> bool:
-    """Tell whether a signature with this id is anywhere in a part of a message."""
+    """Return whether a message part contains a signature with this task id."""
     if isinstance(part, dict):
         return part.get("task_id") == task_id or _has_task([*part.values()], task_id)
     return isinstance(part, list | tuple) and any(
@@ -201,14 +200,14 @@ def _has_task(part: Any, task_id: str) -> bool:
 
 
 class _OutboxProducer(Producer):  # type: ignore[misc]
-    """Makes messages as Celery's own producer does."""
+    """A producer that builds messages as usual but declares nothing."""
 
     def maybe_declare(self, *_entity: object, **_options: object) -> None:
-        """Leave queues to the workers: here is no broker to make them."""
+        """Skip the declaration: there is no broker here, and workers declare queues."""
 
 
 class _OutboxChannel:
-    """Takes finished messages from a producer, as a channel to a broker does."""
+    """Stands in for a broker channel, and passes each message to ``write``."""
 
     def __init__(self, write: Callable[[Message], None], event_exchange: str) -> None:
         self._write = write
@@ -223,11 +222,11 @@ class _OutboxChannel:
         headers: dict[str, Any] | None = None,
         properties: dict[str, Any] | None = None,
     ) -> tuple[bytes, dict[str, Any]]:
-        """Return the body as it is sent, and all properties."""
+        """Return the encoded body and the complete AMQP properties."""
         if isinstance(body, str):
             body = body.encode(content_encoding or "utf-8")
         properties = dict(properties or {})
-        # Workers look at the task's own date, too.
+        # Safe to omit, because workers also check the task's own expiry date.
         if int(properties.get("expiration") or 0) > MOST_MS:
             del properties["expiration"]
         return bytes(body), {
@@ -245,8 +244,8 @@ class _OutboxChannel:
         routing_key: str,
         **_options: object,
     ) -> None:
-        """Write a message."""
+        """Write the message to the outbox."""
         body, properties = message
-        # Nobody need listen to events: they must not wait for a queue.
+        # Monitoring events may have no listener, so they must not wait for a queue.
         is_mandatory = exchange != self._event_exchange
         self._write(Message(exchange, routing_key, body, properties, is_mandatory))

@@ -1,9 +1,9 @@
-"""Queries on the caller's own connection, in the transaction that it is in.
+"""Runs queries on the caller's connection, inside its current transaction.
 
-What is asked is written once, as a generator that yields queries and gets their rows.
-It runs on a connection of psycopg, asyncpg, SQLAlchemy or Django; where that is an
-asynchronous one, the caller gets something to await. No connection is opened here, and
-nothing is committed.
+Each operation is written once, as a generator that yields queries and receives their
+rows. :func:`run` drives it on psycopg, psycopg2, asyncpg, SQLAlchemy or Django, and
+returns a coroutine if the connection is asynchronous. This module never opens a
+connection or commits.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ T = TypeVar("T")
 
 
 class Query(NamedTuple):
-    """A statement with ``$1``, ``$2`` for its values.
+    """An SQL statement with ``$1``, ``$2`` placeholders, and its parameters.
 
-    ``has_rows`` is said here because a pipeline of psycopg cannot tell before it has
-    waited for the answer, and a plain INSERT need not wait. ``is_cached`` is for
-    facts of the catalog: once the query has returned rows, a connection reuses them.
+    ``has_rows`` is explicit because a psycopg pipeline would have to wait for the
+    result to find out, and a plain INSERT need not wait. ``is_cached`` is for catalog
+    lookups: once the query has returned rows, the connection reuses them.
     """
 
     sql: str
@@ -43,21 +43,21 @@ Steps = Generator[Query, Rows, T]
 _CACHED: Final[WeakKeyDictionary[Any, dict[Query, Rows]]] = WeakKeyDictionary()
 _PARAMETER: Final = re.compile(r"\$(\d+)")
 IDLE: Final = 0
-"""Of psycopg and libpq: a connection is in no transaction."""
+"""libpq's transaction status for a connection outside a transaction."""
 
 
 def run(connection: Any, steps: Steps[T], *, autocommit: bool | None = False) -> Any:
-    """Run queries on a connection; return their result, or a coroutine that does.
+    """Run ``steps`` on a connection and return their result, or a coroutine for it.
 
     Args:
-        connection: of one of the libraries, or a session of SQLAlchemy.
-        steps: yields each query.
-        autocommit: go on without a transaction, where each statement is one. None
-            where the caller cannot ask for that.
+        connection: a supported connection or SQLAlchemy session.
+        steps: a generator that yields queries and receives their rows.
+        autocommit: whether to allow running outside a transaction. None forbids it like
+            False, but the error does not suggest the option.
 
     Raises:
-        NoTransaction: there is none, and that is not allowed.
-        UsageError: it is no connection that is known here.
+        NoTransaction: a transaction is required and none is open.
+        UsageError: the connection's type is not supported.
 
     """
     return by_class(connection, _RUNNERS)(connection, steps, autocommit=autocommit)
@@ -85,7 +85,7 @@ def _check(*, autocommit: bool | None, is_open: bool) -> None:
 
 
 def _cached(steps: Steps[T], owner: Any) -> Steps[T]:
-    """Answer cached queries from what a connection or engine has already returned."""
+    """Serve cacheable queries from the earlier results of a connection or engine."""
     try:
         query = next(steps)
         while True:
@@ -101,7 +101,7 @@ def _cached(steps: Steps[T], owner: Any) -> Steps[T]:
 
 
 def _loop(steps: Steps[T], execute: Callable[[Query], Rows]) -> T:
-    """Run all queries one after another."""
+    """Execute each query in turn and return the generator's result."""
     try:
         query = next(steps)
         while True:
@@ -114,7 +114,7 @@ def _loop(steps: Steps[T], execute: Callable[[Query], Rows]) -> T:
 async def _async_loop(
     steps: Steps[T], execute: Callable[[Query], Coroutine[Any, Any, Rows]]
 ) -> T:
-    """Do the same where each query is awaited."""
+    """Await each query in turn and return the generator's result."""
     try:
         query = next(steps)
         while True:
@@ -139,8 +139,8 @@ def _named(values: Sequence[object]) -> dict[str, object]:
 
 
 def _psycopg_is_open(connection: Any) -> bool:
-    # Without autocommit the next statement begins one. In a pipeline the status is that
-    # of the last answer, and BEGIN may have none yet.
+    # Without autocommit, the next statement begins a transaction. In a pipeline the
+    # status reflects the last result, and that of BEGIN may still be pending.
     return (
         not connection.autocommit
         or connection.info.transaction_status != IDLE
@@ -149,7 +149,7 @@ def _psycopg_is_open(connection: Any) -> bool:
 
 
 class _TextLoader:
-    """Reads text where psycopg gives bytes: the encoding is SQL_ASCII."""
+    """Decodes text in SQL_ASCII databases, for which psycopg would return bytes."""
 
     format: Final = 0
 
@@ -157,12 +157,12 @@ class _TextLoader:
         pass
 
     def load(self, data: Any) -> str:
-        """Return what is UTF-8, because psycopg has written it so."""
+        """Decode as UTF-8, which is how psycopg wrote the value."""
         return bytes(data).decode("utf-8", "surrogateescape")
 
 
 def _psycopg_cursor(kind: Any, connection: Any) -> Any:
-    # Not the connection's own kind of cursor, which may want other parameters.
+    # Bypass the connection's cursor factory, which may expect other placeholders.
     from psycopg.rows import tuple_row
 
     cursor = kind(connection, row_factory=tuple_row)
@@ -223,7 +223,7 @@ async def _asyncpg(connection: Any, steps: Steps[T], *, autocommit: bool | None)
     async def execute(query: Query) -> Rows:
         return [tuple(row) for row in await connection.fetch(query.sql, *query.values)]
 
-    owner = getattr(connection, "_con", connection)  # a pool lends short-lived proxies
+    owner = getattr(connection, "_con", connection)  # pools return temporary proxies
     return await _async_loop(_cached(steps, owner), execute)
 
 
@@ -243,14 +243,9 @@ def _sqlalchemy(session: Any, steps: Steps[T], *, autocommit: bool | None) -> T:
 
 
 def require_transaction(connection: Any, *, autocommit: bool | None = None) -> None:
-    """Refuse a connection of SQLAlchemy that commits each statement by itself.
-
-    Raises:
-        NoTransaction: it does, and nobody has asked for that.
-
-    """
+    """Raise NoTransaction if a SQLAlchemy connection is in autocommit mode."""
     driver = connection.connection.dbapi_connection
-    # SQLAlchemy's own connections of asyncpg say it the second way.
+    # SQLAlchemy's asyncpg adapter reports autocommit through isolation_level.
     commits_each = (
         getattr(driver, "autocommit", False) is True
         or getattr(driver, "isolation_level", "") == "autocommit"
@@ -307,4 +302,4 @@ _RUNNERS: Final[dict[str, Callable[..., Any]]] = {
     "django.BaseDatabaseWrapper": _django,
     "django.ConnectionProxy": _django,
 }
-"""By the library and the name of a class: none of them is imported for it."""
+"""Keyed by ``library.Class``, so that no driver has to be imported."""

@@ -1,10 +1,9 @@
-"""Dramatiq's messages as part of the database transaction.
+"""Sends Dramatiq messages as part of the database transaction.
 
-    dramatiq.set_broker(OutboxBroker(url="amqp://..."))
-
-``send()`` in a transaction writes the finished message into the outbox, and the relay
-publishes it as Dramatiq would have. Outside a transaction it goes to the broker at
-once, which has to confirm it.
+Enable it with ``dramatiq.set_broker(OutboxBroker(url="amqp://..."))``. Inside a
+transaction, ``send()`` writes the prebuilt message to the outbox, and the relay
+publishes it as Dramatiq would have. Outside one, the message goes directly to the
+broker with publisher confirms.
 """
 
 from __future__ import annotations
@@ -25,13 +24,13 @@ __all__ = ["OutboxBroker", "tasks_in"]
 
 
 class OutboxBroker(RabbitmqBroker):  # type: ignore[misc]
-    """Sends messages through the outbox.
+    """A Dramatiq broker that sends messages through the outbox.
 
     Args:
-        table: the outbox table with its schema.
-        using: the only one of Django's databases whose transactions count.
+        table: the schema-qualified outbox table.
+        using: a Django database alias; transactions in other databases are ignored.
         strict: raise NoTransaction for a message that is sent outside a transaction.
-        options: those of Dramatiq's own broker.
+        options: passed to Dramatiq's ``RabbitmqBroker``.
 
     """
 
@@ -49,7 +48,7 @@ class OutboxBroker(RabbitmqBroker):  # type: ignore[misc]
         self._is_strict = strict
 
     def enqueue(self, message: Any, *, delay: int | None = None) -> Any:
-        """Write a message into the transaction, or send it where there is none."""
+        """Write a message to the outbox, or send it directly outside a transaction."""
         options = dict(message.options)
         given = options.pop("outbox", None)
         if "outbox" in message.options:

@@ -1,14 +1,14 @@
-"""What can be wrong with a call: the message says what to change."""
+"""The library's exceptions. Their messages say what to change."""
 
 from __future__ import annotations
 
 
 class UsageError(ValueError):
-    """A call that cannot work as it is written."""
+    """The call is invalid, and repeating it unchanged cannot succeed."""
 
 
 class NoTransaction(UsageError):
-    """The connection is in no transaction: nothing holds event and change together."""
+    """No transaction commits the event or task together with the business write."""
 
 
 class TransientError(Exception):
@@ -20,12 +20,12 @@ class PermanentError(Exception):
 
 
 class PartitionLost(RuntimeError):
-    """Another consumer has the partition by now: this one may store nothing."""
+    """Another consumer now owns the partition, so this one must not store offsets."""
 
 
 class VersionMissing(RuntimeError):
-    """An event of an aggregate has come before the one that it follows."""
+    """An event arrived before an earlier version of its aggregate."""
 
 
 class TopicReplaced(RuntimeError):
-    """What stands in a partition is not what was read there before."""
+    """A partition no longer contains the record that was last applied from it."""

@@ -1,4 +1,4 @@
-"""An outbox row, made of what a service says of an event. Pure."""
+"""Validates the arguments of ``emit()`` and builds the outbox row. Does no I/O."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ if TYPE_CHECKING:
 
 BINARY: Final = (bytes, bytearray, memoryview)
 
-# By default the relay stops at an event whose topic is illegal, and all others wait.
+# By default, an invalid topic name stops the relay and blocks all later events.
 _IN_A_TOPIC: Final = re.compile(r"[A-Za-z0-9._-]{1,200}")
 
 
 class OutboxRow(NamedTuple):
-    """The columns of the outbox table, as text that Postgres casts."""
+    """The column values of an outbox row, serialized for Postgres."""
 
     id: str
     aggregatetype: str
@@ -52,10 +52,7 @@ def outbox_row(
     headers: Mapping[str, object] | None,
     event_id: UUID | str | None,
 ) -> OutboxRow:
-    """Make the row of an event.
-
-    Raises UsageError for what could not be published.
-    """
+    """Build an event's row, or raise UsageError if it could not be published."""
     if key is None:
         raise UsageError(
             f"event {type_!r} has the key None. If it is the id of a new row, write"
@@ -79,7 +76,7 @@ def outbox_row(
 
 
 def raw_payload(payload: bytes, *, is_bytea: bool) -> str | bytes | None:
-    """Validate a payload of bytes, and return it as the column takes it."""
+    """Validate a bytes payload, and convert it for the payload column's type."""
     if is_bytea:
         check_size(len(payload), "the payload")
         return payload
@@ -100,7 +97,7 @@ def _event_id(given: UUID | str | None) -> str:
 
 
 def _jsonb(value: object, what: str) -> str | None:
-    """Return JSON that Postgres can store."""
+    """Serialize a value, and check that jsonb can store it."""
     text = json_text(value, what)
     if text is not None:
         is_raw = isinstance(value, BINARY)
@@ -109,20 +106,20 @@ def _jsonb(value: object, what: str) -> str | None:
 
 
 def _name(value: object, what: str) -> str:
-    """Return a name or a number as text."""
+    """Convert an aggregate type, key or event type to text."""
     if value is None or isinstance(value, BINARY):
         raise UsageError(f"the {what} is {value!r}, but must be a string or a number")
-    # A driver may take the name of an Enum for it, and str() that of its class, too.
+    # Use an Enum's value: drivers may store its name, and str() adds the class.
     text = str(value.value if isinstance(value, Enum) else value)
     check_text(text, f"the {what}")
     return text
 
 
 def new_id() -> UUID:
-    """Return a UUID of version 7: a later one is greater, as far as the clock goes.
+    """Return a UUIDv7, which increases with the system clock.
 
-    So new rows are neighbours in the index. Random ones would have Postgres write a
-    whole page to the WAL for nearly every row after a checkpoint.
+    Increasing ids keep new rows adjacent in the index. With random ids, nearly every
+    insert after a checkpoint would write a full page to the WAL.
     """
     milliseconds, rest = divmod(time.time_ns(), 1_000_000)
     fraction = rest * 4096 // 1_000_000
@@ -131,7 +128,7 @@ def new_id() -> UUID:
 
 
 def json_text(value: object, what: str) -> str | None:
-    """Return a value as JSON; bytes are JSON already, and None is SQL's NULL."""
+    """Serialize a value as JSON. Bytes count as JSON text, and None means SQL NULL."""
     if value is None:
         return None
     try:
@@ -151,7 +148,7 @@ def json_text(value: object, what: str) -> str | None:
 
 
 def _plain(value: Any) -> object:
-    """Return what stands in JSON for a value that it has no type for."""
+    """Convert a value that ``json.dumps`` cannot serialize by itself."""
     if hasattr(value, "model_dump"):  # pydantic
         return value.model_dump(mode="json")
     if is_dataclass(value) and not isinstance(value, type):
@@ -166,8 +163,8 @@ def _plain(value: Any) -> object:
 
 
 def trace_headers() -> dict[str, object]:
-    """Return the current trace, where the service uses OpenTelemetry."""
-    # Only a service that has imported it can have a trace.
+    """Return the headers of the current OpenTelemetry trace, if there is one."""
+    # Do not import OpenTelemetry: a service that traces has already done so.
     propagate = sys.modules.get("opentelemetry.propagate")
     carrier: dict[str, object] = {}
     if propagate is not None:

@@ -1,4 +1,4 @@
-"""The outbox table, and putting an event into it."""
+"""``emit()``, and the SQL that creates the outbox table and inserts into it."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def emit(
 ) -> UUID: ...
 
 
-def emit(  # noqa: PLR0913 - one call that says all of an event
+def emit(  # noqa: PLR0913 - one argument per part of an event
     connection: Any,
     aggregate_type: str,
     key: object,
@@ -86,26 +86,27 @@ def emit(  # noqa: PLR0913 - one call that says all of an event
     table: str = TABLE,
     autocommit: bool = False,
 ) -> Any:
-    """Put an event into the outbox, in the transaction that the connection is in.
+    """Insert an event into the outbox, in the connection's current transaction.
 
-    It is published if that transaction commits, and never if it does not.
+    The event is published if, and only if, that transaction commits.
 
     Args:
-        connection: of psycopg, asyncpg, SQLAlchemy or Django, or a session of
-            SQLAlchemy. With an asynchronous one the call has to be awaited.
-        aggregate_type: what the event is about: ``order``. The topic has it.
-        key: which one: events of one key stay in order.
-        event_type: what has happened: ``OrderPlaced``.
+        connection: a psycopg, psycopg2, asyncpg, SQLAlchemy or Django connection, or a
+            SQLAlchemy session. Await the call if it is asynchronous.
+        aggregate_type: the kind of entity, such as ``order``. It becomes part of the
+            topic name.
+        key: the entity's id. Events with the same key stay in order.
+        event_type: what happened, such as ``OrderPlaced``.
         payload: any JSON-serializable value, dataclass or pydantic model; None for a
             null value. Bytes are stored unchanged in a ``bytea`` column, and must be
             JSON text for any other column.
-        headers: further ones of the record. The current trace of OpenTelemetry is
-            added.
-        event_id: the event's id, where you have one; a new UUID otherwise.
-        table: the outbox table with its schema.
-        autocommit: allow a connection without a transaction.
+        headers: extra record headers. The current OpenTelemetry trace is added.
+        event_id: the event's UUID; by default a new one.
+        table: the schema-qualified outbox table.
+        autocommit: allow the call outside a transaction.
 
-    Returns the event's id.
+    Returns:
+        The event's id.
 
     """
     raw = bytes(payload) if isinstance(payload, BINARY) else None
@@ -166,8 +167,8 @@ def insert(
 
 
 def create_table(table: str = TABLE) -> str:
-    """Return the statement that makes the outbox table, as ``cdc init`` does."""
-    # Half of a service's import would be this module's.
+    """Return the statement that creates the outbox table, as ``cdc init`` does."""
+    # Imported lazily, because it would double the package's import time.
     from importlib import resources
 
     text = resources.files("walferry").joinpath("outbox.sql").read_text("utf-8")
@@ -176,9 +177,9 @@ def create_table(table: str = TABLE) -> str:
 
 @lru_cache(maxsize=64)
 def quoted(table: str) -> str:
-    """Return a table's name, with or without a schema, as SQL has to have it.
+    """Quote a table name, with or without a schema, for use in SQL.
 
-    Upper and lower case differ, as in ``CDC_OUTBOX__TABLES``.
+    Names are case-sensitive, as in ``CDC_OUTBOX__TABLES``.
     """
     parts = _NAME.findall(table)
     if ".".join(parts) != table or len(parts) not in {1, 2}:

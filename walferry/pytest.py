@@ -1,6 +1,6 @@
-"""The fixture ``outbox``: what a test's own transaction has emitted.
+"""The pytest plugin, whose ``outbox`` fixture shows the events a test has emitted.
 
-pytest finds it by itself where walferry is installed.
+pytest loads it automatically when walferry is installed.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from walferry.testing import assert_emitted, emitted
 
 
 class Outbox:
-    """The outbox of one test.
+    """The outbox as one test's connection sees it.
 
     Attributes:
-        events: returns all, see :func:`walferry.testing.emitted`.
-        assert_emitted: returns one, see :func:`walferry.testing.assert_emitted`.
+        events: :func:`walferry.testing.emitted`, bound to that connection.
+        assert_emitted: :func:`walferry.testing.assert_emitted`, bound likewise.
 
     """
 
@@ -29,12 +29,12 @@ class Outbox:
 
 @pytest.fixture
 def outbox_connection(request: pytest.FixtureRequest) -> Any:
-    """Return the connection that the test works on: Django's default one.
+    """Return the test's connection, by default Django's.
 
-    A project without Django has a fixture of this name, which returns its own.
+    A project without Django overrides this fixture.
     """
     try:
-        request.getfixturevalue("db")  # of pytest-django
+        request.getfixturevalue("db")  # from pytest-django
     except pytest.FixtureLookupError:
         pytest.fail(
             "the outbox fixture needs a fixture named outbox_connection that returns"
@@ -48,5 +48,5 @@ def outbox_connection(request: pytest.FixtureRequest) -> Any:
 
 @pytest.fixture
 def outbox(outbox_connection: Any) -> Outbox:
-    """Return what the test's own transaction has emitted."""
+    """Return the outbox as the test's transaction sees it."""
     return Outbox(outbox_connection)

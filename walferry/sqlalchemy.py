@@ -1,6 +1,6 @@
-"""What Alembic's autogenerate has to know of walferry's tables.
+"""The outbox table as SQLAlchemy metadata, for Alembic's autogenerate.
 
-It writes the migration of the outbox table, and drops none of the others.
+With these helpers, Alembic creates the outbox and leaves walferry's other tables alone.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 OUTBOX_MARK: Final = "walferry.outbox"
-"""In the ``info`` of the id column; Alembic would copy a table's into migrations."""
+"""Set on the id column, because Alembic copies a table's ``info`` into migrations."""
 
 _PREFIX: Final = "walferry_"
-"""Of the tables of inboxes, and of those where a relay keeps positions and events."""
+"""The prefix of the inbox tables and the relay's position and parking tables."""
 
 
 class XID8(UserDefinedType[Any]):
@@ -85,10 +85,10 @@ def escaped(statement: str) -> str:
 def include_name(
     name: str | None, type_: str, parent_names: Mapping[str, str | None]
 ) -> bool:
-    """Return False for tables that walferry makes and the metadata does not have.
+    """Return False for walferry's own tables, which are not in the metadata.
 
-    For ``context.configure(include_name=...)`` of Alembic, which otherwise writes a
-    migration that drops them.
+    Pass it as Alembic's ``context.configure(include_name=...)``, or autogenerate writes
+    a migration that drops them.
     """
     del parent_names
     return type_ != "table" or name is None or not name.startswith(_PREFIX)

@@ -1,7 +1,7 @@
-"""An outbox row as an object of SQLAlchemy's ORM.
+"""Adds an outbox row to an ``AsyncSession`` as an ORM object.
 
-For an ``AsyncSession``, where only the session itself can wait: it writes what was
-added to it when it flushes, and forgets it with a savepoint that is rolled back.
+``delay()`` cannot await an INSERT. The session writes the object at its next flush
+instead, and discards it if the enclosing savepoint is rolled back.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ _QUOTED: Final = re.compile(r'"((?:[^"]|"")+)"')
 
 
 def add_row(session: Any, row: OutboxRow, table: str) -> None:
-    """Add a row to what the session will write."""
+    """Add a row to the session, to be inserted at its next flush."""
     added = _mapped(table)()
     values: dict[str, Any] = row._asdict() | {"id": UUID(row.id)}
-    # As SQL: the engine may have a serializer of its own for JSON.
+    # Cast in SQL, to bypass any custom JSON serializer of the engine.
     for name in ("payload", "headers"):
         values[name] = cast(literal(values[name], Text), JSONB)
     for name, value in values.items():
@@ -41,7 +41,7 @@ def add_row(session: Any, row: OutboxRow, table: str) -> None:
 
 @lru_cache(maxsize=64)
 def _mapped(table: str) -> type:
-    """Return a class whose objects are rows of the table."""
+    """Return an ORM class that is mapped to the table."""
     *schema, name = (
         quoted_name(part.replace('""', '"'), quote=True)
         for part in _QUOTED.findall(quoted(table))
@@ -50,10 +50,10 @@ def _mapped(table: str) -> type:
     registry().map_imperatively(
         mapped,
         outbox_table(MetaData(), name, *schema),
-        # Nobody reads them, and a table may have no created_at.
+        # Nothing reads the defaults, and the table may lack created_at.
         eager_defaults=False,
     )
-    # When the row was added, only the session could have told how it commits.
+    # Autocommit is a property of the connection, which is unknown until the flush.
     event.listen(mapped, "before_insert", _before_insert)
     return mapped
 

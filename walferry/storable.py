@@ -1,4 +1,4 @@
-"""Rejects what Postgres cannot store, before it can abort a transaction. Pure."""
+"""Rejects what Postgres cannot store, before it aborts a transaction. Does no I/O."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def check_json(text: str, what: str) -> None:
 
 
 def check_raw_json(text: str, what: str) -> None:
-    """Do the same for JSON text that the caller has serialized."""
+    """Raise UsageError unless the caller's own JSON text is valid and storable."""
     check_json(text, what)
     try:
         parsed = json.loads(

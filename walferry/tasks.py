@@ -1,8 +1,7 @@
-"""The transaction that a task belongs to.
+"""Finds the transaction that a task belongs to, and writes the task into it.
 
-``delay()`` has no argument for a connection, so it is found here: the one that the
-caller has named by ``tasks_in()``, or else Django's with an open transaction. No
-connection is opened.
+``delay()`` takes no connection, so the task uses the one passed to ``tasks_in()``, or
+else the Django connection with an open transaction. No connection is opened here.
 """
 
 from __future__ import annotations
@@ -36,14 +35,14 @@ _NOT_OPEN: Final = (
 
 @contextmanager
 def tasks_in(connection: Any = None, *, using: str | None = None) -> Iterator[None]:
-    """Make the tasks that are sent in this block part of a transaction.
+    """Add the tasks that are sent in this block to a connection's transaction.
 
-    They are sent if it commits, and never if it does not.
+    They are published if, and only if, that transaction commits.
 
     Args:
-        connection: a session or connection of SQLAlchemy, or one of psycopg or Django.
-            A session may be an ``AsyncSession``: its tasks are written when it flushes.
-        using: one of Django's databases by its name, instead.
+        connection: a SQLAlchemy session or connection, or a psycopg or Django
+            connection. An ``AsyncSession`` writes its tasks when it flushes.
+        using: a Django database alias, instead of a connection.
 
     """
     if (connection is None) == (using is None):
@@ -73,7 +72,7 @@ def tasks_in(connection: Any = None, *, using: str | None = None) -> Iterator[No
 
 @contextmanager
 def request_scope() -> Iterator[None]:
-    """Share what ``tasks_in()`` names among the threads that serve one request."""
+    """Share the connections of ``tasks_in()`` among the threads of one request."""
     with (
         _setting(_named, [*_named.get([])]),
         _setting(_is_request, value=True),
@@ -95,8 +94,8 @@ def task_connection(using: str | None = None, given: Any = None) -> Any:
     """Return the connection whose transaction a task belongs to, or None.
 
     Args:
-        using: the only one of Django's databases to look at.
-        given: the task's ``outbox`` option: a connection, or False for none.
+        using: a Django database alias; other databases are ignored.
+        given: the task's ``outbox`` option: a connection, or False to send it directly.
 
     """
     if given is not None:
@@ -106,7 +105,7 @@ def task_connection(using: str | None = None, given: Any = None) -> Any:
 
 
 def outside_transaction(task: str) -> NoTransaction:
-    """Return the error of strict mode."""
+    """Return the error that strict mode raises."""
     return NoTransaction(
         f"task {task} was sent outside a transaction in strict mode: send it inside"
         " atomic() or tasks_in(), or pass the option outbox=session. To send it"
@@ -115,7 +114,7 @@ def outside_transaction(task: str) -> NoTransaction:
 
 
 def _open_in_django(using: str | None) -> Any:
-    # Only a service that has imported it can have a transaction there.
+    # Do not import Django: a service that uses it has already done so.
     conf, db = sys.modules.get("django.conf"), sys.modules.get("django.db")
     if conf is None or db is None or not conf.settings.configured:
         return None
@@ -136,25 +135,25 @@ def _open_in_django(using: str | None) -> Any:
 def _has_transaction(connection: Any) -> bool:
     if connection.in_atomic_block:
         return True
-    # Before it has connected, its autocommit says nothing.
+    # Django sets autocommit only when it connects.
     if connection.connection is None or connection.autocommit:
         return False
-    # With "AUTOCOMMIT": False a query begins one. A task of a chain that is sent behind
-    # the service's commit would wait in one that nobody commits.
+    # With "AUTOCOMMIT": False, any query begins a transaction. Joining an idle
+    # connection would strand a chain's next task, which is sent after the commit.
     return bool(connection.connection.info.transaction_status != IDLE)
 
 
 def write_task(connection: Any, row: OutboxRow, table: str = TABLE) -> None:
-    """Put a task's row into the transaction of a connection.
+    """Write a task's row in the connection's transaction.
 
     Raises:
-        NoTransaction: none is open.
-        UsageError: the connection can only be awaited.
+        NoTransaction: no transaction is open.
+        UsageError: the connection is asynchronous and not an ``AsyncSession``.
 
     """
-    if hasattr(connection, "registry"):  # one session a thread or task
+    if hasattr(connection, "registry"):  # a scoped session
         connection = connection()
-    # SQLAlchemy would begin one, and after the service's commit nobody ends it.
+    # SQLAlchemy would begin a transaction implicitly, and nobody would commit it.
     if hasattr(connection, "in_transaction") and not connection.in_transaction():
         raise NoTransaction(_NOT_OPEN)
     if hasattr(connection, "sync_session"):

@@ -1,4 +1,4 @@
-"""Which events a service has emitted, for its tests."""
+"""Test helpers that inspect the events a service has emitted."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ class Emitted:
 
 
 def emitted(connection: Any, *, table: str = TABLE) -> Any:
-    """Return the events that the connection sees, the oldest transaction's first.
+    """Return the events that are visible to the connection, oldest first.
 
-    Those of its own transaction are among them, so a test need not commit. With an
-    asynchronous connection the call has to be awaited.
+    They include those of its open transaction, so a test need not commit. Await the
+    call if the connection is asynchronous.
     """
     unwatch(connection)
     return run(connection, _read(table), autocommit=True)
@@ -48,10 +48,10 @@ def assert_emitted(
     payload: object = _ANY,
     table: str = TABLE,
 ) -> Any:
-    """Return the one event of a type, key and payload; fail where it is not one.
+    """Assert that exactly one event matches, and return it.
 
-    What is not given may be anything. With an asynchronous connection the call has to
-    be awaited.
+    An omitted key or payload matches any. Await the call if the connection is
+    asynchronous.
     """
     unwatch(connection)
     return run(connection, _only(event_type, key, payload, table), autocommit=True)
@@ -64,10 +64,10 @@ def _read(table: str) -> Steps[list[Emitted]]:
     )
     rows = yield Query(
         "SELECT CAST(id AS text), aggregatetype, aggregateid, type,"
-        # Through to_jsonb: Debezium's table has neither headers nor created_at.
+        # to_jsonb tolerates Debezium's table, which lacks headers and created_at.
         f" {payload}, to_jsonb(o) ->> 'headers'"
         f" FROM {quoted(table)} AS o"
-        # Within a transaction the ids of emit() grow.
+        # Within a transaction, the ids from emit() increase.
         " ORDER BY CAST(to_jsonb(o) ->> 'created_at' AS timestamptz), id"
     )
     return [

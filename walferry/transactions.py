@@ -30,12 +30,12 @@ class _Library(NamedTuple):
 
 
 def is_async(database: Any) -> bool:
-    """Tell whether calls on a connection, session or pool are awaited."""
+    """Return whether a connection, session or pool is asynchronous."""
     return by_class(database, _LIBRARIES).is_async
 
 
 def is_open(database: Any) -> bool:
-    """Tell whether the caller has a transaction open, which only it can commit."""
+    """Return whether the caller has a transaction open, which only it may commit."""
     check = by_class(database, _LIBRARIES).is_open
     return check is not None and check(database)
 
@@ -75,10 +75,10 @@ def complete(database: Any, work: Coroutine[Any, Any, T]) -> Any:
 
 
 async def committed(database: Any, steps: Steps[T]) -> T:
-    """Run queries in the caller's open transaction, or else commit them.
+    """Run queries in the caller's open transaction, or else in one that commits.
 
-    A transaction that they began and left open would turn the caller's later ones into
-    savepoints, which are never committed.
+    Leaving an implicit transaction open would turn the caller's later transactions into
+    savepoints, which would never be committed.
     """
     if is_open(database):
         return await ask(database, steps, autocommit=True)

@@ -1,1 +1,5 @@
-"""The outbox table as a Django app: put ``walferry.django`` into INSTALLED_APPS."""
+"""The Django app, which creates the outbox and inbox tables in its migrations.
+
+Add ``walferry.django`` to INSTALLED_APPS. Start with ``schema.py`` for the migration
+operations; ``tasks.py`` is the backend for Django's task framework.
+"""

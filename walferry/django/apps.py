@@ -1,4 +1,4 @@
-"""What Django calls the app."""
+"""The Django app configuration."""
 
 from django.apps import AppConfig
 from django.core.checks import register
@@ -7,7 +7,7 @@ from walferry.django.checks import check_task_brokers
 
 
 class WalferryConfig(AppConfig):
-    """The outbox table and its migration."""
+    """Registers the outbox model, its migrations and the system checks."""
 
     name = "walferry.django"
     label = "walferry"

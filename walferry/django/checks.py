@@ -1,4 +1,4 @@
-"""System checks: the relay can deliver the project's tasks."""
+"""Django system checks that the relay can deliver the project's tasks."""
 
 from __future__ import annotations
 

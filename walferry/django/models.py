@@ -1,7 +1,6 @@
-"""The outbox table as a model: to look at, and for tests to empty.
+"""The outbox table as a Django model, for queries and for flushing between tests.
 
-Events are written by ``walferry.emit``, which returns their id and refuses to write
-without a transaction.
+Write events with ``walferry.emit``, which validates them and requires a transaction.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""Django's own tasks, done by the project's workers of Celery.
+"""A backend that runs the tasks of Django's task framework on Celery workers.
 
-    TASKS = {"default": {"BACKEND": "walferry.django.tasks.CeleryBackend"}}
-
-``enqueue()`` sends a task of Celery, which an app with ``OutboxAMQP`` makes a part of
-the transaction. Workers find the other half by themselves, in this module.
+Select ``walferry.django.tasks.CeleryBackend`` in the TASKS setting. ``enqueue()`` sends
+a Celery task, which ``OutboxAMQP`` adds to the transaction. Workers find
+:func:`run_task` through Celery's autodiscovery.
 """
 
 from __future__ import annotations
@@ -26,8 +25,7 @@ except ImportError:
         from django_tasks.base import TaskResultStatus
         from django_tasks.signals import task_enqueued
     except ImportError:
-        # With the name of this module Celery's workers, which look for one in each app,
-        # take it that there is none.
+        # Celery's autodiscovery ignores the error only if it names this module.
         raise ModuleNotFoundError(
             "Django's own tasks need Django 6.0, or the package django-tasks",
             name=__name__,
@@ -38,16 +36,16 @@ if TYPE_CHECKING:
 
 
 class CeleryBackend(BaseTaskBackend):
-    """Sends each task as one of Celery.
+    """Sends each Django task as a Celery task.
 
-    Django's queue ``default`` is that of Celery; others are Celery's by their name.
+    The queue ``default`` maps to Celery's default queue; other queues keep their names.
     """
 
     supports_defer = True
     supports_async_task = True
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Send a task; return what Django calls its result."""
+        """Send a task and return its ``TaskResult``."""
         self.validate_task(task)
         result = _result(task, uuid(), args, kwargs)
         queue = task.queue_name
@@ -64,7 +62,7 @@ class CeleryBackend(BaseTaskBackend):
 
 @shared_task(bind=True, name="walferry.django.tasks.run_task")
 def run_task(self: Any, path: str, args: list[Any], kwargs: dict[str, Any]) -> Any:
-    """Do one of Django's tasks in a worker."""
+    """Run a Django task in a Celery worker."""
     task = import_string(path)
     if task.takes_context:
         result = _result(task, self.request.id, args, kwargs)

@@ -1,6 +1,8 @@
-"""Each event has one effect: its id is stored in the transaction that has the effect.
+"""Idempotent consumers: an event's id is stored in the transaction that applies it.
 
-Needs a table in the consumer's database, and nothing of the broker.
+Start with ``inbox.py``, the public class. ``processing.py`` has the retry loop,
+``taking.py`` the deduplication and ``failures.py`` the parking. All state lives in the
+consumer's database, so any broker works.
 """
 
 from walferry.inbox.failures import ParkedMessage

@@ -1,6 +1,6 @@
-"""Messages whose effect has failed: counted, then parked so that others can go on.
+"""Counts the failures of a message, then parks it so that the consumer can continue.
 
-Later messages of a parked one's key are parked behind it, so they stay in order.
+Later messages with the same key are parked too, which keeps them in order.
 """
 
 # ruff: noqa: S608 - statements are composed from constants
@@ -41,7 +41,7 @@ _VALUES: Final = (
     "CAST($1 AS text), CAST($2 AS text), CAST($3 AS text), CAST($4 AS text),"
     " CAST($5 AS bytea), CAST($6 AS bytea), CAST(CAST($7 AS text) AS json)"
 )
-# A message whose effect is stored has nothing left to fail.
+# Never record a failure for an event that has already been applied.
 _IS_OPEN: Final = (
     "NOT EXISTS (SELECT FROM {taken} WHERE consumer = $1 AND event_id = $2)"
 )
@@ -64,9 +64,9 @@ _IS_TAKEN_HERE: Final = """
 SELECT event_id FROM {taken}
 WHERE consumer = $1 AND event_id = $2 AND taken_at = pg_catalog.now()
 """
-# The first parked message of each key, then the rows of the given events. The former is
-# locked, to wait for a retry in progress. One that has been applied was parked by a
-# consumer that had lost it to another.
+# Returns the first parked message of each key, then the rows of the given events. The
+# former is locked, to wait for a retry in progress. Applied events are ignored: a
+# consumer can park an event that another consumer has just applied.
 _IN_THE_WAY: Final = f"""
 WITH heads AS MATERIALIZED (
     SELECT given.key, number FROM unnest(CAST($3 AS text[])) AS given (key), LATERAL (
@@ -123,13 +123,13 @@ RETURNING event_id
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ParkedMessage(Message):
-    """A message that was given up for now.
+    """A message that is set aside until it is retried.
 
     Attributes:
-        event_id: the id that the inbox knows it by.
-        attempts: how often its effect has failed; 0 for one that only waits behind
-            another of its key.
-        error: the last one.
+        event_id: the id under which the inbox records it.
+        attempts: how often it has failed; 0 if it only waits for an earlier message
+            with its key.
+        error: the last error.
 
     """
 
@@ -139,7 +139,7 @@ class ParkedMessage(Message):
 
 
 def keys_of(arrivals: Sequence[Arrival], *, by_key: bool) -> list[str]:
-    """Return what messages have in common with those they have to stay behind."""
+    """Return the messages' ordering keys, or none if parking ignores keys."""
     if not by_key:
         return []
     return sorted({key for one in arrivals for key in ordering_keys(one.message)})
@@ -148,9 +148,10 @@ def keys_of(arrivals: Sequence[Arrival], *, by_key: bool) -> list[str]:
 def count_failure(
     tables: Tables, consumer: str, arrival: Arrival, error: object, attempts: int
 ) -> Steps[bool]:
-    """Count a failure; return whether the message is parked, or has its effect.
+    """Count a failure, and return whether the message is now parked or applied.
 
-    Raises UsageError in the transaction that took it: there it looks like done.
+    Raises UsageError in the transaction that stored the event's id, where the event
+    would wrongly appear to be applied.
     """
     if is_transient(error):
         return False
@@ -158,7 +159,7 @@ def count_failure(
         attempts = 1
     if isinstance(error, BaseException):
         error = f"{type(error).__name__}: {error}"
-    # Postgres stores no NUL, and no half of a character.
+    # Postgres cannot store NUL or lone surrogates.
     text = str(error).replace("\0", "")[:_ERROR_LENGTH].encode("utf-8", "replace")
     values = (*_stored(consumer, arrival, _AWAITS_REDELIVERY), text.decode(), attempts)
     rows = yield Query(_COUNT.format(**tables._asdict()), values)
@@ -176,7 +177,7 @@ def count_failure(
 def park_behind(
     tables: Tables, consumer: str, arrivals: Sequence[Arrival], *, by_key: bool
 ) -> Steps[list[Arrival]]:
-    """Park messages whose key has a parked one; return those that can be taken."""
+    """Park the messages whose key is blocked, and return the others."""
     ids = [arrival.event_id for arrival in arrivals]
     rows = yield Query(
         _IN_THE_WAY.format(**tables._asdict()),
@@ -200,7 +201,7 @@ def park_behind(
 def release(
     tables: Tables, consumer: str, arrival: Arrival, *, by_key: bool
 ) -> Steps[bool]:
-    """Take a parked message, unless an earlier one of its key is still parked."""
+    """Unpark a message and store its id, unless an earlier one blocks its key."""
     values = (consumer, arrival.event_id, keys_of([arrival], by_key=by_key))
     return bool((yield Query(_RELEASE.format(**tables._asdict()), values)))
 
@@ -208,7 +209,7 @@ def release(
 def list_parked(
     tables: Tables, consumer: str, limit: int, *, by_key: bool
 ) -> Steps[list[ParkedMessage]]:
-    """Return the parked messages in their order."""
+    """Return the parked messages in order."""
     rows = yield Query(_LIST.format(**tables._asdict()), (consumer, limit, by_key))
     return [_parked(*row) for row in rows]
 

@@ -1,4 +1,4 @@
-"""The inbox of a consumer, in its own database."""
+"""``Inbox``, the public interface for deduplicating and parking messages."""
 
 from __future__ import annotations
 
@@ -35,21 +35,21 @@ Handler = Callable[[Any, Message], T]
 
 
 class Inbox:
-    """Remembers which events a consumer has taken.
+    """Records which events a consumer has applied, so that it can skip duplicates.
 
-    Every method takes a connection of psycopg, asyncpg, SQLAlchemy or Django, or a
-    session of SQLAlchemy; with an asynchronous one the call has to be awaited. A
-    message is what the broker's library gives, or the event's id as text.
+    Every method accepts a psycopg, psycopg2, asyncpg, SQLAlchemy or Django connection,
+    or a SQLAlchemy session; await the call if that is asynchronous. A message is the
+    object that the broker's client delivers, or the event's id as text.
 
     Args:
-        consumer: its name. Consumers of the same name share the work, and each event
-            has one effect among them; each name has all events.
-        attempts: after how many failures :meth:`failed` parks a message.
-        park_key: later messages of a parked one's key are parked behind it.
-        id_of: returns a message's id, where its header ``id`` is none or not enough.
-        key_of: returns what identifies a message's aggregate, where its key and its
-            topic or routing key do not.
-        schema: where the tables are.
+        consumer: the consumer's name. Instances with the same name share the work and
+            apply each event once; each name tracks its events separately.
+        attempts: the number of failures after which a message is parked.
+        park_key: also park later messages with the key of a parked message.
+        id_of: returns a message's id, if its ``id`` header is missing or not unique.
+        key_of: returns a message's ordering key, if its key and its topic or routing
+            key do not identify its aggregate.
+        schema: the schema of the inbox tables.
 
     """
 
@@ -158,15 +158,15 @@ class Inbox:
     def take(self, connection: Any, message: Any) -> bool: ...
 
     def take(self, connection: Any, message: Any) -> Any:
-        """Return whether the event is new, and store its id.
+        """Store the event's id, and return whether the event is new.
 
-        To be called first in the transaction that has the event's effect: both are
-        committed, or neither. Commit after False, too: an event that has to wait behind
-        a parked one is stored by that. While another consumer has the same event in an
-        open transaction, this waits for its end.
+        Call it first in the transaction that applies the event, so that both commit or
+        neither does. Commit after False too, because the call may have parked the
+        message behind an earlier one. If another consumer has the same event in an open
+        transaction, the call waits for that transaction to end.
 
         Raises:
-            NoTransaction: id and effect would be stored one without the other.
+            NoTransaction: no transaction is open.
             UsageError: the message has no id.
 
         """
@@ -181,10 +181,10 @@ class Inbox:
     def take_all(self, connection: Any, messages: Iterable[T]) -> list[T]: ...
 
     def take_all(self, connection: Any, messages: Iterable[Any]) -> Any:
-        """Return those messages whose events are new, in their order.
+        """Store the ids of a batch, and return its new messages in order.
 
-        For several events in one transaction: taken one by one, two consumers with the
-        same events could wait for each other.
+        Use it to apply several events in one transaction. Calling :meth:`take` for each
+        could deadlock with another consumer that has the same events.
         """
         return run(connection, self._take(list(messages)), autocommit=None)
 
@@ -216,19 +216,20 @@ class Inbox:
         *,
         skip_gap: bool = False,
     ) -> Any:
-        """Return whether an event is the next one of its aggregate; False: it is older.
+        """Return True for an aggregate's next version, and False for an old one.
 
-        For events that carry a version, which their service counts from 1 on under the
-        aggregate's row lock. To be called after :meth:`take`, in its transaction.
+        The producer must number an aggregate's events from 1 under its row lock. Call
+        this after :meth:`take`, in the same transaction.
 
         Args:
             connection: as for :meth:`take`.
-            aggregate: its key, or whatever tells it from others.
-            version: the event's.
-            skip_gap: apply the event also where earlier ones are missing. They are then
-                older, and left out if they still come.
+            aggregate: the key that identifies the aggregate.
+            version: the event's version.
+            skip_gap: accept the event even if earlier versions are missing. They count
+                as old if they arrive later.
 
-        Raises VersionMissing: earlier ones are missing.
+        Raises:
+            VersionMissing: earlier versions are missing.
 
         """
         steps = versions.expect_version(
@@ -245,11 +246,10 @@ class Inbox:
     def failed(self, connection: Any, message: Any, error: object) -> bool: ...
 
     def failed(self, connection: Any, message: Any, error: object) -> Any:
-        """Count a failure of the message; return whether the consumer can go on.
+        """Record a failure; return True to acknowledge the message, False to retry it.
 
-        True: the message is parked. False: it is to be tried again. To be called after
-        the transaction of the effect has rolled back. The count is committed here,
-        unless the caller has opened another transaction.
+        Call it after rolling back the failed transaction. It commits the count, unless
+        the caller has opened another transaction. Transient errors are not counted.
         """
         return run_committed(connection, self._failed(message, error))
 
@@ -262,10 +262,10 @@ class Inbox:
     def parked(self, connection: Any, limit: int = ...) -> list[ParkedMessage]: ...
 
     def parked(self, connection: Any, limit: int = 1000) -> Any:
-        """Return parked messages in their order.
+        """Return the parked messages in order.
 
-        :meth:`take` takes them as any other, each in a transaction of its own. If there
-        are more than ``limit``, these are the first ones of each key.
+        Pass each to :meth:`take` in its own transaction. If there are more than
+        ``limit``, the result holds the first messages of each key.
         """
         steps = failures.list_parked(
             self._tables, self._consumer, limit, by_key=self._by_key
@@ -273,13 +273,13 @@ class Inbox:
         return run_committed(connection, steps)
 
     def prune(self, connection: Any, *, keep: timedelta = KEEP) -> Any:
-        """Delete the ids that this consumer took longer ago; return how many.
+        """Delete this consumer's old event ids, and return how many were deleted.
 
-        An event whose id is deleted would be new if it came again.
+        Once its id is deleted, a redelivered event is applied again.
 
         Args:
-            connection: in autocommit, and without a transaction.
-            keep: how long an id is kept.
+            connection: in autocommit mode, with no open transaction.
+            keep: how long to keep an id.
 
         """
         return prune(
@@ -288,7 +288,7 @@ class Inbox:
 
     @staticmethod
     def create_table(schema: str = tables.SCHEMA) -> str:
-        """Return the statement for a migration that makes the tables of all inboxes."""
+        """Return the statement that creates the tables, which all inboxes share."""
         return tables.create(schema)
 
     def _processor(self, database: Any, handler: Handler[Any]) -> Processor:
@@ -316,7 +316,7 @@ class Inbox:
         taken = []
         for message, (own, _) in zip(messages, arrivals, strict=True):
             if own in new:
-                new.remove(own)  # an event may be twice among them
+                new.remove(own)  # the batch may contain duplicates
                 taken.append(message)
         return taken
 

@@ -1,6 +1,6 @@
-"""Reads a message of any broker's library. Pure.
+"""Normalizes the messages of all supported broker clients. Does no I/O.
 
-Libraries are recognised by what their messages look like: none is imported.
+Clients are recognized by their messages' attributes, so none is imported.
 """
 
 from __future__ import annotations
@@ -21,20 +21,20 @@ _SEPARATORS: Final = str.maketrans("-:/", "___")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Message:
-    """A message, whatever library has received it.
+    """A message, independent of the client that received it.
 
     Attributes:
-        topic: its topic, or its routing key with RabbitMQ.
+        topic: the Kafka topic or RabbitMQ routing key.
         key: the event's key.
         value: the payload; None for a null value.
-        headers: in their order.
-        partition: of Kafka; None for a message of another broker.
-        offset: in that partition.
-        place: where it stands, for messages: ``orders, partition 0, offset 17``.
-        ordered_by: what it has in common with those that have to stay in order; None
+        headers: name and value pairs, in order.
+        partition: the Kafka partition; None for other brokers.
+        offset: the Kafka offset; None for other brokers.
+        place: the location for error messages: ``orders, partition 0, offset 17``.
+        ordered_by: the ordering key, shared by messages that must stay in order; None
             for a message without a key.
         deserialized_as: the class that a deserializer has turned the key or value into,
-            if the content cannot be recovered from it.
+            if the original content cannot be recovered from it.
 
     """
 
@@ -53,7 +53,7 @@ class Message:
         return None if self.value is None else json.loads(self.value)
 
     def header(self, name: str) -> str | None:
-        """Return the first header of that name, or None; other bytes, other text."""
+        """Return the first header of that name, with invalid UTF-8 escaped, or None."""
         for own, value in self.headers:
             if own == name and value is not None:
                 return _storable(value)
@@ -61,20 +61,21 @@ class Message:
 
 
 class Arrival(NamedTuple):
-    """A message, and the id by which the inbox knows its event."""
+    """A message with the event id under which the inbox records it."""
 
     event_id: str
     message: Message
 
 
 def read(message: Any) -> Message:
-    """Read a message of aiokafka, confluent-kafka, aio-pika, pika, kombu or FastStream.
+    """Normalize a message from one of the supported clients.
 
-    One of pika is what its callback gets: ``(method, properties, body)``. A mapping is
-    taken for the headers.
+    They are aiokafka, confluent-kafka, aio-pika, pika, kombu and FastStream. For pika,
+    pass the callback's ``(method, properties, body)``. A mapping is treated as the
+    headers.
 
     Raises:
-        UsageError: it is none of them.
+        UsageError: the message's type is not supported.
 
     """
     message = getattr(message, "raw_message", message)  # FastStream
@@ -177,10 +178,10 @@ def _amqp(
 
 
 def _aggregate_scope(routing_key: str, event_type: Any) -> str:
-    """Return a prefix that tells order 1 from customer 1.
+    """Return the ordering key's prefix, which distinguishes order 1 from customer 1.
 
-    It is empty where the routing key may vary with the event in an unknown way: parking
-    too many events is better than reordering them.
+    It is empty if the routing key may vary within an aggregate in an unknown way:
+    parking too many events is better than reordering them.
     """
     if not event_type:
         return ""
@@ -222,24 +223,24 @@ def _bytes(value: Any) -> bytes | None:
 
 
 def _text(value: Any) -> str:
-    """Return a text that Postgres can store and index, for any key."""
+    """Convert any key to text that Postgres can store and index."""
     key = _bytes(value) or b""
-    # A row of an index has up to 2704 bytes.
+    # A B-tree index entry is limited to 2704 bytes.
     if len(key) > _MOST_INDEXED:
         return f"sha256 {sha256(key).hexdigest()}"
     return _storable(key)
 
 
 def _storable(value: bytes) -> str:
-    """Return a text that Postgres can store, for bytes that are none, too."""
+    """Decode bytes to text that Postgres can store, escaping NUL and invalid UTF-8."""
     return value.decode("utf-8", "backslashreplace").replace("\0", "\\0")
 
 
 def event_id(message: Message) -> str:
-    """Return the id that a message has in every repeat: its header ``id``.
+    """Return the ``id`` header, which is the same in every delivery of an event.
 
     Raises:
-        UsageError: it has none, or one that another event may have, too.
+        UsageError: the header is missing, or is a number that another event may reuse.
 
     """
     text = message.header("id")

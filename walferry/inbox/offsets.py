@@ -1,7 +1,8 @@
-"""An inbox with one row for each partition of Kafka, in place of one for each event.
+"""An inbox that stores one row per Kafka partition instead of one per event.
 
-An offset says which event was taken only as long as the log is the same. So reading
-begins again at the last event that was taken, which proves it; nothing else is skipped.
+An offset identifies an event only while the partition's log is unchanged. Reading
+therefore resumes at the last applied event and verifies its id. That is the only record
+skipped.
 """
 
 from __future__ import annotations
@@ -23,16 +24,16 @@ if TYPE_CHECKING:
 
 
 class Partition(Protocol):
-    """A partition as libraries of Kafka name it."""
+    """A topic partition, as Kafka clients represent it."""
 
     @property
     def topic(self) -> str:
-        """Its topic."""
+        """The topic name."""
         ...
 
     @property
     def partition(self) -> int:
-        """Its number."""
+        """The partition number."""
         ...
 
 
@@ -58,7 +59,7 @@ _FORGET: Final = "DELETE FROM {offsets} WHERE consumer = $1 AND topic = $2"
 
 
 class _Last(NamedTuple):
-    """The last event that was taken of a partition, and who may take the next one."""
+    """A partition's last applied event, and the epoch of its current owner."""
 
     epoch: int
     offset: int
@@ -68,7 +69,7 @@ class _Last(NamedTuple):
 class _Offered:
     """The offsets of a partition that take() has seen and that may be uncommitted.
 
-    Offsets have gaps, so only this can tell that a record has been overtaken.
+    Offsets have gaps, so the stored offset alone cannot reveal a skipped record.
     """
 
     def __init__(self) -> None:
@@ -90,17 +91,16 @@ class _Offered:
 
 
 class OffsetInbox:
-    """Remembers how far a consumer has taken each partition of Kafka.
+    """Records the last offset that a consumer has applied in each Kafka partition.
 
-    Connections are those of :class:`Inbox`. An event that the relay publishes a second
-    time has another offset, and passes for a new one: the relay has to deliver
-    ``exactly_once``.
+    It accepts the same connections as :class:`Inbox`. A duplicate from the relay has a
+    new offset and is applied again, so the relay must deliver ``exactly_once``.
 
     Args:
-        consumer: its name, and best that of its consumer group.
-        take_replayed: take records of ``cdc replay`` and ``cdc resnapshot``, though
-            their events may have had their effect.
-        schema: where the tables are.
+        consumer: the consumer's name, preferably that of its consumer group.
+        take_replayed: accept records from ``cdc replay`` and ``cdc resnapshot``,
+            although their events may already have been applied.
+        schema: the schema of the inbox tables.
 
     """
 
@@ -127,15 +127,15 @@ class OffsetInbox:
     def assign(self, connection: Any, beginnings: Mapping[P, int]) -> dict[P, int]: ...
 
     def assign(self, connection: Any, beginnings: Mapping[Any, int]) -> Any:
-        """Become the one consumer of these partitions; return where to seek.
+        """Take ownership of the partitions, and return the offsets to seek to.
 
-        To be called whenever partitions are assigned, in a transaction of its own. Who
-        had them before can store nothing more. A partition that is new to this consumer
-        is left out: it is read from where the consumer group is.
+        Call it on every assignment, in its own transaction. It fences off the previous
+        owner. Partitions without a stored offset are omitted from the result, and are
+        read from the consumer group's position.
 
         Args:
             connection: as for :meth:`take`.
-            beginnings: the first offset that each partition still has.
+            beginnings: the earliest available offset of each partition.
 
         """
         return run_committed(connection, self._assign(beginnings))
@@ -149,35 +149,35 @@ class OffsetInbox:
     def take(self, connection: Any, record: Any) -> bool: ...
 
     def take(self, connection: Any, record: Any) -> Any:
-        """Return whether the record is new, and store its offset.
+        """Store the record's offset, and return whether the record is new.
 
-        To be called first in the transaction that has the event's effect. Records of a
-        partition have to be taken in their order.
+        Call it first in the transaction that applies the event, and pass each
+        partition's records in order.
 
         Raises:
-            PartitionLost: another consumer has the partition. Roll back, and go on.
-            TopicReplaced: the topic was made again: see :meth:`forget`.
-            UsageError: the record cannot be taken by its offset.
+            PartitionLost: another consumer owns the partition. Roll back and continue.
+            TopicReplaced: the topic was recreated: see :meth:`forget`.
+            UsageError: the record cannot be deduplicated by its offset.
 
         """
         message = read(record)
         place, offset = self._place(message)
         own_id = message.header("id") or event_id(message)
-        # Before the connection is used: it may fail without running a query.
+        # Record the offset first, because run() may fail before it runs a query.
         previous = self._offered[place].add(offset)
         return run(connection, self._take(message, own_id, previous), autocommit=None)
 
     def forget(self, connection: Any, topic: str) -> Any:
-        """Forget what was taken of a topic: it is read from where the group is.
+        """Delete a topic's stored offsets, so that the group's position applies.
 
-        For a topic that was made again, or whose events are to have their effects once
-        more. To be followed by a restart of the consumers.
+        Use it after recreating a topic, or to apply its events again. Then restart the
+        consumers.
         """
         return run_committed(connection, self._forget(topic))
 
     def _assign(self, beginnings: Mapping[Any, int]) -> Steps[dict[Any, int]]:
         starts = {}
-        # In one order, or two consumers could wait for each other.
+        # Lock in a fixed order, or two consumers could deadlock.
         for given in sorted(beginnings, key=lambda one: (one.topic, one.partition)):
             place = given.topic, given.partition
             values = (self._consumer, *place)
@@ -188,7 +188,7 @@ class OffsetInbox:
             self._unproven.pop(place, None)
             if last.offset < 0:
                 continue
-            # What was taken may be deleted by now, and then nothing can be left out.
+            # If retention has deleted the last applied record, nothing is skipped.
             starts[given] = max(last.offset, beginnings[given])
             if last.offset >= beginnings[given]:
                 self._unproven[place] = last
@@ -218,7 +218,7 @@ class OffsetInbox:
         return _is_repeat(message, rows, epoch, own_id, previous)
 
     def _place(self, message: Message) -> tuple[tuple[str, int], int]:
-        """Return partition and offset, if they can tell whether the event is new."""
+        """Return the partition and offset, or raise if they cannot deduplicate it."""
         if message.partition is None or message.offset is None:
             raise UsageError(
                 "OffsetInbox accepts only Kafka records: a RabbitMQ message"
@@ -245,7 +245,7 @@ class OffsetInbox:
 def _is_repeat(
     message: Message, rows: Any, epoch: int, own_id: str, previous: int
 ) -> bool:
-    """Return False, if a record that was not stored is the last one again."""
+    """Return False for a redelivery of the last record, and raise for any other."""
     last = _Last(*rows[0]) if rows else None
     if last is None or last.epoch != epoch:
         raise PartitionLost(

@@ -1,4 +1,4 @@
-"""A consumer's whole sequence: deduplicate, apply, commit, retry, park."""
+"""The loop behind ``Inbox.process()``: deduplicate, apply, commit, retry, park."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Deletes the ids of events that cannot come again.
+"""Deletes the ids of events that are too old to be redelivered.
 
-In steps that are transactions of their own, each of a few blocks of the table. So no
-index is needed for it, which each event would have to pay for, and nobody waits: a
-consumer that takes an event touches no row but its own.
+Each batch covers a range of table blocks in its own transaction. That needs no index,
+which would slow down every insert, and blocks no consumer, since a consumer touches
+only its own event's row.
 """
 
 # ruff: noqa: S608 - statements are composed from constants
@@ -27,7 +27,7 @@ KEEP: Final = timedelta(days=90)
 _BLOCKS: Final = 256
 _UNITS: Final = {"h": "hours", "d": "days", "w": "weeks"}
 
-# In seconds: psycopg reads no time in a DateStyle other than ISO.
+# Epoch seconds, because psycopg parses timestamps only in the ISO DateStyle.
 _NOW: Final = "CAST(extract(epoch FROM pg_catalog.now()) AS float8)"
 _BEGIN: Final = f"""
 SELECT {_NOW} - CAST($1 AS float8),
@@ -62,14 +62,14 @@ def prune(
     consumer: str | None = None,
     schema: str = tables.SCHEMA,
 ) -> Any:
-    """Delete the ids that were taken longer ago than that; return how many.
+    """Delete the event ids that are older than ``keep``, and return how many.
 
     Args:
-        connection: in autocommit, and without a transaction. With an asynchronous one
-            the call has to be awaited.
-        keep: how long an id is kept.
-        consumer: whose ids; None for those of all.
-        schema: where the table is.
+        connection: in autocommit mode, with no open transaction. Await the call if it
+            is asynchronous.
+        keep: how long to keep an id.
+        consumer: prune only this consumer; None for all.
+        schema: the schema of the inbox tables.
 
     """
     steps = _delete(tables.in_schema(schema), keep, consumer)
@@ -92,19 +92,14 @@ def _delete(names: Tables, keep: timedelta, consumer: str | None) -> Steps[int]:
                 " rows until it ends: pass one in autocommit mode"
             )
         deleted, last = deleted + count, now
-    # Of messages that failed, and never came again: counted for nothing.
+    # Drop the failure counts of messages that were never redelivered.
     forget = _FORGET.format(failed=names.failed)
     yield Query(forget, (horizon, consumer), has_rows=False)
     return deleted
 
 
 def duration(text: str) -> timedelta:
-    """Return a time as it is typed: ``12h``, ``30d``, ``8w``.
-
-    Raises:
-        UsageError: it is none.
-
-    """
+    """Parse a duration such as ``12h``, ``30d`` or ``8w``, or raise UsageError."""
     found = re.fullmatch(r"(\d{1,5})([hdw])", text)
     if found is None:
         raise UsageError(f"{text!r} is not a duration: write 12h, 30d or 8w")

@@ -1,4 +1,4 @@
-"""The tables of all inboxes of a database."""
+"""The names and definitions of the tables that all inboxes in a schema share."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from walferry.outbox import quoted
 SCHEMA: Final = "public"
 DURABLY: Final = """CASE WHEN current_setting('synchronous_commit') = 'off'
     THEN set_config('synchronous_commit', 'on', true) END"""
-"""In RETURNING: the broker forgets the event next, so the server must not."""
+"""A RETURNING expression for a durable commit, since the broker is acked next."""
 
 
 class Tables(NamedTuple):
-    """Their names, as SQL has to have them.
+    """The quoted names of the inbox tables.
 
     Attributes:
-        taken: the ids of events whose effect is stored.
-        failed: messages whose effect has failed, and those that wait behind them.
-        offsets: how far each partition of Kafka is taken, for inboxes by offset.
-        versions: the last version of each aggregate, where events have versions.
+        taken: the ids of applied events.
+        failed: failed messages, and later messages with the same key.
+        offsets: the last applied offset of each Kafka partition, for ``OffsetInbox``.
+        versions: the last applied version of each aggregate.
 
     """
 
@@ -37,9 +37,9 @@ def in_schema(schema: str) -> Tables:
 
 
 def create(schema: str) -> str:
-    """Return the SQL that makes the tables.
+    """Return the SQL that creates the tables.
 
-    It is one statement: some drivers take no more at a time.
+    It is a single statement, because some drivers accept only one at a time.
     """
     text = resources.files("walferry.inbox").joinpath("tables.sql").read_text("utf-8")
     return text.strip().format(**in_schema(schema)._asdict())

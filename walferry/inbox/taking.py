@@ -1,4 +1,4 @@
-"""Stores the ids of events, and tells which are new."""
+"""Deduplication: stores event ids and reports which of them are new."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from walferry.inbox.message import Arrival
     from walferry.inbox.tables import Tables
 
-# In the order of ids, or two consumers with the same events could wait for each other.
+# Insert in id order, or two consumers with the same events could deadlock.
 _TAKE: Final = """{before}
 INSERT INTO {{taken}} (consumer, event_id)
 SELECT CAST($1 AS text), id FROM unnest(CAST($2 AS text[])) AS given (id)
@@ -33,7 +33,7 @@ _USUALLY: Final = _TAKE.format(
     SELECT FROM {failed} WHERE consumer = $1 AND ordered_by = ANY (CAST($3 AS text[]))
 )""",
 )
-# The count of earlier failures goes with them, if this transaction commits.
+# Also deletes the events' failure counts, which takes effect only on commit.
 _AFTER_FAILURES: Final = _TAKE.format(
     durably=DURABLY,
     before="""
@@ -47,7 +47,7 @@ _IS_TAKEN: Final = "SELECT true FROM {taken} WHERE consumer = $1 AND event_id = 
 
 
 def is_taken(tables: Tables, consumer: str, arrival: Arrival) -> Steps[bool]:
-    """Tell whether an event's id is stored."""
+    """Return whether an event's id is stored."""
     query = _IS_TAKEN.format(taken=tables.taken)
     return bool((yield Query(query, (consumer, arrival.event_id))))
 
@@ -64,15 +64,15 @@ def take_one(
 def take(
     tables: Tables, consumer: str, arrivals: Sequence[Arrival], *, by_key: bool
 ) -> Steps[set[str]]:
-    """Store the ids of events; return the new ones.
+    """Store event ids and return the new ones.
 
-    Those that belong behind a parked message are parked, too.
+    A message whose key has an earlier parked message is parked instead.
     """
     ids = [arrival.event_id for arrival in arrivals]
     keys = keys_of(arrivals, by_key=by_key)
     rows = yield Query(_USUALLY.format(**tables._asdict()), (consumer, ids, keys))
     if not rows:
-        # All of them are repeats, or one of them has to do with a failure.
+        # Either all are duplicates, or an event or key has a recorded failure.
         free = yield from park_behind(tables, consumer, arrivals, by_key=by_key)
         ids = [arrival.event_id for arrival in free]
         rows = yield Query(_AFTER_FAILURES.format(**tables._asdict()), (consumer, ids))

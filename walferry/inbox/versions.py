@@ -1,4 +1,4 @@
-"""Versions of aggregates: an event is applied only behind the one before it."""
+"""Tracks aggregate versions, so that events are applied in order and without gaps."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ SELECT version FROM {versions} WHERE consumer = $1 AND aggregate = $2
 def expect_version(
     tables: Tables, consumer: str, aggregate: str, version: int, *, skip_gap: bool
 ) -> Steps[bool]:
-    """Store the version, if it is the next one; return False for an earlier one.
+    """Store the next version and return True, or return False for an old version.
 
-    Raises VersionMissing where there is a gap before it.
+    Raises VersionMissing if earlier versions are missing.
     """
     if version < 1:
         raise UsageError(

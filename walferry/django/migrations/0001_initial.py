@@ -1,4 +1,4 @@
-"""Makes the outbox table, as ``cdc init`` does, and the tables of inboxes."""
+"""Creates the outbox table, as ``cdc init`` does, and the inbox tables."""
 
 import uuid
 
@@ -8,14 +8,14 @@ from walferry.django.schema import CreateTables
 
 
 class Migration(migrations.Migration):
-    """Tables that are there already stay as they are."""
+    """Existing tables are left unchanged."""
 
     initial = True
     dependencies = []
     operations = [
         migrations.SeparateDatabaseAndState(
-            # Back again the tables stay: events may not be published yet, or may come
-            # again.
+            # Migrating backwards keeps the tables, because events may still be
+            # unpublished or be redelivered.
             [CreateTables()],
             [
                 migrations.CreateModel(

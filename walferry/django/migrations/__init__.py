@@ -1,1 +1,1 @@
-"""The migrations of the app."""
+"""The Django app's migrations. Their operations are in ``walferry.django.schema``."""
