@@ -1,4 +1,4 @@
-"""A database with the tables that a service's migrations make."""
+"""Fixtures for a database with the outbox and inbox tables."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 async def database(source_of: Callable[..., Awaitable[Source]]) -> Source:
-    """A database of this test's own, with an outbox and an inbox."""
+    """A fresh database with an outbox and an inbox."""
     source = await source_of()
     await source.execute(create_table())
     await source.execute(Inbox.create_table())
@@ -28,7 +28,7 @@ async def database(source_of: Callable[..., Awaitable[Source]]) -> Source:
 
 @pytest.fixture
 def hasty_server(private_postgres: Callable[..., LocalPostgres]) -> LocalPostgres:
-    """A server with an inbox that forgets its latest commits when it is killed."""
+    """A server with asynchronous commit, which loses recent commits when killed."""
     server = private_postgres(
         settings={"synchronous_commit": "off", "wal_writer_delay": "10s"}
     )

@@ -53,12 +53,12 @@ def shop() -> Iterator[Celery]:
 
 
 def within(library: str, connection: Any) -> Any:
-    """Name the connection, except where it is found."""
+    """Enter tasks_in(), except for Django, whose connection is detected."""
     return nullcontext() if library == "Django" else tasks_in(connection)
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
-async def test_a_task_commits_with_the_change_that_it_belongs_to(
+async def test_task_commits_with_the_business_write(
     database: Source, shop: Celery, library: str
 ) -> None:
     async with opened(library, database.dsn) as connection:
@@ -79,7 +79,7 @@ def send_mail(order_id: int) -> int:
     return order_id
 
 
-async def test_the_guides_example_for_sqlalchemy_works_as_printed(
+async def test_documented_sqlalchemy_example_works(
     database: Source, shop: Celery
 ) -> None:
     page = (ROOT / "docs" / "tasks.md").read_text("utf-8")
@@ -102,7 +102,7 @@ async def test_the_guides_example_for_sqlalchemy_works_as_printed(
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
-async def test_a_task_is_gone_with_a_transaction_that_rolls_back(
+async def test_rollback_discards_the_task(
     database: Source, shop: Celery, library: str
 ) -> None:
     async def fail() -> None:
@@ -116,7 +116,7 @@ async def test_a_task_is_gone_with_a_transaction_that_rolls_back(
     assert await database.value("SELECT count(*) FROM outbox") == 0
 
 
-async def test_an_async_session_forgets_the_tasks_of_a_savepoint(
+async def test_async_savepoint_rollback_discards_its_tasks(
     database: Source, shop: Celery
 ) -> None:
     ship = shop.tasks["shop.ship"]
@@ -134,7 +134,7 @@ async def test_an_async_session_forgets_the_tasks_of_a_savepoint(
     assert {row["aggregateid"] for row in rows} == {*kept}
 
 
-async def test_a_session_that_commits_in_the_block_takes_its_tasks_along(
+async def test_commit_inside_the_scope_stores_the_tasks(
     database: Source, shop: Celery
 ) -> None:
     async with (
@@ -150,10 +150,10 @@ async def test_a_session_that_commits_in_the_block_takes_its_tasks_along(
     assert await database.value("SELECT count(*) FROM outbox") == 1
 
 
-async def test_an_async_session_that_commits_each_statement_takes_no_task(
+async def test_async_session_in_autocommit_rejects_tasks(
     database: Source, shop: Celery
 ) -> None:
-    """The task would be stored, and the change that it belongs to perhaps not."""
+    """The task could be stored without its business write."""
     async with opened("SQLAlchemy async session", database.dsn) as session:
         engine = session.bind.execution_options(isolation_level="AUTOCOMMIT")
         async with AsyncSession(engine) as own:
@@ -166,7 +166,7 @@ async def test_an_async_session_that_commits_each_statement_takes_no_task(
 
 
 @pytest.mark.parametrize("library", ["asyncpg", "SQLAlchemy async connection"])
-async def test_a_connection_that_has_to_be_awaited_is_refused(
+async def test_bare_async_connection_is_rejected(
     database: Source, shop: Celery, library: str
 ) -> None:
     async with opened(library, database.dsn) as connection:
@@ -174,7 +174,7 @@ async def test_a_connection_that_has_to_be_awaited_is_refused(
             shop.tasks["shop.ship"].delay("a", 1)
 
 
-async def test_with_two_open_transactions_a_task_has_to_say_whose_it_is(
+async def test_two_open_transactions_require_an_explicit_choice(
     database: Source, source_of: Callable[..., Any], shop: Celery
 ) -> None:
     other = await source_of()
@@ -189,10 +189,10 @@ async def test_with_two_open_transactions_a_task_has_to_say_whose_it_is(
     assert await database.value("SELECT count(*) FROM outbox") == 2
 
 
-async def test_behind_a_commit_by_hand_a_task_waits_for_no_other_one(
+async def test_task_after_manual_commit_joins_no_transaction(
     database: Source,
 ) -> None:
-    """Celery sends a chain's next task when the service's own code has ended."""
+    """Celery sends a chain's next task after the service's code has returned."""
     async with opened("Django", database.dsn, begin=False) as connection:
         connection.set_autocommit(False)
         assert task_connection() is None
@@ -202,13 +202,13 @@ async def test_behind_a_commit_by_hand_a_task_waits_for_no_other_one(
         assert task_connection() is None
 
 
-def test_a_block_names_one_connection() -> None:
+def test_tasks_in_requires_exactly_one_connection() -> None:
     with pytest.raises(UsageError, match="using="), tasks_in():
         pass
 
 
 @pytest.mark.parametrize("library", ["psycopg", "SQLAlchemy session", "Django"])
-async def test_a_connection_that_is_named_has_to_be_in_a_transaction(
+async def test_tasks_in_requires_an_open_transaction(
     database: Source, shop: Celery, library: str
 ) -> None:
     async with opened(library, database.dsn, begin=False) as connection:
@@ -216,7 +216,7 @@ async def test_a_connection_that_is_named_has_to_be_in_a_transaction(
             shop.tasks["shop.ship"].delay("a", 1)
 
 
-async def test_the_outbox_may_be_another_table(database: Source, shop: Celery) -> None:
+async def test_outbox_table_is_configurable(database: Source, shop: Celery) -> None:
     await database.execute('CREATE SCHEMA "My""shop"')
     await database.execute('CREATE TABLE "My""shop"."Out" (LIKE outbox INCLUDING ALL)')
     await database.execute('ALTER TABLE "My""shop"."Out" DROP created_at')
@@ -228,7 +228,7 @@ async def test_the_outbox_may_be_another_table(database: Source, shop: Celery) -
     assert await database.value('SELECT count(*) FROM "My""shop"."Out"') == 2
 
 
-async def test_all_of_celerys_options_are_in_the_message(
+async def test_message_carries_all_celery_options(
     database: Source, shop: Celery
 ) -> None:
     ship = shop.tasks["shop.ship"]
@@ -251,7 +251,7 @@ async def test_all_of_celerys_options_are_in_the_message(
     messages = [row["headers"]["amqp.message"] for row in rows]
     tasks = [one for one in messages if one["exchange"] != "celeryev"]
     assert (len(tasks), len(messages)) == (5, 10)
-    # Nobody may listen to events: they must not wait for a queue.
+    # Monitoring events may have no listener, so they must not wait for a queue.
     assert {one["mandatory"] for one in messages if one not in tasks} == {False}
     first = tasks[0]["properties"]
     assert (tasks[0]["routing_key"], tasks[0]["body"]) == ("slow", "base64")
@@ -261,10 +261,10 @@ async def test_all_of_celerys_options_are_in_the_message(
     assert tasks[-1]["properties"]["content_type"] == "application/x-python-serialize"
 
 
-async def test_a_task_may_expire_later_than_rabbitmq_can_count(
+async def test_expiry_may_exceed_the_rabbitmq_limit(
     database: Source, shop: Celery
 ) -> None:
-    """Its worker goes by the date, and the relay would refuse the message."""
+    """The worker checks the expiry date, and the relay would reject the property."""
     async with opened("Django", database.dsn):
         shop.tasks["shop.ship"].apply_async(("a", 1), expires=60 * 86_400)
 
@@ -275,7 +275,7 @@ async def test_a_task_may_expire_later_than_rabbitmq_can_count(
 
 
 def sent_from_within(shop: Celery, act: Callable[[Any], Any]) -> None:
-    """Do something in a running task, and in its transaction."""
+    """Call a function inside a running task and its transaction."""
     task = shop.tasks["shop.ship"]
     task.push_request(
         id="running", args=("a", 1), kwargs={}, retries=0, called_directly=False
@@ -299,7 +299,7 @@ def sent_from_within(shop: Celery, act: Callable[[Any], Any]) -> None:
     ids=["retry", "replace", "replace by a chain", "replace by a group"],
 )
 @pytest.mark.rabbitmq
-async def test_what_follows_a_running_task_is_sent_though_its_transaction_rolls_back(
+async def test_retry_and_replace_survive_the_rollback(
     database: Source,
     rabbitmq: LocalRabbitmq,
     topic: str,
@@ -307,7 +307,7 @@ async def test_what_follows_a_running_task_is_sent_though_its_transaction_rolls_
     raised: type[Exception],
     messages: int,
 ) -> None:
-    """``self.retry()`` raises: its message must not go with the transaction."""
+    """Both raise, and their message must not be rolled back with the transaction."""
     shop = make_app(rabbitmq.url, topic, amqp=OUTBOX, backend="cache+memory://")
 
     async def run() -> None:
@@ -325,7 +325,7 @@ async def test_what_follows_a_running_task_is_sent_though_its_transaction_rolls_
 
 
 @pytest.mark.rabbitmq
-async def test_without_a_transaction_a_task_goes_to_the_broker(
+async def test_task_outside_a_transaction_goes_to_the_broker(
     database: Source, rabbitmq: LocalRabbitmq, topic: str
 ) -> None:
     shop = make_app(rabbitmq.url, topic, amqp=OUTBOX)

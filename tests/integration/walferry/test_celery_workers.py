@@ -1,4 +1,4 @@
-"""Workers get tasks from the relay as they got them from Celery."""
+"""Workers receive the same tasks through the relay as directly from Celery."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ TASKS = 200
 async def relay_settings(
     database: Source, url: str, exchange: str, **further: str
 ) -> dict[str, str]:
-    """Return those of a relay for tasks, after ``cdc init``."""
+    """Run ``cdc init`` and return the settings of a relay for tasks."""
     settings = environment(
         database,
         CDC_SINK="rabbitmq",
@@ -66,7 +66,7 @@ async def relay_settings(
     ],
     ids=["plain", "compressed", "pickled", "not JSON"],
 )
-async def test_a_message_is_the_one_that_celery_sends(
+async def test_relayed_message_matches_celerys_own(
     database: Source, rabbitmq: LocalRabbitmq, topic: str, options: dict[str, Any]
 ) -> None:
     settings = await relay_settings(database, rabbitmq.url, f"{topic}-events")
@@ -102,7 +102,7 @@ async def test_no_task_is_lost_where_on_commit_loses_all(
     tmp_path: Path,
     topic: str,
 ) -> None:
-    """A broker has no memory left, and is killed and started again."""
+    """The broker raises a memory alarm, and is then killed and restarted."""
     await database.execute(DONE)
     broker = private_rabbitmq()
     own_table = {"CDC_OUTBOX__TABLES": "public.task_outbox"}
@@ -132,7 +132,7 @@ async def test_no_task_is_lost_where_on_commit_loses_all(
                 transaction.on_commit(send, using=connection.alias)
                 ship = outbox.tasks["shop.ship"]
                 chain(ship.si("outbox", number), ship.si("chain", number))()
-        # Outside a transaction a service learns of it.
+        # Outside a transaction, the caller gets the error.
         with pytest.raises(OperationalError):
             outbox.tasks["shop.ship"].apply_async(("direct", 0), timeout=1, retry=False)
         await asyncio.to_thread(broker.kill)

@@ -1,4 +1,4 @@
-"""Django's own tasks belong to the transaction, and Celery's workers do them."""
+"""Django tasks join the transaction and run on Celery workers."""
 
 from __future__ import annotations
 
@@ -44,12 +44,12 @@ def shop() -> Iterator[Celery]:
     app.close()
 
 
-async def test_a_task_commits_with_its_transaction_and_a_worker_does_it(
+async def test_task_commits_with_its_transaction_and_runs(
     database: Source, shop: Celery
 ) -> None:
     async with opened("Django", database.dsn):
         with override_settings(TASKS={"default": BACKEND}):
-            # Its decorators look at the settings.
+            # The task decorators read Django's settings.
             tasks = import_module("tests.services.django_tasks_of_shop")
             in_an_hour = timezone.now() + timedelta(hours=1)
             results = [
@@ -69,16 +69,16 @@ async def test_a_task_commits_with_its_transaction_and_a_worker_does_it(
 
 
 def do(shop: Celery, row: dict[str, Any]) -> None:
-    """Do the task of a row as a worker does."""
+    """Run a row's task as a worker would."""
     args, kwargs, _ = json.loads(row["payload"])
     task = shop.tasks[row["type"]]
     task.apply(args, kwargs, task_id=row["aggregateid"], throw=True)
 
 
-def test_workers_go_on_where_django_has_no_tasks(
+def test_workers_start_without_the_django_task_framework(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """They look for a module ``tasks`` in each app of the project."""
+    """Workers import a ``tasks`` module from each installed app."""
     monkeypatch.delitem(sys.modules, "walferry.django.tasks", raising=False)
     for library in ("django.tasks", "django_tasks"):
         monkeypatch.setitem(sys.modules, library, None)

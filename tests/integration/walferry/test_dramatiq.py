@@ -35,7 +35,7 @@ def broker(rabbitmq: LocalRabbitmq) -> Iterator[OutboxBroker]:
     made.close()
 
 
-async def test_a_message_is_sent_if_its_transaction_commits(
+async def test_message_is_sent_if_its_transaction_commits(
     database: Source, broker: OutboxBroker, topic: str
 ) -> None:
     ship = dramatiq.actor(broker=broker, actor_name="ship", queue_name=topic)(print)
@@ -61,7 +61,7 @@ async def test_a_message_is_sent_if_its_transaction_commits(
     assert messages[0]["properties"] == {"delivery_mode": 2, "priority": 1}
 
 
-async def test_without_a_transaction_a_message_goes_to_the_broker(
+async def test_message_outside_a_transaction_goes_to_the_broker(
     database: Source, broker: OutboxBroker, topic: str
 ) -> None:
     ship = dramatiq.actor(broker=broker, actor_name="ship", queue_name=topic)(print)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.postgres, pytest.mark.parametrize("library", LIBRARIES)]
 
 
-async def test_an_event_commits_with_the_change_it_is_about(
+async def test_event_commits_with_the_business_write(
     database: Source, library: str
 ) -> None:
     async with opened(library, database.dsn) as connection:
@@ -40,9 +40,7 @@ async def test_an_event_commits_with_the_change_it_is_about(
     assert row["headers"] == {"tenant": "a"}
 
 
-async def test_an_event_is_gone_with_a_transaction_that_rolls_back(
-    database: Source, library: str
-) -> None:
+async def test_rollback_discards_the_event(database: Source, library: str) -> None:
     async def fail() -> None:
         async with opened(library, database.dsn) as connection:
             await result(emit(connection, "order", 1, "OrderPlaced", None))
@@ -53,7 +51,7 @@ async def test_an_event_is_gone_with_a_transaction_that_rolls_back(
     assert await database.value("SELECT count(*) FROM outbox") == 0
 
 
-async def test_without_a_transaction_an_event_is_refused_unless_told_otherwise(
+async def test_emit_requires_a_transaction_or_autocommit(
     database: Source, library: str
 ) -> None:
     async with opened(library, database.dsn, begin=False) as connection:

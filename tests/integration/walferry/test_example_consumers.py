@@ -1,4 +1,4 @@
-"""Each example of a consumer applies each event once, though it and the relay die."""
+"""Each example consumer applies each event once, despite consumer and relay crashes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ ORDERS = 100
 
 @pytest.mark.kafka
 @pytest.mark.parametrize("name", WITH_KAFKA)
-async def test_an_example_with_kafka_bills_each_order_once(
+async def test_kafka_example_bills_each_order_once(
     database: Source, name: str, kafka: Any, topics: Topics, topic: str, tmp_path: Path
 ) -> None:
     servers = kafka.bootstrap_servers
@@ -46,7 +46,7 @@ async def test_an_example_with_kafka_bills_each_order_once(
 
 @pytest.mark.rabbitmq
 @pytest.mark.parametrize("name", WITH_RABBITMQ)
-async def test_an_example_with_rabbitmq_bills_each_order_once(
+async def test_rabbitmq_example_bills_each_order_once(
     database: Source, name: str, rabbitmq: LocalRabbitmq, topic: str, tmp_path: Path
 ) -> None:
     relay = await open_shop(
@@ -63,7 +63,7 @@ async def test_an_example_with_rabbitmq_bills_each_order_once(
 
 
 async def bill_all(shop: Source, relay: dict[str, str], consumer: Example) -> None:
-    """One order cannot be billed: it is parked, with what comes behind it."""
+    """One order cannot be billed, so it is parked with the later events of its key."""
     half = ORDERS // 2
     orders: list[Any] = [
         {"id": str(n), "total": n, "key": n % 7} for n in range(ORDERS)
@@ -85,7 +85,7 @@ async def bill_all(shop: Source, relay: dict[str, str], consumer: Example) -> No
         await process.kill()
     async with consumer.running(), RelayProcess(relay) as process:
         await process.streaming()
-        await place(shop, orders[-1])  # behind whatever comes again
+        await place(shop, orders[-1])  # arrives after any redeliveries
         await eventually(lambda: billed(ORDERS), 120, what="all are billed")
         assert await process.stop() == 0
 

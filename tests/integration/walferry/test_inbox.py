@@ -1,4 +1,4 @@
-"""An event's effect is stored once, however often the event comes."""
+"""An event is applied once, however often it is delivered."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def take(
 
 
 @each_library
-async def test_an_event_is_new_once_for_each_consumer(
+async def test_each_consumer_accepts_an_event_once(
     database: Source, library: str
 ) -> None:
     assert await take(database, library, EVENT)
@@ -40,7 +40,7 @@ async def test_an_event_is_new_once_for_each_consumer(
 
 
 @each_library
-async def test_an_event_is_new_again_after_a_rollback(
+async def test_event_is_accepted_again_after_a_rollback(
     database: Source, library: str
 ) -> None:
     async def fail() -> None:
@@ -54,7 +54,7 @@ async def test_an_event_is_new_again_after_a_rollback(
 
 
 @each_library
-async def test_of_a_batch_the_new_ones_are_given_in_their_order(
+async def test_take_all_returns_new_messages_in_order(
     database: Source, library: str
 ) -> None:
     await take(database, library, {"id": "c"})
@@ -69,9 +69,7 @@ async def test_of_a_batch_the_new_ones_are_given_in_their_order(
 
 
 @each_library
-async def test_without_a_transaction_nothing_is_taken(
-    database: Source, library: str
-) -> None:
+async def test_take_requires_a_transaction(database: Source, library: str) -> None:
     async with opened(library, database.dsn, begin=False) as connection:
         with pytest.raises(NoTransaction, match=r"begin one around both$"):
             await result(BILLING.take(connection, EVENT))
@@ -88,7 +86,7 @@ async def is_waiting(database: Source) -> bool:
 
 
 @pytest.mark.parametrize("commits", [True, False])
-async def test_of_two_consumers_with_an_event_the_second_waits_for_the_first(
+async def test_concurrent_take_waits_for_the_first_consumer(
     database: Source, *, commits: bool
 ) -> None:
     async with await psycopg.AsyncConnection.connect(database.dsn) as first:
@@ -100,7 +98,7 @@ async def test_of_two_consumers_with_an_event_the_second_waits_for_the_first(
         assert await second is not commits
 
 
-async def test_with_repeatable_read_the_second_repeats_its_transaction(
+async def test_concurrent_take_must_retry_under_repeatable_read(
     database: Source,
 ) -> None:
     async with (
@@ -118,10 +116,10 @@ async def test_with_repeatable_read_the_second_repeats_its_transaction(
         assert not await BILLING.take(second, EVENT)
 
 
-async def test_two_batches_of_the_same_events_do_not_block_each_other(
+async def test_overlapping_batches_do_not_deadlock(
     database: Source,
 ) -> None:
-    """Each takes them in the order of ids, whatever their own."""
+    """Both insert in id order, whatever the order of their messages."""
     ids = [f"{number:05}" for number in range(3000)]
     batches = [ids, ids[::-1]] * 3
 
@@ -132,7 +130,7 @@ async def test_two_batches_of_the_same_events_do_not_block_each_other(
     assert sum(await asyncio.gather(*map(take_all, batches))) == len(ids)
 
 
-async def test_an_inbox_can_stand_in_the_schema_of_its_module(
+async def test_inbox_works_in_another_schema(
     database: Source,
 ) -> None:
     await database.execute('CREATE SCHEMA "Billing"')
@@ -143,10 +141,10 @@ async def test_an_inbox_can_stand_in_the_schema_of_its_module(
 
 
 @pytest.mark.parametrize("library", ["psycopg", "psycopg, async", "asyncpg", "Django"])
-async def test_an_event_is_new_in_a_database_without_an_encoding(
+async def test_inbox_works_in_a_sql_ascii_database(
     database: Source, library: str
 ) -> None:
-    """There psycopg gives text as bytes, and an id would never equal itself."""
+    """There psycopg returns text as bytes, so ids would never compare equal."""
     name = f"{database.database}_ascii"
     await database.execute(
         f"CREATE DATABASE {name} ENCODING 'SQL_ASCII' LOCALE 'C' TEMPLATE template0"
@@ -168,7 +166,7 @@ async def test_an_event_is_new_in_a_database_without_an_encoding(
     await database.execute(f"DROP DATABASE {name} WITH (FORCE)")
 
 
-async def test_an_event_is_new_in_a_pipeline_of_psycopg(database: Source) -> None:
+async def test_inbox_works_in_a_psycopg_pipeline(database: Source) -> None:
     with psycopg.connect(database.dsn) as connection, connection.pipeline():
         assert BILLING.take(connection, "a")
         assert not BILLING.take(connection, "a")

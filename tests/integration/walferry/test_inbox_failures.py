@@ -1,4 +1,4 @@
-"""A message that fails again and again is parked, and loses neither event nor order."""
+"""A message that keeps failing is parked, with no loss or reordering of events."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ BILLING = Inbox("billing", attempts=2)
 
 
 def event(name: str, key: str | None = "4711") -> Message:
-    """Return a message with bytes that are no text."""
+    """Return a message with binary content."""
     return Message(
         topic="orders",
         key=None if key is None else key.encode(),
@@ -39,7 +39,7 @@ def event(name: str, key: str | None = "4711") -> Message:
 
 
 class Consumer:
-    """Takes and fails messages, each in a transaction of its own."""
+    """Applies and fails messages, each in its own transaction."""
 
     def __init__(self, database: Source, library: str = "psycopg, async") -> None:
         self.database = database
@@ -50,7 +50,7 @@ class Consumer:
             return bool(await result(inbox.take(connection, message)))
 
     async def fail(self, message: Any, inbox: Inbox = BILLING) -> bool:
-        """Take a message, roll back, and count that."""
+        """Take a message, roll back, and record the failure."""
         with pytest.raises(ZeroDivisionError):
             await self._take_and_roll_back(message, inbox)
         async with opened(self.library, self.database.dsn) as connection:
@@ -77,9 +77,7 @@ def ids(messages: list[Any]) -> list[str]:
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
-async def test_a_message_is_parked_with_all_behind_it_and_taken_later_in_order(
-    database: Source, library: str
-) -> None:
+async def test_parked_key_is_retried_in_order(database: Source, library: str) -> None:
     consumer = Consumer(database, library)
     assert not await consumer.fail(event("a"))
     assert await consumer.fail(event("a"))
@@ -102,7 +100,7 @@ async def test_a_message_is_parked_with_all_behind_it_and_taken_later_in_order(
     assert await consumer.take(event("c"))
 
 
-async def test_a_success_ends_the_count(consumer: Consumer) -> None:
+async def test_success_clears_the_failure_count(consumer: Consumer) -> None:
     assert not await consumer.fail(event("a"))
 
     assert await consumer.take(event("a"))
@@ -111,7 +109,7 @@ async def test_a_success_ends_the_count(consumer: Consumer) -> None:
     assert await consumer.database.value(query) == 0
 
 
-async def test_a_parked_message_that_fails_again_stays_parked(
+async def test_parked_message_that_fails_again_stays_parked(
     consumer: Consumer,
 ) -> None:
     await consumer.fail(event("a"))
@@ -124,8 +122,8 @@ async def test_a_parked_message_that_fails_again_stays_parked(
     assert (again.event_id, again.attempts) == ("a", 3)
 
 
-async def test_a_failure_after_the_commit_parks_nothing(consumer: Consumer) -> None:
-    """For instance when the broker does not take the acknowledgement."""
+async def test_failure_after_the_commit_parks_nothing(consumer: Consumer) -> None:
+    """For example, when acknowledging the message fails."""
     assert await consumer.take(event("a"))
 
     assert await consumer.fail(event("a"), Inbox("billing", attempts=1))
@@ -134,17 +132,17 @@ async def test_a_failure_after_the_commit_parks_nothing(consumer: Consumer) -> N
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
-async def test_a_failure_in_the_transaction_that_took_the_event_is_refused(
+async def test_failed_raises_before_the_rollback(
     database: Source, library: str
 ) -> None:
-    """Counted there, the event would be stored as done, without its effect."""
+    """A commit would then record the event as applied without its effect."""
     async with opened(library, database.dsn) as connection:
         await result(BILLING.take(connection, event("a")))
         with pytest.raises(UsageError, match="roll it back"):
             await result(BILLING.failed(connection, event("a"), "no"))
 
 
-async def test_a_repeat_behind_a_parked_message_is_not_parked(
+async def test_duplicate_after_a_parked_message_is_not_parked(
     consumer: Consumer,
 ) -> None:
     assert await consumer.take(event("a"))
@@ -156,7 +154,7 @@ async def test_a_repeat_behind_a_parked_message_is_not_parked(
     assert ids(await consumer.parked()) == ["b"]
 
 
-async def test_later_messages_of_the_key_go_on_if_that_is_chosen(
+async def test_key_is_not_blocked_without_park_key(
     consumer: Consumer,
 ) -> None:
     unordered = Inbox("billing", attempts=1, park_key=False)
@@ -170,8 +168,8 @@ async def test_later_messages_of_the_key_go_on_if_that_is_chosen(
     assert await consumer.take(parked[1], unordered)
 
 
-async def test_a_message_with_a_long_key_can_be_parked(consumer: Consumer) -> None:
-    """Else its consumer could neither take it nor go on."""
+async def test_message_with_a_long_key_can_be_parked(consumer: Consumer) -> None:
+    """Otherwise the consumer could neither apply it nor continue."""
     key = os.urandom(10_000)
     record = ConsumerRecord(
         "orders", 0, 1, 0, 0, key, b"{}", None, 0, 2, (("id", b"a"),)
@@ -181,7 +179,7 @@ async def test_a_message_with_a_long_key_can_be_parked(consumer: Consumer) -> No
     assert not await consumer.take(record)
 
 
-async def test_messages_without_a_key_wait_for_no_other(consumer: Consumer) -> None:
+async def test_messages_without_a_key_are_never_blocked(consumer: Consumer) -> None:
     inbox = Inbox("billing", attempts=1)
     await consumer.fail(event("a", key=None), inbox)
     await consumer.fail("by its id", inbox)
@@ -193,7 +191,7 @@ async def test_messages_without_a_key_wait_for_no_other(consumer: Consumer) -> N
     assert await consumer.take(parked[1])
 
 
-async def test_of_a_batch_what_belongs_behind_a_parked_message_is_parked(
+async def test_take_all_parks_messages_of_a_blocked_key(
     consumer: Consumer,
 ) -> None:
     await consumer.fail(event("b"), Inbox("billing", attempts=1))
@@ -209,10 +207,10 @@ async def test_of_a_batch_what_belongs_behind_a_parked_message_is_parked(
             await BILLING.take_all(connection, parked)
 
 
-async def test_a_new_message_waits_for_a_parked_one_that_is_being_taken(
+async def test_new_message_waits_for_a_retry_in_progress(
     consumer: Consumer,
 ) -> None:
-    """It would be parked behind one that is there no more, and nobody would look."""
+    """Otherwise it would stay parked after its key had been unblocked."""
     dsn = consumer.database.dsn
     await consumer.fail(event("a"), Inbox("billing", attempts=1))
     [parked] = await consumer.parked()
@@ -232,10 +230,10 @@ async def test_a_new_message_waits_for_a_parked_one_that_is_being_taken(
         assert await later
 
 
-async def test_nothing_waits_behind_an_event_that_another_consumer_has_taken(
+async def test_event_applied_by_another_consumer_blocks_nothing(
     consumer: Consumer,
 ) -> None:
-    """A partition changed hands while its old consumer counted the last failure."""
+    """A partition was reassigned while its old consumer counted the last failure."""
     dsn = consumer.database.dsn
     async with await psycopg.AsyncConnection.connect(dsn) as new_owner:
         assert await BILLING.take(new_owner, event("a"))
@@ -250,7 +248,7 @@ async def test_nothing_waits_behind_an_event_that_another_consumer_has_taken(
     assert await consumer.parked() == []
 
 
-async def test_pruning_forgets_failures_of_messages_that_never_came_again(
+async def test_prune_drops_failures_that_were_never_redelivered(
     consumer: Consumer,
 ) -> None:
     await consumer.fail(event("tried"))
@@ -266,8 +264,8 @@ async def test_pruning_forgets_failures_of_messages_that_never_came_again(
     assert left == [{"event_id": "parked"}]
 
 
-async def test_an_asynchronous_migration_makes_the_tables(database: Source) -> None:
-    """It can run one statement at a time."""
+async def test_async_migration_creates_the_tables(database: Source) -> None:
+    """With asyncpg, a migration can run only one statement at a time."""
     engine = create_async_engine(uri(database.dsn, "postgresql+asyncpg"))
     async with engine.begin() as connection:
         await connection.execute(sqlalchemy.text('CREATE SCHEMA "B"'))
@@ -277,10 +275,10 @@ async def test_an_asynchronous_migration_makes_the_tables(database: Source) -> N
     assert await Consumer(database).take("a", Inbox("billing", schema="B"))
 
 
-def test_what_the_broker_may_forget_outlives_a_crash_of_the_server(
+def test_acknowledged_events_survive_a_postgres_crash(
     hasty_server: LocalPostgres,
 ) -> None:
-    """Also where commits do not wait for the disk: the effect would be lost."""
+    """Durability is required even with synchronous_commit off."""
     inbox = Inbox("billing", attempts=1)
 
     def crash_after(step: Callable[[psycopg.Connection], bool]) -> tuple[Any, ...]:

@@ -1,4 +1,4 @@
-"""What docs/inbox.md tells users to write works as it is printed there."""
+"""The examples in docs/inbox.md work as printed."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ async def test_documented_consumer_commits_before_it_acknowledges(database, sess
     assert billed == [12, 12, 24]
 
 
-def test_the_guide_names_every_example() -> None:
+def test_guide_lists_every_example() -> None:
     named = re.findall(r"^\| .* \| `(with_\w+\.py)` \|", PAGE, re.MULTILINE)
 
     folder = ROOT / "examples" / "consumers"
@@ -71,7 +71,7 @@ def test_the_guide_names_every_example() -> None:
 
 
 @pytest.mark.postgres
-async def test_parked_messages_are_seen_and_taken_again(
+async def test_documented_query_and_retry_find_parked_messages(
     database: Source, sessions: Any
 ) -> None:
     billed = []
@@ -102,7 +102,7 @@ async def test_parked_messages_are_seen_and_taken_again(
     async with sessions.begin() as session:
         await inbox.failed(session, ({}, Properties({"id": "c"}), b"\xff7"), "no")
         *_, binary = (await session.execute(text(block("SELECT")))).all()
-        assert binary[-1] == r"\3777"  # no text: that may be why it is parked
+        assert binary[-1] == r"\3777"  # binary content may be why it is parked
         await session.rollback()
 
     async with sessions.begin() as session:
@@ -119,7 +119,7 @@ async def test_parked_messages_are_seen_and_taken_again(
 
 
 class Properties:
-    """Those of pika."""
+    """Stands in for pika's message properties."""
 
     message_id = None
 
@@ -129,7 +129,7 @@ class Properties:
 
 @pytest.mark.postgres
 @pytest.mark.kafka
-async def test_a_consumer_group_goes_on_by_offsets(
+async def test_consumer_group_resumes_from_stored_offsets(
     sessions: Any, kafka: Any, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic, partitions=2)
@@ -141,7 +141,7 @@ async def test_a_consumer_group_goes_on_by_offsets(
             )
 
     async def read(count: int) -> list[str]:
-        """Take so many new events as a consumer that ends and has committed nothing."""
+        """Apply ``count`` new events, then stop without committing Kafka offsets."""
         consumer = AIOKafkaConsumer(
             bootstrap_servers=kafka.bootstrap_servers,
             group_id=topic,
@@ -172,10 +172,10 @@ async def test_a_consumer_group_goes_on_by_offsets(
 
 @pytest.mark.postgres
 @pytest.mark.kafka
-async def test_a_database_that_is_away_at_a_rebalance_leaves_out_no_event(
+async def test_database_outage_during_a_rebalance_skips_no_event(
     sessions: Any, kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """The library writes a listener's error to the log, and goes on reading."""
+    """The client logs a listener's error and keeps reading."""
     await topics.create(topic)
     consumer = AIOKafkaConsumer(
         bootstrap_servers=kafka.bootstrap_servers,
@@ -186,7 +186,7 @@ async def test_a_database_that_is_away_at_a_rebalance_leaves_out_no_event(
     tried = []
 
     class Sessions:
-        """Those of a database that is away at the second time."""
+        """A session factory whose database is unavailable on the second call."""
 
         def begin(self) -> Any:
             tried.append("once more")

@@ -1,4 +1,4 @@
-"""Ids that are old are deleted, and nobody waits for it."""
+"""Pruning deletes old ids without blocking consumers."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ ASKS_FOR_ENCRYPTION = 8
 
 @pytest.fixture
 async def filled(database: Source) -> Source:
-    """Ids of two consumers: of each 30,000 from 40 days ago, and 10 from yesterday."""
+    """Two consumers, each with 30,000 ids from 40 days ago and 10 from yesterday."""
     await database.execute(
         "INSERT INTO walferry_inbox SELECT consumer, n, now() - days * interval '1 day'"
         " FROM (VALUES (40, 1, 30000), (1, 30001, 30010)) AS part (days, low, high),"
@@ -46,7 +46,7 @@ async def count(database: Source, consumer: str) -> int:
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
-async def test_a_consumer_deletes_its_old_ids_and_no_others(
+async def test_prune_deletes_only_its_consumers_old_ids(
     filled: Source, library: str
 ) -> None:
     async with opened(library, filled.dsn, begin=False) as connection:
@@ -58,9 +58,7 @@ async def test_a_consumer_deletes_its_old_ids_and_no_others(
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
-async def test_ids_are_deleted_however_the_server_writes_dates(
-    filled: Source, library: str
-) -> None:
+async def test_prune_works_with_any_datestyle(filled: Source, library: str) -> None:
     for setting in ("datestyle = 'German'", "timezone = 'Asia/Kolkata'"):
         await filled.execute(f"ALTER DATABASE {filled.database} SET {setting}")
 
@@ -69,7 +67,7 @@ async def test_ids_are_deleted_however_the_server_writes_dates(
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
-async def test_pruning_is_refused_in_a_transaction_which_would_hold_all_of_it(
+async def test_prune_is_rejected_inside_a_transaction(
     filled: Source, library: str
 ) -> None:
     async def prune() -> None:
@@ -81,7 +79,7 @@ async def test_pruning_is_refused_in_a_transaction_which_would_hold_all_of_it(
     assert await count(filled, "billing") == 30_010
 
 
-async def test_pruning_waits_for_no_consumer(filled: Source) -> None:
+async def test_prune_does_not_wait_for_consumers(filled: Source) -> None:
     async with (
         await psycopg.AsyncConnection.connect(filled.dsn) as consumer,
         await psycopg.AsyncConnection.connect(filled.dsn, autocommit=True) as pruner,
@@ -105,7 +103,7 @@ def run(*arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-async def test_the_command_prunes_all_consumers_or_one(filled: Source) -> None:
+async def test_command_prunes_all_consumers_or_one(filled: Source) -> None:
     one = run("prune", "--keep", "30d", "--consumer", "mail", "--dsn", filled.dsn)
     rest = run("prune", "--keep=4w", DATABASE_URL=uri(filled.dsn, "postgresql+psycopg"))
 
@@ -113,10 +111,10 @@ async def test_the_command_prunes_all_consumers_or_one(filled: Source) -> None:
     assert (rest.stdout, rest.stderr) == ("30000 ids deleted\n", "")
 
 
-async def test_the_command_works_with_asyncpg_alone(
+async def test_command_works_with_only_asyncpg(
     filled: Source, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """In this process, in a thread: the other driver cannot be uninstalled."""
+    """Runs in a thread of this process, because psycopg cannot be uninstalled."""
     monkeypatch.setattr(program, "find_spec", lambda name: name == "asyncpg" or None)
     arguments = ["inbox", "prune", "--keep", "30d", "--dsn", uri(filled.dsn)]
 
@@ -126,7 +124,7 @@ async def test_the_command_works_with_asyncpg_alone(
 
 @asynccontextmanager
 async def pgbouncer(host: str, port: int) -> AsyncIterator[int]:
-    """Refuse settings of a session, as PgBouncer does, and carry all else."""
+    """Proxy connections, but reject startup options as PgBouncer does."""
 
     async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         while data := await reader.read(65536):
@@ -155,13 +153,13 @@ async def pgbouncer(host: str, port: int) -> AsyncIterator[int]:
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "asyncpg"])
-async def test_the_command_prunes_through_pgbouncer(
+async def test_command_prunes_through_pgbouncer(
     filled: Source,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
     driver: str,
 ) -> None:
-    """Where DATABASE_URL of most services leads."""
+    """Many services point DATABASE_URL at PgBouncer."""
     monkeypatch.setattr(program, "find_spec", lambda name: name == driver or None)
     async with pgbouncer(*filled.host_and_port) as port:
         dsn = uri(make_conninfo(filled.dsn, host="127.0.0.1", port=port))
@@ -171,7 +169,7 @@ async def test_the_command_prunes_through_pgbouncer(
     assert (code, *capsys.readouterr()) == (0, "60000 ids deleted\n", "")
 
 
-async def test_the_command_says_in_one_line_what_is_wrong(
+async def test_command_reports_errors_in_one_line(
     database: Source,
 ) -> None:
     time = run("prune", "--keep", "30")
@@ -185,7 +183,7 @@ async def test_the_command_says_in_one_line_what_is_wrong(
     assert table.stderr.count("\n") == 1
 
 
-async def test_the_command_shows_the_sql_of_the_table(
+async def test_command_prints_the_table_definitions(
     database: Source,
 ) -> None:
     shown = run("sql", "--schema", "public")

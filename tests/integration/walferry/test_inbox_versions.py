@@ -43,19 +43,19 @@ async def test_only_the_next_version_is_applied(billing: Source, library: str) -
     assert not await expect(4)
 
 
-async def test_a_version_before_the_first_is_refused_and_not_left_out(
+async def test_version_zero_raises_instead_of_being_skipped(
     billing: Source,
 ) -> None:
-    """Some services begin with 0, and that event would pass for an old one."""
+    """Some producers count from 0, and that event would look like an old one."""
     async with opened("asyncpg", billing.dsn) as connection:
         with pytest.raises(UsageError, match=r"pass version \+ 1$"):
             await Inbox("billing").expect_version(connection, 7, 0)
 
 
-async def test_an_early_event_is_parked_until_the_missing_one_has_come(
+async def test_early_event_is_parked_until_the_gap_is_filled(
     billing: Source,
 ) -> None:
-    """And others, of the same key too, go on meanwhile."""
+    """Other events, including those of the same key, continue meanwhile."""
     inbox = Inbox("billing", attempts=1, park_key=False)
     applied = []
 

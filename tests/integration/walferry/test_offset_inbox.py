@@ -1,4 +1,4 @@
-"""One row a partition: a record is left out only if its event had its effect."""
+"""OffsetInbox skips a record only if its event has been applied."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ class Reader:
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
-async def test_reading_goes_on_behind_the_last_event_that_was_taken(
+async def test_reading_resumes_after_the_last_applied_event(
     database: Source, library: str
 ) -> None:
     reader, next_one = Reader(database, library), Reader(database, library)
@@ -84,7 +84,7 @@ async def test_reading_goes_on_behind_the_last_event_that_was_taken(
     assert await Reader(database, library).assign() == {}
 
 
-async def test_an_offset_goes_with_the_transaction(database: Source) -> None:
+async def test_offset_is_stored_transactionally(database: Source) -> None:
     reader = Reader(database)
     await reader.assign()
     async with await psycopg.AsyncConnection.connect(database.dsn) as connection:
@@ -94,10 +94,10 @@ async def test_an_offset_goes_with_the_transaction(database: Source) -> None:
     assert await reader.take(record(5))
 
 
-def test_the_first_offset_outlives_a_crash_of_the_server(
+def test_first_offset_survives_a_postgres_crash(
     hasty_server: LocalPostgres,
 ) -> None:
-    """Without it reading goes on where the consumer group is: behind lost effects."""
+    """Otherwise reading would resume at the group's offset, past the lost writes."""
     inbox = OffsetInbox("billing")
     with psycopg.connect(hasty_server.dsn()) as connection:
         assert inbox.assign(connection, {FIRST: 0}) == {}
@@ -109,7 +109,7 @@ def test_the_first_offset_outlives_a_crash_of_the_server(
         assert inbox.assign(connection, {FIRST: 0}) == {FIRST: 5}
 
 
-async def test_a_consumer_that_lost_its_partition_changes_nothing(
+async def test_previous_partition_owner_is_fenced(
     database: Source,
 ) -> None:
     paused, owner = Reader(database), Reader(database)
@@ -125,10 +125,10 @@ async def test_a_consumer_that_lost_its_partition_changes_nothing(
 
 
 @pytest.mark.parametrize("found", [record(7, "another"), record(0), record(9)])
-async def test_a_topic_that_was_made_again_is_told_and_nothing_is_left_out(
+async def test_recreated_topic_raises_and_skips_nothing(
     database: Source, found: Message
 ) -> None:
-    """Its offsets begin anew: the same offset is another event."""
+    """Offsets restart at 0, so the same offset holds a different event."""
     reader = Reader(database)
     await reader.assign()
     await reader.take(record(7))
@@ -143,10 +143,10 @@ async def test_a_topic_that_was_made_again_is_told_and_nothing_is_left_out(
     assert await reader.take(found)
 
 
-async def test_a_record_from_before_a_rebalance_costs_a_restart_and_no_history(
+async def test_record_from_before_a_rebalance_only_needs_a_restart(
     database: Source,
 ) -> None:
-    """It looks like one of a topic that was made again."""
+    """It looks like a record from a recreated topic."""
     reader = Reader(database)
     await reader.assign()
     await reader.take(record(7))
@@ -161,7 +161,7 @@ async def test_a_record_from_before_a_rebalance_costs_a_restart_and_no_history(
     assert await again.take(record(8))
 
 
-async def test_where_all_that_was_taken_is_deleted_everything_is_new(
+async def test_nothing_is_skipped_once_applied_records_expire(
     database: Source,
 ) -> None:
     reader = Reader(database)
@@ -173,7 +173,7 @@ async def test_where_all_that_was_taken_is_deleted_everything_is_new(
     assert await reader.take(record(8))
 
 
-async def test_records_out_of_order_are_refused_and_not_left_out(
+async def test_out_of_order_record_raises_instead_of_being_skipped(
     database: Source,
 ) -> None:
     reader = Reader(database)
@@ -184,7 +184,9 @@ async def test_records_out_of_order_are_refused_and_not_left_out(
         await reader.take(record(6))
 
 
-async def test_what_an_offset_cannot_tell_is_refused_by_name(database: Source) -> None:
+async def test_unsupported_records_are_rejected_with_the_reason(
+    database: Source,
+) -> None:
     reader = Reader(database)
     with pytest.raises(UsageError, match=r"call assign\(\)"):
         await reader.take(record(1))
@@ -209,14 +211,14 @@ async def fill(bootstrap_servers: str, topic: str, *names: str) -> None:
 
 
 @pytest.mark.kafka
-async def test_it_works_with_aiokafka_also_when_the_topic_is_made_again(
+async def test_works_with_aiokafka_across_a_recreated_topic(
     database: Source, kafka: Any, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic)
     await fill(kafka.bootstrap_servers, topic, "a", "b", "c")
 
     async def read(count: int) -> list[tuple[str, bool]]:
-        """Read so many records as a consumer that has just started."""
+        """Read ``count`` records as a newly started consumer."""
         inbox = OffsetInbox("billing")
         partition = TopicPartition(topic, 0)
         consumer = AIOKafkaConsumer(
@@ -246,7 +248,7 @@ async def test_it_works_with_aiokafka_also_when_the_topic_is_made_again(
 
 
 @pytest.mark.kafka
-async def test_it_works_with_confluent_kafka(
+async def test_works_with_confluent_kafka(
     database: Source, kafka: Any, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic)

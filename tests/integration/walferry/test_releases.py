@@ -1,4 +1,4 @@
-"""Services keep their libraries: the oldest release of each will do."""
+"""The library works with the oldest supported release of each integration."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ if sys.version_info >= (3, 12):
 @pytest.mark.matrix
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("releases", RELEASES.values(), ids=RELEASES)
-async def test_services_may_use_other_releases(
+async def test_library_works_with_other_dependency_versions(
     releases: list[str], tmp_path: Path
 ) -> None:
-    """Tests of this folder, with other libraries before the installed ones."""
+    """Rerun this folder's tests with other versions ahead of the installed ones."""
     folder = str(tmp_path)
     install = ("pip", "install", "-q", "--no-deps", "--target", folder, *releases)
     assert await run(*install) == 0
-    # What is deprecated by now was not so then.
+    # Old releases use APIs that have since been deprecated.
     options = ("-q", "-W", "default", "-m", "not slow and not faults")
     tests = [str(Path(__file__).with_name(f"test_{name}.py")) for name in TESTS]
 
@@ -54,7 +54,7 @@ async def test_services_may_use_other_releases(
 
 
 async def run(module: str, *arguments: str, **environment: str) -> int:
-    """Run a module of Python with the output of this test; return its exit code."""
+    """Run a Python module with inherited output, and return its exit code."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", module, *arguments),
         cwd=ROOT,

@@ -1,4 +1,4 @@
-"""The outbox table that a service's own migrations make is the one of ``cdc init``."""
+"""A service's migrations create the same outbox table as ``cdc init``."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def layout(source: Source) -> list[Any]:
     return await source.fetch(COLUMNS)
 
 
-async def test_a_migration_of_django_makes_the_table_and_never_drops_it(
+async def test_django_migration_creates_and_never_drops_the_table(
     empty: Source, database: Source
 ) -> None:
     with known_to_django(empty.dsn) as alias:
@@ -48,7 +48,7 @@ async def test_a_migration_of_django_makes_the_table_and_never_drops_it(
     assert await layout(empty) == await layout(database)
 
 
-async def test_sqlalchemy_makes_the_same_table_and_alembic_finds_no_difference(
+async def test_sqlalchemy_table_matches_and_alembic_finds_no_diff(
     empty: Source, database: Source
 ) -> None:
     metadata = sqlalchemy.MetaData()
@@ -62,7 +62,7 @@ async def test_sqlalchemy_makes_the_same_table_and_alembic_finds_no_difference(
     assert await layout(empty) == await layout(database)
 
 
-async def test_alembic_drops_no_table_of_an_inbox(database: Source) -> None:
+async def test_alembic_keeps_the_inbox_tables(database: Source) -> None:
     await database.execute(Inbox.create_table())
     metadata = sqlalchemy.MetaData()
     outbox_table(metadata)
@@ -75,7 +75,7 @@ async def test_alembic_drops_no_table_of_an_inbox(database: Source) -> None:
     engine.dispose()
 
 
-async def test_a_table_that_is_there_already_stays_as_it_is(database: Source) -> None:
+async def test_existing_table_is_left_unchanged(database: Source) -> None:
     await database.execute("ALTER TABLE outbox ADD tenant text")
     before = await layout(database)
     await database.execute(create_table())

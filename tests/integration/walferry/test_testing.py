@@ -21,7 +21,7 @@ pytestmark = pytest.mark.postgres
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
-async def test_events_are_seen_before_the_commit_in_their_order(
+async def test_uncommitted_events_are_listed_in_order(
     database: Source, library: str
 ) -> None:
     async with opened(library, database.dsn) as connection:
@@ -45,10 +45,8 @@ async def test_events_are_seen_before_the_commit_in_their_order(
             await result(assert_emitted(connection, "OrderPlaced"))
 
 
-def test_the_fixture_uses_the_connection_of_the_test(
-    database: Source, tmp_path: Path
-) -> None:
-    """In a project that has nothing but its own fixture."""
+def test_fixture_uses_the_tests_connection(database: Source, tmp_path: Path) -> None:
+    """Run pytest in a project that only defines outbox_connection."""
     (tmp_path / "test_shop.py").write_text(f"""
 import psycopg
 import pytest

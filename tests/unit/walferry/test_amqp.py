@@ -14,7 +14,7 @@ def header(message: Message) -> Any:
     return json.loads(row.headers or "")["amqp.message"]
 
 
-def test_a_row_has_all_that_the_relay_needs() -> None:
+def test_row_describes_the_whole_message() -> None:
     message = Message(
         "", "celery", b'[["\xc3\xbc"]]', {"priority": 0, "reply_to": None}
     )
@@ -36,9 +36,7 @@ def test_a_row_has_all_that_the_relay_needs() -> None:
 @pytest.mark.parametrize(
     ("body", "payload"), [(b"\x80", '"gA=="'), (b"a\0b", '"YQBi"')]
 )
-def test_a_body_that_is_no_text_for_postgres_is_in_base64(
-    body: bytes, payload: str
-) -> None:
+def test_binary_body_is_base64_encoded(body: bytes, payload: str) -> None:
     message = Message("", "celery", body, {}, is_mandatory=False)
 
     assert message_row("t1", "ship", message).payload == payload
@@ -46,12 +44,12 @@ def test_a_body_that_is_no_text_for_postgres_is_in_base64(
     assert header(message)["mandatory"] is False
 
 
-def test_a_type_is_made_of_what_a_topic_may_have() -> None:
+def test_type_contains_only_topic_characters() -> None:
     row = message_row("t1", "shop: ship it!", Message("", "q", b"", {}))
     assert row.type == "shop__ship_it_"
 
 
-def test_a_user_that_the_relay_is_not_is_refused() -> None:
+def test_user_id_property_is_rejected() -> None:
     with pytest.raises(UsageError, match="omit it"):
         header(Message("", "q", b"", {"user_id": "guest"}))
 
@@ -70,7 +68,7 @@ def test_a_user_that_the_relay_is_not_is_refused() -> None:
         ({"headers": {"a" * 256: 1}}, "longer than 255 bytes"),
     ],
 )
-def test_what_would_hold_up_the_relay_is_refused(
+def test_message_that_would_block_the_relay_is_rejected(
     properties: dict[str, Any], problem: str
 ) -> None:
     with pytest.raises(UsageError, match=problem):
@@ -80,8 +78,6 @@ def test_what_would_hold_up_the_relay_is_refused(
 @pytest.mark.parametrize(
     ("exchange", "routing_key"), [("a/b", "q"), ("", "q" * 256), ("x" * 256, "q")]
 )
-def test_a_destination_that_the_relay_cannot_name_is_refused(
-    exchange: str, routing_key: str
-) -> None:
+def test_unsupported_destination_is_rejected(exchange: str, routing_key: str) -> None:
     with pytest.raises(UsageError, match="cannot be sent"):
         header(Message(exchange, routing_key, b"", {}))

@@ -1,4 +1,4 @@
-"""What a service says of an event becomes a row, or an error that tells why not."""
+"""The arguments of emit() become a row, or an error that says what is wrong."""
 
 from __future__ import annotations
 
@@ -54,36 +54,36 @@ class Model(BaseModel):
         ([date(2026, 1, 2), ID], f'["2026-01-02","{ID}"]'),
     ],
 )
-def test_a_payload_is_what_json_has_for_it(payload: object, text: str | None) -> None:
+def test_payload_is_serialized_as_json(payload: object, text: str | None) -> None:
     assert json_text(payload, "the payload") == text
 
 
 @pytest.mark.parametrize("payload", [float("nan"), {1, 2}, b"\xff", Line])
-def test_a_payload_without_a_form_in_json_is_refused(payload: object) -> None:
+def test_unserializable_payload_is_rejected(payload: object) -> None:
     with pytest.raises(UsageError, match="the payload cannot be written as JSON"):
         json_text(payload, "the payload")
 
 
 @given(st.recursive(st.none() | st.booleans() | st.text(), st.lists))
-def test_json_is_read_back_as_what_it_was(payload: object) -> None:
+def test_json_round_trips(payload: object) -> None:
     text = json_text([payload], "the payload")
     assert text is not None
     assert json.loads(text) == [payload]
 
 
-def test_the_key_of_a_row_that_has_no_id_yet_is_refused_with_the_remedy() -> None:
+def test_none_key_is_rejected_with_a_remedy() -> None:
     with pytest.raises(UsageError, match=r"has the key None.*session\.flush\(\)"):
         outbox_row("order", None, "OrderPlaced", {}, None, None)
 
 
-def test_names_may_be_members_of_an_enum_and_no_bytes() -> None:
+def test_names_accept_enums_but_not_bytes() -> None:
     row = outbox_row(Colour.RED, ID, Colour.RED, None, None, ID)  # type: ignore[arg-type]
     assert row[:5] == (str(ID), "red", str(ID), "red", None)
     with pytest.raises(UsageError, match=r"the key is b'1', but must be a string"):
         outbox_row("order", b"1", "OrderPlaced", None, None, None)
 
 
-def test_headers_of_the_caller_win_over_the_current_trace(
+def test_explicit_headers_override_trace_headers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     class Propagate:
@@ -97,7 +97,7 @@ def test_headers_of_the_caller_win_over_the_current_trace(
     assert json.loads(row.headers or "") == {"traceparent": "mine", "tracestate": "x=1"}
 
 
-def test_ids_are_of_version_7_and_grow_with_time() -> None:
+def test_ids_are_increasing_uuidv7() -> None:
     ids = []
     for _ in range(100):
         ids.append(new_id())
@@ -115,29 +115,29 @@ def test_ids_are_of_version_7_and_grow_with_time() -> None:
         ('shop."Out,""box"', '"shop"."Out,""box"'),
     ],
 )
-def test_a_table_is_quoted(name: str, sql: str) -> None:
+def test_table_name_is_quoted(name: str, sql: str) -> None:
     assert quoted(name) == sql
 
 
 @pytest.mark.parametrize("name", ["", "a.b.c", "a;b", 'a."b', "a b", ".a"])
-def test_what_is_no_table_is_refused(name: str) -> None:
+def test_invalid_table_name_is_rejected(name: str) -> None:
     with pytest.raises(UsageError, match="is not a table name"):
         quoted(name)
 
 
 @pytest.mark.parametrize("name", ["", "order item", "a/b", "Stück", "a" * 201])
-def test_an_event_whose_topic_would_stop_the_relay_is_refused(name: str) -> None:
+def test_aggregate_type_must_be_valid_in_a_topic_name(name: str) -> None:
     with pytest.raises(UsageError, match="part of the topic"):
         outbox_row(name, 1, "OrderPlaced", {}, None, None)
 
 
-def test_what_is_no_connection_is_refused() -> None:
+def test_unsupported_connection_is_rejected() -> None:
     with pytest.raises(UsageError, match=r"builtins\.str is not a connection"):
         emit("postgresql://", "order", 1, "OrderPlaced", {})
 
 
-def test_importing_it_brings_no_library_along() -> None:
-    """And of Python's own only what a service has imported anyway."""
+def test_import_loads_no_third_party_package() -> None:
+    """It also avoids standard modules that a service would not load anyway."""
     code = (
         "import sys, walferry; print(*{name.partition('.')[0] for name in sys.modules})"
     )

@@ -1,4 +1,4 @@
-"""A message of every library is read to the same parts."""
+"""The messages of every client are normalized to the same fields."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def kafka_record(headers: Any = HEADERS, key: bytes | None = b"4711") -> Any:
 
 
 class ConfluentMessage:
-    """Looks like theirs, which only their consumer can make."""
+    """Stands in for confluent-kafka's Message, which only its consumer can create."""
 
     def __init__(self, error: Any = None) -> None:
         for name, value in {
@@ -70,7 +70,7 @@ def aio_pika_message() -> Any:
     [kafka_record(), ConfluentMessage(), SimpleNamespace(raw_message=kafka_record())],
     ids=["aiokafka", "confluent-kafka", "FastStream"],
 )
-def test_a_record_of_kafka_is_read(message: Any) -> None:
+def test_reads_kafka_record(message: Any) -> None:
     assert read(message) == Message(
         topic="orders",
         key=b"4711",
@@ -98,7 +98,7 @@ def test_a_record_of_kafka_is_read(message: Any) -> None:
     ],
     ids=["aio-pika", "pika", "kombu", "FastStream"],
 )
-def test_a_message_of_rabbitmq_is_read(message: Any) -> None:
+def test_reads_rabbitmq_message(message: Any) -> None:
     assert read(message) == Message(
         topic="order.placed",
         key=b"4711",
@@ -109,64 +109,64 @@ def test_a_message_of_rabbitmq_is_read(message: Any) -> None:
     )
 
 
-def test_a_null_payload_is_told_from_an_empty_one() -> None:
+def test_null_payload_differs_from_an_empty_one() -> None:
     assert read(pika_message({"cdc.null": "1"})).value is None
     assert read(pika_message({})).value == b"{}"
 
 
-def test_any_key_becomes_a_text_that_postgres_can_store() -> None:
+def test_any_key_becomes_storable_text() -> None:
     assert read(kafka_record(key=b"a\0\xff")).ordered_by == r"orders a\0\xff"
     assert read(kafka_record(key=None)).ordered_by is None
 
 
-def test_a_key_that_no_index_takes_is_known_by_its_digest() -> None:
+def test_key_too_long_to_index_is_hashed() -> None:
     long, other = (read(kafka_record(key=b"a" * 9000 + end)) for end in (b"1", b"2"))
     assert (long.ordered_by or "").startswith("orders sha256 ")
     assert long.ordered_by != other.ordered_by
     assert len(long.ordered_by or "") < 100
 
 
-def test_a_message_is_read_once() -> None:
+def test_read_is_idempotent() -> None:
     message = read(kafka_record())
 
     assert read(message) is message
 
 
-def test_headers_are_enough() -> None:
+def test_reads_a_mapping_as_headers() -> None:
     assert event_id(read({"id": bytearray(b"a"), "n": memoryview(b"b")})) == "a"
     assert event_id(read(BasicProperties(headers={"id": "a"}))) == "a"
 
 
-def test_without_the_header_a_message_of_rabbitmq_goes_by_its_property() -> None:
+def test_rabbitmq_id_falls_back_to_message_id() -> None:
     assert event_id(read(pika_message(None, message_id="m"))) == "m"
     assert event_id(read(pika_message({"id": "a"}, message_id="m"))) == "a"
 
 
 @pytest.mark.parametrize("headers", [(), [("id", None)], [("id", b"")]])
-def test_a_message_without_an_id_is_an_error_that_says_where_it_is(
+def test_missing_id_error_locates_the_message(
     headers: Any,
 ) -> None:
     with pytest.raises(UsageError, match=r"offset 17\) has no header 'id'"):
         event_id(read(kafka_record(headers)))
 
 
-def test_ids_that_are_no_text_stay_different_and_can_be_stored() -> None:
-    """A UUID in 16 bytes, for instance: an event would be left out for another."""
+def test_binary_ids_stay_distinct_and_storable() -> None:
+    """Otherwise two 16-byte UUIDs could collide, and one event would be skipped."""
     ids = [event_id(read({"id": b"a\0" + end})) for end in (b"\xfe", b"\xff")]
     assert ids == [r"a\0\xfe", r"a\0\xff"]
 
 
-def test_a_number_is_refused_because_another_event_may_have_it() -> None:
+def test_numeric_id_is_rejected() -> None:
     with pytest.raises(UsageError, match="has the id 17"):
         event_id(read({"id": "17"}))
 
 
-def test_what_is_no_message_is_refused() -> None:
+def test_unsupported_message_is_rejected() -> None:
     with pytest.raises(UsageError, match=r"builtins\.int is not a supported"):
         read(5)
 
 
-def test_an_error_of_kafka_is_no_event() -> None:
+def test_kafka_error_is_rejected() -> None:
     with pytest.raises(UsageError, match="_PARTITION_EOF"):
         read(ConfluentMessage(KafkaError(KafkaError._PARTITION_EOF)))
 

@@ -1,4 +1,4 @@
-"""How long ids are kept is typed as a person says it."""
+"""Parsing of the duration that ``--keep`` accepts."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from walferry.inbox.pruning import duration
         ("8w", timedelta(weeks=8)),
     ],
 )
-def test_a_time_is_read(text: str, meant: timedelta) -> None:
+def test_duration_is_parsed(text: str, meant: timedelta) -> None:
     assert duration(text) == meant
 
 
 @pytest.mark.parametrize("text", ["", "30", "d", "-1d", "1.5d", "30 d", "30m"])
-def test_anything_else_is_refused(text: str) -> None:
+def test_invalid_duration_is_rejected(text: str) -> None:
     with pytest.raises(UsageError, match="write 12h, 30d or 8w"):
         duration(text)
