@@ -28,6 +28,7 @@ nav:
       - Django tutorial: tutorial.md
   - In your service:
       - Emitting events: emitting.md
+      - Avro and CloudEvents: formats.md
       - Idempotent consumers: inbox.md
       - Celery and Dramatiq tasks: tasks.md
   - Operations:
