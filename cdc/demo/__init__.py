@@ -107,7 +107,8 @@ class _Demo:
         sent = self._written.committed
         intact = self._received.intact(sent)
         self._picture.say(
-            f"headers traceparent and tenant verified on {intact} of {len(sent)} events"
+            "headers traceparent and tenant verified on"
+            f" {intact} of {_events(len(sent))}"
         )
         return intact == len(sent)
 
@@ -166,11 +167,16 @@ class _Demo:
         phantom = len(set(counts) & set(self._written.rolled_back))
         repeated = sum(count - 1 for count in counts.values())
         self._picture.say(
-            f"{len(committed)} events committed, {self._acknowledged()} acknowledged,"
+            f"{_events(len(committed))} committed, {self._acknowledged()} acknowledged,"
             f" {missing} missing, {repeated} duplicated,"
             f" confirmed {self._metrics.confirmed_lsn}"
         )
         if phantom:
-            self._picture.say(f"{phantom} events of rolled-back transactions arrived")
+            self._picture.say(f"{_events(phantom)} of rolled-back transactions arrived")
         is_good = not missing and not phantom and relay_code is ExitCode.CLEAN
         return 0 if is_good and self._written.is_done else 1
+
+
+def _events(count: int) -> str:
+    # No thousands separator: scripts parse the summary.
+    return "1 event" if count == 1 else f"{count} events"

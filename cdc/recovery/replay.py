@@ -21,6 +21,7 @@ from cdc.table.snapshot.bounds import Bounds, parse_range
 from cdc.table.snapshot.reader import open_snapshot
 from slots.lsn import Lsn
 from slots.postgres import connect
+from slots.text import counted
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -74,7 +75,7 @@ class ReplayRequest:
     def described(self) -> str:
         """Return the parsed bounds, for the confirmation prompt."""
         bounds = parse_range(self.since, self.until)
-        ids = None if self.ids is None else f"of {len(self.ids)} ids"
+        ids = None if self.ids is None else f"of {counted(len(self.ids), 'id')}"
         parts = {
             "--since": bounds.since,
             "--until": bounds.until,

@@ -81,8 +81,8 @@ class TablePruned:
             facts.append(f"{self.unproven_text()}; {REMEDY}")
         if self.held:
             facts.append(
-                f"{self.held} rows stay because their events are parked or skipped; to"
-                " list them: cdc parked list, and cdc parked list --skipped"
+                f"{counted(self.held, 'row stays', 'rows stay')} for parked or skipped"
+                " events; to list them: cdc parked list, and cdc parked list --skipped"
             )
         reach = f"reaches back to {self.oldest}" if self.oldest else "has no rows"
         facts.append(f"a resnapshot {reach}")

@@ -29,7 +29,7 @@ from slots.program import echo
 from slots.state import Finding, Kind, Level, diagnoses, server_health
 from slots.state.causes import standby_problem
 from slots.state.limits import parse_bytes, parse_share, show_bytes
-from slots.text import alter_system
+from slots.text import alter_system, counted
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -161,7 +161,7 @@ def _all_well(slots: Sequence[Diagnosis]) -> str:
     if not slots:
         return "there are no replication slots"
     most = max(slots, key=lambda one: one.retained_bytes or 0)
-    count = f"{len(slots)} slots" if len(slots) > 1 else "1 slot"
+    count = counted(len(slots), "slot")
     size = show_bytes(most.retained_bytes or 0)
     return f"{count}, most WAL retained by {most.slot.name}: {size}"
 
@@ -227,7 +227,8 @@ async def _failover(
     if not standbys:
         text, remedy = "no standby was checked", "pass --standby DSN for each one"
         found.append(_found("standbys", text, remedy, Level.WARNING))
-    return found, f"{len(slots)} failover slots are ready on {len(standbys)} standbys"
+    ready = counted(len(slots), "failover slot is", "failover slots are")
+    return found, f"{ready} ready on {counted(len(standbys), 'standby')}"
 
 
 def _not_copied(primary: Reading, names: Sequence[str]) -> Iterator[_Found]:

@@ -269,7 +269,7 @@ def _durability(
     ):
         yield warning(
             name,
-            f"topic {topic} has {replicas} replicas and"
+            f"topic {topic} has {counted(replicas, 'replica')} and"
             f" {IN_SYNC}={configs.get(IN_SYNC)}: if one broker fails, Kafka can lose"
             " events that it has acknowledged",
             f"three replicas, and {IN_SYNC}=2",
@@ -299,5 +299,5 @@ def _retention(topic: str, retention_ms: int) -> CheckResult:
             " that is down for longer misses events",
             f"raise {RETENTION} above the longest outage you want to survive",
         )
-    days = "forever" if retention_ms < 0 else f"{retention_ms // _DAY_MS} days"
+    days = "forever" if retention_ms < 0 else counted(retention_ms // _DAY_MS, "day")
     return ok(name, f"topic {topic} retains records {days}")

@@ -107,7 +107,8 @@ class HeldTopics:
         listed = itertools.islice(self._queues, _LISTED)
         lines = [self.line(topic, reasons) for topic in listed]
         if more := len(self) - len(lines):
-            lines.append(f"events wait for {more} more topics; the log names each")
+            topics = counted(more, "more topic")
+            lines.append(f"events wait for {topics}; the log names each")
         return lines
 
     def line(self, topic: str, reasons: Mapping[str, str]) -> str:

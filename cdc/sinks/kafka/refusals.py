@@ -22,6 +22,7 @@ from cdc.sinks.kafka.client.errors import (
     named,
     one_line,
 )
+from slots.text import counted
 
 if TYPE_CHECKING:
     from cdc.sinks.kafka.client.batches import RecordBatch
@@ -125,8 +126,9 @@ class LearnedLimits:
             self.unexplained.add(batch.where)
         last = "" if message is None else f"; the last was {one_line(message)}"
         return SinkUncertain(
-            f"{batch.where}: no success within {limit_s:g} s for {batch.count}"
-            f" events from {batch.first_id} on{last}; the outcome is unknown",
+            f"{batch.where}: no success within {limit_s:g} s for"
+            f" {counted(batch.count, 'event')} from {batch.first_id} on{last};"
+            " the outcome is unknown",
             hint="they are resent; check that the partition has a leader and"
             " enough in-sync replicas",
         )
@@ -139,7 +141,7 @@ class LearnedLimits:
             )
             self.batch_limits[batch.topic] = limit = max(1, limit // 2)
             return SinkUncertain(
-                f"{batch.where}: a batch of {batch.count} events,"
+                f"{batch.where}: a batch of {counted(batch.count, 'event')},"
                 f" {batch.size_bytes} bytes, is too large for the broker",
                 hint=f"none needed: they are resent, {limit} bytes at a time;"
                 " max.message.bytes of the topic is the limit",

@@ -25,6 +25,7 @@ from cdc.sources.polling.state import PollState, load_state, read_state
 from cdc.table.catalog.coverage import cover
 from slots.errors import PermissionDenied
 from slots.postgres import SCAN_LIMIT_S, statement_limit
+from slots.text import counted
 
 if TYPE_CHECKING:
     from cdc.sinks import PositionStore
@@ -166,9 +167,9 @@ async def _rebuild(state: PollState) -> tuple[Position, list[str]]:
         last = replace(newest, prev=newest.now, events=0)
     waiting = [await state.recounted(poll) for poll in waiting]
     position = await _replace_polls(state, [*waiting, last], above=newest.end)
-    lines = [
-        f"{sum(poll.events for poll in waiting)} unacknowledged events are queued again"
-    ]
+    events = sum(poll.events for poll in waiting)
+    queued = counted(events, "unacknowledged event is", "unacknowledged events are")
+    lines = [f"{queued} queued again"]
     return position.with_coverage(covered=()), [*lines, _UNPROVEN]
 
 

@@ -11,6 +11,7 @@ import struct
 from typing import TYPE_CHECKING, Final
 
 from cdc.errors import PollMismatch
+from slots.text import counted
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -50,9 +51,9 @@ def insert_prefix(oid: int, columns: int) -> bytes:
 def rows_changed(poll: Poll, found: int) -> PollMismatch:
     """Return the error for a poll whose events can no longer be numbered as before."""
     return PollMismatch(
-        f"a poll counted {poll.events} events, but the outbox now has {found} of them:"
-        " rows were deleted before they were acknowledged, or a table was removed from"
-        " CDC_OUTBOX__TABLES",
+        f"a poll counted {counted(poll.events, 'event')}, but the outbox now has"
+        f" {found:,}: rows were deleted before they were acknowledged, or a table was"
+        " removed from CDC_OUTBOX__TABLES",
         hint="let the relay delete rows (CDC_RETENTION__KEEP_S); to continue without"
         " the deleted rows: cdc adopt",
     )

@@ -8,6 +8,7 @@ from cdc.errors import FirstStart
 from cdc.position import MismatchCause, SlotGone, SourceMismatch
 from cdc.sources.slot.resnapshot import ResnapshotRequest
 from cdc.sources.slot.resnapshot_plan import FIRST
+from slots.text import counted
 
 if TYPE_CHECKING:
     from cdc.position import Position
@@ -16,12 +17,12 @@ if TYPE_CHECKING:
     from cdc.sources.slot.resnapshot import Report
 
 _WITHHELD: Final = {
-    "parked": "are parked: cdc parked list",
-    "skipped": "are skipped: cdc parked list --skipped",
-    "discarded": "were discarded, and are omitted",
-    "pending": "are left to the relay, which has yet to stream them",
-    "absent": "are not in the outbox, and may have been pruned; the log lists them",
-    "rejected": "are rejected, or blocked by an earlier event; the log lists them",
+    "parked": "parked: cdc parked list",
+    "skipped": "skipped: cdc parked list --skipped",
+    "discarded": "discarded, and so omitted",
+    "pending": "left to the relay, which has not streamed that far yet",
+    "absent": "not in the outbox, possibly pruned; see the log",
+    "rejected": "rejected, or blocked by an earlier event; see the log",
 }
 
 
@@ -69,9 +70,10 @@ def report_lines(report: Report) -> list[str]:
     progress, plan = report.progress, report.plan
     rate = progress.rows / max(report.seconds, 1e-9)
     published = "would be published" if report.begins_at is None else "published"
+    scanned = counted(progress.rows, "row")
     size = f"{progress.size_bytes} bytes, {rate:.0f} rows/s"
     lines = [
-        f"{progress.rows} rows scanned, {progress.present} already in the sink",
+        f"{scanned} scanned, {progress.present} already in the sink",
         f"{progress.published} {published} ({size})",
         *withheld_lines(progress),
     ]
@@ -85,7 +87,10 @@ def report_lines(report: Report) -> list[str]:
 
 def withheld_lines(progress: Progress) -> list[str]:
     """Say which rows were not published, and how far the order of the others holds."""
-    lines = [f"{rows} rows {_WITHHELD[why]}" for why, rows in progress.withheld.items()]
+    lines = [
+        f"{counted(rows, 'row is', 'rows are')} {_WITHHELD[why]}"
+        for why, rows in progress.withheld.items()
+    ]
     if progress.disorder and progress.published > 1:
         lines.append(f"the order is approximate: {progress.disorder}")
     return lines

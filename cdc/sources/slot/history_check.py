@@ -17,6 +17,7 @@ from cdc.table.snapshot.reader import open_snapshot
 from cdc.wal import xids
 from slots.errors import ServerRefused
 from slots.postgres import SCAN_LIMIT_S, statement_limit
+from slots.text import counted
 
 if TYPE_CHECKING:
     from cdc.position import LastTransaction, Position
@@ -169,15 +170,15 @@ async def check_horizon(
         )
     if younger:
         return position, (
-            f"{younger} rows of transactions that had ended at this relay's last check"
-            " were written later: this server's WAL history has diverged (a restored"
-            " volume or backup)"
+            f"{counted(younger, 'row was', 'rows were')} written after this relay's"
+            " last check, by transactions that had ended by then: this server's WAL"
+            " history has diverged (a restored volume or backup)"
         )
     if undated:
         return position, (
             "cannot verify that this server's WAL history contains the last delivered"
-            f" event: the server was restarted or replaced since, and {undated} rows"
-            " have no usable timestamp"
+            " event: the server was restarted or replaced since, and"
+            f" {counted(undated, 'row has', 'rows have')} no usable timestamp"
         )
     return position, ""
 

@@ -15,7 +15,7 @@ from cdc.table.catalog.statements import (
     statement,
 )
 from cdc.table.requirements.tables import is_table, table_requirements
-from slots.text import shell_command
+from slots.text import counted, shell_command
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
@@ -174,7 +174,7 @@ def _children(table: Table, config: SourceConfig) -> Iterator[CheckResult]:
     shown, remedy = ", ".join(map(str, unnamed[:_SHOWN])), "PARTITION BY"
     if len(unnamed) > _SHOWN:
         # TimescaleDB makes one for each piece of a table.
-        shown = f"{shown} and {len(unnamed) - _SHOWN} others"
+        shown = f"{shown} and {counted(len(unnamed) - _SHOWN, 'other')}"
     else:
         named = shell_command(",".join(map(str, (*config.tables, *unnamed))))
         remedy = f"{remedy}; or list them: CDC_OUTBOX__TABLES={named}"

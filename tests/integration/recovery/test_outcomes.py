@@ -224,7 +224,7 @@ async def test_unproven_replay_leaves_the_backlog_to_the_stream(source, tmp_path
     backlog = await source.insert_event(key="k")
     await source.execute("UPDATE outbox SET type = type")
 
-    assert "1 rows are left to the relay" in await run(shop, "replay --unproven --yes")
+    assert "1 row is left to the relay" in await run(shop, "replay --unproven --yes")
     await shop.run_once(1)
     assert of_key(shop, "k") == [old, backlog]
 

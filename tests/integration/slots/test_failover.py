@@ -62,7 +62,7 @@ async def test_a_failover_slot_that_is_ready_everywhere_is_ok(
         return await check(slots, primary, "--standby", standby.dsn()) == 0
 
     await eventually(is_ready, 60)
-    assert slots.out.startswith("SLOTS OK - 1 failover slots are ready on 1 standbys")
+    assert slots.out.startswith("SLOTS OK - 1 failover slot is ready on 1 standby")
 
 
 async def test_a_switchover_that_would_lose_slots_is_critical(

@@ -112,7 +112,7 @@ async def test_a_row_younger_than_the_last_look_is_of_another_history(
     await case.source.execute(INSERT)
     await case.passed(at_ms=now_ms() - 60_000)
     _position, doubt = await case.judged()
-    assert "1 rows" in doubt
+    assert "1 row was" in doubt
     assert "history has diverged" in doubt
 
 
@@ -145,7 +145,7 @@ async def test_a_row_that_tells_no_moment_proves_nothing(
     await case.source.execute(INSERT)
     await case.passed(at_ms=now_ms())
     _position, doubt = await case.judged()
-    assert "1 rows have no usable timestamp" in doubt
+    assert "1 row has no usable timestamp" in doubt
 
     # The server process that the relay was on cannot have another history.
     assert await case.judged(started_us=THIS_PROCESS) == (case.position, "")
