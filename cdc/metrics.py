@@ -10,7 +10,7 @@ import math
 import time
 from functools import partial
 from importlib.metadata import version
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
@@ -29,12 +29,21 @@ _LATENCY_BUCKETS_S = (
 )
 
 
+class Halt(NamedTuple):
+    """Why a relay is not reading its source, and since when on the monotonic clock."""
+
+    state: State
+    since_s: float
+
+
 class RelayMetrics:
     """What a relay counts, on a registry of its own.
 
     Attributes:
         registry: hand it to the endpoint.
         window: of the session that streams; None while none does.
+        halt: set from a failure until the relay streams or stands by again.
+        oldest_unread_at_s: the commit time of the first event that waits in the slot.
 
     """
 
@@ -98,8 +107,8 @@ class RelayMetrics:
             (
                 "walferry_oldest_unacked_seconds",
                 (
-                    "Age of the oldest unacknowledged commit; 0 if none. While the"
-                    " slot cannot be read, at least the time since reading stopped"
+                    "Age of the oldest unacknowledged commit, also while the relay"
+                    " retries; 0 if none is known"
                 ),
                 self.oldest_unacked_s,
             ),
@@ -112,6 +121,10 @@ class RelayMetrics:
         )
         self._leader = gauge(
             "walferry_leader", "1 while this relay is the leader, else 0"
+        )
+        self.healthy = gauge(
+            "walferry_healthy",
+            "1 while /status lists no problem, else 0",
         )
         self._deleted_rows = gauge(
             "walferry_rows_deleted_unpolled",
@@ -146,8 +159,9 @@ class RelayMetrics:
         info.labels(version=version("walferry")).set(1)
         self.window: Window | None = None
         self._left_since_s: float | None = None  # Unix time
-        self._halted_since_s: float | None = None
-        self._backlog_s: float | None = None
+        self._backlog_s = 0.0
+        self.halt: Halt | None = None
+        self.oldest_unread_at_s: float | None = None  # Unix time
         self.confirmed_lsn: Lsn = ZERO
         self.outage: Outage | None = None
         self.deleted_rows: DeletedRows | None = None
@@ -160,10 +174,13 @@ class RelayMetrics:
             self._state.labels(state=state.value).set(float(state is current))
         is_leader = current in (State.STREAMING, State.DRAINING)
         self._leader.set(float(is_leader))
+        if current is State.STANDBY:
+            self._left_since_s = None  # the leader publishes those events
         if current in (State.STREAMING, State.STANDBY):
-            self._halted_since_s = None
-        elif current in (State.RETRYING, State.STUCK, *OPERATOR):
-            self._halted_since_s = self._halted_since_s or time.time()
+            self.halt = self.oldest_unread_at_s = None
+        elif current in (State.RETRYING, State.STUCK, State.RESNAPSHOT, *OPERATOR):
+            since_s = self.halt.since_s if self.halt else time.monotonic()
+            self.halt = Halt(current, since_s)
 
     def acknowledged(self, batch: SentBatch, *, now_s: float) -> None:
         """Take note that a batch is acknowledged."""
@@ -195,7 +212,7 @@ class RelayMetrics:
         """Show the backlog of a polling relay; NaN if it cannot be measured."""
         self._backlog_events.set(events)
         self._backlog_age.set(age_s)
-        self._backlog_s = None if math.isnan(age_s) else age_s
+        self._backlog_s = 0.0 if math.isnan(age_s) else age_s
 
     def show_parked(self, events: int) -> None:
         """Show how many events are parked."""
@@ -205,17 +222,16 @@ class RelayMetrics:
     def oldest_unacked_s(self) -> float:
         """Return the age of the oldest unacknowledged commit in seconds, 0 if none.
 
-        It keeps counting between two sessions. Events that are committed meanwhile are
-        in the backlog when polling. A slot reveals them only to its reader, so they
-        are assumed to wait from the moment that reading stopped.
+        It keeps counting between two sessions, when the source's watch also reports
+        the events that the relay has not read.
         """
         since_s = self._left_since_s
         if since_s is None and self.window and self.window.oldest:
             since_s = self.window.oldest.committed_at_s
-        ages_s = [0.0] if since_s is None else [0.0, time.time() - since_s]
-        if self._halted_since_s is not None:
-            halted_s = time.time() - self._halted_since_s
-            ages_s.append(halted_s if self._backlog_s is None else self._backlog_s)
+        commits_s = since_s, self.oldest_unread_at_s if self.halt else None
+        ages_s = [0.0, *(time.time() - one for one in commits_s if one is not None)]
+        if self.halt:
+            ages_s.append(self._backlog_s)
         return max(ages_s)
 
     def leave_window(self) -> None:

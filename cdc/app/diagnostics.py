@@ -56,9 +56,11 @@ async def relay_status(settings: Settings, limit_s: float) -> RelayStatus:
 
 
 async def trace_events(settings: Settings, request: TraceRequest) -> Trace:
-    """Return a finished trace."""
+    """Return a finished trace, with the relay's problems if they may explain it."""
     trace = Trace(relay_of(settings), request)
     await trace.run(sink_of(settings), probe_of(settings))
+    if trace.has_undelivered and not trace.problems:
+        trace.relay_problems = (await relay_status(settings, request.limit_s)).problems
     return trace
 
 

@@ -6,6 +6,7 @@ import asyncio
 import signal
 import time
 from contextlib import AsyncExitStack
+from dataclasses import asdict
 from functools import partial
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Final
@@ -23,6 +24,8 @@ from cdc.parking.delivery import Parking
 from cdc.parking.outcomes import Outcomes
 from cdc.position import SourceMismatch
 from cdc.position.losses import lost_topics
+from cdc.relay.health import Activity, Evidence, Problem, assess, readiness
+from cdc.relay.last_stop import record_late_stop, stop_of
 from cdc.relay.monitoring import Monitoring, SourceWatch
 from cdc.relay.retry import RetryPolicy
 from cdc.relay.supervisor import Supervisor
@@ -37,24 +40,17 @@ from slots.endpoint import Endpoint
 from slots.notify import AlarmLog, Webhook
 from slots.postgres import address
 from slots.program import echo
-from slots.state import Finding, Kind, Level
-from slots.text import counted
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import NoReturn
 
     from cdc.relay.attempt import Attempt
+    from cdc.relay.health import Health, Readiness
     from cdc.settings import Settings
     from cdc.sinks import Sink
     from slots.notify import AlarmSink
     from slots.page import Page
-
-UNREADY_AFTER_S: Final = 60.0
-"""A sink that leaves a batch without an answer for longer makes the relay not ready."""
-
-_FULL_S: Final = 1.0
-"""In a catch-up the window is full again and again, but never for so long."""
 
 _PROGRESS_S: Final = 10.0
 """A person at a terminal is told so often how much has been published."""
@@ -96,6 +92,10 @@ class Service:
         self._config = self._source.config
         self._parking = Parking(self._config.parking, sink, metrics)
         self._session: Attempt | None = None
+        self._source_watch: SourceWatch | None = None
+        self._open_term: int | None = None
+        """The last term that this process led, while no stop is recorded for it."""
+        self._stop_signals: list[str] = []
         self._is_console = is_console(settings)
         self._recent = RecentProgress(metrics)
         self.supervisor = Supervisor(
@@ -110,10 +110,12 @@ class Service:
             metrics,
             recovery=partial(self._source.automatic_recovery, sink),
         )
+        metrics.healthy.set_function(lambda: not self.health().problems)
 
     def stop(self, signal_name: str = "") -> None:
         """Do what a signal asks for: stop in order, or at once the second time."""
         streams = self.supervisor.state is State.STREAMING
+        self._stop_signals.append(signal_name)
         if self._session is not None:
             self._session.stop_signal = signal_name
         self.supervisor.stop()
@@ -130,7 +132,7 @@ class Service:
         """Serve the endpoint, if one is wanted, and carry rows."""
         progress = Progress(self._metrics)
         async with AsyncExitStack() as stack:
-            watch = await self._watch(stack)
+            watch = self._source_watch = await self._watch(stack)
             if self._settings.http.listen is not None:
                 endpoint = await stack.enter_async_context(
                     Endpoint(
@@ -163,9 +165,29 @@ class Service:
                 code = await self.supervisor.run()
                 for task in beside:
                     task.cancel()
+            await self._record_late_stop()
             if self._is_console and self._has_streamed():
                 _log.info("ended", **progress.total())
             return code
+
+    async def _record_late_stop(self) -> None:
+        """Record the stop if no session has, unless a second signal forces the exit."""
+        self._note_open_term()
+        if self._open_term is None or len(self._stop_signals) > 1:
+            return
+        supervisor = self.supervisor
+        # Only an error has a runbook section.
+        stop = stop_of(
+            supervisor.failure,
+            self._open_term,
+            "".join(self._stop_signals),
+            during=supervisor.reason if supervisor.runbook else "",
+        )
+        await record_late_stop(self._sink.positions, self._config.name, stop)
+
+    def _note_open_term(self) -> None:
+        if (session := self._session) and session.term is not None:
+            self._open_term = None if session.has_recorded_stop else session.term
 
     async def _tell(self, progress: Progress) -> NoReturn:
         """Log how much has been published, or waits; nothing while nothing does."""
@@ -246,61 +268,54 @@ class Service:
             self._metrics,
             alarms.limits(),
             sinks,
-            self._findings,
+            lambda: self.health().own_alarms,
             self._has_begun,
         )
         return self._source.watch(monitoring)
 
-    def _findings(self) -> list[Finding]:
-        """Return what an operator has to decide, or to know, for the watch."""
-        failure, outage = self.supervisor.failure, self._metrics.outage
-        parked, found = self._metrics.parked_events, []
-        if self.supervisor.state in OPERATOR and failure is not None:
-            text = f"the relay has stopped: {failure}"
-            remedy = getattr(failure, "hint", "") or "see its log"
-            found.append(Finding(Kind.CONSUMER, Level.CRITICAL, text, remedy))
-        elif outage is not None:
-            finding = Kind.OUTAGE, Level.WARNING, outage.text, outage.remedy
-            found.append(Finding(*finding))
+    def _readiness(self) -> Readiness:
+        supervisor, standby_wait = self.supervisor, None
+        if self._session and (notice := self._session.standby_notice):
+            standby_wait = Problem(notice, without_standby(self._settings.slot.name))
+        activity = Activity(
+            state=supervisor.state,
+            reason=supervisor.reason,
+            # The latest error may be unrelated to the pending decision.
+            remedy=supervisor.remedy or getattr(supervisor.failure, "hint", ""),
+            troubles=self._sink.troubles,
+            unacknowledged_s=self._metrics.unanswered_s(),
+            window_full_s=self._metrics.window_full_s(),
+            standby_wait=standby_wait,
+        )
+        return readiness(activity)
+
+    def health(self) -> Health:
+        """Assess the relay from what this process knows, without a query."""
+        state, metrics, watch = self.supervisor.state, self._metrics, self._source_watch
+        if state is State.STANDBY:
+            # Whatever it remembers from its own time as the leader is out of date.
+            return assess(Evidence(state=state))
         position = self._session.certain if self._session else None
-        if lost := lost_topics(position, self._sink.lost_topics, time.time() * 1000):
-            text = "; ".join(one.text for one in lost)
-            found.append(Finding(Kind.TOPIC_LOST, Level.CRITICAL, text, lost[0].remedy))
-        if parked:
-            text = (
-                f"{counted(parked, 'event is', 'events are')} parked as undeliverable"
-            )
-            remedy = "`cdc parked` shows the reasons and the next steps"
-            found.append(Finding(Kind.PARKED, Level.WARNING, text, remedy))
-        return found
+        now_ms = time.time_ns() // _NS_PER_MS
+        evidence = Evidence(
+            state=state,
+            obstacles=self._readiness().obstacles("the relay"),
+            outage=metrics.outage,
+            deleted_rows=metrics.deleted_rows,
+            lost_topics=lost_topics(position, self._sink.lost_topics, now_ms),
+            parked=metrics.parked_events,
+            alarms=watch.findings() if watch else (),
+        )
+        return assess(evidence)
 
     def ready(self) -> tuple[bool, str]:
-        """Tell whether rows flow, here or where another relay leads; and why not."""
-        supervisor = self.supervisor
-        if supervisor.state is State.STANDBY:
-            return True, f"{supervisor.state}: {supervisor.reason}"
-        if supervisor.state is not State.STREAMING:
-            return False, f"{supervisor.state}: {supervisor.reason}".rstrip(": ")
-        troubles, waits_s = self._sink.troubles, self._metrics.unanswered_s()
-        session = self._session
-        if troubles:
-            reason = troubles[0]
-        elif waits_s > UNREADY_AFTER_S:
-            reason = f"the sink has not answered for {waits_s:.0f} s"
-        elif session and session.standby_notice:
-            reason = f"the server is waiting for a standby: {session.standby_notice}"
-        else:
-            return True, "streaming"
-        if self._metrics.window_full_s() > _FULL_S:
-            reason = (
-                "the window is full (CDC_WINDOW__BYTES), so reading is paused:"
-                f" {reason}"
-            )
-        return False, reason
+        """Return the answer to /readyz, and its reason."""
+        found = self._readiness()
+        return found.is_ready, found.reason
 
     def status(self) -> dict[str, object]:
-        """Tell the present state, for /status."""
-        is_ready, reason = self.ready()
+        """Return the answer to /status."""
+        found, problems = self._readiness(), self.health().problems
         session = self._session
         return {
             "name": self._config.name,
@@ -310,10 +325,12 @@ class Service:
             "sink": self._settings.sink,
             "delivery": "exactly_once" if self._appends_once() else "at_least_once",
             "state": self.supervisor.state.value,
-            "ready": is_ready,
-            "reason": reason,
-            "remedy": self.supervisor.remedy or self._standby_remedy(reason),
+            "ready": found.is_ready,
+            "reason": found.reason,
+            "remedy": found.remedy,
             "runbook": self.supervisor.runbook,
+            "healthy": not problems,
+            "problems": [asdict(one) for one in problems],
             "troubles": list(self._sink.troubles),
             "confirmed_lsn": str(self._metrics.confirmed_lsn),
             "screen": self.screen(),
@@ -325,17 +342,12 @@ class Service:
             "server_notice": session.server_notice if session else "",
         }
 
-    def _standby_remedy(self, reason: str) -> str:
-        session = self._session
-        notice = session.standby_notice if session else ""
-        is_reason = bool(notice) and notice in reason
-        return without_standby(self._settings.slot.name) if is_reason else ""
-
     def page(self, watch: SourceWatch) -> Page:
         """Return what the status page shows, with what the watch has seen last."""
         failure, sink = self.supervisor.failure, self._sink
         return relay_page(
             self.status(),
+            self.health(),
             mismatch=failure if isinstance(failure, SourceMismatch) else None,
             samples=self._recent.samples(),
             taken=sink.taken,
@@ -356,6 +368,7 @@ class Service:
         return screen(failure, now_ms=time.time_ns() // _NS_PER_MS)
 
     def _attempt(self, on_state: Callable[[State, str], None]) -> Attempt:
+        self._note_open_term()
         self._session = self._source.session(
             self._sink,
             self._metrics,

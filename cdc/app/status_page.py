@@ -1,11 +1,12 @@
-"""What the relay's status page shows. Pure: nobody is asked for it."""
+"""What the relay's status page shows. Pure: it causes no query."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
 from cdc.app.console import show_fine
-from cdc.relay_states import OPERATOR, State
+from cdc.relay.health import SERVER_KINDS, Readiness
+from cdc.relay_states import State
 from cdc.sources.slot.operator_report import facts
 from slots.errors import runbook
 from slots.page import (
@@ -19,8 +20,9 @@ from slots.page import (
     instruction,
     plain,
 )
-from slots.state import Kind, Level
+from slots.state import Level
 from slots.state.limits import show_seconds
+from slots.text import counted
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -28,6 +30,7 @@ if TYPE_CHECKING:
     from cdc.app.progress import Sample
     from cdc.parking.entry import Entry
     from cdc.position import SourceMismatch
+    from cdc.relay.health import Health
     from cdc.sinks import Taken
     from slots.view import View
 
@@ -46,19 +49,12 @@ SENTENCES: Final[Mapping[State, str]] = {
     State.STOPPED: "Stopped",
 }
 
-_LEVELS: Final = dict.fromkeys((State.WAITING, State.RETRYING), Level.WARNING) | {
-    # Somebody has to do something.
-    **dict.fromkeys((*OPERATOR, State.STUCK), Level.CRITICAL)
-}
 _READS: Final = frozenset({State.STREAMING, State.DRAINING})
 _KEPT: Final = (
     "Postgres retains the events meanwhile. Run `cdc check` with the relay's settings"
     " for the cause and the fix"
 )
 _EVENTS_WAIT: Final = runbook("walferryeventswait")
-_SAID_BY_RELAY: Final = frozenset({Kind.CONSUMER, Kind.INACTIVE})
-_SAID_BY_MISMATCH: Final = frozenset({Kind.LOST, Kind.MISSING})
-"""Alarms that say again what the relay says of itself, and better."""
 
 _TOPICS: Final = 20
 _RECENT_S: Final = 10
@@ -68,6 +64,7 @@ _LEAST_LATENCY_S: Final = 0.01
 
 def relay_page(  # noqa: PLR0913 - an argument a part
     status: Mapping[str, Any],
+    health: Health,
     *,
     mismatch: SourceMismatch | None,
     samples: list[tuple[float, Sample]],
@@ -81,6 +78,7 @@ def relay_page(  # noqa: PLR0913 - an argument a part
 
     Args:
         status: what /status says.
+        health: decides the page's level, and which alarms it shows.
         mismatch: what an operator has to decide about; None for nothing.
         samples: of the last minutes, by how long ago they were taken.
         taken: what each topic has.
@@ -90,25 +88,16 @@ def relay_page(  # noqa: PLR0913 - an argument a part
         parked: the oldest parked events that are not just blocked by another.
 
     """
-    state, reason = State(status["state"]), str(status["reason"])
-    reason = reason.removeprefix(state).removeprefix(": ")
-    said = _SAID_BY_RELAY if mismatch is None else _SAID_BY_RELAY | _SAID_BY_MISMATCH
-    alarms = [
-        one
-        for one in (view.alarms if view else ())
-        # A server that is away keeps the watch from its slots, too.
-        if one.kind not in said and not (reason and reason in one.text)
-    ]
-    sentence, level = SENTENCES[state], _LEVELS.get(state, Level.OK)
-    if state is State.STREAMING and not status["ready"]:
-        sentence, level = "Delivery is delayed", Level.WARNING
-    elif state is State.STREAMING and (alarms or parked):
+    state, level = State(status["state"]), health.level
+    reason = Readiness(state, status["ready"], status["reason"]).cause
+    sentence = SENTENCES[state]
+    if state is State.STREAMING and health.obstacles:
+        sentence = "Delivery is delayed"
+    elif state is State.STREAMING and health.findings:
         sentence = "Events are published, but something needs attention"
-        level = Level.WARNING if parked else level
-    level = max([level, *(one.level for one in alarms)])
     advice = [
         *_relay_advice(status, reason, level, mismatch, now_s),
-        *advice_of(alarms),
+        *_findings_advice(health, view),
     ]
     is_leader = state is not State.STANDBY
     tables = [_topics(taken, now_s)] if taken else []
@@ -125,6 +114,23 @@ def relay_page(  # noqa: PLR0913 - an argument a part
     )
 
 
+def _findings_advice(health: Health, view: View | None) -> Iterator[Advice]:
+    """Yield the relay's own findings, then the alarms about its source and server."""
+    own = health.own_alarms
+    shown = set(SERVER_KINDS)
+    for one in health.findings:
+        if one not in own:
+            shown.add(one.kind)
+            continue
+        yield Advice(
+            level=one.level.word,
+            text=plain(one.text),
+            remedies=[instruction(one.remedy)],
+            runbook=runbook(one.kind.alert.lower()),
+        )
+    yield from advice_of(a for a in (view.alarms if view else ()) if a.kind in shown)
+
+
 def _relay_advice(
     status: Mapping[str, Any],
     reason: str,
@@ -132,7 +138,7 @@ def _relay_advice(
     mismatch: SourceMismatch | None,
     now_s: float,
 ) -> Iterator[Advice]:
-    """Say what mends what the sentence says; and what else the sink waits for."""
+    """Yield the remedy for the headline, then whatever else the sink waits for."""
     if mismatch is not None:
         choices = [f"`{one}`: {what}" for one, what in mismatch.choices.items()]
         known = facts(mismatch, round(now_s * 1000))
@@ -191,7 +197,7 @@ def _parked(events: Sequence[Entry], count: int) -> Table:
     more = count - len(events)
     return Table(
         title="Parked events",
-        note=f"{more:,} more are not shown; cdc parked lists all" if more > 0 else "",
+        note=f"{_not_shown(more)}; cdc parked lists all" if more > 0 else "",
         columns=["Event", "Topic", "Reason"],
         rows=[
             [one.event_id or one.position, one.topic or "unknown", plain(one.reason)]
@@ -206,20 +212,20 @@ def _topics(taken: Mapping[str, Taken], now_s: float) -> Table:
     more = len(taken) - len(latest)
     return Table(
         title="Topics",
-        note=f"the {len(latest)} most recently active; {more} more are not shown"
+        note=f"the {len(latest)} most recently active; {_not_shown(more)}"
         if more
         else "",
         columns=["Topic", "Since startup", "Last event"],
         # By name: with the latest first, lines would change places all the time.
         rows=[
-            [name, _events_of(taken[name]), _ago(now_s - taken[name].at_s)]
+            [name, counted(taken[name].events, "event"), _ago(now_s - taken[name].at_s)]
             for name in sorted(latest)
         ],
     )
 
 
-def _events_of(topic: Taken) -> str:
-    return f"{topic.events:,} event{'s' * (topic.events != 1)}"
+def _not_shown(count: int) -> str:
+    return f"{counted(count, 'more is', 'more are')} not shown"
 
 
 def _ago(seconds: float) -> str:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from cdc.errors import CdcError
 from cdc.position.losses import known_losses
+from cdc.relay.health import Problem
 from slots.errors import SlotError
 from slots.redaction import redacted
 
@@ -19,12 +19,7 @@ if TYPE_CHECKING:
     from cdc.position import Position
 
 
-@dataclass(frozen=True, slots=True)
-class Problem:
-    """What is wrong, and what to do about it."""
-
-    reason: str
-    remedy: str
+__all__ = ["Problem", "losses_of", "reporting"]
 
 
 def losses_of(position: Position) -> list[Problem]:

@@ -99,6 +99,7 @@ def trace_document(trace: Trace) -> dict[str, Any]:
             "records_read": trace.records_read,
         },
         "problems": trace.problems,
+        "relay_problems": trace.relay_problems,
     }
 
 
@@ -121,6 +122,9 @@ def trace_lines(trace: Trace) -> Iterator[str]:
         yield _field("relay", "its position, and parked, skipped and discarded events")
     yield from _scans(trace)
     yield from _problems(trace.problems)
+    if trace.relay_problems:
+        yield from ("", f"Relay {trace.config.name}: NOT HEALTHY")
+        yield from _problems(trace.relay_problems)
 
 
 def _lag(status: RelayStatus) -> Iterator[str]:
@@ -129,7 +133,9 @@ def _lag(status: RelayStatus) -> Iterator[str]:
         yield f"{show_bytes(lag.wal_bytes)} of WAL"
     if lag.events is not None:
         yield counted(lag.events, "event")
-    if age_s := lag.age_s or (status.leader and status.leader.oldest_unacked_s):
+    # A relay that retries is not the leader, but knows what waits for it.
+    processes = [status.leader] if status.leader else status.processes or []
+    if age_s := lag.age_s or max((p.oldest_unacked_s for p in processes), default=0):
         yield f"oldest unacknowledged event {show_seconds(age_s)}"
 
 

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from cdc.audit.heartbeat import INTERVAL_S, STALE_S, read_heartbeats
-from cdc.audit.problems import Problem, losses_of, reporting
+from cdc.audit.problems import reporting
 from cdc.parking.store import ParkingStore
+from cdc.position.losses import lost_topics
+from cdc.relay.health import Evidence, Problem, Readiness, assess
 from cdc.relay.leadership import stored_position
 from cdc.relay.lock import lock_holder
 from cdc.relay.source_probe import Lag
@@ -16,10 +19,9 @@ from cdc.relay_states import State
 from cdc.sinks import remedies_of
 from slots.postgres import connect
 from slots.state.limits import show_seconds
-from slots.text import counted
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
     from cdc.audit.heartbeat import Heartbeat
     from cdc.position import Position
@@ -29,7 +31,7 @@ if TYPE_CHECKING:
     from cdc.relay.source_probe import SourceProbe
     from cdc.sinks import Sink
     from slots.postgres import Connection
-    from slots.state import Limits
+    from slots.state import Finding, Limits
 
 UNKNOWN: Final = "unknown"
 _LEADING: Final = (State.STREAMING, State.DRAINING, State.RESNAPSHOT)
@@ -52,6 +54,7 @@ class RelayStatus:
     lag: Lag = field(default_factory=Lag)
     position: Position | None = None
     parked: int | None = None
+    parked_reason: str = ""
     skipped: int | None = None
     problems: list[Problem] = field(default_factory=list)
 
@@ -106,24 +109,33 @@ async def read_status(
 ) -> RelayStatus:
     """Gather the status. A server that fails or exceeds ``limit_s`` is a problem."""
     status = RelayStatus(config.name)
-    problems = status.problems
+    errors: list[Problem] = []
+    alarms: Sequence[Finding] = ()
     async with (
-        reporting("Postgres", problems, limit_s + 3 * INTERVAL_S),
+        reporting("Postgres", errors, limit_s + 3 * INTERVAL_S),
         await connect(config.target, timeout_s=limit_s) as connection,
     ):
         await _read_processes(connection, config, status)
         status.lag, alarms = await probe.lag(connection, limits)
-        problems += [Problem(one.text, one.remedy) for one in alarms]
-    async with reporting("the sink", problems, limit_s), remedies_of(sink):
+    async with reporting("the sink", errors, limit_s), remedies_of(sink):
         await _read_stored(sink, status)
     obstacles: list[Problem] = []
     if status.parked is not None and status.state not in (*_LEADING, UNKNOWN):
         async with reporting("Postgres or the sink", obstacles, limit_s):
             await probe.check_start(sink.positions)
-    # The same error may come from a heartbeat and from our own query.
     processes = _process_problems(status, can_start=not obstacles)
-    found = [*processes, *problems, *obstacles]
-    status.problems = list({one.reason: one for one in found}.values())
+    position = status.position
+    evidence = Evidence(
+        state=status.state,
+        obstacles=[*processes, *errors, *obstacles],
+        outage=position.recovery.outage if position else None,
+        deleted_rows=position.polling.deleted_rows if position else None,
+        lost_topics=lost_topics(position, {}, time.time() * 1000),
+        parked=status.parked or 0,
+        parked_reason=status.parked_reason,
+        alarms=alarms,
+    )
+    status.problems = assess(evidence).problems
     return status
 
 
@@ -142,16 +154,11 @@ async def _read_processes(
 async def _read_stored(sink: Sink, status: RelayStatus) -> None:
     async with sink.positions as positions:
         position = status.position = await stored_position(positions, status.name)
-    if position:
-        status.problems += losses_of(position)
     async with ParkingStore(sink, status.name, detailed=1) as store:
         store.verify(position)
     log = store.log
     status.parked, status.skipped = len(log.events), len(log.skipped)
-    if log.events:
-        parked = f"{counted(len(log.events), 'event is', 'events are')} parked"
-        reason = ": ".join([parked, *(one.reason for one in log.entries.values())])
-        status.problems.append(Problem(reason, "list them with `cdc parked`"))
+    status.parked_reason = next((one.reason for one in log.entries.values()), "")
 
 
 def _process_problems(status: RelayStatus, *, can_start: bool) -> Iterator[Problem]:
@@ -163,8 +170,8 @@ def _process_problems(status: RelayStatus, *, can_start: bool) -> Iterator[Probl
             reason = f"{one} has sent no heartbeat for {show_seconds(one.age_s)}"
             yield Problem(reason, "restart it: it is frozen or cut off from Postgres")
         elif not one.ready:
-            reason = one.reason.removeprefix(f"{one.state}: ")
-            yield Problem(reason, one.remedy or f"see the log of {one}")
+            reported = Readiness(one.state, one.ready, one.reason, one.remedy)
+            yield from reported.obstacles(str(one))
         else:
             continue
         is_healthy = False

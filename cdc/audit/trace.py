@@ -114,6 +114,7 @@ class Trace:
         events: the result, oldest first.
         scans: the parts of the sink that were read; None if it could not be read.
         problems: what kept the result from being complete.
+        relay_problems: what ``cdc status`` reports, if an event is pending or lost.
 
     """
 
@@ -124,6 +125,7 @@ class Trace:
         self.scans: list[Scan] | None = None
         self.records_read = 0
         self.problems: list[Problem] = []
+        self.relay_problems: list[Problem] = []
         self._room = self._pruned = 0  # events without a row: allowed, and found
         self._outcomes = Outcomes(None, ParkedLog(config.name))
         self._ids = set() if request.event_id is None else _spellings(request.event_id)
@@ -142,6 +144,11 @@ class Trace:
     def is_found(self) -> bool:
         """Whether at least one event is accounted for."""
         return any(one.state != NOT_FOUND for one in self.events)
+
+    @property
+    def has_undelivered(self) -> bool:
+        """Whether an event is pending or lost, which the relay's health may explain."""
+        return any(one.state in (Outcome.PENDING, NOT_FOUND) for one in self.events)
 
     async def run(self, sink: Sink, probe: SourceProbe) -> None:
         """Query the relay's records, the tables, the sink and the inboxes."""

@@ -66,6 +66,7 @@ class Attempt(ABC):
         self._relay: Relay | None = None
         self._is_stopping = False
         self.stop_signal = ""
+        self.has_recorded_stop = False
         self._saved: Position | None = None
 
     @property
@@ -77,6 +78,11 @@ class Attempt(ABC):
     def certain(self) -> Position | None:
         """The position, once its horizon and gaps can be trusted for pruning."""
         return None if self._relay is None else self._relay.position
+
+    @property
+    def term(self) -> int | None:
+        """The term of this session; None unless it has begun to stream."""
+        return None if self._relay is None else self._relay.position.term
 
     @property
     def server_notice(self) -> str:
@@ -170,6 +176,7 @@ class Attempt(ABC):
         if position is None or not checkpointer.is_up_to_date:
             return
         stop = stop_of(exc, position.term, self.stop_signal)
+        self.has_recorded_stop = True
         with suppress(TimeoutError):
             async with asyncio.timeout(_STOP_WRITE_S):
                 await self._save(replace(position, last_stop=stop))

@@ -1,44 +1,83 @@
-"""Describes why a session ended, for ``cdc status`` to show after the process exits."""
+"""Records why a relay stopped, for ``cdc status`` to show after the process exits."""
 
 from __future__ import annotations
 
+import asyncio
 import os
 import socket
 import time
-from typing import Final
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+import structlog
 
 from cdc.errors import CdcError
 from cdc.position.record import LastStop
+from cdc.relay.leadership import stored_position
 from cdc.relay.supervisor import kind_of
+from cdc.sinks import StoredPosition
 from slots.errors import SlotError, runbook
 from slots.redaction import redacted
 from slots.text import printable
 
+if TYPE_CHECKING:
+    from cdc.sinks import PositionStore
+
 _TEXT_LIMIT: Final = 1500
 _SUMMARY_LIMIT: Final = 200
+_LATE_WRITE_S: Final = 2.0
+"""The store may be the server that is unavailable; the exit must not wait for it."""
+
+_log = structlog.get_logger("cdc.relay")
 
 
-def stop_of(exc: Exception | None, term: int, signal: str = "") -> LastStop:
-    """Describe the error that ended a term; None is a requested stop."""
+def stop_of(
+    exc: Exception | None, term: int, signal: str = "", *, during: str = ""
+) -> LastStop:
+    """Describe the error that ended a term.
+
+    None is a requested stop; ``during`` is the error that was being retried, if any.
+    """
     now_ms = time.time_ns() // 1_000_000
+    process = f"{socket.gethostname()}, pid {os.getpid()}"
     if exc is None:
-        facts = filter(None, [signal, socket.gethostname(), f"pid {os.getpid()}"])
-        reason = printable(f"stopped on request ({', '.join(facts)})")
-        return LastStop(term, now_ms, "requested", reason, "", "")
+        reason = "stopped on request" + f" while failing: {during}" * bool(during)
+        process = ", ".join(filter(None, [signal, process]))
+        return LastStop(term, now_ms, "requested", _signed(reason, process), "", "")
     # The text of an unknown error may hold a secret.
     reason, remedy = f"internal error: {type(exc).__name__}", "see the relay's log"
     section = CdcError.section
     if isinstance(exc, CdcError | SlotError):
         reason, section = str(exc), exc.section
         remedy = exc.hint if len(exc.hint) <= _TEXT_LIMIT else remedy
-    reason, remedy = printable(redacted(reason)), printable(redacted(remedy))
-    return LastStop(
-        term, now_ms, kind_of(exc), reason[:_TEXT_LIMIT], remedy, runbook(section)
-    )
+    reason, remedy = _signed(reason, process), printable(redacted(remedy))
+    return LastStop(term, now_ms, kind_of(exc), reason, remedy, runbook(section))
+
+
+def _signed(reason: str, process: str) -> str:
+    return f"{printable(redacted(reason))[:_TEXT_LIMIT]} ({printable(process)})"
 
 
 def summarized(stop: LastStop | None) -> LastStop | None:
     """Shorten a past stop, which is stored again with every position."""
-    return stop and stop._replace(
-        reason=stop.reason[:_SUMMARY_LIMIT], remedy="", runbook=""
-    )
+    if stop is None:
+        return None
+    reason, bracket, process = stop.reason.rpartition(" (")
+    reason = reason[:_SUMMARY_LIMIT] + bracket + process[:_SUMMARY_LIMIT]
+    return stop._replace(reason=reason, remedy="", runbook="")
+
+
+async def record_late_stop(positions: PositionStore, name: str, stop: LastStop) -> None:
+    """Record a stop between two sessions, unless another relay has led since.
+
+    This needs no lock: only this process writes under the stop's term, and readers
+    prefer any later term. The position keeps its time, which bounds a possible outage.
+    """
+    try:
+        async with asyncio.timeout(_LATE_WRITE_S), positions:
+            position = await stored_position(positions, name)
+            if position is not None and position.term == stop.term:
+                document = replace(position, last_stop=stop).document()
+                await positions.write(StoredPosition(name, stop.term, document))
+    except (CdcError, SlotError, TimeoutError) as exc:
+        _log.info("reason_not_stored", reason=str(exc) or "the store did not respond")

@@ -38,6 +38,9 @@ class SourceWatch(Protocol):
     async def poll(self) -> object:
         """Take one sample; a failure raises an alarm, not an error."""
 
+    def findings(self) -> list[Finding]:
+        """Return the current alarms, as evidence of the relay's health."""
+
     def sections(self) -> list[Section]:
         """Return what the status page shows of the source."""
 

@@ -74,15 +74,8 @@ class BacklogWatch:
                     Kind.READING_FAILED, Level.WARNING, text, exc.hint or "cdc check"
                 )
             ]
-            found += [
-                Finding(up.kind, up.level, up.text, up.remedy)
-                for up in self._alarms.up
-                if up.kind is Kind.BACKLOG
-            ]
+            found += [one for one in self.findings() if one.kind is Kind.BACKLOG]
         found += self._consumer()
-        if loss := self._metrics.deleted_rows:
-            alarm = Kind.ROWS_DELETED, Level.CRITICAL, loss.text, loss.remedy
-            found.append(Finding(*alarm))
         name, now = self._config.source.slot, datetime.now(UTC)
         for change in self._alarms.report(name, found, now):
             for sink in self._sinks:
@@ -92,6 +85,12 @@ class BacklogWatch:
         )
         self._metrics.show_backlog(*(self._backlog or (math.nan, math.nan)))
         self.latest = View(history=History(), alarms=self._alarms.up)
+
+    def findings(self) -> list[Finding]:
+        """Return the current alarms."""
+        return [
+            Finding(up.kind, up.level, up.text, up.remedy) for up in self._alarms.up
+        ]
 
     def sections(self) -> list[Section]:
         """Return what the status page shows of the source."""

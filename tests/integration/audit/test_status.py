@@ -2,12 +2,21 @@
 
 import re
 import signal
+import socket
 
 import pytest
+from psycopg.conninfo import make_conninfo
 
 from cdc.local import PortLease
-from tests.integration.audit.stage import UNHEALTHY, ask, run_as_printed, status_when
+from tests.integration.audit.stage import (
+    UNHEALTHY,
+    ask,
+    insert,
+    run_as_printed,
+    status_when,
+)
 from tests.relays.process import program
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
 
@@ -26,6 +35,8 @@ async def test_leader_standby_takeover_and_kill_are_shown_without_http(shop):
             status = await status_when(shop, lambda status: status["leader"])
             assert (status["leader"]["pid"], status["standbys"]) == (second.pid, [])
             assert status["last_stop"]["kind"] == "requested"
+            process = f"SIGTERM, {socket.gethostname()}, pid {first.pid}"
+            assert process in status["last_stop"]["reason"]
 
     await status_when(shop, lambda status: status["state"] == "stopped", UNHEALTHY)
     assert "no reason recorded" in (await shop.cdc("status"))[1]
@@ -41,9 +52,71 @@ async def test_dead_relay_shows_the_rejected_row_and_a_remedy_that_works(shop):
     assert code == UNHEALTHY
     assert r"order \x1b[2J" in out
     await run_as_printed(shop, re.search(r"cdc parked park [\w-]+", out)[0])
-    async with shop.process():
+    async with shop.process() as relay:
         status = await status_when(shop, lambda s: s["parked_events"] == 1, UNHEALTHY)
+        served = await relay.status()
+        assert await relay.metric("walferry_healthy") == 0
     assert status["state"] == "streaming"
+    assert (served["ready"], served["healthy"]) == (True, False)
+    (inside,), (outside,) = served["problems"], status["problems"]
+    assert outside["reason"].startswith(inside["reason"])
+    assert outside["remedy"] == inside["remedy"]
+
+
+async def test_healthy_status_shortens_a_resolved_error(shop):
+    await shop.source.insert_event("not a topic")
+    async with shop.process(with_http=False) as relay:
+        assert await relay.exited() == 5
+    stop = (await ask(shop, "status", code=UNHEALTHY))["last_stop"]
+    assert f"({socket.gethostname()}, pid {relay.pid})" in stop["reason"]
+
+    async with shop.process(CDC_OUTBOX__TOPIC="orders"):
+        await status_when(shop, lambda status: status["leader"])
+        code, out, _ = await shop.cdc("status")
+
+    assert code == 0
+    assert stop["kind"] in out
+    assert "not a topic" not in out
+
+
+async def test_trace_of_a_pending_event_shows_the_problems_of_the_status(shop):
+    await shop.run_once()
+    (event,) = await insert(shop.source, 1)
+
+    trace = await ask(shop, "trace", event)
+
+    assert trace["events"][0]["state"] == "pending"
+    status = await ask(shop, "status", code=UNHEALTHY)
+    assert trace["relay_problems"] == status["problems"]
+    assert status["problems"][0]["remedy"] in (await shop.cdc("trace", event))[1]
+
+
+async def test_stop_during_an_authentication_failure_is_recorded(shop):
+    role, source = f"{shop.source.slot}_login", shop.source
+    await shop.run_once()
+    await source.execute(f"CREATE ROLE {role} LOGIN SUPERUSER PASSWORD '{role}'")
+    dsn = make_conninfo(shop.settings()["CDC_POSTGRES__DSN"], user=role, password=role)
+    async with shop.process(CDC_POSTGRES__DSN=dsn) as relay:
+        await relay.streaming()
+        await source.execute(f"ALTER ROLE {role} NOLOGIN")
+        await source.fetch(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = %s",
+            role,
+        )
+
+        async def is_refused():
+            return "not permitted to log in" in (await relay.status())["reason"]
+
+        await eventually(is_refused)
+        stored_at_ms = shop.position().stored_at_ms
+        relay.signal(signal.SIGINT)
+        await relay.exited()
+
+    stop = (await ask(shop, "status", code=UNHEALTHY))["last_stop"]
+    assert (stop["kind"], stop["is_current"]) == ("requested", True)
+    assert "not permitted to log in" in stop["reason"]
+    assert f"(SIGINT, {socket.gethostname()}, pid {relay.pid})" in stop["reason"]
+    assert shop.position().stored_at_ms == stored_at_ms
 
 
 async def test_lost_slot_is_named_although_no_relay_saw_it(shop):

@@ -1,21 +1,25 @@
 """The oldest event's age does not drop to 0 while the relay cannot read its source."""
 
+import time
+
 from cdc.metrics import RelayMetrics
 from cdc.relay_states import State
 
 
-def test_age_counts_from_a_failure_until_the_relay_streams_again():
+def test_age_of_an_unread_event_counts_until_the_relay_streams_again():
     metrics = RelayMetrics()
     metrics.state(State.RETRYING)
     metrics.state(State.STARTING)
-    assert metrics.oldest_unacked_s() > 0
+    assert metrics.oldest_unacked_s() == 0
+    metrics.oldest_unread_at_s = time.time() - 90
+    assert metrics.oldest_unacked_s() >= 90
 
     metrics.state(State.STREAMING)
 
     assert metrics.oldest_unacked_s() == 0
 
 
-def test_measured_backlog_replaces_the_assumption():
+def test_age_is_that_of_the_backlog_when_polling():
     metrics = RelayMetrics()
     metrics.state(State.RETRYING)
 

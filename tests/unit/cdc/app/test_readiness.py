@@ -104,6 +104,15 @@ def test_the_age_of_what_waits_goes_on_counting_between_two_sessions(
     assert metrics.oldest_unacked_s() < HOUR_S
 
 
+def test_standby_forgets_the_events_it_left_to_the_leader(metrics):
+    metrics.window = window(100, sent_s_ago=5, committed_s_ago=HOUR_S)
+    metrics.leave_window()
+
+    metrics.state(State.STANDBY)
+
+    assert metrics.oldest_unacked_s() == 0
+
+
 def test_a_standby_is_ready_and_says_who_leads(metrics: RelayMetrics) -> None:
     subject = service(metrics, TroubledSink())
     subject.supervisor.state = State.STANDBY

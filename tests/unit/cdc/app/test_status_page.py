@@ -9,12 +9,13 @@ import pytest
 from cdc.app.progress import Sample
 from cdc.app.status_page import SENTENCES, relay_page
 from cdc.position import MismatchCause, SlotGone, SourceMismatch
+from cdc.relay.health import Evidence, Readiness, assess
 from cdc.relay_states import OPERATOR, State
 from cdc.sinks import Taken
 from cdc.sources.slot.watch import own_slot
 from slots.alarms import Alarms
 from slots.errors import ServerUnavailable
-from slots.state import History, Limits, WalStatus
+from slots.state import Finding, History, Limits, WalStatus
 from slots.state.limits import MB
 from slots.watch import View
 from tests.unit.cdc.relay.parts import stored_position
@@ -49,8 +50,18 @@ def page(
     limits: Limits | None = None,
     **status: Any,
 ) -> Page:
+    status = WELL | status
+    found = Readiness(status["state"], status["ready"], status["reason"])
+    alarms = view.alarms if view else ()
+    evidence = Evidence(
+        state=found.state,
+        obstacles=found.obstacles("the relay"),
+        parked=status.get("parked_events", 0),
+        alarms=[Finding(one.kind, one.level, one.text, one.remedy) for one in alarms],
+    )
     return relay_page(
-        WELL | status,
+        status,
+        assess(evidence),
         mismatch=mismatch,
         samples=samples or [],
         taken=taken or {},
@@ -147,7 +158,7 @@ def test_a_slot_that_cannot_be_read_shows_no_old_numbers() -> None:
     view = View(error=ServerUnavailable(refused), history=History(), alarms=alarms.up)
 
     shown = page(view=view)
-    away = page(view=view, state="retrying", reason=f"retrying: {refused}")
+    away = page(view=view, state="retrying", ready=False, reason=f"retrying: {refused}")
 
     assert shown.sections[1].note == f"cannot be read: {refused}"
     assert shown.sections[1].figures == []

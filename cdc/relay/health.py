@@ -1,0 +1,218 @@
+"""The one assessment of a relay's health. Pure: the callers gather the evidence.
+
+A process judges its own :func:`readiness`, which answers ``/readyz`` and reaches
+``cdc status`` in its heartbeat. :func:`assess` combines that with losses, parked events
+and the source's alarms, for ``cdc status``, ``cdc trace``, ``/status``, the status
+page, the alarms and ``walferry_healthy``.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from cdc.relay_states import OPERATOR, State
+from slots.state import Finding, Kind, Level
+from slots.text import counted
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
+
+    from cdc.position.record import DeletedRows, LostTopic, Outage
+
+UNREADY_AFTER_S: Final = 60.0
+"""A relay is not ready once a batch has been unacknowledged for this long."""
+
+_FULL_S: Final = 1.0
+"""While a relay catches up its window fills repeatedly, but never for this long."""
+
+_CRITICAL: Final = frozenset({*OPERATOR, State.STUCK})
+_TRANSIENT: Final = frozenset({State.STARTING, State.DRAINING, State.RESNAPSHOT})
+_MISMATCHED: Final = frozenset({State.SLOT_LOST, State.POSITION_MISMATCH})
+
+_OWN_KINDS: Final = frozenset(
+    {Kind.CONSUMER, Kind.OUTAGE, Kind.PARKED, Kind.ROWS_DELETED, Kind.TOPIC_LOST}
+)
+"""The alarms that an assessment raises. As evidence they would outlive their cause."""
+
+SERVER_KINDS: Final = frozenset({Kind.SLOT_COUNT, Kind.NO_WAL_LIMIT})
+"""Advice about the server's settings, which says nothing about delivery."""
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """What is wrong, and what to do about it."""
+
+    reason: str
+    remedy: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Activity:
+    """What one relay process knows about its own work.
+
+    Attributes:
+        reason: why it is not streaming; ``remedy`` fixes that.
+        troubles: what the sink is waiting for.
+        standby_wait: set while Postgres withholds events until a standby has them.
+
+    """
+
+    state: State
+    reason: str = ""
+    remedy: str = ""
+    troubles: Sequence[str] = ()
+    unacknowledged_s: float = 0.0
+    window_full_s: float = 0.0
+    standby_wait: Problem | None = None
+
+
+class Readiness(NamedTuple):
+    """Whether a process delivers events or could take over, and otherwise why not."""
+
+    state: str
+    is_ready: bool
+    reason: str
+    remedy: str = ""
+
+    @property
+    def cause(self) -> str:
+        """The reason without the state that precedes it."""
+        if self.reason == self.state:
+            return ""
+        return self.reason.removeprefix(f"{self.state}: ")
+
+    def obstacles(self, process: str) -> list[Problem]:
+        """Return what keeps the named process from delivering, if anything."""
+        if self.is_ready:
+            return []
+        remedy = self.remedy or f"see the log of {process}"
+        return [Problem(self.cause or self.state, remedy)]
+
+
+def readiness(activity: Activity) -> Readiness:
+    """Judge a process.
+
+    Losses, parked events and alarms do not count: a new process would inherit them,
+    and a rolling update would never finish.
+    """
+    state = activity.state
+    if state is not State.STREAMING:
+        reason = f"{state}: {activity.reason}".rstrip(": ")
+        return Readiness(state, state is State.STANDBY, reason, activity.remedy)
+    remedy = ""
+    if activity.troubles:
+        reason = activity.troubles[0]
+    elif activity.unacknowledged_s > UNREADY_AFTER_S:
+        reason = f"the sink has not answered for {activity.unacknowledged_s:.0f} s"
+    elif wait := activity.standby_wait:
+        reason = f"the server is waiting for a standby: {wait.reason}"
+        remedy = wait.remedy
+    else:
+        return Readiness(state, is_ready=True, reason=state.value)
+    if activity.window_full_s > _FULL_S:
+        reason = (
+            f"the window is full (CDC_WINDOW__BYTES), so reading is paused: {reason}"
+        )
+    return Readiness(state, is_ready=False, reason=reason, remedy=remedy)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Evidence:
+    """What is known about a relay, from inside its process or from outside.
+
+    Attributes:
+        obstacles: why events are not being delivered, the direct cause first.
+        parked_reason: why the oldest parked event was rejected, if known.
+        alarms: the alarms of the slot or the backlog.
+
+    """
+
+    state: str
+    obstacles: Sequence[Problem] = ()
+    outage: Outage | None = None
+    deleted_rows: DeletedRows | None = None
+    lost_topics: Sequence[LostTopic] = ()
+    parked: int = 0
+    parked_reason: str = ""
+    alarms: Sequence[Finding] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Health:
+    """The verdict on a relay.
+
+    Attributes:
+        findings: events that are lost or parked, and alarms that add to the obstacles.
+
+    """
+
+    state: str
+    obstacles: tuple[Problem, ...]
+    findings: tuple[Finding, ...]
+
+    @property
+    def problems(self) -> list[Problem]:
+        """Everything that is wrong, each reason once; empty for a healthy relay."""
+        found = [*self.obstacles, *(Problem(f.text, f.remedy) for f in self.findings)]
+        return list({one.reason: one for one in found}.values())
+
+    @property
+    def level(self) -> Level:
+        """How urgently an operator is needed."""
+        level = Level.OK
+        if self.state in _CRITICAL:
+            level = Level.CRITICAL
+        elif self.obstacles and self.state not in _TRANSIENT:
+            level = Level.WARNING
+        return max([level, *(one.level for one in self.findings)])
+
+    @property
+    def own_alarms(self) -> list[Finding]:
+        """The alarms that the relay raises in addition to those of its source."""
+        stops = [
+            Finding(
+                Kind.CONSUMER,
+                Level.CRITICAL,
+                f"the relay has stopped: {one.reason}",
+                one.remedy,
+            )
+            for one in self.obstacles[:1]
+            if self.state in OPERATOR
+        ]
+        return [*stops, *(one for one in self.findings if one.kind in _OWN_KINDS)]
+
+
+def assess(evidence: Evidence) -> Health:
+    """Judge a relay."""
+    findings = *_undelivered(evidence), *_new_alarms(evidence)
+    return Health(evidence.state, tuple(evidence.obstacles), findings)
+
+
+def _undelivered(evidence: Evidence) -> Iterator[Finding]:
+    if outage := evidence.outage:
+        yield Finding(Kind.OUTAGE, Level.WARNING, outage.text, outage.remedy)
+    if rows := evidence.deleted_rows:
+        yield Finding(Kind.ROWS_DELETED, Level.CRITICAL, rows.text, rows.remedy)
+    if topics := evidence.lost_topics:
+        text = "; ".join(one.text for one in topics)
+        yield Finding(Kind.TOPIC_LOST, Level.CRITICAL, text, topics[0].remedy)
+    if evidence.parked:
+        events = counted(evidence.parked, "event is", "events are")
+        text = ": ".join(filter(None, [f"{events} parked", evidence.parked_reason]))
+        remedy = "`cdc parked` shows the reasons and the next steps"
+        yield Finding(Kind.PARKED, Level.WARNING, text, remedy)
+
+
+def _new_alarms(evidence: Evidence) -> Iterable[Finding]:
+    """Return the source's alarms, except those that repeat an obstacle."""
+    ignored = _OWN_KINDS | SERVER_KINDS
+    if evidence.state in _MISMATCHED:
+        ignored |= {Kind.LOST, Kind.MISSING}
+    # An unreachable server stops the relay and the source's monitor with one error.
+    errors = [one.reason for one in evidence.obstacles if one.reason != evidence.state]
+    return (
+        one
+        for one in evidence.alarms
+        if one.kind not in ignored and not any(error in one.text for error in errors)
+    )

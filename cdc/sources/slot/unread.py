@@ -1,0 +1,162 @@
+"""Finds the oldest event in a slot that the relay cannot read at the moment.
+
+Peeking at the slot itself would keep a relay from acquiring it, and would decode the
+same WAL on every call. A temporary copy can be consumed, and ends with its connection.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Final
+
+from cdc.wal import pgoutput, wal2json
+from cdc.wal.changes import Begin
+from slots.catalog import get_slot
+from slots.lsn import Lsn
+from slots.postgres import connect
+
+if TYPE_CHECKING:
+    from cdc.relay.leadership import RelayConfig
+    from slots.postgres import Connection
+
+_SEARCH_S: Final = 2.0
+"""A search starts no further step after this long; the next one continues it."""
+
+_STEP_LIMIT_S: Final = 10.0
+_STEP_BYTES: Final = 64 * 1024 * 1024
+_STEP_CHANGES: Final = 1000
+_US: Final = 1_000_000
+
+# One slot stays free for whoever needs it more, such as a resnapshot.
+_COPY: Final = """
+SELECT (pg_catalog.pg_copy_logical_replication_slot(
+            %s, 'walferry_peek_' || pg_catalog.pg_backend_pid(), true)).slot_name::text
+ WHERE (SELECT count(*) FROM pg_catalog.pg_replication_slots) + 2
+       <= pg_catalog.current_setting('max_replication_slots')::int
+"""
+_PROGRESS: Final = """
+SELECT confirmed_flush_lsn::text,
+       CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_last_wal_replay_lsn()
+            ELSE pg_catalog.pg_current_wal_flush_lsn() END::text
+  FROM pg_catalog.pg_replication_slots WHERE slot_name = %s
+"""
+_TABLES: Final = """
+SELECT pg_catalog.oidsend(c.oid), n.nspname::text, c.relname::text
+  FROM unnest(%s::text[], %s::text[]) wanted(schema, name)
+  JOIN pg_catalog.pg_namespace rn ON rn.nspname = wanted.schema
+  JOIN pg_catalog.pg_class root
+    ON root.relnamespace = rn.oid AND root.relname = wanted.name
+ CROSS JOIN LATERAL (
+       SELECT root.oid
+        UNION SELECT relid::oid FROM pg_catalog.pg_partition_tree(root.oid)) member
+  JOIN pg_catalog.pg_class c ON c.oid = member.oid
+  JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+"""
+# Messages are recognized by their first bytes, so that no payload leaves the server.
+_FIRST_TRANSACTION: Final = """
+SELECT (array_agg(data) FILTER (WHERE position(%(begin)s IN head) = 1))[1],
+       bool_or(position('O' IN head) = 1)
+  FROM pg_catalog.pg_logical_slot_get_binary_changes(
+           %(copy)s, %(until)s::pg_lsn, %(changes)s, VARIADIC %(options)s::text[]),
+       substring(data FOR %(head)s) head
+ GROUP BY xid::text
+HAVING bool_or(head = ANY(%(inserts)s)) AND max(lsn) > %(acknowledged)s::pg_lsn
+ ORDER BY max(lsn) LIMIT 1
+"""
+
+
+class UnreadEvents:
+    """The search for the first unacknowledged event, over several calls."""
+
+    def __init__(self, config: RelayConfig) -> None:
+        self._config = config
+        self._connection: Connection | None = None
+        self._copy = ""
+        self._since: tuple[Lsn | None, Lsn] | None = None
+        self.oldest_at_s: float | None = None
+        """When the oldest event was committed; None while none is known."""
+
+    async def search(self, acknowledged: Lsn) -> None:
+        """Update :attr:`oldest_at_s`; raise SlotError.
+
+        ``acknowledged`` may be ahead of the slot, which lags when a stream breaks off.
+        """
+        if self._connection is None:
+            self._connection = await connect(self._config.target)
+        connection, name = self._connection, self._config.source.slot
+        slot = await get_slot(connection, name)
+        since = slot.confirmed_flush_lsn if slot else None, acknowledged
+        if since != self._since:
+            # A relay has made progress, so the event may be published by now.
+            await self._drop_copy(connection)
+            self._since, self.oldest_at_s = since, None
+        if slot is None or slot.active or self.oldest_at_s is not None:
+            return
+        if not self._copy:
+            for (copy,) in await connection.rows(_COPY, [name], limit_s=_STEP_LIMIT_S):
+                self._copy = copy
+        if self._copy:
+            self.oldest_at_s = await self._first_commit_s(connection, acknowledged)
+        if self.oldest_at_s is not None:
+            await self._drop_copy(connection)
+
+    async def close(self) -> None:
+        """Close the connection, which drops the copy. What was found is kept."""
+        connection, self._connection, self._copy = self._connection, None, ""
+        if connection is not None:
+            await connection.close()
+
+    async def _drop_copy(self, connection: Connection) -> None:
+        if self._copy:
+            drop = "SELECT pg_catalog.pg_drop_replication_slot(%s)"
+            await connection.run(drop, [self._copy], limit_s=_STEP_LIMIT_S)
+            self._copy = ""
+
+    async def _first_commit_s(
+        self, connection: Connection, acknowledged: Lsn
+    ) -> float | None:
+        query = await self._parameters(connection) | {"acknowledged": str(acknowledged)}
+        deadline = time.monotonic() + _SEARCH_S
+        at, end = await self._progress(connection)
+        while at < end and time.monotonic() < deadline:
+            query["until"] = str(Lsn(min(end, at + _STEP_BYTES)))
+            for begin, has_origin in await connection.rows(
+                _FIRST_TRANSACTION, query, limit_s=_STEP_LIMIT_S
+            ):
+                return self._committed_s(begin, has_origin=has_origin)
+            before, (at, _) = at, await self._progress(connection)
+            if at == before:
+                break
+        return None
+
+    async def _progress(self, connection: Connection) -> tuple[Lsn, Lsn]:
+        """Return the position of the copy, and the end of the WAL."""
+        ((at, end),) = await connection.rows(_PROGRESS, [self._copy])
+        return Lsn.parse(at), Lsn.parse(end)
+
+    async def _parameters(self, connection: Connection) -> dict[str, object]:
+        source = self._config.source
+        names = [t.schema for t in source.tables], [t.name for t in source.tables]
+        tables = await connection.rows(_TABLES, names)
+        if source.uses_publication:
+            options = pgoutput.options(source.publication)
+            begin, inserts = b"B", [b"I" + oid for oid, _, _ in tables]
+        else:
+            options = wal2json.options([(schema, name) for _, schema, name in tables])
+            begin, inserts = b'{"action":"B"', [b'{"action":"I"'] if tables else []
+        return {
+            "copy": self._copy,
+            "changes": _STEP_CHANGES,
+            "options": [word for option in options.items() for word in option],
+            "begin": begin,
+            "inserts": inserts,
+            "head": max(map(len, inserts), default=0),
+        }
+
+    def _committed_s(self, message: bytes, *, has_origin: bool) -> float:
+        plugin = pgoutput if self._config.source.uses_publication else wal2json
+        begin = plugin.Decoder().decode(message)
+        if isinstance(begin, Begin) and not (has_origin or begin.is_from_origin):
+            return begin.committed_at_us / _US
+        # A replicated transaction carries the time of its commit on the origin.
+        return time.time()

@@ -1,0 +1,84 @@
+"""The assessment that every report of a relay's health derives from."""
+
+import pytest
+
+from cdc.position.record import DeletedRows, LostTopic, Outage
+from cdc.relay.health import Activity, Evidence, Problem, assess, readiness
+from cdc.relay_states import OPERATOR, State
+from slots.lsn import ZERO
+from slots.state import Finding, Kind, Level
+
+STREAMING = State.STREAMING
+
+
+def health_of(activity, **evidence):
+    obstacles = readiness(activity).obstacles("relay-0")
+    return assess(Evidence(state=activity.state, obstacles=obstacles, **evidence))
+
+
+def alarm(kind, text="a threshold is reached"):
+    return Finding(kind, Level.WARNING, text, "look")
+
+
+@pytest.mark.parametrize("state", State)
+def test_only_a_ready_process_is_healthy_and_only_a_pause_raises_an_alarm(state):
+    activity = Activity(state=state)
+
+    health = health_of(activity)
+
+    is_ready = state in (STREAMING, State.STANDBY)
+    assert readiness(activity).is_ready == (not health.problems) == is_ready
+    assert bool(health.own_alarms) == (state in OPERATOR)
+    assert (health.level is Level.CRITICAL) == (state in {*OPERATOR, State.STUCK})
+
+
+@pytest.mark.parametrize(
+    "facts",
+    [
+        {"troubles": ["no such topic"], "window_full_s": 5},
+        {"unacknowledged_s": 61},
+        {"standby_wait": Problem("slot b is behind", "start b")},
+    ],
+)
+def test_blocked_delivery_has_the_same_reason_everywhere(facts):
+    activity = Activity(state=STREAMING, **facts)
+
+    found, health = readiness(activity), health_of(activity)
+
+    assert not found.is_ready
+    assert [one.reason for one in health.problems] == [found.reason]
+    assert health.level is Level.WARNING
+
+
+@pytest.mark.parametrize(
+    ("kind", "evidence"),
+    [
+        (Kind.OUTAGE, {"outage": Outage(None, ZERO, 1000, 2000)}),
+        (Kind.ROWS_DELETED, {"deleted_rows": DeletedRows(1, 1000, 2000)}),
+        (Kind.TOPIC_LOST, {"lost_topics": [LostTopic("a", 1), LostTopic("b", 1)]}),
+        (Kind.PARKED, {"parked": 1}),
+    ],
+)
+def test_undelivered_events_are_both_a_problem_and_an_alarm(kind, evidence):
+    health = health_of(Activity(state=STREAMING), **evidence)
+
+    (raised,) = health.own_alarms
+    assert raised.kind is kind
+    assert health.problems == [Problem(raised.text, raised.remedy)]
+    assert health.level is raised.level
+
+
+def test_own_alarms_and_advice_on_the_server_are_not_evidence():
+    alarms = [alarm(Kind.PARKED), alarm(Kind.NO_WAL_LIMIT)]
+
+    assert health_of(Activity(state=STREAMING), alarms=alarms).problems == []
+
+
+def test_alarm_that_repeats_the_obstacle_is_left_out():
+    activity = Activity(state=State.SLOT_LOST, reason="refused", remedy="fix it")
+    lag = alarm(Kind.LAG)
+    alarms = [alarm(Kind.LOST), alarm(Kind.READING_FAILED, "db: refused"), lag]
+
+    health = health_of(activity, alarms=alarms)
+
+    assert health.problems == [Problem("refused", "fix it"), Problem(lag.text, "look")]
