@@ -42,11 +42,11 @@ if TYPE_CHECKING:
 
 Answer = TypeVar("Answer")
 
-FEW: Final = 2
+LINGER_THRESHOLD: Final = 2
 """So many unanswered batches keep a sink busy; with fewer, nothing waits."""
 
 LINGER_S: Final = 0.005
-MOST_S: Final = 0.25
+MAX_LINGER_S: Final = 0.25
 """A busy sink is given the next batch after so long for each that is unanswered, and
 after so long at most. A batch costs the same whatever is in it, and a broker that takes
 one of each partition at a time never catches up with many small ones."""
@@ -61,7 +61,7 @@ LOST_GRACE_S: Final = 1.0
 LAST_WRITE_S: Final = 5.0
 """How long the store is waited for at the end of a session that broke off."""
 
-LEAST_WRITE_S: Final = 0.5
+MIN_LAST_WRITE_S: Final = 0.5
 """And at least, when the grace of a stop is used up."""
 
 _US: Final = 1_000_000
@@ -130,7 +130,7 @@ class Pump:
     def linger_s(self) -> float:
         """How long the next batch may grow before it is sent; 0 for not at all."""
         count = self._window.unanswered
-        return 0.0 if count < FEW else min(count * LINGER_S, MOST_S)
+        return 0.0 if count < LINGER_THRESHOLD else min(count * LINGER_S, MAX_LINGER_S)
 
     def stop(self) -> None:
         """Have :meth:`run` return; what is not handed over yet stays behind."""
@@ -372,7 +372,7 @@ class Relay:
         deadline = None if self._limit is None else self._limit.when()
         if not self._is_stopping or deadline is None:
             return LAST_WRITE_S
-        return max(LEAST_WRITE_S, deadline - asyncio.get_running_loop().time())
+        return max(MIN_LAST_WRITE_S, deadline - asyncio.get_running_loop().time())
 
     async def _store_last(
         self, reason: Exception | None, limit_s: float

@@ -4,7 +4,7 @@ The relay does not use them. Their members belong to :class:`cdc.sinks.Sink` and
 :class:`cdc.sinks.PublishedIdReader`, which have a default for each.
 """
 
-# ruff: noqa: D101, D102
+# ruff: noqa: D101
 
 from __future__ import annotations
 
