@@ -1,6 +1,6 @@
-"""Stands between the pump and both its ends while events are rejected or parked.
+"""Connects parking to the pump, as a wrapper around both its source and its sink.
 
-So an event is parked in stream order, durably, before anything after it is sent.
+An event is therefore parked durably and in stream order, before any later one is sent.
 """
 
 from __future__ import annotations

@@ -16,10 +16,10 @@ def by_topic(topic: str, _headers: object) -> str:
 
 
 class Keys:
-    """Keys of events, each for one topic or several, or for any.
+    """A set of event keys, each within one scope or within any.
 
     Args:
-        are_ordered: False where events of a key have nothing to do with each other.
+        are_ordered: False if the events of a key are independent; the set stays empty.
 
     """
 
@@ -31,14 +31,14 @@ class Keys:
         return bool(self._topics)
 
     def add(self, head: ParkedHead) -> None:
-        """Take the key of an event, if it has one."""
+        """Add an event's key, if it has one."""
         if head.key is not None and self._are_ordered:
             self._topics.setdefault(head.key, set()).add(head.topic)
 
     def has(self, head: ParkedHead) -> bool:
-        """Tell whether an event has to stay in order with one that was added.
+        """Return whether an event must stay in order with one that was added.
 
-        An event whose topic nobody can tell may be for any.
+        An event whose topic is unknown is ordered with every topic.
         """
         if head.key not in self._topics:
             return False
@@ -47,16 +47,16 @@ class Keys:
 
 
 class Turns:
-    """Hands out the events that are due, those of a key in their order.
+    """Hands out the events that are due for a retry, in order within each key.
 
-    The log may have them in another one: after a crash an event can be parked that
-    comes before others which are parked already.
+    The log may have them in another order: after a crash, an event can be parked that
+    precedes others which are already parked.
 
     Args:
-        due: events by position; one that is handed out, or late, is taken off.
+        due: events by position. Each is removed when the log reaches it.
 
     Attributes:
-        late: those whose turn had not come when the log was read; to be read again.
+        late: events that the log had too early. They need another pass.
 
     """
 
@@ -68,7 +68,7 @@ class Turns:
         self.late: dict[str, ParkedHead] = {}
 
     def take(self, position: str) -> ParkedHead | None:
-        """Return an event if it is due and its turn has come."""
+        """Return an event if it is due, and the next one of its key."""
         head = self._due.pop(position, None)
         if head is None:
             return None
@@ -81,12 +81,12 @@ class Turns:
 
 
 class ParkedHead(NamedTuple):
-    """What a relay has to know of a parked event; the same object for many.
+    """What the relay keeps in memory of a parked event; many share one instance.
 
     Attributes:
         topic: its scope of ordering; None for a row that could not be mapped.
-        key: None for an event without order.
-        is_behind: it only waits for an earlier one with its key.
+        key: None for an event that is not ordered.
+        is_behind: it is parked only because an earlier event with its key is.
 
     """
 

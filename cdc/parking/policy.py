@@ -1,4 +1,4 @@
-"""Which events are not given to the sink: refused ones, and those behind them."""
+"""Applies ``CDC_ON_REFUSED``: marks rejected events and those that they block."""
 
 from __future__ import annotations
 
@@ -42,21 +42,20 @@ class ParkingSettings(NamedTuple):
 
 
 class Refusals:
-    """Marks the events that the sink is not given, in the order of the stream.
+    """Marks the events of a stream that must not be given to the sink.
 
-    While nothing is parked and nothing refused it costs a look for each batch.
+    While nothing is parked or rejected, it costs one check per batch.
 
     Args:
-        policy: what becomes of an event that cannot be delivered.
-        parks_key: whether later events with its key are parked behind it.
-        parked: by position, in order.
-        ids: of those that may come again, by position. Another event has it when the
-            outbox tables have changed.
-        refused: by position, why the sink has refused an event, or that an operator
-            wants it parked.
-        limits: by topic, from which size of a value on an event is refused, too.
-        is_there: tells whether an event was delivered before: it goes to the sink,
-            which knows that, whatever limits and settings are now.
+        policy: what happens to an event that cannot be delivered.
+        parks_key: whether later events with its key are parked, too.
+        parked: the parked events by position, in order.
+        ids: the ids of those that the stream may redeliver, by position. After a change
+            of the outbox tables, another event may have the same position.
+        refused: by position, why the sink rejected an event or an operator parked it.
+        limits: by topic, the payload size from which events are rejected without a try.
+        is_there: tells whether an event was already delivered. Such an event goes to
+            the sink, which deduplicates it, whatever the limits are now.
         scope: within which the sink orders the events of a key.
 
     """
@@ -76,20 +75,20 @@ class Refusals:
         self._scope = scope
         self._policy = policy
         self._parks_key = parks_key
-        # Parked ones may come again. They stay as they are, also where they are: those
-        # behind them must not be read before them.
+        # The stream may redeliver parked events. They are not stored again, which would
+        # move them after their successors in the log.
         self._reasons = dict(refused or {}) | dict.fromkeys(parked or (), "")
         self._parked, self._ids = parked or {}, ids or {}
         self._newest = max(self._reasons, default="")
         self._limits = dict(limits or {})
         self._is_there = is_there
-        self._unsorted = 0  # rows that are marked, and have not been sorted yet
+        self._unsorted = 0  # unmappable rows that sort() has yet to see
         self._keys: dict[tuple[str | None, bytes], str] = {}
         self._held_keys: set[bytes] = set()
         self.hold(parked or {})
 
     def hold(self, parked: Mapping[str, ParkedHead]) -> None:
-        """Take the parked events in place of those before; later ones stay behind."""
+        """Replace the set of parked events that block later events of their keys."""
         self._keys.clear()
         self._held_keys.clear()
         for position, head in sorted(parked.items()):
@@ -97,7 +96,7 @@ class Refusals:
 
     def _hold(self, topic: str | None, key: bytes | None, position: str) -> None:
         if self._parks_key and key is not None:
-            # After a crash an event may be refused with later ones parked already.
+            # After a crash, an event may be rejected although later ones are parked.
             first = self._keys.get((topic, key), position)
             self._keys[topic, key] = min(first, position)
             self._held_keys.add(key)
@@ -110,9 +109,9 @@ class Refusals:
         ordinal: int,
         error: MappingError,
     ) -> RefusedEvent:
-        """Return what stands for a row that cannot be an event.
+        """Return a placeholder for a row that cannot be mapped.
 
-        Raises the error, with the row's position, when that is to stop the relay.
+        If the policy is to stop, raises the error with the row's position instead.
         """
         ours = headers.of(ordinal)
         error.event_position = position = position_of(ours)
@@ -122,7 +121,7 @@ class Refusals:
         return refuse_row(mapper, values, ours, headers.timestamp_ms, str(error))
 
     def forget_limits(self) -> None:
-        """Give large events to the sink again: somebody may have raised its limit."""
+        """Let large events through again, in case the sink's limit was raised."""
         self._limits.clear()
 
     def too_large(self, event: Event) -> str | None:
@@ -131,13 +130,13 @@ class Refusals:
 
     @property
     def is_needed(self) -> bool:
-        """Whether events have to be sorted."""
+        """Whether batches must pass through :meth:`sort`."""
         return bool(self._keys or self._reasons or self._unsorted or self._limits)
 
     def sort(self, events: Sequence[Event]) -> list[Event]:
-        """Return all events in their order, marked where they are not delivered."""
+        """Return the events in order, with placeholders for those not to deliver."""
         if self._reasons and events and position_of(events[0].headers) > self._newest:
-            self._reasons.clear()  # none of them can come any more
+            self._reasons.clear()  # the stream has passed all of them
         if self._reasons:
             return [self._sorted(event) for event in events]
         keys, limit = self._held_keys, min(self._limits.values(), default=sys.maxsize)
@@ -169,11 +168,11 @@ class Refusals:
         return refused
 
     def _reason(self, event: Event, position: str) -> str | None:
-        """Return why an event is not delivered; empty for one that is parked."""
+        """Return why an event is withheld; empty if it is already parked."""
         reason = self._reasons.get(position)
         if reason == "" and not self._is_parked(event, position):
             reason = None
-        # Where a refused event stops the relay, it parks none that nobody has named.
+        # With the policy "stop", only an operator parks events.
         if reason is None and self._limits and self._policy != "stop":
             reason = self.too_large(event)
         if reason is None and any(first < position for first in self._firsts(event)):
@@ -181,10 +180,10 @@ class Refusals:
         return None if reason and self._is_there(event) else reason
 
     def _is_parked(self, event: Event, position: str) -> bool:
-        """Tell whether the parked event of a position is this one.
+        """Return whether this is the event that is parked at its position.
 
-        Two tables may have the same number as an id. What was a row without a topic may
-        have been given its key by other settings since.
+        Two tables may use the same numeric id. A row that could not be mapped may have
+        another key under the current settings.
         """
         head = self._parked.get(position)
         if head is not None and head.topic is not None and head.key != event.key:
@@ -192,10 +191,10 @@ class Refusals:
         return self._ids.get(position, event.event_id) == event.event_id
 
     def _firsts(self, event: Event) -> list[str]:
-        """Return where events are parked that have to come before this one."""
+        """Return the positions of the first parked events that may block this one."""
         if event.key is None:
             return []
-        # A row whose topic nobody can tell may be for any.
+        # A row whose topic is unknown blocks its key in every topic.
         scope = event.topic and self._scope(event.topic, event.headers)
         firsts = [self._keys.get((topic, event.key)) for topic in (scope, None)]
         return [first for first in firsts if first is not None]

@@ -21,16 +21,16 @@ class SentBatch:
     """A batch in the window.
 
     Attributes:
-        events: how many it has.
+        events: the number of its events.
         size_bytes: its share of the window.
-        sent_at: when the sink was given it, in seconds of a steady clock.
-        committed_at_s: when its first transaction committed, Unix time.
-        transactions: how many end in it.
-        refused: events among them that are not given to the sink.
-        last: the last transaction that ends in it; None when none does.
-        number: which one it is, from 1; set by the window, as what follows.
-        before: the unacknowledged batch sent before it.
-        after: the unacknowledged batch sent after it.
+        sent_at: when it was published, on the monotonic clock.
+        committed_at_s: when its first transaction committed, in Unix time.
+        transactions: the number of commits in it.
+        refused: how many of its events were parked or skipped.
+        last: the last transaction that commits in it, if any.
+        number: its sequence number, from 1. The window sets this and the two links.
+        before: the previous unacknowledged batch.
+        after: the next unacknowledged batch.
 
     """
 
@@ -47,19 +47,20 @@ class SentBatch:
 
 
 class Window:
-    """Tells how much is in flight, and which position may be confirmed.
+    """Tracks the batches in flight, and the position that may be confirmed.
 
     Args:
-        limit_bytes: with so much in flight it is full.
-        start: the position the stream starts at, confirmed already.
+        limit_bytes: the size at which the window is full.
+        start: the position at which the stream starts, which is already confirmed.
 
     Attributes:
-        events: how many are in flight.
-        size_bytes: what they weigh.
+        events: the number of events in flight.
+        size_bytes: their size.
         position: everything before it is acknowledged.
-        last: the last transaction with events before it; None before the first.
-        oldest: the batch that the position waits for; None while nothing is in flight.
-        full_since: of the clock of ``sent_at``; None while there is room.
+        last: the last transaction with events before ``position``, if any.
+        oldest: the oldest unacknowledged batch, which holds back the position.
+        full_since: when the window became full, on the monotonic clock; None if it is
+            not.
 
     """
 
@@ -91,9 +92,9 @@ class Window:
         return self._sent - self._newest_acknowledged
 
     def add(self, batch: SentBatch) -> None:
-        """Take note of a batch, in commit order, before the sink has it.
+        """Add a batch, in commit order, before it is published.
 
-        Raises ValueError for a transaction that does not end behind all before it.
+        Raises ValueError if its last transaction does not follow all earlier ones.
         """
         if batch.last is not None:
             before = max(self._newest_end, self.position)
@@ -114,7 +115,7 @@ class Window:
             self.full_since = batch.sent_at
 
     def acknowledge(self, batch: SentBatch) -> None:
-        """Take note that every event of a batch is durable."""
+        """Remove a batch whose events are all durable."""
         before, after = batch.before, batch.after
         if before is None:
             self.oldest = after
@@ -123,8 +124,8 @@ class Window:
                 self.position = batch.last.end_lsn
         else:
             before.after = after
-            # Once the one before it is acknowledged, so is everything up to here. So
-            # nothing has to be kept of batches behind one that waits for days.
+            # Its predecessor inherits its position. A batch that waits for days
+            # therefore keeps no later batch in memory.
             before.last = batch.last or before.last
         if after is None:
             self._newest = before
@@ -158,10 +159,10 @@ class Window:
         return done
 
     def offer(self, position: Lsn) -> None:
-        """Take a position before which no event of ours is still to come.
+        """Advance to a position without events, as soon as nothing is in flight.
 
-        That is a keepalive's ``wal_end`` outside of a transaction, or the end of a
-        transaction without events. It counts once nothing is in flight.
+        That is a keepalive's ``wal_end`` outside a transaction, or the end of a
+        transaction that has no events.
         """
         self._offered = max(self._offered, position)
         self._take_offer()

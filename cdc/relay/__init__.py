@@ -1,1 +1,7 @@
-"""Carries events from the source to the sink, and keeps the position."""
+"""The part of the relay that all sources share.
+
+Start at ``pump``, which moves batches from a source to a sink. ``assembler`` builds
+those batches, and ``checkpoint`` stores the position once they are acknowledged.
+``attempt`` is one session, and ``supervisor`` decides what follows when it ends.
+``leadership`` and ``lock`` ensure that one relay of a name publishes at a time.
+"""

@@ -37,15 +37,15 @@ _MAX_ACTIVE: Final = 512
 
 
 class Decoder(Protocol):
-    """Turns a message of an output plugin into a change."""
+    """Decodes the messages of an output plugin."""
 
     def decode(self, payload: bytes) -> Change:
-        """Decode one message; raise DecodeError for bytes that are not one."""
+        """Decode one message; raise DecodeError if it is malformed."""
         ...
 
 
 class Relations(Protocol):
-    """What is known of the tables in the stream, without a query."""
+    """The tables that the stream has described so far. Nothing here runs a query."""
 
     mappers: dict[Relation, RowMapper | None]
 
@@ -55,23 +55,23 @@ class Relations(Protocol):
 
 
 class Assembler:
-    """Takes messages in order; gives batches of events, and the position they lead to.
+    """Turns replication messages into batches of events, each with its position.
 
     Args:
-        decoder: of the slot's output plugin.
-        relations: what is known of the tables; nothing is asked here.
-        resume_filter: skips what an earlier session published; None skips nothing.
-        refusals: tells which events are not to be delivered; by default a row that
-            cannot be an event is an error.
-        batch_bytes: a batch of this size is full; None for the default.
+        decoder: for the slot's output plugin.
+        relations: the tables known so far.
+        resume_filter: drops what an earlier session has published.
+        refusals: marks the events that must not be delivered. By default, a row that
+            cannot be mapped raises an error.
+        batch_bytes: the size at which a batch is full.
 
     Attributes:
-        transaction: the one whose commit has not been read yet.
-        position: everything that commits before it has been taken.
-        transactions: how many end in the batch that is being built.
-        is_full: whether the last :meth:`take` has filled the batch.
-        skipped: changes that became no event, by kind; for the caller to clear.
-        ignored: what was left out of outbox tables, for the caller to warn of.
+        transaction: the open transaction, whose commit has not been read yet.
+        position: every transaction that commits before it has been consumed.
+        transactions: the number of commits in the batch that is being built.
+        is_full: whether the last :meth:`take` filled the batch.
+        skipped: counts the changes that produced no event; the caller clears it.
+        ignored: kinds of outbox changes that were dropped; the caller logs them.
 
     """
 
@@ -91,18 +91,18 @@ class Assembler:
         self._batch_bytes = batch_bytes or BATCH_BYTES
         self._now_us = 0
         self.transaction: Begin | None = None
-        self._rows = 0  # outbox rows of it so far; the newest event is the last of them
+        self._rows = 0  # the number of outbox rows in the open transaction
         self._headers: TransactionHeaders | None = None
-        self._mapper: RowMapper | None = None  # of the row before
-        self._plain: Plan | None = None  # makes events of its plain rows
-        # The tables whose rows the compiled core takes, by Relation.wire_key.
+        self._mapper: RowMapper | None = None  # of the previous row
+        self._plain: Plan | None = None  # the C extension's mapper for that table
+        # The tables that the C extension can map, by Relation.wire_key.
         self._plans: dict[int | bytes, Plan] = {}
         self._active: dict[RowMapper, Relation] = {}
         self._unknown: Insert | None = None
         self._events: list[Event] = []
         self._size_bytes = 0
         self._committed_at_us = 0
-        self._whole = 0  # events up to the end of the last transaction that ends here
+        self._whole = 0  # the number of events up to the batch's last commit
         self._last: tuple[Begin, Lsn] | None = None
         self.transactions = 0
         self.position = self._flushed = ZERO
@@ -117,25 +117,25 @@ class Assembler:
 
     @property
     def has_news(self) -> bool:
-        """Whether :meth:`flush` would give events, or a later position."""
+        """Whether :meth:`flush` would return events or a later position."""
         return len(self._events) > (self._rows > 0) or (
             self._filter is None and self.position > self._flushed
         )
 
     def take(self, frames: Iterator[Frame], *, now_us: int) -> Relation | None:
-        """Take frames until there are no more, or the batch is full.
+        """Consume frames until they run out or the batch is full.
 
-        Returns early with a relation that is not known yet: it has to be among
-        ``relations`` before the next call, which goes on with its row.
+        Returns early with a relation that is not known yet. The caller must add it to
+        ``relations``; the next call then resumes with the same row.
 
         Args:
-            frames: taken up to where the next call has to go on.
-            now_us: microseconds since 1970; times what has no time of its own.
+            frames: pass the same iterator again to resume.
+            now_us: Unix time in microseconds, for transactions without a usable time.
 
         Raises:
-            DecodeError: it is no message, or does not belong here.
-            MappingError: its row cannot be an event.
-            SourceMismatch: this is not the history that the stored position is of.
+            DecodeError: a message is malformed or out of sequence.
+            MappingError: a row cannot be mapped to an event.
+            SourceMismatch: the stream does not continue the stored position's history.
 
         """
         self._now_us = now_us
@@ -146,7 +146,7 @@ class Assembler:
         change: Any = self._unknown or self._next(frames)
         self._unknown = None
         while change is not None:
-            # Under one name, so that a large frame is freed once it is decoded.
+            # One variable for both, so that a large frame is freed once it is decoded.
             change = decode(change) if isinstance(change, bytes) else change
             mapper = mapper_of(change[0]) if type(change) is Insert else None
             if mapper is None:
@@ -170,12 +170,16 @@ class Assembler:
                 if self._size_bytes >= limit:
                     break
             change = next(frames, None) if self._plain is None else self._next(frames)
-        # One that was full before may have nothing to send: its newest event stays.
+        # A batch that was already full may hold only the event that is held back.
         self.is_full = before < self._size_bytes >= limit
         return None
 
     def flush(self) -> EventBatch:
-        """Give what may be sent, and how far that is; the newest event may stay."""
+        """Return the batch so far.
+
+        The newest event of an open transaction is held back until it is known whether
+        it is the last one.
+        """
         self._note_anomalies()
         events, last = self._events, None
         self._events = [events.pop()] if self._rows else []
@@ -191,7 +195,8 @@ class Assembler:
         batch = EventBatch(
             events=events,
             size_bytes=self._size_bytes - kept_bytes,
-            # What was skipped as a repeat may be something else, until it is proven.
+            # Until the history is proven, a dropped duplicate may have been a new
+            # event.
             position=self.position if self._filter is None else None,
             end_lsn=last and last.end_lsn,
             last_transaction=last,
@@ -215,7 +220,7 @@ class Assembler:
         self._rows = 0
 
     def _next(self, frames: Iterator[Frame]) -> Frame | None:
-        """Take what comes next and is plain; return the frame behind it."""
+        """Let the C extension consume plain rows; return the first frame it leaves."""
         if self._plain is None:
             return next(frames, None)
         room = self._batch_bytes - self._size_bytes
@@ -235,13 +240,13 @@ class Assembler:
         return frame
 
     def _take_other(self, change: Change | Keepalive) -> None:
-        """Take what is no row of an outbox table."""
+        """Handle any message other than an insert into an outbox table."""
         if isinstance(change, Commit):
             self._commit(change)
         elif isinstance(change, Begin):
             self._begin(change)
         elif isinstance(change, Keepalive):
-            # Inside a transaction its position says nothing about the end.
+            # Inside a transaction, a keepalive's position must not be confirmed.
             if self.transaction is None:
                 self._pass(change.wal_end)
         elif isinstance(change, Skipped):
@@ -249,7 +254,7 @@ class Assembler:
         elif isinstance(change, Insert):
             self.skipped[SkipKind.FOREIGN_INSERT] += 1
         else:
-            # A relation: the decoder knows it. Its oid may have had another layout.
+            # A Relation message: the table's columns may have changed.
             self._forget_mappers()
 
     def _begin(self, change: Begin) -> None:
@@ -265,12 +270,12 @@ class Assembler:
             self._filter.begin(change)
 
     def _time_by_reading(self) -> None:
-        """Time the open transaction, whose own time is a replication origin's."""
+        """Use the current time, as the commit time is that of a replication origin."""
         if self.transaction is not None:
             self.transaction = self.transaction._replace(read_at_us=self._now_us)
 
     def _begin_rows(self, mapper: RowMapper, relation: Relation) -> TransactionHeaders:
-        """Make what all events of the open transaction carry."""
+        """Build the headers that all events of the open transaction share."""
         if self.transaction is None:
             raise DecodeError(
                 f"insert into {relation.schema}.{relation.name}"
@@ -310,7 +315,7 @@ class Assembler:
         self.position = max(self.position, change.end_lsn)
 
     def _pass(self, position: Lsn) -> None:
-        """Take note that everything that commits below a position has been taken."""
+        """Record that everything committed below a position has been consumed."""
         if self._filter is not None:
             self._filter.passed(position)
             self._leave_filter()
@@ -339,12 +344,12 @@ class Assembler:
             self.ignored.add(change.kind.value)
 
     def _change_mapper(self, mapper: RowMapper, relation: Relation) -> None:
-        """Go on with the rows of another table."""
+        """Switch to the rows of another table."""
         if len(self._active) >= _MAX_ACTIVE:
             self._forget_mappers()
         self._mapper = mapper
         self._active[mapper] = relation
-        # What has to pass the filter is looked at one by one.
+        # Rows that must pass the resume filter are mapped one by one, in Python.
         if mapper.plain is not None and self._filter is None:
             self._plain = self._plans[relation.wire_key] = mapper.plain
 
@@ -355,7 +360,7 @@ class Assembler:
             self._forget_mappers()
 
     def _forget_mappers(self) -> None:
-        """Look up the table of the next row again, whichever it is."""
+        """Clear the cached mappers, so that the next row looks up its table again."""
         self._note_anomalies()
         self._mapper = self._plain = None
         self._active.clear()

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 _BULK_EVENTS: Final = 100
 _BULK_LINGER_S: Final = 0.01
-"""After a batch of so many events, the next one may grow until this much later."""
+"""After a batch of ``_BULK_EVENTS`` or more, the next one lingers this long."""
 
 _IGNORED: Final = {
     "reserved_header": "a row's headers column sets id, type or cdc.*; dropped",
@@ -52,20 +52,20 @@ class RelationFinder(Protocol):
     """Resolves the relations that the assembler does not know yet."""
 
     async def find(self, relation: Relation, xid: int = 0, /) -> object:
-        """Make a relation known, as it was in a transaction."""
+        """Resolve a relation as it was when a transaction wrote to it."""
 
     def look_again(self) -> None:
         """Forget answers that may have changed since the last read."""
 
 
 class ReplicationSource:
-    """The outbox rows of a replication slot, as batches of events.
+    """Reads a stream of frames, replicated or polled, as batches of events.
 
     Args:
-        stream: started.
-        assembler: makes events of its messages.
-        relations: finds the tables that the assembler does not know.
-        metrics: counts what is skipped.
+        stream: already started.
+        assembler: turns its messages into events.
+        relations: resolves the tables that the assembler does not know.
+        metrics: counts the skipped changes.
 
     """
 
@@ -89,12 +89,12 @@ class ReplicationSource:
 
     @property
     def confirmed(self) -> Lsn:
-        """The position that the server may forget what lies before."""
+        """The position before which the server may discard its WAL."""
         return self.stream.confirmed
 
     @property
     def failure(self) -> CdcError | None:
-        """Why nothing more will come; None while something may."""
+        """Why no more events can be read; None while they can."""
         return self._failure or self.stream.failure
 
     async def next_batch(self, *, linger_s: float) -> EventBatch:
@@ -115,9 +115,8 @@ class ReplicationSource:
             OperatorNeeded,
             RequirementMissing,
         ) as exc:
-            # What is complete before a change that cannot be published goes first. Not
-            # the beginning of its own transaction: that would come again with each
-            # start until the cause is mended.
+            # Publish the complete transactions before the failing change. Drop the
+            # start of its own transaction, which every restart would duplicate.
             self.assembler.drop_open()
             self._failure = exc
             if not self.assembler.has_news:
@@ -134,15 +133,15 @@ class ReplicationSource:
         return batch
 
     async def _gather(self, linger_s: float) -> None:
-        """Take frames until the batch is full, has grown long enough, or is wanted."""
+        """Consume frames until the batch is full, has lingered, or is interrupted."""
         loop = asyncio.get_running_loop()
         due_at: float | None = None
         while not self._is_interrupted:
             await self._take()
             if self.assembler.has_news:
                 now, is_first = loop.time(), due_at is None
-                # Counted from the first news: while rows keep coming, making
-                # events of them would use up the time, and batches stay small.
+                # Measured from the first event. Otherwise mapping a steady flow of rows
+                # would use up the time, and batches would stay small.
                 due_at = due_at or max(now + linger_s, self._bulk_until)
                 if self.assembler.is_full or now >= due_at:
                     break
@@ -153,18 +152,18 @@ class ReplicationSource:
                 self._relations.look_again()
 
     async def _take(self) -> None:
-        """Take the frames that are here, as far as the batch has room."""
+        """Consume the frames received so far, until the batch is full."""
         assembler, now_us = self.assembler, time.time_ns() // 1000
         try:
             while (relation := assembler.take(self._frames, now_us=now_us)) is not None:
                 begun = assembler.transaction
                 await self._relations.find(relation, begun.xid if begun else 0)
         finally:
-            # What is complete before a row that cannot be published is confirmed, too.
+            # Transactions before a failing row can still be confirmed.
             self.stream.received(assembler.position)
 
     def _report(self) -> None:
-        """Count what was skipped, and warn once of what should not have been there."""
+        """Count the skipped changes, and warn once about each unexpected kind."""
         for kind, count in self.assembler.skipped.items():
             self._metrics.skipped.labels(kind=kind.value).inc(count)
         self.assembler.skipped.clear()
@@ -174,12 +173,12 @@ class ReplicationSource:
         self._warned |= self.assembler.ignored
 
     def interrupt(self) -> None:
-        """Make a waiting :meth:`next_batch` return what there is, be it nothing."""
+        """Make a waiting :meth:`next_batch` return, possibly with an empty batch."""
         self._is_interrupted = True
         self.stream.interrupt()
 
     def acknowledge(self, position: Lsn) -> None:
-        """Let the server forget what lies before a position; it is stored."""
+        """Confirm a stored position to the server."""
         self.stream.confirm(position)
 
     def check_held(self) -> None:
@@ -192,5 +191,5 @@ class ReplicationSource:
 
 
 def _consumed(frames: list[Frame]) -> Iterator[Frame]:
-    """Iterate over frames without keeping those that are taken: one may be large."""
+    """Iterate over frames and release each one, since a frame may be large."""
     return map(list.pop, repeat(frames[::-1], len(frames)))

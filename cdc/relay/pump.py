@@ -1,11 +1,11 @@
-"""Carries batches from a source to a sink, and ends in order.
+"""Moves batches from a source to a sink, and shuts down in order.
 
-Batches are handed over in order and acknowledged in any. While the sink is busy the
-next one grows, and while the window is full nothing is read. The replication stream, a
-resnapshot and a replay all go through the one loop, :meth:`Pump.run`.
+Batches are published in order and may be acknowledged in any order. The next batch
+grows while the sink is busy, and reading pauses while the in-flight window is full.
+Streaming, resnapshot and replay all use the same loop, :meth:`Pump.run`.
 
-A position is stored when every event before it is acknowledged, and only then; the slot
-follows what is stored. An error leaves both where they are.
+A position is stored only when every event before it is acknowledged, and the slot is
+confirmed only up to the stored position. An error moves neither.
 """
 
 from __future__ import annotations
@@ -43,43 +43,45 @@ if TYPE_CHECKING:
 Answer = TypeVar("Answer")
 
 LINGER_THRESHOLD: Final = 2
-"""So many unanswered batches keep a sink busy; with fewer, nothing waits."""
+"""Start lingering once this many batches are unacknowledged."""
 
 LINGER_S: Final = 0.005
 MAX_LINGER_S: Final = 0.25
-"""A busy sink is given the next batch after so long for each that is unanswered, and
-after so long at most. A batch costs the same whatever is in it, and a broker that takes
-one of each partition at a time never catches up with many small ones."""
+"""A batch lingers ``LINGER_S`` for each unacknowledged one, up to this limit. Most of a
+batch's cost is fixed, and a broker that accepts one batch per partition at a time would
+never catch up with many small ones.
+"""
 
 WAITING_BYTES: Final = 1024
-"""What a batch takes beside its events while it waits for its topic. It counts, or many
-small ones would take several times the window."""
+"""The overhead of a batch that waits for its topic. It counts against the window, or
+many small batches would use several times that much memory.
+"""
 
 LOST_GRACE_S: Final = 1.0
-"""How long acknowledgements are waited for when the stream is gone."""
+"""How long to wait for acknowledgements after the stream is lost."""
 
 LAST_WRITE_S: Final = 5.0
-"""How long the store is waited for at the end of a session that broke off."""
+"""The time limit for storing the position at the end of a failed session."""
 
 MIN_LAST_WRITE_S: Final = 0.5
-"""And at least, when the grace of a stop is used up."""
+"""The time that the final write gets even if the shutdown grace period is used up."""
 
 _US: Final = 1_000_000
 
 
 class Pump:
-    """Hands a source's batches to a sink as long as the window has room.
+    """Publishes a source's batches to a sink while the window has room.
 
-    Use as an async context manager: its end waits until everything is acknowledged. A
-    delivery that fails ends the block; what broke the sink first is raised.
+    Use it as an async context manager, whose exit waits for all acknowledgements. A
+    failed delivery ends the block, which raises the sink's first error.
 
     Args:
-        source: gives the batches.
-        sink: entered.
-        window: of these batches.
-        acknowledged: called with the position before which everything is, the last
-            transaction before it, and the batch that has just been; None where there
-            was nothing to send.
+        source: provides the batches.
+        sink: already entered.
+        window: tracks the batches in flight.
+        acknowledged: called with the position up to which everything is acknowledged,
+            the last transaction before it, and the batch that was just acknowledged
+            (None if the position advanced without events).
         orders_across_topics: see :class:`cdc.sinks.Sink`.
 
     """
@@ -99,8 +101,9 @@ class Pump:
         self._window = window
         self._acknowledged = acknowledged
         self._deliveries = asyncio.TaskGroup()
-        # Each batch has a queue of its own, or each topic while one is waited for: a
-        # task for every batch that waits would take more memory than its events.
+        # Each batch has its own queue and task. While a topic is unavailable, there is
+        # one per topic instead: a task per waiting batch would use more memory than its
+        # events.
         self._queues: dict[object, deque[tuple[Delivery, SentBatch, str]]] = {}
         self._room = asyncio.Event()
         self._failure: Exception | None = None
@@ -128,17 +131,17 @@ class Pump:
 
     @property
     def linger_s(self) -> float:
-        """How long the next batch may grow before it is sent; 0 for not at all."""
+        """How long the next batch may grow before it is sent."""
         count = self._window.unanswered
         return 0.0 if count < LINGER_THRESHOLD else min(count * LINGER_S, MAX_LINGER_S)
 
     def stop(self) -> None:
-        """Have :meth:`run` return; what is not handed over yet stays behind."""
+        """Make :meth:`run` return without publishing further batches."""
         self._is_stopping = True
         self._source.interrupt()
 
     async def run(self) -> None:
-        """Carry batches until there are no more, or until :meth:`stop`."""
+        """Publish batches until the source is exhausted or :meth:`stop` is called."""
         while not self._is_stopping:
             linger_s = self.linger_s
             self._is_lingering = linger_s > 0
@@ -151,10 +154,10 @@ class Pump:
             if batch.position is not None:
                 self._window.offer(batch.position)
                 self._acknowledged(self._window.position, self._window.last, None)
-            del batch  # while its events are in the CPU's cache, for the next to reuse
+            del batch  # free its events while they are in the CPU cache
 
     async def _hand_over(self, batch: EventBatch) -> None:
-        """Wait for room, then give a batch to the sink."""
+        """Wait for room in the window, then publish a batch."""
         # A withdrawn batch never leaves the window.
         while self._window.is_full and not self._has_withdrawn:
             self._room.clear()
@@ -172,7 +175,7 @@ class Pump:
                 refused=part.refused,
                 last=part.last_transaction,
             )
-            # Counted before the sink has it: from here on no position may pass it.
+            # Added before the sink gets it, so that no position can pass it.
             self._window.add(sent)
             first = part.events[0]
             accepted = self._sink.publish(part)
@@ -189,7 +192,7 @@ class Pump:
             queue.append((delivery, sent, first.event_id))
 
     def _shrink(self, sent: SentBatch, events: int, size_bytes: int) -> None:
-        """Free the room of a batch's durable events while the others wait."""
+        """Release a batch's durable events from the window while its others wait."""
         done = self._window.shrink(sent, events, size_bytes + WAITING_BYTES)
         self._room.set()
         self._acknowledged(self._window.position, self._window.last, done)
@@ -223,7 +226,7 @@ class Pump:
     async def _answer(
         self, asked: Awaitable[Answer], sent: SentBatch, first_id: str
     ) -> Answer:
-        """Await the sink; keep the first thing that goes wrong."""
+        """Await the sink, and remember its first error."""
         try:
             what = f"the delivery of {counted(sent.events, 'event')} from {first_id} on"
             return await uncancelled(asked, what)
@@ -237,7 +240,7 @@ def _count_rejected(sent: SentBatch) -> None:
 
 
 def _by_topic(batch: EventBatch) -> list[EventBatch]:
-    """Give each topic a batch of its own; the last one has what ends in the batch."""
+    """Split a batch by topic. The last part carries the batch's position."""
     topics: dict[str, list[Event]] = {}
     for event in batch.events:
         topics.setdefault(event.topic, []).append(event)
@@ -255,15 +258,15 @@ def _by_topic(batch: EventBatch) -> list[EventBatch]:
 
 
 class Relay:
-    """Carries rows from a live source to an entered sink.
+    """Runs the pump and the checkpointer for one session.
 
     Args:
-        source: the stream, as batches; what is stored goes back to it.
-        sink: entered.
+        source: provides the batches, and is told each stored position.
+        sink: already entered.
         checkpointer: stores a position before the source confirms it.
-        metrics: what is counted.
-        window_bytes: events in flight weigh at most this much, plus one batch.
-        parking: takes the events that the sink refuses; None where there are none.
+        metrics: gets access to the window.
+        window_bytes: the limit on data in flight, which one batch may exceed.
+        parking: handles rejected events; None if nothing is or can be parked.
 
     """
 
@@ -300,21 +303,18 @@ class Relay:
 
     @property
     def position(self) -> Position:
-        """What is stored."""
+        """The stored position."""
         return self._checkpointer.position
 
     @property
     def unacknowledged(self) -> int:
-        """Events given to the sink of which nothing is known yet."""
+        """The number of events that were published but are not acknowledged yet."""
         return self._window.events
 
     def stop(self, *, grace_s: float, reason: Exception | None = None) -> None:
-        """Take no more from the source; :meth:`run` drains and ends in time.
+        """Stop reading, and let :meth:`run` drain and return within ``grace_s``.
 
-        Args:
-            grace_s: how long it may take.
-            reason: what :meth:`run` is to raise at its end; None where all is well.
-
+        If there is a ``reason``, :meth:`run` raises it after draining.
         """
         self._is_stopping = True
         self._reason = self._reason or reason
@@ -323,20 +323,20 @@ class Relay:
         self._sink.wind_down(grace_s)
 
     def _bound(self, limit_s: float) -> None:
-        """Give what is left of the run a limit, unless it has an earlier one."""
+        """Set a deadline for the rest of the run, unless it has an earlier one."""
         if self._limit is not None and not self._limit.expired():
             due_at = asyncio.get_running_loop().time() + limit_s
             self._limit.reschedule(min(due_at, self._limit.when() or due_at))
 
     async def run(self, *, grace_s: float) -> None:
-        """Carry until :meth:`stop`, or until something goes wrong.
+        """Publish until :meth:`stop` is called or something fails.
 
-        What is in flight when the end comes is waited for, whatever the reason of the
-        end, as long as ``grace_s``; the server gets the last position.
+        Either way, events in flight get ``grace_s`` to be acknowledged, and the server
+        is told the final position.
 
         Raises:
-            CdcError: what ended it; a stop with everything acknowledged raises nothing.
-            Undelivered: stopped, and the grace was not enough.
+            CdcError: what ended the session.
+            Undelivered: events were still unacknowledged after the grace period.
 
         """
         reason: Exception | None = None
@@ -368,7 +368,7 @@ class Relay:
             raise reason
 
     def _last_write_s(self) -> float:
-        """Return how long the store may take: when stopped, what the grace has left."""
+        """Return the time limit of the final write; on a stop, the remaining grace."""
         deadline = None if self._limit is None else self._limit.when()
         if not self._is_stopping or deadline is None:
             return LAST_WRITE_S
@@ -377,10 +377,10 @@ class Relay:
     async def _store_last(
         self, reason: Exception | None, limit_s: float
     ) -> Exception | None:
-        """Store what is acknowledged; return the reason of the end.
+        """Store the acknowledged position; return the error that ends the session.
 
-        A store that fails now is no reason when there is one already: what is not
-        stored is delivered again.
+        An earlier error takes precedence over a failed write, which only causes
+        duplicates.
         """
         try:
             async with asyncio.timeout(limit_s):
@@ -402,32 +402,32 @@ class Relay:
         )
 
     async def _carried(self) -> Exception | None:
-        """Carry until it ends; return what ended it: what is in flight is awaited."""
+        """Run the pump, and return its error, so that the caller can still drain."""
         try:
             await self._pump.run()
-        except Exception as exc:  # noqa: BLE001 - a value for now, raised by run
+        except Exception as exc:  # noqa: BLE001 - run() raises it after draining
             return exc
         failure = self._source.failure
         if isinstance(failure, DecodingFailed):
-            # For the next start: it would be blamed on the transaction that is open,
-            # and the one that fails may not have been reached.
+            # Leave it to the next session. This one would blame the open transaction,
+            # although the undecodable one may come later.
             return self._reason
-        # A stop that comes together with a failure must not hide it.
+        # A stop that coincides with a failure must not hide the failure.
         return failure or self._reason
 
     async def _bound_at_end(self, grace_s: float) -> None:
-        """Limit what is left once the stream has ended, wherever the pump waits.
+        """Set a deadline once the stream has ended, wherever the pump is blocked.
 
-        A server that shuts down waits for us to leave.
+        A server that is shutting down waits for the relay to disconnect.
         """
         await self._source.ended.wait()
-        # Acknowledgements that cannot be confirmed any more are not worth a
-        # long wait: the events come again.
+        # If the stream is lost, no acknowledgement can be confirmed. Wait briefly; the
+        # events will be redelivered.
         is_lost = isinstance(self._source.failure, StreamLost)
         self._bound(LOST_GRACE_S if is_lost else grace_s)
 
 
 def _first(group: ExceptionGroup[Exception]) -> Exception:
-    """Give the first error of a task group, whichever task it is of."""
+    """Return the first error in a possibly nested exception group."""
     error = group.exceptions[0]
     return _first(error) if isinstance(error, ExceptionGroup) else error

@@ -1,4 +1,4 @@
-"""When a failed session is tried again: the pauses, and when it is not worth it."""
+"""Backoff between sessions, and the detection of a failure that keeps recurring."""
 
 from __future__ import annotations
 
@@ -11,14 +11,16 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RetryPolicy:
-    """How long which thing is waited for, in seconds.
+    """The supervisor's time limits, in seconds.
 
     Attributes:
-        startup_timeout_s: for servers that have not let us in yet; afterwards for ever.
-        slot_wait_s: for a slot in use; 0 is for ever.
-        backoff_initial_s: the first pause after a failure.
-        backoff_max_s: the longest.
-        parks: stay alive, not ready, where an operator has to decide.
+        startup_timeout_s: for the first successful connection. Later outages are
+            retried indefinitely.
+        slot_wait_s: for a slot that is in use; 0 means no limit.
+        backoff_initial_s: the first delay after a failure.
+        backoff_max_s: the longest delay.
+        parks: when an operator is needed, stay up and report "not ready" instead of
+            exiting.
 
     """
 
@@ -32,10 +34,10 @@ class RetryPolicy:
 def delays(
     initial_s: float, maximum_s: float, *, chance: Callable[[], float]
 ) -> Iterator[float]:
-    """Yield pauses in seconds: doubling up to a maximum, each with jitter.
+    """Yield exponential backoff delays with jitter.
 
-    ``chance`` returns a number from 0 up to 1. A pause is between half and all of its
-    step, so that many relays do not come back in one moment.
+    ``chance`` returns a number in [0, 1). Each delay is between half and all of its
+    step, so that many relays do not reconnect at the same moment.
     """
     step = initial_s
     while True:
@@ -44,12 +46,7 @@ def delays(
 
 
 class RepeatedFailure:
-    """Notices that the same failure comes again at the same place.
-
-    Args:
-        limit: how many times in a row make it *stuck*.
-
-    """
+    """Detects the same failure occurring ``limit`` times in a row."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
@@ -57,7 +54,7 @@ class RepeatedFailure:
         self._count = 0
 
     def seen(self, failure: object) -> bool:
-        """Take note of a failure; tell whether it has now come often enough."""
+        """Record a failure; return whether it has now reached the limit."""
         self._count = self._count + 1 if failure == self._last else 1
         self._last = failure
         return self._count >= self._limit

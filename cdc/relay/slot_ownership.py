@@ -1,9 +1,8 @@
-"""Whether the server still holds a slot for our connection, asked without waiting.
+"""Checks, without a round trip, that the server still holds a slot for our connection.
 
-A process that was frozen, a machine that slept and an event loop that hung wake up in
-the middle of what they were doing, and by then another relay may have the slot. Two
-signs tell at once: the server has closed the connection, or it must have, because it
-has heard nothing from us for ``wal_sender_timeout``.
+After a frozen process, a suspended machine or a blocked event loop resumes, another
+relay may have the slot. Two things reveal that immediately: the server has closed the
+connection, or we have been silent for longer than ``wal_sender_timeout``.
 """
 
 from __future__ import annotations
@@ -16,19 +15,19 @@ from typing import Final
 from cdc.errors import StreamLost
 
 _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""Runs on while the machine sleeps; on Linux the monotonic clock does not."""
+"""Keeps counting during a suspend, which the monotonic clock on Linux does not."""
 
 _HUNG_UP: Final = getattr(select, "POLLRDHUP", 0)
 
 
 class HeldSlot:
-    """Knows until when a slot cannot have been given to anybody else.
+    """Tracks the deadline before which nobody else can have acquired the slot.
 
-    To be made when the stream has begun.
+    Create it once the stream has started.
 
     Args:
         descriptor: of the replication connection's socket.
-        timeout_s: the server's ``wal_sender_timeout``; 0 is for ever.
+        timeout_s: the server's ``wal_sender_timeout``; 0 means no timeout.
 
     """
 
@@ -39,9 +38,9 @@ class HeldSlot:
         self._poll.register(descriptor, _HUNG_UP)
 
     def heard_from_us(self) -> None:
-        """Take note that the server has just been sent a word."""
+        """Record that a message was just sent to the server."""
         now = _now()
-        # One that comes too late changes nothing: the slot is free by then.
+        # A message after the deadline extends nothing: the slot is already free.
         if now < self._held_until:
             self._held_until = now + self._timeout_s
 

@@ -1,4 +1,4 @@
-"""What a source of events has to do, be it a stream, a snapshot or something new."""
+"""The interfaces between the pump and a source of events, be it stream or snapshot."""
 
 from __future__ import annotations
 
@@ -25,26 +25,22 @@ if TYPE_CHECKING:
 
 
 class Source(Protocol):
-    """Gives events in batches, and lets go of those that are acknowledged."""
+    """Provides events in batches, and releases those that are acknowledged."""
 
     async def next_batch(self, *, linger_s: float) -> EventBatch | None:
-        """Wait for the next batch; None when there are no more.
+        """Wait for the next batch; return None when the source is exhausted.
 
-        A batch without events has a position only.
-
-        Args:
-            linger_s: how long it may grow; it ends earlier when it is full, and by
-                :meth:`interrupt`.
-
+        A batch may have a position but no events. It grows for up to ``linger_s``,
+        unless it fills up or :meth:`interrupt` is called.
         """
         ...
 
     def interrupt(self) -> None:
-        """Make a waiting :meth:`next_batch` return what there is, be it nothing."""
+        """Make a waiting :meth:`next_batch` return, possibly with an empty batch."""
         ...
 
     def acknowledge(self, position: Lsn) -> None:
-        """Let go of everything before a position: it is delivered and stored."""
+        """Release everything before a position, which is delivered and stored."""
         ...
 
 
@@ -65,7 +61,7 @@ class LiveSource(Source, Protocol):
         ...
 
     async def next_batch(self, *, linger_s: float) -> EventBatch:
-        """Wait for the next batch; there always is one, or an error."""
+        """Wait for the next batch; a live source is never exhausted."""
         ...
 
     def check_held(self) -> None:

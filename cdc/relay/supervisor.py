@@ -1,8 +1,8 @@
 """Runs one session after another, and decides what happens when one ends.
 
-By :func:`cdc.errors.disposition` and the state table it pauses and tries again, waits
-for the slot, recovers, parks, or stops with an exit code. The only place that logs an
-exception.
+Depending on :func:`cdc.errors.disposition` and the state machine, it retries after a
+delay, waits for the slot, recovers automatically, waits for an operator, or exits. This
+is the only place that logs a session's exception.
 """
 
 from __future__ import annotations
@@ -41,10 +41,10 @@ if TYPE_CHECKING:
 Answer = TypeVar("Answer")
 
 STUCK_AFTER: Final = 3
-"""The same failure at the same place, this many times in a row, is no accident."""
+"""The relay is stuck after this many identical failures at the same position."""
 
 LOOKS_AGAIN_S: Final = 5.0
-"""A parked relay looks so often whether somebody has decided."""
+"""How often a relay that waits for an operator checks whether it can continue."""
 
 _LOGGED: Final = (
     State.STREAMING,
@@ -58,19 +58,19 @@ _log = structlog.get_logger("cdc.relay")
 
 
 class Recovery(Protocol):
-    """A resnapshot, as far as the supervisor cares."""
+    """What the supervisor needs of an automatic resnapshot."""
 
     async def run(self) -> object:
-        """Make it; raise what went wrong."""
+        """Run to completion, or raise."""
         ...
 
 
 class Runnable(Recovery, Protocol):
-    """One session, as far as the supervisor cares: carries until it is stopped."""
+    """What the supervisor needs of a session, which runs until it is stopped."""
 
     @property
     def place(self) -> str:
-        """Where in the WAL it is, in words; empty before it streams."""
+        """Describes the current position for error messages; empty before streaming."""
         ...
 
     def stop(self) -> None:
@@ -79,18 +79,18 @@ class Runnable(Recovery, Protocol):
 
 
 class Supervisor:
-    """Runs sessions until it is told to stop or has to.
+    """Runs sessions until it is stopped or cannot continue.
 
     Args:
-        new_session: makes a session; it calls what it is given with the states that
-            it comes to by itself, and with the reason why it does not stream.
-        policy: how long to wait for what.
-        metrics: show state and errors.
-        recovery: makes the resnapshot that answers what ended a session, when the
-            settings allow one; None leaves it to an operator.
+        new_session: creates a session. The session reports each state that it reaches
+            to the given callback, with the reason if it is not streaming.
+        policy: time limits and backoff.
+        metrics: show the state and count errors.
+        recovery: returns the automatic recovery for a session's error, or None if an
+            operator is needed.
 
     Attributes:
-        failure: what an operator has to decide about, or what ended the run.
+        failure: the error that needs an operator, or that ended the run.
 
     """
 
@@ -128,17 +128,17 @@ class Supervisor:
 
     @property
     def has_begun(self) -> bool:
-        """Whether a start has come as far as the slot, or to an operator's decision."""
+        """Whether startup has reached the slot, or an error that needs an operator."""
         return self._kept_out_since is None or self.state in OPERATOR
 
     @property
     def remedy(self) -> str:
-        """What to do about the reason; empty where there is nothing to do or say."""
+        """The remedy for the current reason; empty if there is none."""
         return self._known_of_reason("remedy")
 
     @property
     def runbook(self) -> str:
-        """The section of the runbook on the reason; empty where no error is it."""
+        """The runbook section for the current reason; empty unless it is an error."""
         return self._known_of_reason("runbook")
 
     def _known_of_reason(self, fact: str) -> str:
@@ -147,7 +147,7 @@ class Supervisor:
         return str(self._latest_error.get(fact, "")) if is_reason else ""
 
     def stop(self) -> None:
-        """Ask for the end: the first time to drain, the second time at once."""
+        """Request a stop: gracefully the first time, immediately the second."""
         if self._stopping.is_set():
             self._is_forced = self.state is State.DRAINING
             if self._task is not None:
@@ -160,11 +160,11 @@ class Supervisor:
         if streams and self._session is not None:
             self._session.stop()
         elif self._task is not None:
-            # There is nothing to drain; a resnapshot is gone on with at the next start.
+            # Nothing to drain. An interrupted resnapshot resumes at the next start.
             self._task.cancel()
 
     async def run(self) -> ExitCode:
-        """Carry rows until stopped; return the exit code of the run."""
+        """Run until stopped, and return the exit code."""
         code: ExitCode | None = None
         while code is None:
             code = await self._once()
@@ -172,7 +172,7 @@ class Supervisor:
         return code
 
     async def _once(self) -> ExitCode | None:
-        """Run one session and deal with its end; return an exit code to end with."""
+        """Run one session; return an exit code, or None to run another."""
         if self._stopping.is_set():
             return self._told_to_stop()
         running, self._recovering = self._recovering, None
@@ -185,7 +185,7 @@ class Supervisor:
             running = self._session = self._new_session(self._on_state)
         try:
             await self._run_to_end(running)
-        except Exception as exc:  # noqa: BLE001 - whatever ended it is judged here
+        except Exception as exc:  # noqa: BLE001 - _after() classifies it
             return await self._after(exc, self._session.place if self._session else "")
         finally:
             self._session = None
@@ -196,11 +196,11 @@ class Supervisor:
         return self._told_to_stop()
 
     def _told_to_stop(self) -> ExitCode:
-        # What was to be decided is not decided, even if it was looking just now.
+        # An operator is still needed, even if a recheck was just running.
         return ExitCode.OPERATOR if self.state in OPERATOR else ExitCode.CLEAN
 
     async def _run_to_end(self, session: Recovery) -> None:
-        """Run it as a task of its own, so that a second signal can cut it short."""
+        """Run a session as its own task, so that a second signal can cancel it."""
         async with asyncio.TaskGroup() as group:
             self._task = group.create_task(_outcome(session), name="session")
         if self._task.cancelled():
@@ -212,10 +212,10 @@ class Supervisor:
             raise error
 
     def _on_state(self, state: State, reason: str) -> None:
-        """Show what a session has come to; raise SlotWaitExpired to end its waiting."""
+        """Enter the state that a session reports; may raise SlotWaitExpired."""
         goes_well = state in (State.STREAMING, State.STANDBY)
         if self.state in OPERATOR and not goes_well:
-            # An operator's command may have the lock: nothing is decided yet.
+            # An operator's command may hold the lock; that resolves nothing yet.
             return
         if goes_well and state is not self.state:
             self._well_since = time.monotonic()
@@ -232,36 +232,36 @@ class Supervisor:
             self._enter(state, reason)
 
     async def _after(self, exc: Exception, place: str) -> ExitCode | None:
-        """Judge what ended a session."""
-        # Not the error itself: its traceback would keep the session's events.
+        """Handle a session's error; return an exit code, or None to continue."""
+        # Not the exception itself, whose traceback would keep the events in memory.
         self._latest_error = facts_of(exc)
         since, self._well_since = self._well_since, None
         lasted_s = 0.0 if since is None else time.monotonic() - since
         if lasted_s >= self._policy.backoff_max_s:
-            # It went well for a while: this failure is a new one.
+            # The session was healthy for a while, so the backoff starts over.
             self._pauses = self._new_pauses()
         self._metrics.errors.labels(kind=kind_of(exc)).inc()
         if self._stopping.is_set():
             return self._stopped_by(exc)
         if self.state in OPERATOR and is_passing(exc):
-            # What was to be decided is not decided yet.
+            # A transient error during a recheck; the operator is still needed.
             await self._wait(LOOKS_AGAIN_S)
             return None
         if isinstance(exc, SlotBusy | SlotNotReady):
             return await self._wait_for_slot(exc)
         self._recovering = self._recovery(exc)
         if self._recovering is not None:
-            # It may publish for hours, and fail then.
+            # It may run for hours, so the startup timeout no longer applies.
             self._kept_out_since = None
             _log.warning("recovering", **facts_of(exc))
             self.reason = self._held_up or str(exc)
             return None
-        # Who has waited its turn for a month has seen secrets rotate.
+        # After a long time as a standby, rejected credentials may just have rotated.
         is_at_home = self._has_streamed or self._has_waited
         verdict = disposition(exc, has_streamed=is_at_home)
         if verdict is not Disposition.RETRY or self._startup_left_s() <= 0:
             return await self._give_up(exc, place)
-        # An outage is no time in which somebody else has had the slot.
+        # An outage does not count as time spent waiting for the slot.
         self._waiting_since = None
         if isinstance(exc, DecodingFailed) and self._repeats.seen((str(exc), place)):
             self._enter(State.STUCK, f"stuck on {place}: {exc}")
@@ -279,21 +279,21 @@ class Supervisor:
         return ExitCode.UNACKNOWLEDGED if retryable else code
 
     async def _wait_for_slot(self, exc: SlotBusy | SlotNotReady) -> ExitCode | None:
-        """Wait for who uses the slot, or for transactions that hold a new one up."""
+        """Wait for the slot's consumer, or for transactions that block a new slot."""
         try:
             self._refuse_long_wait(str(exc), exc.hint)
         except SlotWaitExpired as expired:
             return await self._give_up(expired, "")
         reason = str(exc)
         if isinstance(exc, SlotNotReady):
-            # Whom it waits for is in the hint, and is no news while it is tried again.
+            # The hint names the blocker; keep showing it during the retries.
             reason = self._held_up = f"{exc}; {exc.hint}"
         self._enter(State.WAITING, reason)
         await self._pause(exc, "")
         return None
 
     def _refuse_long_wait(self, reason: str, hint: str = "") -> None:
-        """Raise SlotWaitExpired when the slot has been waited for too long."""
+        """Raise SlotWaitExpired once the wait for the slot exceeds its limit."""
         now = time.monotonic()
         self._kept_out_since = None
         self._has_waited = True
@@ -321,7 +321,7 @@ class Supervisor:
         return None
 
     async def _wait(self, seconds: float) -> None:
-        """Wait for so long, or until told to stop."""
+        """Sleep, but return early on a stop."""
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._stopping.wait()
@@ -334,7 +334,7 @@ class Supervisor:
 
     async def _pause(self, exc: Exception, place: str) -> None:
         if isinstance(exc, EventRefused):
-            return  # the next session leaves that event out: nothing has to pass
+            return  # the next session omits that event, so no delay is needed
         pause_s = min(next(self._pauses), max(0.0, self._startup_left_s()))
         facts = facts_of(exc, place)
         _log.warning(self.state.value, retry_in_s=round(pause_s, 2), **facts)
@@ -349,7 +349,7 @@ class Supervisor:
 
     def _enter(self, state: State, reason: str) -> None:
         if state is not self.state:
-            # A session that fails logs its reason; that is enough.
+            # A failing session logs its own reason.
             log = _log.info if state in _LOGGED else _log.debug
             log("state", state=state.value, was=self.state.value)
         self.state = transition(self.state, state)
@@ -366,19 +366,19 @@ class ForcedStop(CdcError):
 
 
 async def _outcome(session: Recovery) -> Exception | None:
-    """Run a session; return what ended it, which a task group would wrap."""
+    """Run a session and return its error, which a task group would otherwise wrap."""
     try:
         await uncancelled(session.run(), "the session")
-    except Exception as exc:  # noqa: BLE001 - handed to the caller as a value
+    except Exception as exc:  # noqa: BLE001 - returned to the caller
         return exc
     return None
 
 
 async def uncancelled(asked: Awaitable[Answer], what: str) -> Answer:
-    """Await something that only we may cancel; raise Interrupted if it was by others.
+    """Await something; raise Interrupted if anyone but us cancels it.
 
-    asyncio takes a task that ends as cancelled for one that was told to end: a task
-    group goes on without it, and nobody would notice.
+    A task group treats a cancelled task as finished and continues without it, so the
+    failure would go unnoticed.
     """
     try:
         return await asked
@@ -390,20 +390,20 @@ async def uncancelled(asked: Awaitable[Answer], what: str) -> Answer:
 
 
 def is_passing(exc: Exception) -> bool:
-    """Tell whether it may pass by itself, so that a parked relay need not tell it."""
+    """Return whether an error is transient."""
     is_retryable = disposition(exc, has_streamed=True) is Disposition.RETRY
     return isinstance(exc, SlotBusy) or is_retryable
 
 
 def is_same(one: Exception, other: Exception | None) -> bool:
-    """Tell whether an error is no news; its numbers may have grown meanwhile."""
+    """Return whether two errors have the same cause; their numbers may differ."""
     if isinstance(one, SourceMismatch) and isinstance(other, SourceMismatch):
         return (one.cause, one.reason) == (other.cause, other.reason)
     return str(one) == str(other)
 
 
 def state_of(exc: Exception) -> State:
-    """Return the state in which an operator's decision is waited for."""
+    """Return the state in which the relay waits for an operator after this error."""
     if isinstance(exc, SlotGone | SlotLost):
         return State.SLOT_LOST
     return (
@@ -414,7 +414,7 @@ def state_of(exc: Exception) -> State:
 
 
 def kind_of(exc: BaseException) -> str:
-    """Name an error for a metric's label: a word from a short list."""
+    """Return an error's metric label, which comes from a small, fixed set."""
     if isinstance(exc, CdcError):
         return exc.kind
     if isinstance(exc, SlotError):
@@ -423,7 +423,7 @@ def kind_of(exc: BaseException) -> str:
 
 
 def facts_of(exc: BaseException, place: str = "") -> dict[str, object]:
-    """Return what a log line says of an error at a place in the WAL."""
+    """Return the log fields for an error."""
     facts: dict[str, object] = {"kind": kind_of(exc), "reason": str(exc)}
     if hint := getattr(exc, "hint", ""):
         facts["remedy"] = hint
