@@ -339,12 +339,14 @@ async def require_own_slot(
     source = config.source
     if known := _readable(stored):
         await require_own_position(connection, config, known)
-    elif stored is None and source.uses_publication:
+    elif (
+        stored is None
+        and source.uses_publication
+        and await get_slot(connection, source.slot)
+    ):
         # A relay with another sink keeps its position where we cannot see it.
-        slot = await get_slot(connection, source.slot)
-        if slot is not None and slot.active:
-            theirs = await published_tables(connection, source.publication)
-            await require_own_tables(connection, config, theirs)
+        theirs = await published_tables(connection, source.publication)
+        await require_own_tables(connection, config, theirs)
 
 
 def _readable(stored: StoredPosition | None) -> Position | None:

@@ -67,6 +67,19 @@ async def test_second_service_is_refused_and_gets_its_own_names(relay_of, kind):
     assert waiting in first.ids()
 
 
+async def test_second_service_with_its_own_store_leaves_a_stopped_relays_slot(relay_of):
+    first = await relay_of(SlotRelay)
+    await first.run_once(1)
+    waiting = await insert(first)
+    second = replace(first, path=first.path.with_name("billing"))
+
+    code, _, err = await second.cdc("init", **BILLING)
+    await first.run_once(1)
+
+    assert code == OPERATOR, err
+    assert waiting in first.ids()
+
+
 async def test_relay_moves_to_another_table_by_listing_both(relay_of):
     relay = await relay_of(SlotRelay)
     ids = [*await relay.run_once(1), await insert(relay)]
