@@ -120,7 +120,15 @@ class PollingSetup:
     async def plan(self, catalog: Catalog | None, role: str, *, upgrade: bool) -> Plan:
         """Return the steps for the tables, the first poll and the privileges."""
         del upgrade  # polling always needs txid and seq
-        return await _plan(catalog, self._config, role)
+        config = self._config
+        plan = await _plan(catalog, config, role)
+        checks = await check_polling(catalog.connection, config) if catalog else []
+        obstacles = [
+            f"{one.detail}: {one.remedy}"
+            for one in checks
+            if one.name == "polling.access" and one.status is Status.FAILURE
+        ]
+        return plan._replace(access=[*plan.access, Step((), obstacles=obstacles)])
 
 
 async def _plan(catalog: Catalog | None, config: RelayConfig, role: str) -> Plan:
@@ -134,20 +142,11 @@ async def _plan(catalog: Catalog | None, config: RelayConfig, role: str) -> Plan
         polls = Step([create])
     else:
         polls = creation_step(catalog, table, poll_table.create_statement, create)
-    checks = await check_polling(catalog.connection, config) if catalog else []
-    access = Step(
-        [grant(table, poll_table.PRIVILEGES, role)],
-        obstacles=[
-            f"{one.detail}: {one.remedy}"
-            for one in checks
-            if one.name == "polling.access" and one.status is Status.FAILURE
-        ],
-    )
     return Plan(
         await table_steps(catalog, config.source, upgrade=True),
         [polls],
         [] if config.first_snapshot else [_start_step(table, config)],
-        [access],
+        [Step([grant(table, poll_table.PRIVILEGES, role)])],
     )
 
 
