@@ -14,6 +14,7 @@ from cdc.outbox import TableName
 from cdc.position import horizon_at
 from cdc.table.catalog.row_transactions import has_txid
 from cdc.table.catalog.statements import statement
+from cdc.table.catalog.tables import read_tables
 from cdc.table.catalog.xid_sql import full_xid
 from slots.lsn import Lsn
 from slots.text import shell_command
@@ -59,9 +60,7 @@ SELECT s.slot_name::text, COALESCE({catalog_xmin}, 0), s.confirmed_flush_lsn::te
   FROM pg_catalog.pg_replication_slots s
  WHERE s.database = pg_catalog.current_database() AND s.slot_name <> %(own)s
    AND NOT s.temporary
-   AND EXISTS (SELECT FROM pg_catalog.pg_publication_tables t
-                WHERE t.schemaname = %(schema)s AND t.tablename = %(name)s
-                  AND t.pubname = s.slot_name)
+   AND s.slot_name IN (SELECT pubname FROM pg_catalog.pg_publication)
  ORDER BY 1
 """).format(catalog_xmin=full_xid(sql.SQL("s.catalog_xmin")))
 
@@ -128,11 +127,12 @@ async def _streaming(
 ) -> list[OtherRelay]:
     has_slot = position.polling.poll is None
     own = position.identity.slot if has_slot else ""
-    slots = await connection.rows(
-        _SLOTS, {"own": own, "schema": table.schema, "name": table.name}
-    )
     found = []
-    for slot, catalog_xmin, confirmed in slots:
+    for slot, catalog_xmin, confirmed in await connection.rows(_SLOTS, {"own": own}):
+        # Not pg_publication_tables, which lists every table to answer for one.
+        (theirs,) = await read_tables(connection, [table.table_name], slot)
+        if not theirs.is_published:
+            continue
         # catalog_xmin lags on a quiet server, where our own samples may prove more.
         at = Lsn.parse(confirmed or "0/0")
         sampled = horizon_at(position, at) if has_slot else None

@@ -38,6 +38,7 @@ from cdc.table.catalog.time_zones import read_zones
 from cdc.table.catalog.xid_sql import SNAPSHOT_XMAX
 from slots.errors import QueryInterrupted, ServerUnavailable
 from slots.postgres import statement_limit
+from slots.text import counted
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -206,9 +207,12 @@ class _TablePruner:
             else:
                 await self._delete_by_blocks(rows)
         if self._done.ageless:
-            self._done.warn(
-                f"{self._table}: {self._done.ageless} rows have no age; they stay"
+            stay = counted(
+                self._done.ageless,
+                "row has no age; it stays",
+                "rows have no age; they stay",
             )
+            self._done.warn(f"{self._table}: {stay}")
         for relay in self._lagging if self._done.unacknowledged else ():
             self._done.warn(
                 f"{self._table}: rows stay until {relay.description} has published"

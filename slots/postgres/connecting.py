@@ -44,6 +44,8 @@ PINS: Final = {
     "search_path": "",
     "default_transaction_isolation": "read committed",
     "default_transaction_read_only": "off",
+    # Compiling a catalog query for many tables takes far longer than running it.
+    "jit": "off",
 }
 """Role and database defaults would change what values look like, hide a notice, hide
 rows, cut the connection or refuse a write that was asked for."""

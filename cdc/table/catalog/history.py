@@ -21,6 +21,7 @@ from cdc.position import (
 from cdc.position.identity import recorded_tables
 from cdc.position.publication_changes import NAME
 from cdc.table.catalog.identity import read_catalog
+from cdc.table.catalog.lookup import NAMED_TABLES, names_of
 from cdc.table.catalog.row_transactions import latest_time
 from slots.catalog import get_slot
 from slots.errors import ServerRefused
@@ -39,23 +40,19 @@ _SCHEMAS_SINCE: Final = 150000
 
 # A row that is changed, or made again, has another xmin or another oid. A publication
 # FOR ALL TABLES lists the tables that it leaves out (Postgres 19).
-# NOT MATERIALIZED lets each table find its entry by index instead of scanning them all.
-_TABLES: Final = """
-WITH configured AS (
-    SELECT w.schema || '.' || w.name AS shown, c.*
-      FROM ROWS FROM (pg_catalog.unnest(%(schemas)s::text[]),
-                      pg_catalog.unnest(%(names)s::text[])) AS w(schema, name)
-      JOIN pg_catalog.pg_namespace n ON n.nspname = w.schema
-      JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = w.name),
-published AS (
+_TABLES: Final = f"""
+WITH published AS (
     SELECT p.oid, p.xmin, p.pubname, p.puballtables
       FROM pg_catalog.pg_publication p WHERE p.pubname = %(publication)s),
-listed AS NOT MATERIALIZED (
-    SELECT r.oid, r.xmin, r.prpubid, r.prrelid,
-           COALESCE(pg_catalog.to_jsonb(r) ->> 'prexcept', 'false') = 'true'
-           AS is_left_out
-      FROM pg_catalog.pg_publication_rel r JOIN published p ON p.oid = r.prpubid)
-"""
+named AS MATERIALIZED (
+    SELECT w.schema || '.' || w.name AS shown, c.oid, c.relkind, c.relpersistence,
+           c.reltype, c.reltoastrelid, (
+               SELECT pg_catalog.to_jsonb(r) FROM pg_catalog.pg_publication_rel r
+                WHERE r.prrelid = c.oid AND r.prpubid = (SELECT oid FROM published)
+           ) AS entry
+      FROM {NAMED_TABLES}),
+configured AS (SELECT * FROM named WHERE oid IS NOT NULL)
+"""  # noqa: S608 - made of constants
 # A partition is listed by itself or by a parent.
 _LISTED: Final = """
 SELECT 'publication ' || p.pubname, p.oid::text || ':' || p.xmin::text
@@ -67,35 +64,36 @@ UNION ALL
 SELECT 'table ' || w.shown, r.version
   FROM configured w, LATERAL (
        SELECT r.oid::text || ':' || r.xmin::text AS version
-         FROM listed r
-        WHERE NOT r.is_left_out AND r.prrelid = ANY (w.oid || ARRAY(
-              SELECT a.relid::oid FROM pg_catalog.pg_partition_ancestors(w.oid) a))
+         FROM (SELECT w.oid UNION ALL
+               SELECT relid::oid FROM pg_catalog.pg_partition_ancestors(w.oid)) AS t,
+              LATERAL (SELECT r.xmin, r.* FROM pg_catalog.pg_publication_rel r
+                        WHERE r.prrelid = t.oid
+                          AND r.prpubid = (SELECT oid FROM published) OFFSET 0) AS r
+        WHERE pg_catalog.to_jsonb(r) ->> 'prexcept' IS DISTINCT FROM 'true'
         ORDER BY r.prrelid <> w.oid, r.oid LIMIT 1) r
 UNION ALL
 """
 # The filter is compared as it is stored: to print it, the server locks the table.
 _SINCE_15: Final = """
-SELECT %(row_filter)s || w.shown, pg_catalog.md5(r.prqual::text)
-  FROM configured w, published p, pg_catalog.pg_publication_rel r
- WHERE r.prpubid = p.oid AND r.prrelid = w.oid AND r.prqual IS NOT NULL
+SELECT %(row_filter)s || w.shown, pg_catalog.md5(w.entry ->> 'prqual')
+  FROM configured w WHERE w.entry ->> 'prqual' IS NOT NULL
 UNION ALL
-SELECT 'schema ' || n.nspname, s.oid::text || ':' || s.xmin::text
-  FROM pg_catalog.pg_publication_namespace s
-  JOIN pg_catalog.pg_namespace n ON n.oid = s.pnnspid
-  JOIN published p ON p.oid = s.pnpubid
- WHERE n.nspname = ANY (%(schemas)s::text[])
+SELECT 'schema ' || w.schema, s.version
+  FROM pg_catalog.unnest(%(schemas)s::text[]) AS w(schema), LATERAL (
+       SELECT oid::text || ':' || xmin::text AS version
+         FROM pg_catalog.pg_publication_namespace
+        WHERE pnnspid = pg_catalog.to_regnamespace(pg_catalog.quote_ident(w.schema))
+          AND pnpubid = (SELECT oid FROM published) OFFSET 0) AS s
 UNION ALL
 """
 # A table that is missing may have been renamed, and be written to under its new name.
 _NAMES: Final = """
-SELECT %(name)s || w.oid, t.xmin::text || ' ' || t.typowner || ' ' || w.shown
-  FROM configured w JOIN pg_catalog.pg_type t ON t.oid = w.reltype
- WHERE w.relkind = 'r'
+SELECT %(name)s || w.oid, (
+       SELECT t.xmin::text || ' ' || t.typowner || ' ' || w.shown
+         FROM pg_catalog.pg_type t WHERE t.oid = w.reltype)
+  FROM configured w WHERE w.relkind = 'r'
 UNION ALL
-SELECT w.schema || '.' || w.name, NULL
-  FROM ROWS FROM (pg_catalog.unnest(%(schemas)s::text[]),
-                  pg_catalog.unnest(%(names)s::text[])) AS w(schema, name)
- WHERE w.schema || '.' || w.name NOT IN (SELECT shown FROM configured)
+SELECT w.shown, NULL FROM named w WHERE w.oid IS NULL
 UNION ALL
 """
 # A table that a publication lists by name cannot be made unlogged. For any other its
@@ -112,11 +110,10 @@ SELECT %(storage)s || w.shown || ' ' || (
   FROM configured w
  WHERE w.relkind = 'r' AND w.relpersistence = 'p' AND w.reltoastrelid <> 0
    AND NOT EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname = 'pg_repack')
-   AND NOT EXISTS (SELECT FROM listed r WHERE r.prrelid = w.oid)
+   AND w.entry IS NULL
 UNION ALL
 SELECT w.shown, NULL FROM configured w
- WHERE (w.relkind = 'r' AND w.relpersistence <> 'p')
-    OR EXISTS (SELECT FROM listed r WHERE r.prrelid = w.oid AND r.is_left_out)
+ WHERE (w.relkind = 'r' AND w.relpersistence <> 'p') OR w.entry ->> 'prexcept' = 'true'
 """
 
 _SERVER: Final = """
@@ -223,8 +220,7 @@ async def read_publication(connection: Connection, config: SourceConfig) -> Publ
         query = _TABLES + _LISTED + (_SINCE_15 if is_new else "") + _STORAGE
     parameters = {
         "publication": config.publication if config.uses_publication else "",
-        "schemas": [table.schema for table in config.tables],
-        "names": [table.name for table in config.tables],
+        **names_of(config.tables),
         "name": NAME,
         "storage": STORAGE,
         "row_filter": ROW_FILTER,

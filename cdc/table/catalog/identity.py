@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 from cdc.outbox import TableName
 from cdc.position.identity import Catalog
 from cdc.position.record import TableIdentity
+from cdc.table.catalog.lookup import NAMED_TABLES, names_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -19,15 +20,13 @@ SELECT oid::int8 FROM pg_catalog.pg_database
  WHERE datname = pg_catalog.current_database()
 """
 # A column that is dropped and added again gets a new number; a rewrite keeps it.
-_CONFIGURED: Final = """
-SELECT COALESCE(c.oid::int8, 0), COALESCE(a.attnum, 0)
-  FROM ROWS FROM (pg_catalog.unnest(%s::text[]), pg_catalog.unnest(%s::text[]))
-       WITH ORDINALITY AS w(schema, name, place)
-  LEFT JOIN pg_catalog.pg_namespace n ON n.nspname = w.schema
-  LEFT JOIN pg_catalog.pg_class c ON c.relnamespace = n.oid AND c.relname = w.name
-  LEFT JOIN pg_catalog.pg_attribute a ON a.attrelid = c.oid AND a.attname = 'txid'
- ORDER BY w.place
-"""
+_CONFIGURED: Final = f"""
+SELECT COALESCE(c.oid::int8, 0),
+       COALESCE((SELECT attnum FROM pg_catalog.pg_attribute
+                  WHERE attrelid = c.oid AND attname = 'txid'), 0)
+  FROM {NAMED_TABLES}
+ ORDER BY w.position
+"""  # noqa: S608 - made of constants
 _NAMES: Final = """
 SELECT c.oid::int8, n.nspname, c.relname
   FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
@@ -48,9 +47,7 @@ async def read_catalog(
     """Identify the configured tables, and find out what became of the recorded ones."""
     ((database_oid,),) = await connection.rows(_DATABASE)
     tables = config.tables
-    found = await connection.rows(
-        _CONFIGURED, [[one.schema for one in tables], [one.name for one in tables]]
-    )
+    found = await connection.rows(_CONFIGURED, names_of(tables))
     names = await read_names(connection, recorded)
     return Catalog(
         database_oid=database_oid,

@@ -20,7 +20,9 @@ if TYPE_CHECKING:
 # CREATE TABLE ... PARTITION OF writes them all in one command. A rewrite gives a table
 # another file, and its rows a new xmin.
 _PARTITIONS: Final = sql.SQL("""
-SELECT n.nspname::text AS schema, c.relname::text AS name, c.oid::int8 AS oid,
+SELECT (SELECT nspname::text FROM pg_catalog.pg_namespace WHERE oid = c.relnamespace)
+           AS schema,
+       c.relname::text AS name, c.oid::int8 AS oid,
        %(root)s::int8 AS root,
        COALESCE((SELECT pg_catalog.max({transaction})
                    FROM pg_catalog.pg_partition_ancestors(c.oid) AS a
@@ -52,9 +54,9 @@ SELECT n.nspname::text AS schema, c.relname::text AS name, c.oid::int8 AS oid,
        pg_catalog.has_any_column_privilege(c.oid, 'UPDATE') AS may_lock,
        CURRENT_USER::text AS role
   FROM (SELECT relid FROM pg_catalog.pg_partition_tree(%(root)s::oid) WHERE isleaf
-         UNION SELECT %(root)s::oid) AS t
-  JOIN pg_catalog.pg_class c ON c.oid = t.relid AND c.relkind <> 'p'
-  JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+         UNION SELECT %(root)s::oid) AS t,
+       LATERAL (SELECT * FROM pg_catalog.pg_class WHERE oid = t.relid OFFSET 0) AS c
+ WHERE c.relkind <> 'p'
  ORDER BY upper NULLS LAST, 2
 """).format(transaction=full_xid(sql.SQL("i.xmin")))
 

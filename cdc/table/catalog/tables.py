@@ -18,6 +18,7 @@ from psycopg import sql
 
 from cdc.outbox import TableName
 from cdc.table.catalog.discovery import read_table_names
+from cdc.table.catalog.lookup import NAMED_TABLES, names_of
 from cdc.table.catalog.statements import statement
 from cdc.table.catalog.xid_sql import full_xid
 from slots.errors import PermissionDenied
@@ -63,8 +64,8 @@ SELECT w.schema, w.name,
                  SELECT i.inhrelid FROM pg_catalog.pg_inherits i
                    JOIN parts ON parts.oid = i.inhparent)
              SELECT l.oid::pg_catalog.regclass::text
-               FROM parts
-               JOIN pg_catalog.pg_class l ON l.oid = parts.oid
+               FROM parts, LATERAL (SELECT * FROM pg_catalog.pg_class
+                                     WHERE oid = parts.oid OFFSET 0) AS l
               WHERE l.relkind <> 'p' AND (l.relpersistence <> 'p' OR l.relkind = 'f')
               ORDER BY 1) AS leaves_outside_wal,
        ARRAY(SELECT ARRAY[a.attname::text, a.attgenerated::text, (
@@ -84,7 +85,7 @@ SELECT w.schema, w.name,
               ORDER BY a.attnum) AS column_rows,
        CASE WHEN c.relreplident = 'd' AND NOT EXISTS (
                 SELECT FROM pg_catalog.pg_index i
-                 WHERE i.indrelid = c.oid AND i.indisprimary)
+                 WHERE i.indrelid = c.oid AND i.indisprimary OFFSET 0)
             THEN 'n' ELSE c.relreplident::text END AS identity,
        p.oid IS NOT NULL AS has_publication,
        p.pubinsert AS inserts,
@@ -95,15 +96,14 @@ SELECT w.schema, w.name,
             ELSE named.itself END AS is_listed,
        published.is_published,
        {row_filter} AS row_filter
-  FROM ROWS FROM (pg_catalog.unnest(%(schemas)s::text[]),
-                  pg_catalog.unnest(%(names)s::text[]))
-       WITH ORDINALITY AS w(schema, name, position)
-  LEFT JOIN pg_catalog.pg_namespace n ON n.nspname = w.schema
-  LEFT JOIN pg_catalog.pg_class c
-         ON c.relnamespace = n.oid AND c.relname = w.name
-        AND c.relkind NOT IN ('i', 'I', 't', 'c', 'S')
+  FROM {named_tables}
   LEFT JOIN pg_catalog.pg_publication p ON p.pubname = %(publication)s
-  LEFT JOIN pg_catalog.pg_publication_rel l ON l.prpubid = p.oid AND l.prrelid = c.oid
+  LEFT JOIN LATERAL (
+       SELECT * FROM pg_catalog.pg_publication_rel
+        WHERE prrelid = c.oid AND prpubid = p.oid OFFSET 0) AS l ON true
+  CROSS JOIN LATERAL (
+       SELECT pg_catalog.to_jsonb(l) -> 'prattrs' AS columns,
+              pg_catalog.to_jsonb(p) ->> 'pubgencols' AS generated OFFSET 0) AS sent
   CROSS JOIN LATERAL (
        SELECT COALESCE(pg_catalog.bool_or(is_named) FILTER (WHERE oid = c.oid), false)
                   AS itself,
@@ -111,15 +111,17 @@ SELECT w.schema, w.name,
                   AS by_ancestor
          FROM (SELECT t.oid, EXISTS (
                           SELECT FROM pg_catalog.pg_publication_rel r
-                           WHERE r.prpubid = p.oid AND r.prrelid = t.oid
+                           WHERE r.prpubid = p.oid AND r.prrelid = t.oid OFFSET 0
                       ) OR EXISTS (
                           SELECT FROM {published_schemas} s
-                           WHERE s.pnpubid = p.oid AND s.pnnspid = t.relnamespace
+                           WHERE s.pnpubid = p.oid AND s.pnnspid = (
+                                 SELECT relnamespace FROM pg_catalog.pg_class
+                                  WHERE oid = t.oid) OFFSET 0
                       ) AS is_named
-                 FROM pg_catalog.pg_class t
-                WHERE t.oid = ANY (c.oid || ARRAY(
-                          SELECT a.relid::oid
-                            FROM pg_catalog.pg_partition_ancestors(c.oid) AS a(relid)))
+                 FROM (SELECT c.oid UNION
+                       SELECT relid::oid FROM pg_catalog.pg_partition_ancestors(c.oid)
+                      ) AS t
+               OFFSET 0
               ) AS lineage
        ) AS named
   CROSS JOIN LATERAL (
@@ -139,9 +141,9 @@ SELECT w.schema, w.name,
 # A list of columns overrules the option for generated ones, which are never sent before
 # Postgres 18; there are lists from 15 on. What a server does not have is NULL.
 _IS_PUBLISHED: Final = """NOT published.is_published OR CASE
-           WHEN pg_catalog.to_jsonb(l) ->> 'prattrs' IS NOT NULL
-           THEN pg_catalog.to_jsonb(l) -> 'prattrs' @> pg_catalog.to_jsonb(a.attnum)
-           ELSE a.attgenerated IN ('', pg_catalog.to_jsonb(p) ->> 'pubgencols') END"""
+           WHEN sent.columns <> 'null'
+           THEN sent.columns @> pg_catalog.to_jsonb(a.attnum)
+           ELSE a.attgenerated IN ('', sent.generated) END"""
 _NO_SCHEMAS: Final = "(SELECT 0::oid AS pnpubid, 0::oid AS pnnspid)"
 _SCHEMAS: Final = "pg_catalog.pg_publication_namespace"
 # A schema's tables are sent whole, whatever else is said of one of them.
@@ -287,18 +289,14 @@ async def read_tables(
     version = connection.info.server_version
     has_lists = version >= _SINCE_15
     query = _TABLES.format(
+        named_tables=NAMED_TABLES,
         is_published=_IS_PUBLISHED
         if version >= _SINCE_18
         else f"a.attgenerated = '' AND ({_IS_PUBLISHED})",
         published_schemas=_SCHEMAS if has_lists else _NO_SCHEMAS,
         row_filter=_ROW_FILTER if has_lists and row_filters else "NULL::text",
     )
-    named = list(tables)
-    parameters = {
-        "schemas": [table.schema for table in named],
-        "names": [table.name for table in named],
-        "publication": publication,
-    }
+    parameters = {**names_of(list(tables)), "publication": publication}
     return await connection.records(Table, query.encode(), parameters)
 
 

@@ -32,6 +32,8 @@ CONNECT_TIMEOUT_S: Final = 5.0
 _LIMIT_S: Final = 20.0
 """For everything together; a server that answers at all needs a tenth of a second."""
 
+_PER_TABLE_S: Final = 0.05
+
 
 Steps: TypeAlias = "Callable[[Connection, ServerInfo], AsyncIterator[CheckResult]]"
 
@@ -45,9 +47,10 @@ async def check(
     """
     results: list[CheckResult] = []
     name = "postgres.connection"
+    limit_s = _LIMIT_S + int(_PER_TABLE_S * len(config.tables))
     try:
         async with (
-            asyncio.timeout(_LIMIT_S),
+            asyncio.timeout(limit_s),
             await connect(target, timeout_s=CONNECT_TIMEOUT_S) as connection,
         ):
             results += [ok(name, f"connected to {address(target)}"), _tls(connection)]
@@ -63,7 +66,7 @@ async def check(
     except SlotError as exc:
         results.append(failure(name, str(exc), exc.hint or "try again"))
     except TimeoutError:
-        detail = f"{address(target)} did not answer within {_LIMIT_S:g} s"
+        detail = f"{address(target)} did not answer within {limit_s:g} s"
         remedy = "check whether the server is overloaded, then try again"
         results.append(failure(name, detail, remedy))
     return results

@@ -234,7 +234,7 @@ async def test_a_row_without_an_age_stays_and_is_told(outbox: Source) -> None:
     done = await pruned(outbox, await certain(outbox))
 
     assert (done.deleted, await count(outbox)) == (2, 1)
-    assert done.warnings == ["public.outbox: 1 rows have no age; they stay"]
+    assert done.warnings == ["public.outbox: 1 row has no age; it stays"]
 
 
 async def test_locked_rows_are_skipped_and_make_nobody_wait(outbox: Source) -> None:

@@ -1,0 +1,36 @@
+"""SQL that finds many tables by name, at the cost of one index lookup each.
+
+Right after a migration the catalog's statistics are stale, and with a schema per tenant
+all tables have the same name. Given a plain join, the planner then compares each table
+with every other. ``OFFSET 0`` keeps it from turning a lookup into a join.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from cdc.outbox import TableName
+
+NAMED_TABLES: Final = """
+       ROWS FROM (pg_catalog.unnest(%(schemas)s::text[]),
+                  pg_catalog.unnest(%(names)s::text[]))
+       WITH ORDINALITY AS w(schema, name, position)
+  LEFT JOIN LATERAL (
+       SELECT * FROM pg_catalog.pg_class
+        WHERE relname = w.name
+          AND relnamespace = pg_catalog.to_regnamespace(
+                                 pg_catalog.quote_ident(w.schema))
+       OFFSET 0) AS c ON c.relkind NOT IN ('i', 'I', 't', 'c', 'S')
+"""
+"""A FROM clause: ``w`` has each name, and ``c`` its row of ``pg_class`` or NULLs."""
+
+
+def names_of(tables: Sequence[TableName]) -> dict[str, list[str]]:
+    """Return the parameters of :data:`NAMED_TABLES`."""
+    return {
+        "schemas": [table.schema for table in tables],
+        "names": [table.name for table in tables],
+    }
