@@ -6,9 +6,15 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from psycopg import sql
 
-from cdc.sources.polling.outbox import CURRENT_SNAPSHOT, committed_between, rows_between
+from cdc.sources.polling.outbox import (
+    CURRENT_SNAPSHOT,
+    committed_between,
+    rows_between,
+    union_all,
+)
 
 if TYPE_CHECKING:
+    from cdc.sources.polling.poll import Poll
     from cdc.sources.polling.state import PollState
 
 COUNT_LIMIT: Final = 100_000
@@ -19,10 +25,10 @@ _US: Final = 1_000_000
 
 _UNPOLLED: Final = """
 SELECT (SELECT count(*) FROM ({rows} LIMIT {limit}) AS waiting),
-       extract(epoch FROM statement_timestamp())::float8,
-       extract(epoch FROM least(NULL::timestamptz{written}))::float8
+       extract(epoch FROM statement_timestamp())::float8
 """
-_WRITTEN: Final = ", (SELECT {column} FROM {table} WHERE {new} ORDER BY txid LIMIT 1)"
+_EARLIEST: Final = "SELECT extract(epoch FROM min(at))::float8 FROM ({}) AS firsts (at)"
+_WRITTEN: Final = "(SELECT {column} FROM {table} WHERE {new} ORDER BY txid LIMIT 1)"
 
 
 class Backlog(NamedTuple):
@@ -43,21 +49,29 @@ async def measure(state: PollState) -> Backlog:
         return Backlog(0, 0.0)
     oldest, newest = ends
     polled, since_s = await state.polls.waiting(oldest.confirmed)
-    column, tables = state.config.source.time_column, state.outbox.tables
+    rows = rows_between(state.outbox.tables, newest.now, CURRENT_SNAPSHOT)
+    query = sql.SQL(_UNPOLLED).format(rows=rows, limit=COUNT_LIMIT)
+    ((unpolled, now_s),) = await state.connection.rows(query)
+    if not polled:
+        since_s = now_s
+        if unpolled:
+            since_s = max(newest.at_us / _US, await _first_written(state, newest))
+    return Backlog(polled + unpolled, max(0.0, now_s - since_s))
+
+
+async def _first_written(state: PollState, newest: Poll) -> float:
+    """Return the time of the oldest row after a poll; 0 if no column tells it."""
+    column = state.config.source.time_column
     new = committed_between(newest.now, CURRENT_SNAPSHOT)
     written = [
         sql.SQL(_WRITTEN).format(
             column=sql.Identifier(column), table=table.source, new=new
         )
-        for table in tables
+        for table in state.outbox.tables
         if (column, _TIMESTAMPTZ_OID) in table.columns
     ]
-    query = sql.SQL(_UNPOLLED).format(
-        rows=rows_between(tables, newest.now, CURRENT_SNAPSHOT),
-        limit=COUNT_LIMIT,
-        written=sql.Composed(written),
-    )
-    ((unpolled, now_s, written_s),) = await state.connection.rows(query)
-    if not polled:
-        since_s = max(newest.at_us / _US, written_s or 0.0) if unpolled else now_s
-    return Backlog(polled + unpolled, max(0.0, now_s - since_s))
+    if not written:
+        return 0.0
+    query = sql.SQL(_EARLIEST).format(union_all(written))
+    ((written_s,),) = await state.connection.rows(query)
+    return written_s or 0.0

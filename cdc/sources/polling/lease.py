@@ -107,7 +107,7 @@ class PollLease(LeaderLease):
     async def _add_tables(self, last: Poll) -> Poll:
         """Queue the rows that newly configured tables got before the last poll."""
         state = self.state
-        polled = state.outbox.of(last)
+        polled = set(state.outbox.of(last))
         added = [table for table in state.outbox.tables if table not in polled]
         if not added:
             return last

@@ -18,19 +18,25 @@ if TYPE_CHECKING:
 
 CURRENT_SNAPSHOT: Final = sql.SQL("(SELECT pg_current_snapshot())")
 
-PLANNER: Final = {"enable_seqscan": "off", "jit": "off"}
+PLANNER: Final = {"enable_seqscan": "off"}
 """The statistics of ``txid`` are always stale: it only grows, from 0 in old rows."""
+
+GROUP: Final = 32
+"""How many tables are planned together."""
 
 # A domain counts as its base type.
 _COLUMNS: Final = """
 WITH RECURSIVE typed AS (
-    SELECT attnum, attname, atttypid AS type FROM pg_attribute
-     WHERE attrelid = %s AND attnum > 0 AND NOT attisdropped
+    SELECT attrelid, attnum, attname, atttypid AS type, false AS is_base
+      FROM pg_attribute
+     WHERE attrelid = ANY (%s::int8[]::oid[]) AND attnum > 0 AND NOT attisdropped
      UNION ALL
-    SELECT attnum, attname, typbasetype FROM typed JOIN pg_type ON oid = type
-     WHERE typtype = 'd')
-SELECT attname, type::int8 FROM typed JOIN pg_type ON oid = type
- WHERE typtype <> 'd' ORDER BY attnum
+    SELECT attrelid, attnum, attname, coalesce(base, type), base IS NULL
+      FROM typed, LATERAL (
+           SELECT nullif(typbasetype, 0) FROM pg_type WHERE oid = type OFFSET 0
+           ) AS below (base)
+     WHERE NOT is_base)
+SELECT attrelid::int8, attname, type::int8 FROM typed WHERE is_base ORDER BY attnum
 """
 _LAYOUT: Final = """(
 SELECT md5(string_agg(concat_ws(' ', attrelid, attname, atttypid, atthasdef), ','
@@ -81,14 +87,12 @@ async def describe(connection: Connection, tables: Sequence[Table]) -> Outbox:
     # The digest comes first, so that a concurrent change invalidates it.
     names = [table.table_name for table in tables]
     ((layout,),) = await connection.rows(sql.SQL("SELECT {}").format(_layout(names)))
+    columns: dict[int, list[tuple[str, int]]] = {one.oid or 0: [] for one in tables}
+    for oid, name, type_oid in await connection.rows(_COLUMNS, [list(columns)]):
+        columns[oid].append((name, type_oid))
     described = [
-        PolledTable(
-            table.table_name,
-            table.oid or 0,
-            table.is_partitioned,
-            tuple(await connection.rows(_COLUMNS, [table.oid])),
-        )
-        for table in tables
+        PolledTable(table.table_name, oid, table.is_partitioned, tuple(found))
+        for table, (oid, found) in zip(tables, columns.items(), strict=True)
     ]
     return Outbox(tuple(described), layout)
 
@@ -119,14 +123,35 @@ def committed_between(prev: Visibility, now: sql.Composable) -> sql.Composed:
     return sql.SQL("({}) AND pg_visible_in_snapshot(txid, {})").format(ids, now)
 
 
+def union_all(queries: Sequence[sql.Composable]) -> sql.Composable:
+    """Combine one query per table, so that planning takes linear time.
+
+    Postgres merges the branches of a UNION ALL into the outer query at a cost that is
+    quadratic in their number. ``OFFSET 0`` has each group of them planned by itself.
+    """
+    union = sql.SQL(" UNION ALL ")
+    if len(queries) <= GROUP:
+        return union.join(queries)
+    group = sql.SQL("SELECT * FROM ({} OFFSET 0) AS grouped")
+    return union.join(
+        group.format(union.join(queries[start : start + GROUP]))
+        for start in range(0, len(queries), GROUP)
+    )
+
+
 def rows_between(
     tables: Iterable[PolledTable], prev: Visibility, now: sql.Composable
-) -> sql.Composed:
-    """Return the query for ``txid``, ``seq`` and ``xmin`` of those rows."""
-    select = sql.SQL("SELECT txid, seq, xmin FROM {} WHERE {}")
-    condition = committed_between(prev, now)
-    return sql.SQL(" UNION ALL ").join(
-        select.format(table.source, condition) for table in tables
+) -> sql.Composable:
+    """Return the query for ``txid``, ``seq``, ``xmin`` and ``relid`` of those rows."""
+    condition = committed_between(prev, now).as_string()
+    return union_all(
+        [
+            sql.SQL(
+                f"SELECT txid, seq, xmin, {table.oid}::int8 AS relid"  # noqa: S608
+                f" FROM {table.source.as_string()} WHERE {condition}"
+            )
+            for table in tables
+        ]
     )
 
 

@@ -8,7 +8,14 @@ from psycopg import generators, pq, sql
 from psycopg.errors import error_from_result
 
 from cdc.sources.polling.messages import insert_prefix
-from cdc.sources.polling.outbox import PLANNER, PolledTable, rows_between, snapshot
+from cdc.sources.polling.outbox import (
+    GROUP,
+    PLANNER,
+    PolledTable,
+    rows_between,
+    snapshot,
+    union_all,
+)
 from slots.postgres import SCAN_LIMIT_S, Target, translated
 from slots.postgres.connecting import connect_pooled
 
@@ -22,6 +29,9 @@ if TYPE_CHECKING:
 
 PIECE_BYTES: Final = 256 << 10
 
+_FEW_TABLES: Final = 8
+"""With more, asking which tables have rows is cheaper than planning to read all."""
+
 _FILE_HEADER_BYTES: Final = 19
 _TRAILER_BYTES: Final = 2
 
@@ -30,13 +40,14 @@ _TRAILER_BYTES: Final = 2
 # COPY takes its snapshot before its locks, and would find a table empty that was
 # rewritten while it waited: the first statement takes the locks.
 _READ: Final = """
-SELECT FROM {tables} LIMIT 0;
+SELECT FROM ({tables}) AS locked LIMIT 0;
 COPY (
 SELECT t.head || o.message
-  FROM (SELECT txid, last, int8send(total::int8) || int8send(upto::int8)
-                           || int8send(events) || int4send(lead)
-                           || xidsend(txid::xid) AS head
+  FROM (SELECT txid, last, relids,
+               int8send(total::int8) || int8send(upto::int8) || int8send(events)
+               || int4send(lead) || xidsend(txid::xid) AS head
           FROM (SELECT txid, max(seq) AS last, count(*) AS events,
+                       {relids} AS relids,
                        sum(count(*)) OVER (ORDER BY max(seq), txid) AS upto,
                        sum(count(*)) OVER () AS total,
                        greatest(0, max(max(
@@ -48,10 +59,20 @@ SELECT t.head || o.message
  ORDER BY t.last, t.txid, o.seq
 ) TO STDOUT (FORMAT binary)
 """
+_LOCK: Final = sql.SQL("SELECT FROM {}")
 _MESSAGES: Final = """
 SELECT seq, {message} AS message
-  FROM (SELECT r.seq, {values} FROM {table} AS r WHERE r.txid = t.txid OFFSET 0) AS v
+  FROM (SELECT r.seq, {values} FROM {table} AS r
+         WHERE r.txid = t.txid AND (t.relids IS NULL OR {oid} = ANY (t.relids))
+        OFFSET 0) AS v
 """
+# With several tables, a transaction's rows are only looked up in those that it wrote.
+_RELIDS: Final = sql.SQL("array_agg(DISTINCT relid)")
+_ONLY_TABLE: Final = sql.SQL("NULL::int8[]")
+_GROUPED: Final = sql.SQL(
+    "SELECT * FROM ({} OFFSET 0) AS grouped WHERE t.relids && {}::int8[]"
+)
+_WRITTEN: Final = sql.SQL("SELECT DISTINCT relid FROM ({}) AS polled")
 # concat() calls the type's output function, as a walsender does; a cast may not.
 _VALUE: Final = "CASE num_nulls(r.{0}) WHEN 0 THEN textsend(concat(r.{0})) END AS {1}"
 _CELL: Final = "coalesce('t' || int4send(length({0})) || {0}, 'n')"
@@ -73,11 +94,17 @@ class PollReader:
         The server holds a snapshot and table locks until this is exhausted or closed.
         """
         connection = await self._connected()
+        if len(tables) > _FEW_TABLES:
+            rows = rows_between(tables, poll.prev, snapshot(poll.now))
+            found = await connection.script(_WRITTEN.format(rows).as_bytes(connection))
+            written = {oid for (oid,) in found}
+            tables = [table for table in tables if table.oid in written] or tables[:1]
         query = sql.SQL(_READ).format(
-            tables=sql.SQL(", ").join(table.source for table in tables),
+            relids=_RELIDS if len(tables) > 1 else _ONLY_TABLE,
+            tables=union_all([_LOCK.format(table.source) for table in tables]),
             rows=rows_between(tables, poll.prev, snapshot(poll.now)),
             done=done,
-            messages=sql.SQL(" UNION ALL ").join(map(self._messages_of, tables)),
+            messages=self._all_messages(tables),
         )
         pgconn = connection.pgconn
         try:
@@ -107,6 +134,15 @@ class PollReader:
             await self._connection.configure(PLANNER | limit)
         return self._connection
 
+    def _all_messages(self, tables: Sequence[PolledTable]) -> sql.Composable:
+        if len(tables) <= GROUP:
+            return union_all([self._messages_of(table) for table in tables])
+        groups = [tables[at : at + GROUP] for at in range(0, len(tables), GROUP)]
+        return sql.SQL(" UNION ALL ").join(
+            _GROUPED.format(self._all_messages(group), [table.oid for table in group])
+            for group in groups
+        )
+
     def _messages_of(self, table: PolledTable) -> sql.SQL:
         if table.oid not in self._messages:
             text = _insert_messages(table).as_string(self._connection)
@@ -126,6 +162,7 @@ def _insert_messages(table: PolledTable) -> sql.Composed:
         message=sql.SQL(" || ").join([prefix, *cells]),
         values=sql.SQL(", ").join(sql.SQL(_VALUE).format(*pair) for pair in names),
         table=table.source,
+        oid=table.oid,
     )
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, LiteralString, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, LiteralString, NamedTuple
 
 from psycopg import sql
 
@@ -11,6 +11,7 @@ from cdc.errors import RequirementMissing
 from cdc.sources.polling import poll_table
 from cdc.sources.polling.outbox import identifier
 from cdc.table.catalog.history import server_started
+from cdc.table.catalog.lookup import NAMED_TABLES, names_of
 from cdc.table.requirements.upgrade import pending_upgrade
 from slots.errors import ServerRefused, ServerUnavailable
 
@@ -21,13 +22,15 @@ if TYPE_CHECKING:
     from cdc.relay.leadership import RelayConfig
     from slots.postgres import Connection
 
-_ACCESS: Final = """
-SELECT current_user::text, has_schema_privilege(n.oid, 'USAGE')
-       AND (SELECT bool_and(has_table_privilege(c.oid, p)) FROM unnest(%s::text[]) p),
+_ACCESS: Final = f"""
+SELECT c.oid IS NOT NULL, current_user::text,
+       has_schema_privilege(c.relnamespace, 'USAGE')
+       AND (SELECT bool_and(has_table_privilege(c.oid, p))
+              FROM unnest(%(privileges)s::text[]) p),
        row_security_active(c.oid), c.relpersistence = 'p'
-  FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
- WHERE n.nspname = %s AND c.relname = %s
-"""
+  FROM {NAMED_TABLES}
+ ORDER BY w.position
+"""  # noqa: S608 - made of constants
 _SLOT: Final = """
 SELECT FROM pg_replication_slots WHERE slot_name = %s AND database = current_database()
 """
@@ -89,23 +92,32 @@ async def check_polling(
 ) -> list[CheckResult]:
     """Check privileges, ordering columns and poll table; skip missing outbox tables."""
     tables = config.source.tables
-    found = [await _access(connection, table, ["SELECT"]) for table in tables]
-    results = [result for result in found if result is not None]
-    if all(result and not result.remedy for result in found):
+    results = await _access(connection, tables, ["SELECT"])
+    if len(results) == len(tables) and not any(result.remedy for result in results):
         results.append(await _columns(connection, config))
     polls = await poll_table.find(connection, config)
-    access = polls and await _access(connection, polls, poll_table.PRIVILEGES)
+    access = await _access(connection, [polls], poll_table.PRIVILEGES) if polls else []
     missing = f"table {poll_table.default_name(config)} does not exist"
-    return [*results, access or failure("polling.table", missing, "cdc init")]
+    return results + (access or [failure("polling.table", missing, "cdc init")])
 
 
 async def _access(
-    connection: Connection, table: TableName, privileges: Sequence[str]
-) -> CheckResult | None:
-    row = await connection.row(_ACCESS, [list(privileges), table.schema, table.name])
-    if row is None:
-        return None
-    role, is_granted, hides_rows, is_logged = row
+    connection: Connection, tables: Sequence[TableName], privileges: Sequence[str]
+) -> list[CheckResult]:
+    """Check those of the tables that exist."""
+    asked = names_of(tables) | {"privileges": list(privileges)}
+    rows = await connection.rows(_ACCESS, asked)
+    return [
+        _judged(table, privileges, facts)
+        for table, (exists, *facts) in zip(tables, rows, strict=True)
+        if exists
+    ]
+
+
+def _judged(
+    table: TableName, privileges: Sequence[str], facts: Sequence[Any]
+) -> CheckResult:
+    role, is_granted, hides_rows, is_logged = facts
     name, needed = "polling.access", f"{', '.join(privileges)} on {table}"
     if not is_granted:
         return failure(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Final
@@ -34,6 +35,12 @@ _CONFIRM_S: Final = 1.0
 _READER_IDLE_S: Final = 10.0
 """An unused connection is closed before a proxy or an idle timeout drops it."""
 
+_SCAN_PAUSE_S: Final = 0.003
+"""For each table, between two scans of all. A scan costs the server about a tenth."""
+
+_QUIET_FACTOR: Final = 10
+
+_SNAPSHOT: Final = b"SELECT pg_current_snapshot()::text"
 _PROBE: Final = "SELECT EXISTS ({}), pg_snapshot_xmin(pg_current_snapshot()) >= {}"
 
 
@@ -67,6 +74,8 @@ class PollStream:
         self.confirmed = self._recorded = start
         self._recorded_at = self._read_at = time.monotonic()
         self._probe = b""
+        self._scan_pause_s = _SCAN_PAUSE_S * (len(state.outbox.tables) - 1)
+        self._scanned: tuple[float, str] = (-math.inf, "")
         self._frames: list[Frame] = [
             relation_message(table.oid, table.name, table.columns)
             for table in state.outbox.tables
@@ -133,7 +142,8 @@ class PollStream:
             began = time.monotonic()
             self.check_held()
             try:
-                poll = await self._poll_and_compare()
+                is_due = await self._is_scan_due(interval_s)
+                poll = await self._poll_and_compare() if is_due else None
             except SlotError as exc:
                 _unless_locked(exc)
                 poll = None
@@ -144,6 +154,24 @@ class PollStream:
             if poll is None or began - self._recorded_at > _CONFIRM_S:
                 await self._record_confirmed()
             await asyncio.sleep(max(0.0, began + interval_s - time.monotonic()))
+
+    async def _is_scan_due(self, interval_s: float) -> bool:
+        """Ration the scans where there are too many tables to scan at each interval.
+
+        While the snapshot stays the same, no transaction has ended. Such a server is
+        only scanned now and then, for the comparison with its statistics.
+        """
+        if self._scan_pause_s <= interval_s:
+            return True
+        scanned_at, before = self._scanned
+        waited_s = time.monotonic() - scanned_at
+        if waited_s < self._scan_pause_s:
+            return False
+        ((now,),) = await self._state.connection.script(_SNAPSHOT)
+        if now == before and waited_s < _QUIET_FACTOR * self._scan_pause_s:
+            return False
+        self._scanned = time.monotonic(), now
+        return True
 
     async def _poll_and_compare(self) -> Poll | None:
         """Poll, and now and then compare the result with the server's statistics."""
