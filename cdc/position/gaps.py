@@ -28,6 +28,9 @@ NO_END: Final = (1 << 63) - 1
 MAX_GAPS: Final = 8
 """A record is written often: beyond that, the latest of a table become one."""
 
+_GAPS_IN_ALL: Final = 3000
+"""Many tables get fewer gaps each, so that the position fits in a Kafka record."""
+
 
 UNCHANGED: Final = Latest("", "")
 """Of rows that are taken to be as they were written: only their ids count."""
@@ -62,7 +65,7 @@ def gaps_of(
         is_changed: rows that the partition brought along may have a new ``xmin``.
 
     """
-    covered = _known(position, table)
+    covered = position.coverage.by_table.get(table)
     if covered is None:
         return EVERYTHING
     if attached < covered.since:
@@ -164,9 +167,10 @@ def interrupted(position: Position) -> Position:
     Nothing above the horizon is proven any more, until a session begins.
     """
     given_up = Gap(position.coverage.horizon or 0, NO_END)
+    most = _most_gaps(position)
     return position.with_coverage(
         covered=tuple(
-            covered._replace(gaps=_joined([*covered.gaps, given_up]))
+            covered._replace(gaps=_joined([*covered.gaps, given_up], most))
             for covered in position.coverage.covered
         )
     )
@@ -187,10 +191,10 @@ def unproven_between(
         end, latest = ended.xmax, Latest(time_column, f"{at:%Y-%m-%d %H:%M:%S}+00")
     # The open gap is kept apart: merged, it would lose the end and time of the others.
     new = Gap(first, end, latest)
-    covered = []
+    covered, most = [], _most_gaps(position)
     for table in position.coverage.covered:
         others = [one for one in table.gaps if one.end != NO_END or one.first < first]
-        gaps = (*others, new) if ended is None else _joined([*others, new])
+        gaps = (*others, new) if ended is None else _joined([*others, new], most)
         covered.append(table._replace(gaps=gaps))
     return position.with_coverage(covered=tuple(covered))
 
@@ -212,7 +216,7 @@ def _covered(
     """Return the coverage of tables from which only these rows are missing."""
     found = []
     for table, (end, latest) in left_out.items():
-        known = _known(position, table)
+        known = position.coverage.by_table.get(table)
         since = next_xid if known is None or end == 0 else known.since
         gaps = [
             Gap(
@@ -226,18 +230,18 @@ def _covered(
     return tuple(found)
 
 
-def _known(position: Position, table: int) -> Covered | None:
-    return next((one for one in position.coverage.covered if one.table == table), None)
+def _most_gaps(position: Position) -> int:
+    return min(MAX_GAPS, _GAPS_IN_ALL // max(1, len(position.coverage.covered)))
 
 
-def _joined(gaps: Iterable[Gap]) -> tuple[Gap, ...]:
+def _joined(gaps: Iterable[Gap], most: int = MAX_GAPS) -> tuple[Gap, ...]:
     """Sort gaps, merge those that overlap, and drop empty ones."""
     joined: list[Gap] = []
     for gap in sorted(
         (gap for gap in gaps if gap.first < gap.end), key=attrgetter("first")
     ):
         is_apart = not joined or gap.first > joined[-1].end
-        if is_apart and len(joined) < MAX_GAPS:
+        if is_apart and len(joined) < most:
             joined.append(gap)
         else:
             last = joined[-1]

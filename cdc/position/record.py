@@ -12,7 +12,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from datetime import UTC, datetime
-from functools import cache
+from functools import cache, cached_property
 from typing import Any, Final, NamedTuple, get_args, get_origin, get_type_hints
 
 from cdc.wal import xids
@@ -363,7 +363,7 @@ class Identity:
     server_started_us: int = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class Coverage:
     """Which outbox rows are known to be published.
 
@@ -387,6 +387,11 @@ class Coverage:
     switch_epochs: tuple[int, ...] = ()
     resnapshots: tuple[PastResnapshot, ...] = ()
     copies: Copies | None = None
+
+    @cached_property
+    def by_table(self) -> Mapping[int, Covered]:
+        """The entries of ``covered``, by oid."""
+        return {covered.table: covered for covered in self.covered}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

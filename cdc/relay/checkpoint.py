@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from cdc.position import acknowledged, sampled
 from cdc.relay.leadership import store_position
@@ -26,6 +26,10 @@ if TYPE_CHECKING:
     from cdc.relay.source import LiveSource
     from cdc.sinks import PositionStore, WriteInterval
     from slots.lsn import Lsn
+
+_TABLES_PER_STEP: Final = 100
+_STEP_S: Final = 0.1
+_IDLE_FACTOR: Final = 5
 
 
 class Checkpointer:
@@ -140,7 +144,14 @@ class Checkpointer:
             await self._write()
 
     def _pace(self) -> WriteInterval:
-        return self._store.pace
+        """Return the store's pace, slower for the large record of many tables."""
+        pace = self._store.pace
+        least_s = len(self._stored.identity.tables) // _TABLES_PER_STEP * _STEP_S
+        if least_s <= pace.events_s:
+            return pace
+        return replace(
+            pace, events_s=least_s, idle_s=max(pace.idle_s, _IDLE_FACTOR * least_s)
+        )
 
     def _wait_s(self) -> float | None:
         """Return how long to wait for the next write; None when there is no reason."""

@@ -7,7 +7,9 @@ from dataclasses import replace
 from hypothesis import given
 from hypothesis import strategies as st
 
+from cdc.outbox.mapping import MAX_TABLES
 from cdc.position import (
+    ROW_FILTER,
     UNCHANGED,
     Copies,
     Covered,
@@ -23,6 +25,7 @@ from cdc.position import (
     republished,
 )
 from cdc.position.gaps import EVERYTHING, MAX_GAPS, NO_END
+from cdc.position.record import TableIdentity
 from tests.unit.cdc.position.positions import position
 
 OUTBOX, RETURNS = 16400, 16500
@@ -205,3 +208,24 @@ def test_replay_releases_copies_below_the_horizon():
     proven = looked_through(polled, [OUTBOX], written=[], xmin=790, next_xid=800)
 
     assert copies_of(proven) == copies._replace(since=790, updated_before=780)
+
+
+def test_position_of_the_most_tables_fits_in_a_kafka_record() -> None:
+    """With long names, row filters, large ids and one loss after another."""
+    names = [f"{n:080}" for n in range(MAX_TABLES)]
+    oids, first = range(4_000_000_000, 4_000_000_000 + MAX_TABLES), 10**11
+    latest = dict.fromkeys(oids, Latest("created_at", "2026-01-01 00:00:00.123456+00"))
+    known = position(
+        tables=tuple(map(TableIdentity, names, oids, oids)),
+        fingerprint={f"table {name}": "4000000000:4000000000" for name in names}
+        | {ROW_FILTER + name: "0" * 32 for name in names},
+    )
+    losses = range(first, first + 100 * MAX_GAPS, 100)
+
+    for xid in losses:
+        known = interrupted(known.with_coverage(horizon=xid))
+        known = covering(known, oids, whole=(), next_xid=xid + 10, latest=latest)
+
+    assert len(known.document()) < 1_000_000
+    gaps = gaps_of(known, oids[0])
+    assert all(any(gap.first <= xid < gap.end for gap in gaps) for xid in losses)

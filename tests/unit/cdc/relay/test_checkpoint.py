@@ -13,6 +13,7 @@ import pytest
 from cdc.errors import SinkUncertain
 from cdc.metrics import RelayMetrics
 from cdc.position import LastTransaction, Position, TransactionSample, parse
+from cdc.position.record import TableIdentity
 from cdc.relay.checkpoint import Checkpointer
 from cdc.sinks import StoredPosition, WriteInterval
 from cdc.testing import MemoryPositions
@@ -45,13 +46,15 @@ class Held(MemoryPositions):
 class Watched(ScriptedStream):
     """A checkpointer at position 100, and the stream that it confirms on."""
 
-    def __init__(self, store: MemoryPositions) -> None:
+    def __init__(self, store: MemoryPositions, **stored: Any) -> None:
         super().__init__()
         self.received(Lsn(1 << 62))
         self.store = store
         self.metrics = RelayMetrics()
         source = cast("Any", self)
-        self.subject = Checkpointer(store, stored_position(100), source, self.metrics)
+        self.subject = Checkpointer(
+            store, stored_position(100, **stored), source, self.metrics
+        )
 
     def acknowledge(self, position: Lsn) -> None:
         assert position <= max([100, *self.stored]), "confirmed before it was stored"
@@ -355,3 +358,16 @@ async def test_it_is_stored_whether_events_are_parked() -> None:
         True,
         False,
     ]
+
+
+async def test_large_position_of_many_tables_is_written_less_often() -> None:
+    tables = tuple(TableIdentity(f"t{oid}", oid, 0) for oid in range(1500))
+    there = Watched(MemoryPositions(AT_ONCE), tables=tables)
+
+    async with there.running():
+        for end_lsn in (200, 300, 400):
+            there.subject.acknowledge(Lsn(end_lsn), last_transaction(end_lsn))
+            await others_run()
+        await there.has_confirmed(400)
+
+    assert there.stored == [200, 400]
