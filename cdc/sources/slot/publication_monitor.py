@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 import structlog
@@ -20,6 +21,7 @@ from slots.errors import SlotError
 from slots.postgres import connect
 
 if TYPE_CHECKING:
+    from cdc.outbox import TableName
     from cdc.position import Publication
     from cdc.relay.checkpoint import Checkpointer
     from cdc.sources.slot.stream import ReplicationStream
@@ -64,12 +66,15 @@ class PublicationMonitor:
         self._looked_at = time.monotonic()
         self._missing = 0
 
-    async def check(self, connection: Connection) -> Publication:
-        """Return what carries the tables now.
+    async def check(
+        self, connection: Connection, only: TableName | None = None
+    ) -> Publication:
+        """Return what carries the tables now, or only one of them.
 
         Raises SourceMismatch when rows may have been left out since the last sample.
         """
-        now = await read_publication(connection, self._source)
+        source = replace(self._source, tables=(only,)) if only else self._source
+        now = await read_publication(connection, source)
         position = self._checkpointer.position
         verify_publication(position, now, goes_on_at=position.end_lsn)
         return now

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from slots.postgres import Connection
 
 _MAX_REMEMBERED: Final = 4096
+_TABLES_PER_QUERY: Final = 50
+"""Checking so many tables together costs about as much as a query for one."""
 
 _GONE: Final = (
     "use the pgoutput plugin with publish_via_partition_root, which names the parent;"
@@ -42,7 +44,7 @@ class RelationCache:
         covered: awaited before the rows of a table that pgoutput describes again;
             raises when the publication is not as it was. A table that was taken out of
             it and put back is described again, and nothing else says that rows are
-            missing.
+            missing. It gets the one table to check, or None for all.
 
     """
 
@@ -51,7 +53,7 @@ class RelationCache:
         mapping: EventMapping,
         facts: SourceInfo,
         connection: Connection,
-        covered: Callable[[], Awaitable[object]],
+        covered: Callable[[TableName | None], Awaitable[object]],
     ) -> None:
         self._mapping = mapping
         self._tables = {oid: table for table, oid in facts.tables.items()}
@@ -59,6 +61,7 @@ class RelationCache:
         self._connection = connection
         self._covered = covered
         self._is_checked = False
+        self._single_checks = 0
         self._newest: dict[int | TableName, Relation] = {}
         self._lookalikes: list[Relation] = []
         self.mappers: dict[Relation, RowMapper | None] = {}
@@ -88,13 +91,21 @@ class RelationCache:
         if table is None:
             return self._remember(relation, None)
         if relation.oid is not None and not self._is_checked:
-            # The check reads all tables, and holds for every frame received before it.
-            await self._covered()
-            self._is_checked = True
+            await self._check(table)
         # pgoutput describes a table again after each VACUUM and ANALYZE of it.
         if known is None or known.table != table:
             known = self._mapping.bind(relation, table)
         return self._remember(relation, known)
+
+    async def _check(self, table: TableName) -> None:
+        """Check one table; once a read has described many, check all in one query."""
+        self._single_checks += 1
+        if self._single_checks * _TABLES_PER_QUERY < len(self._names):
+            await self._covered(table)
+        else:
+            await self._covered(None)
+            # That holds for every frame received before it.
+            self._is_checked = True
 
     def look_again(self) -> None:
         """Forget the answers that held only for the frames read so far.
@@ -102,7 +113,7 @@ class RelationCache:
         Call this after each read of the stream. The publication may have changed, and
         a table that wal2json named may have become a partition of the outbox.
         """
-        self._is_checked = False
+        self._is_checked, self._single_checks = False, 0
         for relation in self._lookalikes:
             self._newest.pop(_key(relation), None)
             self.mappers.pop(relation, None)

@@ -148,7 +148,7 @@ class Session(Attempt):
                 replace(config.mapping, epoch=position.epoch),
                 info,
                 lease.connection,
-                lambda: monitor.check(lease.connection),
+                lambda table: monitor.check(lease.connection, table),
             )
             plugin = pgoutput if source.uses_publication else wal2json
             assembler = self._assembler = Assembler(

@@ -217,7 +217,7 @@ class Player(NamedTuple):
     def story(self, frames: Sequence[Frame], *, quickly: bool) -> list[object]:
         """Tell all that the assembler gives, asks for and refuses, in order."""
 
-        async def covered() -> None:
+        async def covered(_table: object) -> None:
             return
 
         relations = RelationCache(self.mapping, facts(), cast("Any", None), covered)

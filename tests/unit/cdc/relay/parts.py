@@ -130,5 +130,5 @@ def relay(
     )
 
 
-async def _covered() -> None:
+async def _covered(_table: object) -> None:
     return

@@ -56,10 +56,12 @@ class Played:
             pgoutput.Decoder(), self.relations, resume_filter, **options
         )
 
-    async def _covered(self) -> None:
+    async def _covered(self, _table: object) -> None:
         self.looks += 1
 
     async def play(self, *messages: Frame) -> None:
+        """Pass on the frames of one read."""
+        self.relations.look_again()
         for message in messages:
             frames = iter((message,))
             while unknown := self.subject.take(frames, now_us=READ_AT_US):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any, cast
 
 import pytest
@@ -23,9 +24,11 @@ class Publication:
 
     def __init__(self) -> None:
         self.looks = 0
+        self.asked: list[TableName | None] = []
         self.changed = False
 
-    async def covered(self) -> None:
+    async def covered(self, table: TableName | None) -> None:
+        self.asked.append(table)
         self.looks += 1
         if self.changed:
             raise SourceMismatch(
@@ -201,3 +204,22 @@ async def test_what_is_remembered_does_not_grow_with_other_tables() -> None:
         assert len(subject.mappers) <= REMEMBERED
 
     assert subject.mappers[ours] is binding
+
+
+@pytest.mark.parametrize("per_read", [1, 2, 30, 1000])
+async def test_first_events_of_many_tables_cost_linear_checks(per_read: int) -> None:
+    tables = {TableName("public", f"outbox{oid}"): oid for oid in range(1, 1001)}
+    publication = Publication()
+    mapping = EventMapping(columns=Columns(), topic=Template.parse(DEFAULT_TOPIC))
+    info = replace(facts(), tables=tables)
+    subject = RelationCache(mapping, info, cast("Any", None), publication.covered)
+
+    for table, oid in tables.items():
+        await subject.find(described(oid, table.name))
+        assert publication.asked[-1] in (table, None)
+        if oid % per_read == 0:
+            subject.look_again()
+
+    checked = sum(1 if table else len(tables) for table in publication.asked)
+    assert checked <= 50 * len(tables)
+    assert publication.looks <= 20 * (len(tables) // per_read + 1)
