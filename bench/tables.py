@@ -3,45 +3,53 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import time
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import psycopg
 
 from bench.process import Child, fresh_folder
 from bench.source import SETTINGS
-from bench.table import Table, number
+from bench.table import Table
 from bench.walferry import cdc
 from cdc.local import LocalPostgres
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
+    from collections.abc import Callable, Iterator
 
     from bench.session import Session
 
-HEAD: Final = ("source", "tables", "init", "start", "first events")
+STEPS: Final = ("init", "start", "first events", "idle", "beside other commits")
 COMMANDS: Final = (["check"], ["status"], ["prune", "--keep", "1s", "--yes"])
 _UNHEALTHY: Final = 8
-_DEADLINE_S: Final = 60.0
-_POLL_S: Final = 0.02
+_DEADLINE_S: Final = 300.0
+_POLL_S: Final = 0.05
+_PERIOD_S: Final = 10.0
+_OTHER_COMMITS: Final = 100
+# proc(5): the parent, then the CPU time of a process and of its ended children.
+_PARENT: Final = 1
+_TIMES: Final = slice(11, 15)
 
 
 async def tables(session: Session) -> None:
     """Measure 100 and 1,000 tables with both sources, into a file."""
-    head = (*HEAD, *(words[0] for words in COMMANDS))
-    with session.report.table(Table(title="Many tables: seconds", head=head)) as table:
+    head = ("source", "tables", *STEPS, *(words[0] for words in COMMANDS))
+    title = "Many tables: CPU seconds of walferry + Postgres"
+    with session.report.table(Table(title=title, head=head)) as table:
         table.notes.append(
-            "One run each. First events: one per table, committed singly."
+            "One run each. First events: one per table, committed singly. The next two"
+            f" steps last {_PERIOD_S:g} s. Commands run beside the relay."
         )
         for source in ("slot", "polling"):
             for count in (100, 1_000):
-                seconds = await asyncio.to_thread(measure, source, count)
-                table.add(source, f"{count:,}", *map(number, seconds))
+                cells = await asyncio.to_thread(list, measure(source, count))
+                table.add(source, f"{count:,}", *cells)
 
 
-def measure(source: str, count: int) -> list[float]:
-    """Return the seconds of each step, on a new server."""
+def measure(source: str, count: int) -> Iterator[str]:
+    """Yield the cost of each step, on a new server."""
     names = [f"tenant{n}.outbox" for n in range(count)]
     with (
         LocalPostgres("18", settings=SETTINGS) as server,
@@ -50,7 +58,7 @@ def measure(source: str, count: int) -> list[float]:
     ):
         for name in names:
             connection.execute(f"CREATE SCHEMA {name.partition('.')[0]}")
-        events = folder / "events"
+        events, log = folder / "events", folder / "relay"
         settings = {
             "CDC_POSTGRES__DSN": server.dsn(),
             "CDC_SOURCE": source,
@@ -59,27 +67,71 @@ def measure(source: str, count: int) -> list[float]:
             "CDC_JSONL__PATH": str(events),
             "CDC_LOG__FORMAT": "console",
         }
-        seconds = [_command(["init", "--yes"], settings, folder)]
-        relay = Child(cdc(["run"], settings), folder, "relay")
+        meter = _Meter(connection.info.backend_pid)
+        _command(["init", "--yes"], settings, folder)
+        yield meter.lap()
+        relay = Child(cdc(["run"], settings), folder, log.name)
         try:
-            log, began = folder / "relay", time.monotonic()
-            seconds.append(_until(lambda: "Connected" in log.read_text(), relay, began))
-            began = time.monotonic()
+            _until(lambda: "Connected" in log.read_text(), relay)
+            yield meter.lap(relay)
             for name in names:
                 connection.execute(
                     f"INSERT INTO {name} (aggregatetype, aggregateid, type)"
                     " VALUES ('order', '1', 'Placed')"
                 )
-            seconds.append(
-                _until(lambda: events.read_bytes().count(b"\n") >= count, relay, began)
-            )
-            return seconds + [_command(words, settings, folder) for words in COMMANDS]
+            _until(lambda: events.read_bytes().count(b"\n") >= count, relay)
+            yield meter.lap(relay)
+            time.sleep(_PERIOD_S)  # the relay settles
+            meter.lap(relay)
+            time.sleep(_PERIOD_S)
+            yield meter.lap(relay)
+            for _ in range(_OTHER_COMMITS):
+                connection.execute("SELECT pg_current_xact_id()")
+                time.sleep(_PERIOD_S / _OTHER_COMMITS)
+            yield meter.lap(relay)
+            for words in COMMANDS:
+                _command(words, settings, folder)
+                yield meter.lap(relay)
         finally:
             relay.stop()
 
 
-def _command(words: list[str], settings: dict[str, str], folder: Path) -> float:
-    began = time.monotonic()
+class _Meter:
+    """CPU time of our children, and of the server without the writer's backend."""
+
+    def __init__(self, writer: int) -> None:
+        self._writer = str(writer)
+        self._server = _stat(self._writer)[_PARENT]
+        self._before = self._read(None)
+
+    def lap(self, relay: Child | None = None) -> str:
+        """Return what was used since the last call."""
+        before, self._before = self._before, self._read(relay)
+        pairs = zip(before, self._before, strict=True)
+        return " + ".join(f"{now - then:.1f}" for then, now in pairs)
+
+    def _read(self, relay: Child | None) -> tuple[float, float]:
+        ended, server = os.times(), self._server
+        ours = ended.children_user + ended.children_system
+        backends = Path(f"/proc/{server}/task/{server}/children").read_text().split()
+        return (
+            ours + (_cpu_s(str(relay.pid)) if relay else 0.0),
+            sum(map(_cpu_s, {server, *backends} - {self._writer})),
+        )
+
+
+def _stat(pid: str) -> list[str]:
+    return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+
+
+def _cpu_s(pid: str) -> float:
+    try:
+        return sum(map(int, _stat(pid)[_TIMES])) / os.sysconf("SC_CLK_TCK")
+    except OSError:
+        return 0.0
+
+
+def _command(words: list[str], settings: dict[str, str], folder: Path) -> None:
     child = Child(cdc(words, settings), folder, words[0])
     try:
         # The server has no WAL limit, which `cdc status` reports.
@@ -87,12 +139,11 @@ def _command(words: list[str], settings: dict[str, str], folder: Path) -> float:
             raise RuntimeError(f"cdc {words[0]} failed: {child.last_words()}")
     finally:
         child.stop()
-    return time.monotonic() - began
 
 
-def _until(is_done: Callable[[], bool], relay: Child, began: float) -> float:
+def _until(is_done: Callable[[], bool], relay: Child) -> None:
+    began = time.monotonic()
     while not is_done():
         if not relay.is_running or time.monotonic() - began > _DEADLINE_S:
             raise RuntimeError(f"the relay did not get there: {relay.last_words()}")
         time.sleep(_POLL_S)
-    return time.monotonic() - began
