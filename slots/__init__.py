@@ -1,1 +1,6 @@
-"""Replication slots: what Postgres keeps for its consumers, and how much of it."""
+"""Inspect, monitor and manage Postgres replication slots, whatever consumes them.
+
+``catalog`` queries the server through ``postgres``, ``state`` diagnoses the result, and
+``watch`` repeats both to raise alarms. ``cli`` is the ``slots`` command. Start reading
+at ``state/slot.py``.
+"""

@@ -1,7 +1,8 @@
-"""Readings in, alarms raised and cleared out: each once, with hysteresis.
+"""Raises and clears alarms from successive readings, with hysteresis.
 
-A reading that fails is an alarm of its own; what was up before stays up until a reading
-shows that it is over. Nothing here knows where an alarm is sent.
+Each change is reported once. A failed reading raises an alarm of its own, and existing
+alarms stay active until a reading shows that they are resolved. ``notify`` sends the
+changes.
 """
 
 from __future__ import annotations
@@ -31,20 +32,20 @@ if TYPE_CHECKING:
     from slots.state import Reading, Slot
 
 READING_FAILED: Final = Threshold(0.0, 5 * MINUTE_S)
-"""One failed reading is a restart, or a dropped line; five minutes are an outage."""
+"""One failure may be a restart or a dropped connection; five minutes is an outage."""
 
 _SHOWN_S: Final = 1 * HOUR_S
-"""What happened and is over, a slot dropped or made again, is up that long."""
+"""How long the alarm for a one-off event, such as a dropped slot, stays active."""
 
 _SERVER: Final = ""
-"""The slot name of what concerns all slots."""
+"""The slot name used for server-wide alarms."""
 
 _Key = tuple[str, Kind]
-"""The name of a slot, and what is wrong with it: there is one alarm for the two."""
+"""Identifies an alarm by slot name and kind."""
 
 
 class AlarmState(enum.StrEnum):
-    """What a change says of an alarm."""
+    """Whether an alarm was raised or cleared."""
 
     RAISED = "raised"
     CLEARED = "cleared"
@@ -52,11 +53,11 @@ class AlarmState(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Alarm:
-    """Something that is wrong, since when.
+    """A problem and the time when it began.
 
     Attributes:
-        slot_name: empty for what concerns the server.
-        database: of the slot; empty for a physical one.
+        slot_name: empty for a server-wide alarm.
+        database: the slot's database; empty for a physical slot.
 
     """
 
@@ -75,8 +76,8 @@ class Change:
     """An alarm was raised, changed its level, or was cleared.
 
     Attributes:
-        alarm: as it is now; when cleared, as it was.
-        was: the level before.
+        alarm: its current state, or its last state if it was cleared.
+        was: the previous level.
 
     """
 
@@ -90,9 +91,9 @@ class Alarms:
     """The alarms of one server.
 
     Args:
-        limits: from when on something is worth an alarm.
-        names: the slots that have to be there; empty watches whatever is there.
-        relay_slots: those that are known to be walferry relays'.
+        limits: the alarm thresholds.
+        names: the slots that must exist; if empty, all existing slots are watched.
+        relay_slots: the slots known to belong to walferry relays.
 
     """
 
@@ -114,7 +115,7 @@ class Alarms:
 
     @property
     def up(self) -> tuple[Alarm, ...]:
-        """Every alarm that is up, the worst first."""
+        """The active alarms, most severe first."""
         alarms = self._up.values()
         return tuple(sorted(alarms, key=lambda a: (-a.level, a.slot_name, a.kind)))
 
@@ -126,14 +127,14 @@ class Alarms:
         consumer: Collection[tuple[str, Finding]] = (),
         may_lack: bool = False,
     ) -> tuple[Change, ...]:
-        """Judge a reading, and have the history remember it; return what changed.
+        """Evaluate a reading, add it to the history, and return the alarm changes.
 
-        ``consumer`` is what consumers say of themselves, each with its slot's name:
-        that one has stopped for a reason of its own, for example. With ``may_lack`` a
-        slot that was never seen need not be there yet.
+        ``consumer`` holds the findings that consumers report about themselves, each
+        with its slot name. With ``may_lack``, a named slot that has never been seen
+        does not count as missing.
 
-        A slot that is not the one it was begins a new history. What is raised comes
-        before what is cleared: a slot that is lost has no lag any more.
+        A recreated slot starts a new history. Raised alarms precede cleared ones:
+        losing a slot clears its lag alarm, which must not look like a recovery.
         """
         now = reading.server.at
         self._failing_since = None
@@ -153,7 +154,7 @@ class Alarms:
     def report(
         self, name: str, findings: Collection[Finding], now: datetime
     ) -> tuple[Change, ...]:
-        """Take all findings of a consumer that has no slot; return what changed."""
+        """Replace the findings of a consumer without a slot; return the changes."""
         return self._update({(name, one.kind): (one, None) for one in findings}, now)
 
     def _update(
@@ -166,7 +167,7 @@ class Alarms:
         return tuple(change for change in changes if change is not None)
 
     def failed(self, reason: str, now: datetime) -> tuple[Change, ...]:
-        """Take note of a reading that failed; everything else stays as it is."""
+        """Record a failed reading, leaving all other alarms unchanged."""
         self._failing_since = self._failing_since or now
         failing_s = max(0.0, (now - self._failing_since).total_seconds())
         was = self._levels(_SERVER).get(Kind.READING_FAILED, Level.OK)
@@ -180,7 +181,7 @@ class Alarms:
         return () if change is None else (change,)
 
     def _compare(self, reading: Reading, history: History) -> None:
-        """Note the slots that have gone, come back, or are not what they were."""
+        """Record which slots were dropped or recreated since the last reading."""
         now, started_at = reading.server.at, reading.server.started_at
         has_restarted = self._started_at not in {None, started_at}
         self._started_at = started_at
@@ -222,7 +223,7 @@ class Alarms:
     def _raise(
         self, key: _Key, finding: Finding, slot: Slot | None, now: datetime
     ) -> Change | None:
-        """Put an alarm up, with today's numbers; a change only if its level is new."""
+        """Raise or refresh an alarm; return a change only if its level is new."""
         before = self._up.get(key)
         alarm = self._up[key] = Alarm(
             kind=finding.kind,

@@ -1,7 +1,7 @@
-"""An HTTP server: /livez, /readyz, /metrics and /status for machines, / for people.
+"""A minimal HTTP server for /livez, /readyz, /metrics, /status and the status page.
 
-It answers GET and HEAD, one request a connection, and reads no body. Loopback only,
-unless an address says otherwise.
+It serves one GET or HEAD request per connection and reads no body. It binds to loopback
+unless the address names another host.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
 
 SCHEMA_VERSION: Final = 1
-"""Of the /status document; raised when a key changes its meaning or goes away."""
+"""The version of /status. Increment it when a key is removed or changes meaning."""
 
 _LOOPBACK: Final = "127.0.0.1"
 _HEAD_LIMIT_BYTES: Final = 8 << 10
@@ -49,7 +49,7 @@ _log = structlog.get_logger("slots.endpoint")
 
 
 def parse_listen(text: str) -> tuple[str, int]:
-    """Read ``host:port``, ``[v6]:port`` or ``:port``; the last is loopback only.
+    """Parse ``host:port``, ``[v6]:port``, or ``:port``, which means loopback.
 
     Raises BadListenAddress for anything else.
     """
@@ -71,11 +71,11 @@ class Endpoint:
     """HTTP server for probes and metrics; runs inside ``async with``.
 
     Args:
-        listen: as :func:`parse_listen` reads it; port 0 means any free port.
-        registry: what /metrics prints.
-        ready: whether /readyz says 200, and why (not).
-        status: what /status says besides its schema version.
-        page: what the page at / shows, a :class:`slots.page.Page`.
+        listen: an address for :func:`parse_listen`; port 0 picks a free port.
+        registry: the metrics served at /metrics.
+        ready: returns whether /readyz answers 200, and the reason.
+        status: returns the /status document without its schema version.
+        page: returns the :class:`slots.page.Page` shown at /.
 
     """
 
@@ -99,7 +99,7 @@ class Endpoint:
 
     @property
     def address(self) -> tuple[str, int]:
-        """Where it listens; the port is known once entered."""
+        """The listen address, with the actual port once the server has started."""
         if self._server is None:
             return self._wanted
         host, port = self._server.sockets[0].getsockname()[:2]
@@ -112,7 +112,7 @@ class Endpoint:
                 self._serve, host, port, limit=_HEAD_LIMIT_BYTES
             )
         except OSError as exc:
-            # asyncio's text is the address again; gaierror's strerror is the reason.
+            # Use strerror, since the full message only repeats the address.
             reason = exc.strerror or type(exc).__name__
             raise BadListenAddress(
                 f"cannot listen on {self._listen}: {reason.lower()}"
@@ -141,7 +141,7 @@ class Endpoint:
         try:
             await self._exchange(reader, writer)
         except (OSError, TimeoutError, asyncio.CancelledError):
-            pass  # the client is gone, too slow, or we are leaving
+            pass  # the client left or timed out, or the server is stopping
         finally:
             self._tasks.pop(task, None)
             writer.transport.abort()
@@ -154,8 +154,8 @@ class Endpoint:
             writer.write(reply)
             await writer.drain()
             writer.write_eof()
-            # What the client still has to say is read: closing with unread bytes resets
-            # the connection, and may take our answer with it.
+            # Drain the client's remaining input. Closing a socket with unread data
+            # resets the connection, which can discard the response.
             with contextlib.suppress(ConnectionError):
                 await reader.read(_HEAD_LIMIT_BYTES)
 
@@ -202,8 +202,8 @@ class Endpoint:
                     reply = _reply(200, text, _JSON)
                 case _:
                     reply = _reply(404, "only /, /livez, /readyz, /metrics, /status\n")
-        except Exception as exc:  # noqa: BLE001 - whoever answers must not end us
-            # Neither text nor traceback: who knows what the callee holds.
+        except Exception as exc:  # noqa: BLE001 - a handler must not stop the server
+            # Log only the type: the message or traceback may contain secrets.
             _log.error("endpoint_failed", path=path, error=type(exc).__name__)
             return _reply(500, "internal error; see the log\n")
         return reply
@@ -211,7 +211,7 @@ class Endpoint:
 
 @functools.cache
 def _html() -> tuple[bytes, str]:
-    """Return the page, and the header that lets it run nothing but what is in it."""
+    """Return the page and a CSP header that allows only its own script and style."""
     html = resources.files("slots").joinpath("page.html").read_bytes()
     inline = []
     for tag in (b"style", b"script"):
@@ -226,7 +226,7 @@ def _html() -> tuple[bytes, str]:
         "base-uri 'none'",
         "form-action 'none'",
         "frame-ancestors 'none'",
-        # A text that reached the page as HTML would be an error, not an element.
+        # Inserting a string as HTML then throws instead of creating elements.
         "require-trusted-types-for 'script'",
     ]
     return html, f"Content-Security-Policy: {'; '.join(rules)}"

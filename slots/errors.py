@@ -1,31 +1,31 @@
-"""What can go wrong between us, a server and a slot.
+"""Errors that concern a Postgres server or a replication slot.
 
 ::
 
     SlotError
-    ├── ServerUnavailable     nobody answers, or the line broke        retry
-    ├── ServerRefused         the server answered no (see sqlstate)    stop
-    │   ├── AuthenticationRefused   password, certificate, pg_hba
-    │   ├── PermissionDenied        a right is missing
-    │   ├── QueryInterrupted        a lock, a time limit, a cancel retry
+    ├── ServerUnavailable           no response, or connection lost       retry
+    ├── ServerRefused               the server's error (see sqlstate)     stop
+    │   ├── AuthenticationRefused   password, certificate or pg_hba.conf
+    │   ├── PermissionDenied        a privilege is missing
+    │   ├── QueryInterrupted        lock wait, timeout or cancellation    retry
     │   └── DatabaseMissing
-    ├── BadConnectionSettings the DSN or a secret cannot be read       stop
-    ├── BadWebhook            the webhook's address is none              stop
-    ├── BadListenAddress      nobody can listen there                  stop
-    ├── SlotMissing           no slot of that name                     stop
-    ├── SlotLost              invalidated, its WAL is gone             stop
-    ├── SlotNotReady          its creation waits for transactions      stop
-    └── SlotBusy              another process streams from it          retry
+    ├── BadConnectionSettings       the DSN or a secret is unusable       stop
+    ├── BadWebhook                  the webhook URL is invalid            stop
+    ├── BadListenAddress            the address cannot be bound           stop
+    ├── SlotMissing                 the slot does not exist               stop
+    ├── SlotLost                    the slot is invalidated               stop
+    ├── SlotNotReady                transactions block its creation       stop
+    └── SlotBusy                    another process streams from it       retry
 
-Every class knows its fate (``retryable``) and the operator's next step (``hint``).
-Messages are one line and never hold a secret.
+``retryable`` says whether another attempt may succeed, and ``hint`` gives the
+operator's next step. Messages are a single line and never contain a secret.
 """
 
 from __future__ import annotations
 
 
 def runbook(section: str) -> str:
-    """Return the place in the runbook that an operator is sent to."""
+    """Return the link to a section of the runbook."""
     return f"docs/runbook.md#{section}"
 
 
@@ -33,7 +33,7 @@ class SlotError(Exception):
     """Something about a slot or its server went wrong.
 
     Attributes:
-        section: of docs/runbook.md, which says more than the hint.
+        section: the section of docs/runbook.md that expands on the hint.
 
     """
 

@@ -1,6 +1,6 @@
-"""Positions in the write-ahead log: parse, print, order, distance.
+"""Log sequence numbers (LSNs): positions in the write-ahead log.
 
-An LSN is never a bare string here; text appears only at the borders.
+Code passes ``Lsn`` values around and uses strings only for input and output.
 """
 
 from __future__ import annotations
@@ -14,23 +14,23 @@ _MAX = (1 << 64) - 1
 
 
 class Lsn(int):
-    """A byte position in the write-ahead log, an unsigned 64-bit number.
+    """A byte position in the write-ahead log, as an unsigned 64-bit integer.
 
-    Orders and subtracts like the number it is (a difference is bytes of WAL) and
-    prints like Postgres' ``pg_lsn``: two hexadecimal halves, ``16/B374D848``.
+    The difference between two is a number of bytes of WAL. It prints like Postgres'
+    ``pg_lsn``, as two hexadecimal halves: ``16/B374D848``.
     """
 
     __slots__ = ()
 
     def __new__(cls, value: int = 0) -> Self:
-        """Take a position as a number; raise ValueError outside 64 bits."""
+        """Raise ValueError unless the value fits in 64 unsigned bits."""
         if not 0 <= value <= _MAX:
             raise ValueError(f"an LSN has 64 bits, {value} does not fit")
         return super().__new__(cls, value)
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Read ``X/Y`` as Postgres prints it; raise ValueError for anything else."""
+        """Parse Postgres' ``X/Y`` format; raise ValueError for anything else."""
         match = _TEXT.fullmatch(text)
         if match is None:
             raise ValueError(f"not an LSN: {text!r} (expected hex halves, 0/1A2B3C)")
@@ -46,4 +46,4 @@ class Lsn(int):
 ZERO = Lsn(0)
 
 lsn_of_wire = partial(int.__new__, Lsn)
-"""Makes an Lsn of an unsigned 64-bit number that a struct has read, without a look."""
+"""Converts an unpacked unsigned 64-bit integer to an Lsn, skipping the range check."""

@@ -1,8 +1,7 @@
-"""The walferry_slot_ metrics: every name, label and help text, and nothing else.
+"""Defines the walferry_slot_ metrics with their labels and help texts.
 
-They are those of the latest reading. A slot that is gone is gone
-from them at once, and after a reading that failed there is nothing but the failure:
-an old number would look like a good one.
+They reflect only the latest reading. A slot that disappears is removed from the
+metrics, because a stale value would look healthy.
 """
 
 from __future__ import annotations
@@ -24,9 +23,9 @@ if TYPE_CHECKING:
 
 
 class SlotMetrics(Collector):
-    """What /metrics says of slots; the watch updates it after every poll.
+    """Prometheus collector for slots, which the watch updates after every poll.
 
-    It has the slots of these names, or all of them.
+    It covers the slots in ``names``, or all slots if that is empty.
     """
 
     def __init__(
@@ -46,22 +45,22 @@ class SlotMetrics(Collector):
     def update(
         self, reading: Reading | None, history: History, alarms: tuple[Alarm, ...]
     ) -> None:
-        """Take the reading of a poll, None if it failed, and the alarms that are up."""
+        """Store a poll's reading (None if it failed) and the active alarms."""
         self._alarms, self._success = alarms, float(reading is not None)
         self._slots = []
         if reading is not None:
             self._slots = diagnoses(reading, history, self._limits, self._names)
 
     def show_alarms(self, alarms: tuple[Alarm, ...], *, succeeded: bool) -> None:
-        """Show the alarms of a consumer that has no slot."""
+        """Export the alarms of a consumer that has no slot."""
         self._alarms, self._success = alarms, float(succeeded)
 
     def clear(self) -> None:
-        """Show nothing until the next poll."""
+        """Export nothing until the next poll."""
         self._success = None
 
     def collect(self) -> Iterable[GaugeMetricFamily]:
-        """Make the metrics; the registry calls it."""
+        """Yield the current metrics when the registry is scraped."""
         if self._success is None:
             return
         text = "1 if the last poll of the slots succeeded, else 0"

@@ -1,7 +1,7 @@
-"""Send alarms to the log, and to a webhook, which never delays the watch.
+"""Sends alarm changes to the log and to a webhook, without delaying the watch.
 
-A webhook's address is a secret (whoever has it can post): it is in no message and no
-log, and errors name no more than its host.
+A webhook URL is a secret, since anyone who has it can post. Messages and logs show only
+its host.
 """
 
 from __future__ import annotations
@@ -31,13 +31,12 @@ if TYPE_CHECKING:
     from slots.alarms import Change
 
 QUEUE_LIMIT: Final = 100
-"""Further changes are dropped and counted: a webhook that is down for that long is
-not where they are read."""
+"""Further changes are dropped and counted, because the webhook is evidently down."""
 
 RETRY_DELAYS_S: Final = (1.0, 5.0, 15.0)
 TIMEOUT_S: Final = 5.0
 LEAVE_S: Final = 5.0
-"""For alarms that are still queued at the end."""
+"""How long shutdown waits for queued alarms to be sent."""
 
 _TOO_MANY: Final = 429
 _SERVERS_FAULT: Final = 500
@@ -46,15 +45,15 @@ _log = structlog.get_logger("slots.alarms")
 
 
 class AlarmSink(Protocol):
-    """Where changes of alarms are sent."""
+    """A destination for alarm changes."""
 
     def tell(self, change: Change, server: str) -> None:
-        """Take a change of an alarm at a server; return at once, and never raise."""
+        """Accept an alarm change; must neither block nor raise."""
         ...
 
 
 def sentence(change: Change, server: str) -> str:
-    """Say a change in one line."""
+    """Describe a change in one line."""
     alarm = change.alarm
     subject = f"slot {alarm.slot_name}" if alarm.slot_name else "replication slots"
     where = f"{subject} at {server}"
@@ -64,7 +63,7 @@ def sentence(change: Change, server: str) -> str:
 
 
 def document(change: Change, server: str) -> dict[str, Any]:
-    """Say a change as one JSON body; chat webhooks read its ``text``."""
+    """Return the webhook body for a change; chat services display its ``text``."""
     alarm = change.alarm
     return {
         "text": sentence(change, server),
@@ -85,14 +84,14 @@ def document(change: Change, server: str) -> dict[str, Any]:
 
 
 class AlarmLog:
-    """Tells changes to the log."""
+    """Writes alarm changes to the log."""
 
     def tell(self, change: Change, server: str) -> None:
-        """Write one line."""
+        """Log the change at a level that matches its severity."""
         alarm = change.alarm
         facts = {
             "alarm": alarm.kind.value,
-            # "level" is the key of the log line's own.
+            # "level" is reserved for the log level.
             "alarm_level": alarm.level.word,
             "slot": alarm.slot_name or None,
             "server": server,
@@ -106,9 +105,9 @@ class AlarmLog:
 
 
 class Webhook:
-    """Tells changes to an HTTP address, while entered, in order.
+    """Posts alarm changes to a URL in order; runs inside ``async with``.
 
-    ``failed`` counts those that could not be sent.
+    ``failed`` counts the changes that could not be sent.
     """
 
     def __init__(self, url: SecretStr) -> None:
@@ -133,7 +132,7 @@ class Webhook:
             await asyncio.gather(self._task, return_exceptions=True)
 
     def tell(self, change: Change, server: str) -> None:
-        """Put a change in line."""
+        """Queue a change, or drop it if the queue is full."""
         try:
             self._queue.put_nowait(document(change, server))
         except asyncio.QueueFull:
@@ -163,7 +162,7 @@ class Webhook:
         )
 
     def _send(self, body: bytes) -> tuple[str, bool]:
-        """Post once; return what went wrong, if anything, and whether it may pass."""
+        """Post once; return the error, if any, and whether it may be transient."""
         try:
             request = _request(self._url.get_secret_value(), body)
             with _OPENER.open(request, timeout=TIMEOUT_S):
@@ -174,8 +173,8 @@ class Webhook:
             return f"HTTP status {exc.code}", may_pass
         except urllib.error.URLError as exc:
             return type(exc.reason).__name__, True
-        except Exception as exc:  # noqa: BLE001 - whatever a server may answer
-            # http.client quotes what it could not understand, the address included.
+        except Exception as exc:  # noqa: BLE001 - the response may be anything
+            # Omit the message: http.client's errors can quote the URL.
             return type(exc).__name__, True
 
 
@@ -201,7 +200,7 @@ def _host_of(url: str) -> str:
         parts = urlsplit(url.strip())
         _ = parts.port  # invalid when a password has an unencoded / ? or #
         host = parts.hostname if parts.scheme in {"http", "https"} else None
-    except ValueError:  # its text quotes the address
+    except ValueError:  # its message quotes the URL
         host = None
     if not host:
         raise BadWebhook("the webhook address is not a valid http(s) URL")
@@ -210,12 +209,12 @@ def _host_of(url: str) -> str:
 
 class _NoRedirect(urllib.request.HTTPRedirectHandler):
     def redirect_request(self, *_arguments: Any) -> None:
-        """Follow nothing: the body would be lost on the way."""
+        """Do not follow redirects, which would drop the POST body."""
 
 
 class _VerifiedHttps(urllib.request.HTTPSHandler):
     def https_open(self, req: urllib.request.Request) -> http.client.HTTPResponse:
-        """Build the context here: loading authorities at import slows every start."""
+        """Build the TLS context on demand: loading CAs at import slows every start."""
         return self.do_open(http.client.HTTPSConnection, req, context=client_context())
 
 

@@ -1,7 +1,7 @@
-"""What the status page shows: one sentence, what to do, and numbers with their curves.
+"""Builds the status page's content: a summary, remedies, and figures with charts.
 
-Everything is text that people read, so that ``page.html`` only has to draw it. Pure: it
-shows what a watch has read already, and asks the server nothing.
+All values are formatted here, so ``page.html`` only lays them out. The module is pure:
+it uses the watch's latest reading and never queries the server.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ if TYPE_CHECKING:
     from slots.view import View
 
 SPAN_S: Final = 5 * MINUTE_S
-"""What a curve shows."""
+"""The time span of a chart."""
 
 _FAR_S: Final = 7 * DAY_S
-"""A forecast beyond is what a healthy slot has by chance."""
+"""Forecasts beyond this are noise that any healthy slot can produce."""
 
 VERSION: Final = version("walferry")
 
 _WORDS: Final = r"(?:ALTER|BEGIN|COMMIT|CREATE|DROP|GRANT|ROLLBACK|SELECT)\b[^;`]*;"
 _STATEMENTS: Final = re.compile(rf"`[^`]*`|{_WORDS}(?: {_WORDS})*")
-"""SQL, one statement or several; and what can be copied already."""
+"""Matches a run of SQL statements, or text that is already in backticks."""
 
 _DESTRUCTIVE: Final = re.compile(
     r"--accept-gap|parked discard|ON_REFUSED=skip|slots (?:drop|advance)"
@@ -52,22 +52,22 @@ _EXCEPTION: Final = re.compile(
     r"(?:(: )|\((?:\d+, )?(?:['\"](.*?)['\"])?\)|(?=[;)]|$))"
     r"|\[Errno -?\d+\] "
 )
-"""As libraries print one, at the end of one of our messages."""
+"""Matches a library's exception as it appears at the end of one of our messages."""
 _CAPITAL: Final = re.compile(r"(?<=[a-z])(?=[A-Z])")
 
 _DIGITS: Final = 3
-"""A curve is a few pixels high: so many digits are enough."""
+"""Significant digits per point; enough for a chart a few pixels high."""
 
 
-# Not slotted: `vars` makes JSON of them.
+# These classes have no __slots__, because `vars` is used to serialize them.
 @dataclass(frozen=True, kw_only=True)
 class Curve:
-    """A number over the last minutes.
+    """A chart of one value over the last few minutes.
 
     Attributes:
-        points: seconds ago and the number, oldest first; None where there was none.
-        edge: the number that the upper edge stands for.
-        top: the highest one, as people read it; empty where there is none above zero.
+        points: (seconds ago, value) pairs, oldest first; None marks a missing value.
+        edge: the value at the chart's upper edge.
+        top: the formatted maximum; empty if no value is above zero.
 
     """
 
@@ -79,10 +79,10 @@ class Curve:
 
 @dataclass(frozen=True, kw_only=True)
 class Figure:
-    """A number, what it is of, and what else there is to say of it.
+    """A labelled value with an optional note and chart.
 
     Attributes:
-        share: how much of a limit is used, where it is about one.
+        share: the fraction of a limit that is used, if the figure has a limit.
 
     """
 
@@ -105,7 +105,7 @@ class Section:
 
 @dataclass(frozen=True, kw_only=True)
 class Table:
-    """Lines with the same columns; the first one names the line."""
+    """A table whose first column labels each row."""
 
     title: str
     note: str = ""
@@ -116,13 +116,13 @@ class Table:
 
 @dataclass(frozen=True, kw_only=True)
 class Advice:
-    """Something that is wrong, and what to do about it.
+    """A problem and its remedies.
 
     Attributes:
-        text: what is wrong; empty where the page's sentence says it.
-        facts: what is known, by name.
-        remedies: one or several to choose from; what stands in backticks can be copied.
-        runbook: the section of the runbook that says more.
+        text: the problem; empty if the page's summary already states it.
+        facts: labelled details.
+        remedies: the alternatives; text in backticks can be copied from the page.
+        runbook: a link to the relevant section of the runbook.
         destructive: the commands among the remedies that discard events.
 
     """
@@ -141,14 +141,14 @@ class Advice:
 
 @dataclass(frozen=True, kw_only=True)
 class Page:
-    """The whole page.
+    """The whole status page.
 
     Attributes:
-        name: whose page it is.
+        name: the relay or server that it describes.
         level: ``ok``, ``warning`` or ``critical``.
-        sentence: how it stands.
-        reason: why; the sentence goes on with it.
-        version: a page of another version is loaded again.
+        sentence: the summary of the status.
+        reason: the cause, shown as a continuation of the summary.
+        version: the browser reloads the page when this changes.
 
     """
 
@@ -165,7 +165,7 @@ class Page:
 def slots_page(
     view: View | None, limits: Limits, names: Collection[str], server: str
 ) -> Page:
-    """Return the page of a watch: how many slots need somebody, then each of them."""
+    """Return a watch's page: how many slots need attention, then each slot."""
     sections = slot_sections(view, limits, names)
     alarms = () if view is None else view.alarms
     level = max((one.level for one in alarms), default=Level.OK)
@@ -173,7 +173,7 @@ def slots_page(
     if view is None:
         sentence = "Querying the slots"
     elif view.reading is None:
-        # One failed reading is no alarm yet, but there is nothing else to show.
+        # A single failure raises no alarm yet, but the page has no data to show.
         level = max(level, Level.WARNING)
         sentence, reason = "The slots cannot be read", plain(str(view.error))
     else:
@@ -205,7 +205,7 @@ def _summary(slots: list[Section], level: Level) -> str:
 def slot_sections(
     view: View | None, limits: Limits, names: Collection[str]
 ) -> list[Section]:
-    """Return the slots of these names, all for none; the worst come first."""
+    """Return a section for each named slot, or for all slots, worst first."""
     if view is None or view.reading is None:
         return []
     found = diagnoses(view.reading, view.history, limits, names)
@@ -214,7 +214,7 @@ def slot_sections(
 
 
 def advice_of(alarms: Iterable[Alarm]) -> list[Advice]:
-    """Return what is to be done about alarms, the worst first; each thing once."""
+    """Return advice in the alarms' order, merging those with one slot and remedy."""
     alike: dict[tuple[str, str], list[Alarm]] = {}
     for alarm in alarms:
         alike.setdefault((alarm.slot_name, alarm.remedy), []).append(alarm)
@@ -237,20 +237,20 @@ def plain(text: str) -> str:
         name, colon, message = found.groups()
         if not name or colon:
             return ""
-        # Without a message, the name is all that says what happened.
+        # Without a message, the class name is the only information.
         return message or _CAPITAL.sub(" ", name).lower()
 
     return _EXCEPTION.sub(words, text)
 
 
 def instruction(text: str) -> str:
-    """Return a remedy as a sentence whose SQL can be copied, as its commands can."""
+    """Capitalize a remedy and put its SQL in backticks so that it can be copied."""
     text = _STATEMENTS.sub(lambda found: f"`{found[0].strip('`')}`", text)
     return text[:1].upper() + text[1:]
 
 
 def _slot_section(found: Diagnosis, history: History) -> Section:
-    """Return what a slot keeps, what it may keep, and for how long that lasts."""
+    """Return a slot's retained WAL, its budget, and the time until that runs out."""
     at = found.reading.server.at
     figures = []
     if not found.slot.is_lost:
@@ -271,9 +271,9 @@ def curve(
     *,
     least: float = 1.0,
 ) -> Curve:
-    """Return the curve of the points that are not too old.
+    """Return a chart of the points within ``SPAN_S``.
 
-    It is not higher than its numbers are beside ``least``: noise stays flat.
+    The vertical axis reaches at least ``least``, so that noise stays flat.
     """
     kept = [
         (round(age_s, 1), None if one is None else float(f"{one:.{_DIGITS}g}"))

@@ -1,6 +1,6 @@
-"""What the commands ``slots`` and ``cdc`` have in common.
+"""Start-up code and options shared by the ``slots`` and ``cdc`` commands.
 
-Both import it first, so it imports nothing that is heavy.
+Both import this module first, so it must avoid slow imports.
 """
 
 from __future__ import annotations
@@ -17,13 +17,14 @@ from typer.core import TyperGroup
 from slots.text import printable
 
 debugging: Final = {"on": False}
-"""Whether tracebacks are wanted."""
+"""Whether to show tracebacks (--debug)."""
 
 _STDOUT: Final = 1
 _STREAMS: Final = (("stdin", "r"), ("stdout", "w"), ("stderr", "w"))
 
-# Each of our processes has metrics of its own. A service that has several, and shares
-# its environment with us, has the library look for their common folder.
+# Each of our processes serves its own metrics. An application that shares its
+# environment with us may set this, which would put prometheus_client in multiprocess
+# mode.
 os.environ.pop("PROMETHEUS_MULTIPROC_DIR", None)
 
 
@@ -41,7 +42,7 @@ class _Program(TyperGroup):
 
 
 def program(name: str, description: str) -> typer.Typer:
-    """Return a command line without commands; it has --help, --debug and --version."""
+    """Return an empty Typer app with the global options, such as --debug."""
     app = typer.Typer(
         name=name,
         cls=_Program,
@@ -62,20 +63,20 @@ def echo(*lines: object, err: bool = False) -> None:
 
 
 def open_streams() -> None:
-    """Send a standard stream that is closed to nowhere.
+    """Open the null device for each standard stream that is closed.
 
-    Otherwise its number goes to a connection, and libuv ends the process when that is
-    closed. In order: what is opened gets the lowest number that is free.
+    Otherwise a socket gets that descriptor, and libuv aborts the process when closing
+    it. The order matters, because each open takes the lowest free descriptor.
     """
     for name, mode in _STREAMS:
         if getattr(sys, name) is None:
-            setattr(sys, name, Path(os.devnull).open(mode, encoding="utf-8"))  # noqa: SIM115 - for as long as we run
+            setattr(sys, name, Path(os.devnull).open(mode, encoding="utf-8"))  # noqa: SIM115 - stays open until exit
 
 
 def buffer_stdout() -> None:
-    """Have long answers printed whole, also where PYTHONUNBUFFERED is set.
+    """Buffer stdout even under PYTHONUNBUFFERED, so long output is not truncated.
 
-    What a pipe does not take at once, such as when a signal comes, Python drops there.
+    Unbuffered, Python drops the rest of a partial write to a pipe, as after a signal.
     """
     stdout = sys.stdout
     is_raw = isinstance(getattr(stdout, "buffer", None), io.RawIOBase)
@@ -85,7 +86,7 @@ def buffer_stdout() -> None:
 
 
 def usage_error(exc: Exception) -> str | None:
-    """Return the text of one of Typer's own errors, which have no public class."""
+    """Return the message of a Typer usage error, which has no public class."""
     describe = getattr(exc, "format_message", None)
     return f"{describe()} See --help." if callable(describe) else None
 

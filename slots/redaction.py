@@ -1,7 +1,7 @@
-"""Masks secrets in texts that are shown: messages, log lines, settings.
+"""Masks secrets in messages, log lines and displayed settings.
 
-Known secrets are masked in every form in which they could be quoted back. Others are
-found by what stands around them: the login of a URL, and the secret options of a DSN.
+Known secrets are masked in every form in which they could be quoted back. Unknown ones
+are recognized by context: the password in a URL, or a secret option in a DSN.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ SECRET_OPTIONS: Final = frozenset(
         "password",
         "sslpassword",
         "oauth_client_secret",
-        # As good as the password, although libpq does not mark them (dispchar).
+        # Equivalent to the password, although libpq does not mark them (dispchar).
         "scram_client_key",
         "scram_server_key",
     }
 )
-"""Options of libpq whose values are never shown."""
+"""The libpq options whose values are never shown."""
 
-# Up to the last @: a password that was not encoded may hold one itself.
+# Match up to the last @, since an unencoded password may contain one.
 _URL_PASSWORD: Final = re.compile(r"(://[^\s/?#:@]*:)\S*@")
 _OPTION: Final = rf"\b((?:{'|'.join(sorted(SECRET_OPTIONS))})\s*=\s*)"
 _QUOTED: Final = re.compile(_OPTION + r"'(?:[^'\\]|\\.)*'")
@@ -40,7 +40,7 @@ _UNQUOTED: Final = re.compile(_OPTION + r"(?!')(?:[^\s&\\]|\\.)+")
 
 
 def redacted(text: str, secrets: Iterable[str] = ()) -> str:
-    """Mask what :func:`forms_of` has listed, and whatever stands where secrets do."""
+    """Mask the secrets listed by :func:`forms_of`, and passwords in URLs and DSNs."""
     for secret in secrets:
         text = re.sub(re.escape(secret), MASK, text, flags=re.IGNORECASE)
     text = _URL_PASSWORD.sub(rf"\1{MASK}@", text)
@@ -49,7 +49,7 @@ def redacted(text: str, secrets: Iterable[str] = ()) -> str:
 
 
 def forms_of(secrets: Iterable[str]) -> list[str]:
-    """List secrets as written, encoded, escaped and quoted; the longest first."""
+    """List each secret's raw, encoded, escaped and quoted forms, longest first."""
     forms = {form for secret in secrets if secret for form in _forms(secret)}
     return sorted(forms, key=len, reverse=True)
 
@@ -64,7 +64,7 @@ def print_exception(
 
 def _forms(raw: str) -> set[str]:
     quoted = raw.replace("\\", "\\\\").replace("'", "\\'")
-    # A variable of the environment may hold bytes that are no text.
+    # An environment variable may contain undecodable bytes.
     forms = {raw, quote(raw, safe="", errors="surrogateescape"), quoted}
     forms |= {quote(raw, errors="surrogateescape")}
     forms |= {quote_plus(raw, errors="surrogateescape")}

@@ -24,23 +24,23 @@ if TYPE_CHECKING:
 
 PREFIX: Final = "CDC_"
 CONFIG_VARIABLE: Final = "CDC_CONFIG"
-"""Names the settings file; ``--config`` sets it."""
+"""The variable that names the settings file; ``--config`` sets it."""
 
 _MAX_BYTES: Final = 1 << 20
-# UTF-32's little-endian mark begins with UTF-16's.
+# UTF-32 comes first, because its little-endian BOM starts with UTF-16's.
 _ENCODINGS: Final = (
     ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),
     ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "utf-16"),
 )
 _TYPOGRAPHIC: Final = re.compile("[\u00a0\u200b\u2018\u2019\u201c-\u201e]")
 
-# Other programs share ``.env``: their lines are theirs, readable or not. A line of ours
-# that cannot be read is an error. Quotes mean what they mean in a shell: text in single
-# quotes stands as written, elsewhere ``${NAME}`` is filled in.
+# Other programs share ``.env``, so only a malformed line of ours is an error. Quoting
+# works as in a shell: single-quoted text is literal, and ``${NAME}`` is expanded
+# elsewhere.
 _NAME: Final = r"\s*(?:export[ \t]+)?(?P<name>[^=#\s'\"]+)[ \t]*=[ \t]*"
 _END: Final = r"[ \t]*(?:#[^\n]*)?(?:\n|\Z)"
-# A value between single quotes that holds none. The library would make one backslash of
-# two in it, and take one at its end for an escaped quote.
+# A single-quoted value without inner quotes. python-dotenv would collapse double
+# backslashes in it, and treat a trailing backslash as escaping the closing quote.
 _LITERAL: Final = re.compile(rf"{_NAME}'(?P<value>[^']*)'{_END}")
 _SINGLE_QUOTED: Final = re.compile(rf"{_NAME}'")
 
@@ -53,13 +53,13 @@ class BadSettingsFile(SlotError):
 
 @dataclass(frozen=True, slots=True)
 class Dotenv:
-    """The variables of a ``.env`` file, other programs' included.
+    """The variables of a ``.env`` file, including those of other programs.
 
     Attributes:
-        values: by name, with ``${NAME}`` expanded.
-        unset: for a variable, an unset name that it refers to.
-        incomplete: the same, including references through other variables.
-        referenced: the names that any line refers to.
+        values: each variable's value, with ``${NAME}`` expanded.
+        unset: maps a variable to an unset name that it refers to.
+        incomplete: like ``unset``, but also follows indirect references.
+        referenced: every name that a line refers to.
 
     """
 
@@ -102,7 +102,7 @@ def read_text(path: Path) -> str:
         raise BadSettingsFile(
             f"{path} cannot be read: it is not UTF-8 text", hint="save it as UTF-8"
         ) from None
-    # A shell's >> appends in its own encoding, whatever that of the file is.
+    # A shell's >> appends in its own encoding, regardless of the file's.
     if "\0" in text or (encoding != "utf-8" and re.search(rb"[ -~]{8}\r?\n", data)):
         raise BadSettingsFile(
             f"{path} cannot be read: it is partly UTF-16, or UTF-16 without a BOM",
@@ -189,9 +189,9 @@ def _is_absent(path: Path) -> bool:
 
 
 def _is_foreign_directory(path: Path) -> bool:
-    """Tell whether this is a directory with content, such as a virtual environment.
+    """Whether the path is a non-empty directory, such as a virtual environment.
 
-    An empty one is what a container engine mounts for a file that is missing.
+    An empty directory is what a container engine mounts in place of a missing file.
     """
     try:
         return any(path.iterdir())
@@ -200,7 +200,7 @@ def _is_foreign_directory(path: Path) -> bool:
 
 
 def _assignments(path: Path) -> Iterator[tuple[str, str, bool]]:
-    """Yield names and values, and whether a value is meant as it is written."""
+    """Yield each name and value, and whether the value is literal."""
     text, position = read_text(path), 0
     while position < len(text):
         if literal := _LITERAL.match(text, position):
@@ -211,7 +211,7 @@ def _assignments(path: Path) -> Iterator[tuple[str, str, bool]]:
         said = binding.original.string
         ours = PREFIX in said.upper()
         if ours and (binding.error or (binding.key and binding.value is None)):
-            # An open quote of theirs may swallow a line of ours.
+            # Another program's unclosed quote may also swallow one of our lines.
             line = text.count("\n", 0, position) + 1
             raise BadSettingsFile(
                 f"{path} line {line} cannot be read",

@@ -1,4 +1,4 @@
-"""Builds the context of every TLS client, so that all verify alike on every Python."""
+"""Builds the TLS context for all clients, with the same checks on every Python."""
 
 from __future__ import annotations
 

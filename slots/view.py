@@ -1,4 +1,4 @@
-"""What a watch hands to whatever displays it."""
+"""The result of one poll, as a watch passes it to the terminal and the status page."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class View:
-    """What one poll has shown.
+    """The result of one poll.
 
     Attributes:
-        reading: None when it failed.
-        error: why, then.
-        history: of this and earlier polls.
-        alarms: every alarm that is up, the worst first.
+        reading: None if the poll failed.
+        error: the reason for that failure.
+        history: the readings of this and earlier polls.
+        alarms: the active alarms, most severe first.
 
     """
 

@@ -1,6 +1,6 @@
-"""Poll the slots of a server, and tell when something goes wrong or is well again.
+"""Polls a server's slots, updates their metrics, and sends alarm changes.
 
-``cdc run`` runs it as a task beside the relay; it needs nothing of a relay's.
+``cdc run`` runs a watch as a background task, but a watch does not depend on a relay.
 """
 
 from __future__ import annotations
@@ -31,8 +31,10 @@ if TYPE_CHECKING:
     from slots.state import Finding, Reading
 
 DEFAULT_INTERVAL_S: Final = 10.0
-"""A fast writer can take a slot from reserved to lost between two checkpoints; a poll
-costs the server two milliseconds."""
+"""Heavy writes can take a slot from reserved to lost between two checkpoints.
+
+A poll costs the server about two milliseconds.
+"""
 
 READING_LIMIT_S: Final = 10.0
 _APPLICATION: Final = "walferry slots"
@@ -42,23 +44,24 @@ _log = structlog.get_logger("slots.watch")
 
 
 class Watch:
-    """The slots of one server, watched.
+    """Monitors the slots of one server.
 
     Args:
-        target: any role that may connect will do; pg_monitor shows more of sessions.
-        limits: from when on something is worth an alarm.
-        names: the slots that have to be there; empty watches whatever is there.
-        relay_slots: those that are known to be walferry relays'; who reads from one
-            while it is watched is remembered.
-        interval_s: between two polls of :meth:`run`.
-        sinks: where alarms are sent.
-        metrics: where the latest reading is shown.
-        consumer: asked at each poll for what the consumer of a slot says of itself.
-        may_lack: asked at each poll whether the named slots may have yet to be made.
+        target: any role that can connect will do; pg_monitor adds session details.
+        limits: the alarm thresholds.
+        names: the slots that must exist; if empty, all existing slots are watched.
+        relay_slots: the slots known to belong to walferry relays. Slots that a relay is
+            seen to use are added.
+        interval_s: the pause between the polls of :meth:`run`.
+        sinks: the destinations for alarm changes.
+        metrics: the collector that exports the latest reading.
+        consumer: called at each poll for the findings that consumers report about
+            themselves.
+        may_lack: called at each poll; true if the named slots need not exist yet.
 
     """
 
-    def __init__(  # noqa: PLR0913 - an argument a part
+    def __init__(  # noqa: PLR0913 - one argument per collaborator
         self,
         target: Target,
         *,
@@ -89,7 +92,7 @@ class Watch:
         self.latest: View | None = None
 
     async def run(self) -> NoReturn:
-        """Poll until cancelled; failures are alarms, not an end."""
+        """Poll until cancelled; a failed poll raises an alarm and polling continues."""
         try:
             while True:
                 await self.poll()
@@ -134,7 +137,7 @@ class Watch:
         return self.latest
 
     async def rest(self) -> None:
-        """Leave the slots to another watch: forget alarms and metrics, tell nobody."""
+        """Hand over to another watch: clear alarms and metrics without notifying."""
         await self.close()
         self._alarms, self._history = self._new_alarms(), History()
         self.latest = None
@@ -142,7 +145,7 @@ class Watch:
             self._metrics.clear()
 
     async def close(self) -> None:
-        """Give the connection back; the next poll opens another."""
+        """Close the connection; the next poll opens a new one."""
         connection, self._connection = self._connection, None
         if connection is not None:
             await connection.close()

@@ -1,4 +1,7 @@
-"""Replication slots in the catalog: read, made, dropped, moved and copied."""
+"""The SQL that reads, creates, drops, advances and copies replication slots.
+
+Start reading at ``read.py``.
+"""
 
 from slots.catalog.change import (
     advance_slot,

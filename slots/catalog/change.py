@@ -32,7 +32,7 @@ _REPLICATION: Final = (
 _SIGNAL: Final = "GRANT pg_signal_backend TO ... lets a role terminate sessions"
 
 
-async def create_slot(  # noqa: PLR0913 - one argument for each of the server's own
+async def create_slot(  # noqa: PLR0913 - mirrors the server function's arguments
     connection: Connection,
     name: str,
     *,
@@ -42,15 +42,14 @@ async def create_slot(  # noqa: PLR0913 - one argument for each of the server's 
     temporary: bool = False,
     timeout_s: float = 0.0,
 ) -> Lsn:
-    """Make a slot; return where it begins.
+    """Create a slot and return its starting LSN.
 
-    A logical slot waits for every write transaction of the cluster that is open, and
-    while it waits it pins WAL already.
+    Creating a logical slot waits for every open write transaction in the cluster, and
+    the slot already retains WAL during that wait.
 
-    ``plugin=None`` makes a physical slot, which keeps WAL from now on. A failover slot
-    is copied by standbys (17 and later). ``timeout_s=0`` waits for ever.
-
-    Raises SlotNotReady when the time is up, and leaves nothing behind.
+    ``plugin=None`` creates a physical slot that reserves WAL immediately. A failover
+    slot is synchronized to standbys (Postgres 17 and later). ``timeout_s=0`` waits
+    indefinitely. On timeout, raises SlotNotReady and leaves no slot behind.
     """
     refuse_failover(connection, wanted=failover)
     if plugin is None:
@@ -60,7 +59,7 @@ async def create_slot(  # noqa: PLR0913 - one argument for each of the server's 
         function = "pg_create_logical_replication_slot"
         arguments = [name, plugin, temporary, two_phase, *([True] if failover else [])]
     try:
-        # It waits for transactions as for locks.
+        # Waiting for a transaction is a lock wait, so lock_timeout must be off.
         async with statement_limit(connection, timeout_s, lock_s=0):
             return await _call(connection, function, arguments, returns="lsn") or ZERO
     except QueryInterrupted as exc:
@@ -71,31 +70,31 @@ async def create_slot(  # noqa: PLR0913 - one argument for each of the server's 
 
 
 async def drop_slot(connection: Connection, name: str) -> None:
-    """Drop a slot, and what it kept; raise SlotMissing, or SlotBusy for one in use."""
+    """Drop a slot; raise SlotMissing, or SlotBusy if it is in use."""
     await _call(connection, "pg_drop_replication_slot", [name])
 
 
 async def terminate_consumer(connection: Connection, slot: Slot) -> None:
-    """End the session that streams from a slot, which may need pg_signal_backend."""
+    """Terminate the slot's walsender, which may require pg_signal_backend."""
     with permitted(_SIGNAL):
         query = "SELECT pg_catalog.pg_terminate_backend(%s)"
         await connection.run(query, (slot.active_pid,))
 
 
 async def advance_slot(connection: Connection, name: str, position: Lsn) -> Lsn:
-    """Move a slot's confirmed position forward; return where it is then.
+    """Advance a slot's confirmed position and return the result.
 
-    A position at or below the present one leaves it where it is; one beyond the end of
-    the WAL moves it there. Everything up to the position will never be sent: pass
-    nothing that is not delivered, or given up.
+    The slot never moves backwards or past the end of the WAL. Changes up to the
+    position will never be streamed, so they must have been delivered or deliberately
+    skipped.
 
-    Raises SlotMissing, SlotBusy (55006), or ServerRefused for a lost one (55000).
+    Raises SlotMissing, SlotBusy (55006), or ServerRefused for a lost slot (55000).
     """
     slot = await existing_slot(connection, name)
     if slot.position is not None and position <= slot.position:
         return slot.position
     function, arguments = "pg_replication_slot_advance", [name, str(position)]
-    # All WAL up to the position is decoded.
+    # The server decodes all WAL up to the position, which can take long.
     async with statement_limit(connection, SCAN_LIMIT_S):
         return await _call(connection, function, arguments, returns="end_lsn") or ZERO
 
@@ -103,22 +102,21 @@ async def advance_slot(connection: Connection, name: str, position: Lsn) -> Lsn:
 async def copy_slot(
     connection: Connection, source: str, target: str, *, plugin: str | None = None
 ) -> Lsn:
-    """Make another slot at the position of one; return that position.
+    """Copy a slot and return the copy's position.
 
-    The copy of a logical slot may decode with another plugin: a move without a gap.
-
-    Raises SlotMissing, or ServerRefused for a source that is lost (55000).
+    The copy of a logical slot may use another plugin, which allows switching plugins
+    without a gap. Raises SlotMissing, or ServerRefused if the source is lost (55000).
     """
     slot = await existing_slot(connection, source)
     arguments = [source, target, slot.temporary]
     arguments += [plugin] if plugin and slot.is_logical else []
     await _call(connection, f"pg_copy_{slot.slot_type}_replication_slot", arguments)
-    # The function names no position for a physical slot.
+    # The function returns no LSN for a physical slot.
     return (await existing_slot(connection, target)).position or ZERO
 
 
 async def existing_slot(connection: Connection, name: str) -> Slot:
-    """Return a slot; raise SlotMissing when there is none of that name."""
+    """Return the named slot, or raise SlotMissing."""
     slot = await get_slot(connection, name)
     if slot is None:
         raise SlotMissing(
@@ -128,7 +126,7 @@ async def existing_slot(connection: Connection, name: str) -> Slot:
 
 
 def has_failover_slots(connection: Connection) -> bool:
-    """Tell whether standbys can copy a slot, which costs nothing where none does."""
+    """Whether the server supports failover slots, which are harmless if unused."""
     return connection.info.server_version >= _FAILOVER_SINCE
 
 
@@ -144,7 +142,7 @@ def refuse_failover(connection: Connection, *, wanted: bool) -> None:
 
 @contextmanager
 def permitted(remedy: str = _REPLICATION) -> Iterator[None]:
-    """Say how a missing right is given, where the server does not."""
+    """Add a remedy to permission errors for which the server gives no hint."""
     try:
         yield
     except PermissionDenied as exc:
@@ -158,7 +156,7 @@ async def _call(
     arguments: Sequence[object],
     returns: str = "",
 ) -> Lsn | None:
-    """Call a function of the server's; return the position that it names."""
+    """Call a slot function and return the LSN in its ``returns`` column."""
     query = sql.SQL("SELECT {}::text FROM pg_catalog.{}({})").format(
         sql.Identifier(returns) if returns else sql.NULL,
         sql.Identifier(function),

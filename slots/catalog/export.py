@@ -1,8 +1,7 @@
-"""Create a slot together with a snapshot that shows what was committed before it.
+"""Creates a slot and exports the snapshot of everything committed before it.
 
-What the snapshot shows and what the slot sends make the whole, without a gap and
-without an overlap. Only the replication command can do it: the SQL function exports
-nothing.
+The snapshot and the slot's stream together cover every change, with no gap or overlap.
+This requires the replication command; the SQL function exports no snapshot.
 """
 
 from __future__ import annotations
@@ -26,21 +25,22 @@ if TYPE_CHECKING:
     from slots.postgres import Connection
 
 _OPTIONS_SINCE: Final = 150000
-"""Before, the option EXPORT_SNAPSHOT stands alone, without parentheses."""
+"""Older servers take a bare EXPORT_SNAPSHOT instead of a list of options."""
 
 _NAMED: Final = 5
-"""The oldest transactions are enough to act on."""
+"""How many of the oldest blocking transactions an error lists."""
 
 _ANSWER_LIMIT_S: Final = 10.0
 
 
 class Exported(NamedTuple):
-    """A slot, and the snapshot of everything that it will not send.
+    """A new slot and the snapshot of everything that it will not stream.
 
     Attributes:
-        consistent_point: where the slot begins.
-        snapshot_name: for ``SET TRANSACTION SNAPSHOT``; good until the next command on
-            the connection that exported it, or its end. Who has imported it keeps it.
+        consistent_point: the slot's starting LSN.
+        snapshot_name: for ``SET TRANSACTION SNAPSHOT``. It can be imported until the
+            exporting connection runs another command or closes, and stays valid in
+            transactions that have imported it.
 
     """
 
@@ -57,16 +57,16 @@ async def create_slot_with_snapshot(
     failover: bool = False,
     timeout_s: float,
 ) -> Exported:
-    """Make a logical slot and export the snapshot of its beginning.
+    """Create a logical slot and export the snapshot at its starting point.
 
-    That waits for every write transaction of the cluster that is open, prepared ones
-    included. Being cancelled, or out of time, leaves no slot behind.
+    This waits for every open write transaction in the cluster, including prepared ones.
+    Cancellation or a timeout leaves no slot behind.
 
-    The replication connection must not be used until the snapshot is imported; the
-    other connection is an ordinary one to the same server.
+    Do not use ``replication`` until the snapshot has been imported. ``connection`` is
+    an ordinary connection to the same server.
 
-    Raises SlotNotReady when the time is up; the hint names the transactions waited for,
-    and both connections can be used on.
+    On timeout, raises SlotNotReady with a hint that lists the blocking transactions.
+    Both connections remain usable.
     """
     refuse_failover(replication, wanted=failover)
     form = "CREATE_REPLICATION_SLOT {} LOGICAL {} EXPORT_SNAPSHOT"
@@ -82,7 +82,7 @@ async def create_slot_with_snapshot(
             blockers = await _blockers(connection, began_at)
             await _stop(replication, creation)
     except BaseException:
-        # What cannot be undone beside a dead server is not.
+        # Clean-up is best effort, because the server may be down.
         with contextlib.suppress(SlotError):
             await _stop(replication, creation)
             if not creation.cancelled() and creation.exception() is None:
@@ -90,7 +90,7 @@ async def create_slot_with_snapshot(
                     await drop_slot(connection, name)
         raise
     try:
-        # It may have become ready at the last moment; then nothing was in vain.
+        # The slot may have become ready just before the cancel request.
         return creation.result()
     except ServerRefused as exc:
         if exc.sqlstate != pg_errors.QueryCanceled.sqlstate or not blockers:
@@ -104,7 +104,7 @@ async def create_slot_with_snapshot(
 
 
 async def _create(replication: Connection, query: sql.Composed) -> Exported:
-    with permitted(), client_limit(replication, 0):  # whoever awaits this has a limit
+    with permitted(), client_limit(replication, 0):  # the caller sets the timeout
         row = await replication.row(query)
     if row is None or row[1] is None or row[2] is None:
         raise ServerRefused("the server created a slot but exported no snapshot")
@@ -112,8 +112,8 @@ async def _create(replication: Connection, query: sql.Composed) -> Exported:
 
 
 async def _blockers(connection: Connection, began_at: float) -> str:
-    """Name what was open when the wait began; all of it where ages are hidden."""
-    # Before the reading, whose ages are a little older: rather a name too many.
+    """Describe the transactions that predate the wait, or whose age is hidden."""
+    # Measure before querying the ages, so that a borderline transaction is listed.
     waited_s = time.monotonic() - began_at
     async with connection.within(_ANSWER_LIMIT_S):
         reading = await read(connection)
@@ -127,10 +127,10 @@ async def _blockers(connection: Connection, began_at: float) -> str:
 
 
 async def _stop(replication: Connection, creation: asyncio.Task[Exported]) -> None:
-    """Have the server give up the creation, and wait for the end of that.
+    """Cancel the slot's creation on the server and wait for it to end.
 
-    A server that waits for a transaction does not notice a closed connection: the
-    half-made slot would stay, and keep WAL, for as long as that lasts.
+    A backend that waits for a transaction does not notice a closed connection. The
+    incomplete slot would retain WAL until that transaction ends.
     """
     if creation.done():
         return

@@ -1,7 +1,7 @@
-"""Read slots, settings and open transactions: always in one round trip.
+"""Reads slots, settings and open transactions in a single round trip.
 
-Every column is asked for by name, and only where the server has it; what comes back has
-the same keys from every version.
+Columns that a server version lacks are selected as NULL, so the result has the same
+keys on every version.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from slots.postgres import Connection
 
 BLOCKER_LIMIT: Final = 10
-"""The oldest are enough to act on."""
+"""Only the oldest open transactions are needed for a diagnosis."""
 
 _UNKNOWN: Final = WalDirectory()
 
@@ -78,7 +78,7 @@ SELECT {columns}
          ON s.slot_type = 'logical'
 """
 
-# A session shows its transaction id to everybody, the rest to pg_monitor only.
+# Every role can see a session's transaction id; the details require pg_monitor.
 _BLOCKERS: Final = """
 SELECT a.backend_xid::text::int8 AS xid, pg_catalog.age(a.backend_xid)
            AS age_transactions,
@@ -98,8 +98,8 @@ SELECT p.transaction::text::int8, pg_catalog.age(p.transaction), NULL, p.gid,
   FROM pg_catalog.pg_prepared_xacts AS p
 """
 
-# Slots come first, so that the WAL position is never older than theirs: columns are
-# computed from left to right.
+# Columns are evaluated from left to right. Slots come first so that the WAL position is
+# never older than their LSNs.
 _READING: Final = """
 WITH blockers AS MATERIALIZED ({blockers})
 SELECT pg_catalog.jsonb_build_object(
@@ -143,13 +143,13 @@ async def read(
     relay_slots: Collection[str] = (),
     directory: WalDirectory = _UNKNOWN,
 ) -> Reading:
-    """Read every slot of the cluster, and what judging them takes.
+    """Read every slot in the cluster, and the context needed to diagnose them.
 
-    Any role that may connect may read it; without pg_monitor the sessions of others
-    come without address, state and times.
+    This needs no privileges, but without pg_monitor the sessions of other roles lack
+    their address, state and timestamps.
 
-    ``relay_slots`` are known to be walferry relays', which an unused slot does not
-    tell. What is known of the WAL's ``directory`` is read once for a connection.
+    ``relay_slots`` names the slots known to belong to walferry relays, which an
+    inactive slot does not reveal. The caller reads ``directory`` once per connection.
     """
     statement = (
         _READING.replace("{blockers}", _BLOCKERS)
@@ -173,7 +173,7 @@ async def read(
 
 
 async def get_slot(connection: Connection, name: str) -> Slot | None:
-    """Return a slot, None when there is none of that name."""
+    """Return the named slot, or None if it does not exist."""
     query = _slots_query(connection) + " WHERE s.slot_name::text = %s"
     statement = f"SELECT pg_catalog.to_jsonb(r) FROM ({query}) AS r"  # noqa: S608 - no input
     row = await connection.row(statement, (name,))
@@ -183,7 +183,7 @@ async def get_slot(connection: Connection, name: str) -> Slot | None:
 
 @contextmanager
 def _understood() -> Iterator[None]:
-    """Make an error of ours of an answer that no known version gives."""
+    """Raise ServerRefused for a result that no supported version returns."""
     try:
         yield
     except (KeyError, TypeError, ValueError) as exc:
@@ -208,7 +208,7 @@ def _slot(row: Mapping[str, Any], relay_slots: Collection[str] = ()) -> Slot:
 
 
 def _typed(row: Mapping[str, Any]) -> dict[str, Any]:
-    """Make positions, moments and the like of the texts that JSON has for them."""
+    """Convert JSON strings to LSNs, timestamps and other field types."""
     return {
         name: value if value is None or name not in _TYPES else _TYPES[name](value)
         for name, value in row.items()
@@ -216,7 +216,7 @@ def _typed(row: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _names(listed: str) -> tuple[str, ...]:
-    """Split a list of slot names, which need no quotes but may have them."""
+    """Split a list of slot names, each of which may be quoted."""
     names = (name.strip().strip('"') for name in listed.split(","))
     return tuple(name for name in names if name)
 

@@ -1,6 +1,6 @@
-"""The directory with the server's WAL: when its files were written, and its disk.
+"""Reads the modification times of WAL segments and the free space on their disk.
 
-Both answer at the first look what otherwise takes an hour of watching.
+They allow an immediate forecast that would otherwise take an hour of monitoring.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ if TYPE_CHECKING:
 
 _PROGRAMS: Final = ("postgres", "postmaster")
 
-# pg_settings leaves out what a role may not see, where SHOW would be an error.
+# pg_settings omits settings that the role may not see, whereas SHOW would fail.
 _PLACE: Final = """
 SELECT pg_catalog.pg_backend_pid(),
        (SELECT setting FROM pg_catalog.pg_settings WHERE name = 'data_directory'),
        pg_catalog.has_function_privilege('pg_catalog.pg_ls_waldir()', 'EXECUTE')
 """
 
-# A file's last change is its end, unless the server has only kept it for later use:
-# those have names beyond the end of the WAL. Copied files have the time of the copy,
-# which was before the start.
+# A segment's modification time is when it was completed. There are two exceptions:
+# recycled segments, whose names lie beyond the end of the WAL, and copied segments,
+# which carry the time of the copy and so predate the server's start.
 _WRITTEN: Final = """
 WITH files AS (
     SELECT EXTRACT(epoch FROM modification)::float8 AS at,
@@ -54,12 +54,12 @@ SELECT pg_catalog.max(at), pg_catalog.max(ends)::int8 FROM finished GROUP BY sli
 
 @dataclass(frozen=True, slots=True)
 class WalDirectory:
-    """What is known of it.
+    """What is known about the server's WAL directory.
 
     Attributes:
-        written: when its files were finished, oldest first, the first and the last of
-            every ten seconds; empty without pg_monitor.
-        path: where it is on this machine; None for a server on another one.
+        written: when segments were completed, oldest first. Holds the first and last
+            segment of every ten seconds; empty without pg_monitor.
+        path: the data directory, or None if the server is on another machine.
 
     """
 
@@ -67,19 +67,19 @@ class WalDirectory:
     path: Path | None = None
 
     def free_bytes(self) -> int | None:
-        """Return what its disk has left for the server."""
+        """Return the free space on the WAL's disk, if known."""
         for path in (self.path and self.path / "pg_wal", self.path):
             try:
                 if path is not None:
                     disk = os.statvfs(path)
                     return disk.f_bavail * disk.f_frsize
             except OSError:
-                continue  # only the server's own user may look into the directory
+                continue  # only the server's OS user may enter the data directory
         return None
 
 
 async def read_wal_directory(connection: Connection) -> WalDirectory:
-    """Read what our role may see; any role may ask."""
+    """Read as much as the current role may see; no privilege is required."""
     row = await connection.row(_PLACE)
     if row is None:
         return WalDirectory()
@@ -89,7 +89,7 @@ async def read_wal_directory(connection: Connection) -> WalDirectory:
         try:
             rows = await connection.rows(_WRITTEN)
         except ServerRefused:
-            rows = []  # a managed server without such files
+            rows = []  # a managed server may have no such files
         written = tuple(
             Written(datetime.fromtimestamp(at, UTC), Lsn(ends)) for at, ends in rows
         )
@@ -97,9 +97,9 @@ async def read_wal_directory(connection: Connection) -> WalDirectory:
 
 
 def _runs_here(pid: int) -> bool:
-    """Whether this process of the server runs on this machine.
+    """Whether the backend with this pid runs on this machine.
 
-    A loopback address proves nothing: a tunnel or a container may be behind it.
+    A loopback address proves nothing, since it may lead to a tunnel or a container.
     """
     try:
         name = Path(f"/proc/{pid}/comm").read_text(encoding="utf-8").strip()

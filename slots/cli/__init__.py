@@ -1,11 +1,11 @@
-"""The ``slots`` command."""
+"""The ``slots`` command. Start reading at ``command.py``."""
 
 import sys
 
 try:
     from slots.cli.command import app, main
 except ModuleNotFoundError as exc:
-    # What services import comes without the libraries of the commands.
+    # The base install, meant for applications, omits the commands' dependencies.
     sys.stderr.write(
         f"slots: {exc.name} is not installed: pip install 'walferry[relay]'\n"
     )

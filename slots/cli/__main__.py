@@ -1,4 +1,4 @@
-"""Lets ``python -m slots.cli`` be the command."""
+"""Entry point for ``python -m slots.cli``."""
 
 from slots.cli.command import main
 

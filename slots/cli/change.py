@@ -1,7 +1,7 @@
 """``slots create``, ``drop``, ``advance`` and ``copy``.
 
-Each says what it will do, to whom, and asks; ``--yes`` answers. Without a terminal and
-without ``--yes`` nothing is done.
+Each describes its effect and asks for confirmation, which ``--yes`` skips. Without a
+terminal, ``--yes`` is required.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ def _create(
                     timeout_s=timeout_s,
                 )
             finally:
-                # The list is a courtesy: what becomes of it is no matter.
+                # The listing is only informational, so its errors are ignored.
                 listing.cancel()
                 await asyncio.gather(listing, return_exceptions=True)
 
@@ -194,7 +194,7 @@ def _copy(
 
 
 async def _list_blockers(target: Target) -> None:
-    """After a moment, list what a creation waits for."""
+    """List the transactions that block a slot's creation, after a short delay."""
     await asyncio.sleep(_LISTING_AFTER_S)
     async with await connect(target) as connection:
         reading = await catalog.read(connection)
@@ -230,7 +230,7 @@ def _lsn(text: str) -> Lsn:
 
 
 def _confirm(question: str, *, yes: bool) -> None:
-    """Ask; --yes answers, and a machine that cannot answer has to say it."""
+    """Ask for confirmation unless --yes is given; fail if there is no terminal."""
     if yes:
         echo(question.partition("?")[0], err=True)
         return

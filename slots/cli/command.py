@@ -1,7 +1,8 @@
-"""The command line: arguments in, exit code out.
+"""Runs the command line and turns errors into messages and exit codes.
 
-An error is one line on stderr that names the remedy. Exit codes: 0 done, 1 it could not
-be done, 2 usage; ``slots check`` has its own, those of monitoring plugins.
+An error is one line on stderr that includes the remedy. The exit code is 0 for success,
+1 for failure and 2 for a usage error. ``slots check`` uses the exit codes of monitoring
+plugins instead.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ USAGE = 2
 
 
 def main() -> None:
-    """Run the command; the only place where an error becomes an exit code."""
+    """Set up the process, run the command and exit with its code."""
     sys.excepthook = print_exception
     open_streams()
     buffer_stdout()
@@ -65,13 +66,13 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def _in_words(exc: Exception) -> tuple[str, int]:
-    """Say in one line what is wrong, without secrets; return the exit code, too."""
+    """Return an error's one-line message, without secrets, and its exit code."""
     text, code = usage_error(exc), USAGE
     if isinstance(exc, SlotError):
         text = f"{exc}; {exc.hint}" if exc.hint else str(exc)
         code = USAGE if isinstance(exc, UsageMistake) else FAILED
     elif text is None:
-        # Its own text stays away: nobody has looked whether it holds a secret.
+        # Omit the message of an unexpected exception: it may contain a secret.
         text = (
             f"internal error: {type(exc).__name__}; `slots --debug ...` shows the"
             " traceback"

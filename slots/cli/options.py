@@ -1,4 +1,4 @@
-"""How a command is added, and the options that several of them share."""
+"""Command registration, and the options that several commands share."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 _PREFIX: Final = "SLOTS_"
 _DSN_VARIABLES: Final = ["SLOTS_DSN", "CDC_POSTGRES__DSN"]
-"""The first that is set counts; Typer wants a list."""
+"""The first variable that is set wins. Typer requires a list."""
 
 _LIBPQ_SERVER: Final = {
     "PGHOST": "host",
@@ -45,7 +45,7 @@ _LIBPQ_SERVER: Final = {
 }
 _OTHER_VARIABLES: Final = ("SLOTS_DSN", "SLOTS_NOTIFY", "SLOTS_LISTEN")
 _KUBERNETES: Final = re.compile(r"SLOTS_(\w+_)?(SERVICE_HOST|SERVICE_PORT\w*|PORT\w*)")
-"""What a cluster puts into every container for a service whose name begins so."""
+"""Variables that Kubernetes injects for any service whose name starts with "slots"."""
 
 
 class UsageMistake(SlotError):
@@ -121,9 +121,9 @@ Names = Annotated[
 def command(
     name: str, *, example: str
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Add a command whose first argument is a target: on the command line, 3 options.
+    """Register a command whose first argument is a Target, built from three options.
 
-    Typer reads the signature, so ``target`` is taken out of it and the options put in.
+    Typer inspects the signature, so the options replace ``target`` in it.
     """
 
     def add(function: Callable[..., None]) -> Callable[..., None]:
@@ -146,7 +146,7 @@ def command(
                 target = _from_files(target)
             function(target, *arguments, **options)
 
-        # The commands name Target for type checkers only.
+        # The command modules import Target only under TYPE_CHECKING.
         inner = inspect.signature(function, eval_str=True, locals={"Target": Target})
         parameters = list(inner.parameters.values())[1:]
         for option, annotation, default in _SERVER_OPTIONS:
@@ -219,9 +219,9 @@ def _with_password(target: Target, values: dict[str, str]) -> Target:
 def read_limits(
     texts: list[str] | None, defaults: dict[str, str] | None = None
 ) -> Limits:
-    """Read limits: the defaults given, over them SLOTS_ variables, over them options.
+    """Read the thresholds from options, then SLOTS_ variables, then ``defaults``.
 
-    Raises UsageMistake when one cannot be read.
+    The first source that sets a threshold wins. Raises UsageMistake for invalid ones.
     """
     _refuse_unknown_variables()
     given = dict(defaults or {})
@@ -240,15 +240,15 @@ def read_limits(
 
 
 def relay_slots() -> tuple[str, ...]:
-    """Return the slot of the relay whose environment this is, if it names one."""
+    """Return the slot named in the relay's environment or settings files, if any."""
     name = os.environ.get("CDC_SLOT__NAME")
-    with contextlib.suppress(BadSettingsFile):  # reported where the server is chosen
+    with contextlib.suppress(BadSettingsFile):  # already reported by _from_files
         name = name or _file_values().get("CDC_SLOT__NAME")
     return (name,) if name else ()
 
 
 def read_seconds(text: str, option: str) -> float:
-    """Read the time that an option has; raise UsageMistake when it is none."""
+    """Parse an option's duration; raise UsageMistake if it is invalid."""
     try:
         return parse_seconds(text)
     except ValueError as exc:

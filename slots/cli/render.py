@@ -1,4 +1,4 @@
-"""What commands print: tables as wide as the terminal, small plots, lines, JSON."""
+"""Renders command output: tables that fit the terminal, sparklines, text and JSON."""
 
 from __future__ import annotations
 
@@ -36,18 +36,18 @@ if TYPE_CHECKING:
     from slots.watch import View
 
 SCHEMA_VERSION: Final = 1
-"""Of the JSON documents."""
+"""The version of the JSON output."""
 
 _COLOURS: Final = {Level.OK: "green", Level.WARNING: "yellow", Level.CRITICAL: "red"}
 _WIDE: Final = 120
 _PIPE_WIDTH: Final = 200
-"""What reads from a pipe has no width, and wants nothing cut off."""
+"""A pipe has no width; this one is large enough to avoid truncation."""
 
 _BARS: Final = "▁▂▃▄▅▆▇█"
 _LONGEST_PLOT: Final = 60
 _SHORTEST_PLOT: Final = 8
 _BESIDE_PLOTS: Final = 26
-"""What the numbers beside two plots take of the width."""
+"""The width needed for the numbers next to the two plots."""
 
 
 def console() -> Console:
@@ -58,7 +58,7 @@ def console() -> Console:
 
 
 def slot_table(found: Iterable[Diagnosis], *, width: int) -> Table:
-    """Return one row a slot, with the columns that the width has room for."""
+    """Return a table with one row per slot and the columns that fit the width."""
     is_wide = width >= _WIDE
     columns = _COLUMNS if is_wide else {name: _COLUMNS[name] for name in _NARROW}
     table = _table(gap=2 if is_wide else 1)
@@ -82,7 +82,7 @@ def slot_table(found: Iterable[Diagnosis], *, width: int) -> Table:
 def finding_lines(
     reading: Reading, found: Iterable[Diagnosis], limits: Limits
 ) -> list[Text]:
-    """Return a line a slot that is not well, with the worst that is found."""
+    """Return the server's findings and the worst finding of each unhealthy slot."""
     lines = [(one, "server", "") for one in server_health(reading, limits)]
     for diagnosis in found:
         if diagnosis.findings:
@@ -95,10 +95,10 @@ def finding_lines(
 
 
 def slot_details(found: Diagnosis) -> RenderableType:
-    """Return everything about one slot, the verdict in words, and the remedy."""
+    """Return a slot's details, verdict and remedies."""
     reading, slot, trend, left = found.reading, found.slot, found.trend, found.budget
     decodes = f", {slot.plugin}, database {slot.database}" if slot.is_logical else ""
-    # A promoted server still says of it that it was synced.
+    # The synced flag stays set after a promotion.
     is_copy = reading.server.is_in_recovery and slot.synced
     pairs = {
         "slot": slot.name,
@@ -133,7 +133,7 @@ def slot_details(found: Diagnosis) -> RenderableType:
 
 
 def cause_lines(found: Diagnosis) -> list[Text]:
-    """Return who holds the WAL of a slot, what is at stake, and what to do."""
+    """Return why a slot retains WAL, what is at risk, and the remedies."""
     lines = [_text(f"{found.slot.name}: {stake(found)}", style="bold")]
     holders = causes(found.reading, found.slot, found.trend)
     for cause in holders:
@@ -153,7 +153,7 @@ def cause_lines(found: Diagnosis) -> list[Text]:
 def picture(
     view: View, limits: Limits, names: Collection[str], server: str, *, width: int
 ) -> RenderableType:
-    """Return what one poll has shown, for a terminal of a width."""
+    """Render the result of one poll for a terminal of the given width."""
     if view.reading is None:
         reason = _text(f"{server}: {view.error}", style="bold red")
         return Group(reason, *_alarm_lines(view))
@@ -166,7 +166,7 @@ def picture(
 
 
 def plain_lines(view: View, limits: Limits, names: Collection[str]) -> Iterator[str]:
-    """Return a line a slot, for a pipe."""
+    """Yield one line per slot, for output to a pipe."""
     if view.reading is None:
         return
     at = f"{view.reading.server.at:%Y-%m-%dT%H:%M:%SZ}"
@@ -191,7 +191,7 @@ def plain_lines(view: View, limits: Limits, names: Collection[str]) -> Iterator[
 def plot(values: Sequence[float], width: int) -> str:
     """Draw values as bars, the latest on the right, scaled to the largest."""
     if len(values) > width:
-        # The largest of every so many: a peak must not fall between two bars.
+        # Take the maximum of each bucket so that no peak is lost.
         bounds = [len(values) * number // width for number in range(width + 1)]
         values = [max(values[start:end]) for start, end in itertools.pairwise(bounds)]
     top, steps = max(values, default=0.0), len(_BARS) - 1
@@ -201,14 +201,14 @@ def plot(values: Sequence[float], width: int) -> str:
 
 
 def print_json(value: object) -> None:
-    """Print a document."""
+    """Print a value as indented JSON."""
     typer.echo(json.dumps(value, indent=2))
 
 
 def listing(
     reading: Reading, found: Iterable[Diagnosis], limits: Limits
 ) -> dict[str, Any]:
-    """Return what ``slots list`` shows, for machines."""
+    """Return the JSON document for ``slots list``."""
     server = _record(reading.server)
     del server["role_needs_quotes"]
     return {
@@ -220,7 +220,7 @@ def listing(
 
 
 def one_slot(found: Diagnosis) -> dict[str, Any]:
-    """Return everything about a slot: the same keys from every server version."""
+    """Return a slot as JSON, with the same keys on every server version."""
     left, document = found.budget, _record(found.slot)
     since = found.reading.unconfirmed_since(found.slot)
     del document["safe_wal_bytes"], document["statistics_reset_at"]
@@ -242,7 +242,7 @@ def one_slot(found: Diagnosis) -> dict[str, Any]:
 
 
 def explanation(found: Diagnosis) -> dict[str, Any]:
-    """Return what ``slots why`` says, for machines."""
+    """Return the JSON document for ``slots why``."""
     reading = found.reading
     return {
         "schema_version": SCHEMA_VERSION,
@@ -254,7 +254,7 @@ def explanation(found: Diagnosis) -> dict[str, Any]:
 
 
 def _record(record: Any) -> dict[str, Any]:
-    """Return the fields of a dataclass as JSON has them."""
+    """Return a dataclass's fields as JSON values."""
     return {one.name: _value(getattr(record, one.name)) for one in fields(record)}
 
 
@@ -365,7 +365,7 @@ def _plots(found: Sequence[Diagnosis], history: History, width: int) -> Table:
 
 
 def _alarm_lines(view: View) -> Iterator[Text]:
-    """Return a line an alarm, cut where the terminal ends."""
+    """Yield one line per alarm, truncated to the terminal's width."""
     for alarm in view.alarms:
         line = Text(no_wrap=True, overflow="ellipsis")
         line.append(f"{alarm.level.word} ", style=f"bold {_COLOURS[alarm.level]}")

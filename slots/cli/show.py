@@ -133,11 +133,10 @@ async def look(
     sample_s: float = 0,
     limit_s: float = LIMIT_S,
 ) -> tuple[Reading, History]:
-    """Read the slots, and again after ``sample_s``: a rate takes two readings.
+    """Read the slots twice, ``sample_s`` apart, to measure rates.
 
-    One is enough where the server shows when its WAL files were written.
-
-    The limit is for connecting, and again for the readings without the pause.
+    A single reading suffices if the server shows when its WAL segments were written.
+    ``limit_s`` applies to connecting, and again to the readings excluding the pause.
     """
     try:
         async with asyncio.timeout(limit_s):
@@ -159,7 +158,7 @@ async def look(
 
 
 def existing(reading: Reading, name: str) -> Slot:
-    """Return a slot; raise SlotMissing when there is none of that name."""
+    """Return the named slot, or raise SlotMissing."""
     slot = reading.slot(name)
     if slot is None:
         there = ", ".join(one.name for one in reading.slots) or "none"

@@ -1,4 +1,4 @@
-"""``slots watch``: a live view, or plain lines in a pipe; metrics; a webhook."""
+"""``slots watch``: a live view or plain lines, with optional metrics and a webhook."""
 
 from __future__ import annotations
 
@@ -194,7 +194,7 @@ def _status(watch: Watch, limits: Limits, names: Collection[str]) -> dict[str, A
 
 
 def _log_to_stderr() -> None:
-    """Keep stdout for the view."""
+    """Send logs to stderr, since stdout shows the view."""
     is_terminal = sys.stderr.isatty()
     structlog.configure(
         processors=[

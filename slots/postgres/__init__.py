@@ -1,8 +1,9 @@
-"""A connection to Postgres with our session settings, time limits and errors.
+"""Postgres connections with pinned session settings, timeouts and our own errors.
 
-How to get in (TLS, several hosts, service files, passfile) is libpq's. Added are
-session settings against defaults of roles and databases, TCP keepalive, secrets that
-are read at every connect, and errors of our own that never hold a secret.
+libpq handles TLS, multiple hosts, service files and the passfile. This package adds
+session settings that override role and database defaults, TCP keepalives, passwords
+that are reread for each connection, and errors that never contain a secret. Start
+reading at ``connecting.py``.
 """
 
 from slots.postgres.connecting import PINS, connect

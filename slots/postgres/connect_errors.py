@@ -1,8 +1,8 @@
-"""Why a connection did not come about: by the server's SQLSTATE, or libpq's words.
+"""Classifies connection failures by the server's SQLSTATE or by libpq's message.
 
-What libpq itself says is English, and has no code. A server's text is in its own
-language, or in that of whatever runs on it, so its code decides before a word ends the
-relay. What neither tells is worth a retry.
+libpq's own messages are in English and have no code. A server's messages may be in any
+language, so its SQLSTATE is checked before a text match may stop the relay. A failure
+that neither identifies is treated as retryable.
 """
 
 from __future__ import annotations
@@ -53,8 +53,8 @@ _ROLE: Final = (
     " temporary"
 )
 
-# Words of libpq (fe-connect.c, fe-secure-openssl.c) and of pgbouncer, with every quoted
-# name taken out. The first match counts.
+# Messages of libpq (fe-connect.c, fe-secure-openssl.c) and PgBouncer, matched after
+# quoted names have been removed. The first match wins.
 _WORDS: Final[tuple[tuple[str, type[SlotError], str | None], ...]] = (
     ("unsupported startup parameter", ServerRefused, _POOLER),
     ("no such database|no such user|bouncer", ServerRefused, _POOLER),
@@ -73,8 +73,8 @@ _WORDS: Final[tuple[tuple[str, type[SlotError], str | None], ...]] = (
     ("channel binding|SASL|no password supplied", AuthenticationRefused, None),
 )
 
-# Beginnings of SQLSTATEs ("PostgreSQL Error Codes", manual). Those that are not here
-# say nothing against us, and may pass.
+# SQLSTATE prefixes (see "PostgreSQL Error Codes" in the manual). Other codes do not
+# indicate a configuration error and are treated as transient.
 _CODES: Final[tuple[tuple[str, type[SlotError], str | None], ...]] = (
     ("28", AuthenticationRefused, None),
     ("3D", DatabaseMissing, None),
@@ -99,7 +99,7 @@ _QUOTED: Final = re.compile(r'"[^"]*"')
 _ADVICE: Final = re.compile(r" Is the server running .*$")
 
 CONNECTED: Final = "00000"
-"""No refusal this time ("successful completion")."""
+"""The SQLSTATE for "successful completion": the second attempt connected."""
 
 _CODE: Final = re.compile(
     rb'ErrorResponse\s+S "[^"]*" (?:V "[A-Z]+" )?C "([0-9A-Z]{5})"'
@@ -107,12 +107,14 @@ _CODE: Final = re.compile(
 _POLL_S: Final = 1.0
 _REMEMBERED: Final = 100
 _known: dict[str, list[str]] = {}
-"""What a text has meant before: no server is asked twice at each attempt, and psycopg
-keeps some memory for each trace."""
+"""Cached SQLSTATEs by error message.
+
+This avoids connecting twice on every retry. psycopg also leaks memory per trace.
+"""
 
 
 class _Meaning(NamedTuple):
-    """What one host's refusal means."""
+    """The classification of one host's failure."""
 
     error_class: type[SlotError]
     hint: str | None = None
@@ -122,15 +124,15 @@ class _Meaning(NamedTuple):
 def refusal(
     where: str, text: str, *, replication: bool, codes: Callable[[], list[str]]
 ) -> SlotError:
-    """Return our error for a connection that did not come about.
+    """Return the SlotError for a failed connection attempt.
 
     Args:
-        where: the target's address, which ends with the role.
-        text: what libpq says, one line without secrets. With several hosts, what it
-            says of each: if one of them may come back, the whole is worth a retry.
-        replication: a walsender was asked for.
-        codes: return the SQLSTATEs of the servers; asked unless libpq's own words say
-            that it may pass.
+        where: the target's address, which ends with the role name.
+        text: libpq's message, on one line and without secrets. With several hosts it
+            covers each of them, and the error is retryable if any host's is.
+        replication: whether a replication connection was requested.
+        codes: returns the servers' SQLSTATEs. It is not called if libpq's message
+            already shows that the failure may be transient.
 
     """
     attempts = _attempts(text)
@@ -138,7 +140,7 @@ def refusal(
     known = [one for one in said_by_libpq if one is not None]
     if not any(one.error_class.retryable for one in known):
         answers = [_by_code(code, replication=replication) for code in codes()]
-        # A pooler's codes do not tell that it is one.
+        # A pooler can be recognized only by its messages, not by its SQLSTATEs.
         poolers = [one for one in known if one.hint == _POOLER]
         known = [*poolers, *answers] if answers else known
     worth_retry = [one for one in known if one.error_class.retryable]
@@ -155,7 +157,7 @@ def refusal(
 
 
 def _attempts(text: str) -> list[tuple[str, str]]:
-    """Split into places and what was said there."""
+    """Split libpq's message into (address, message) pairs, one per host."""
     pieces = _ATTEMPT.split(text)
     if len(pieces) == 1:
         return [("", _bare(text))]
@@ -184,21 +186,21 @@ def _by_code(code: str, *, replication: bool) -> _Meaning:
 
 
 def _bare(text: str) -> str:
-    """Leave out what the address says already, and what is said twice.
+    """Strip the address, the severity and duplicates from a message.
 
-    With sslmode=prefer a refusal comes once for TLS and once without.
+    With sslmode=prefer, a failure is reported once with TLS and once without.
     """
     said = [_ADVICE.sub("", _SEVERITY.sub("", one)) for one in _PREFIX.split(text)]
     return "; ".join(dict.fromkeys(one.strip() for one in said if one.strip()))
 
 
 def refusal_codes(conninfo: str, text: str, *, limit_s: float) -> list[str]:
-    """Connect again; return the SQLSTATE of each refusal, in order. It may block.
+    """Reconnect and return the SQLSTATE of each failure, in order. This blocks.
 
-    libpq's interface has only the text of a refusal, in the server's language; its
-    trace of the protocol has the code. Empty when no server said anything, or where the
-    protocol cannot be traced (clients on other systems than Linux). The text is the one
-    that came with the refusal, the limit is for all of it.
+    libpq's API exposes only the localized message of a connection failure, but its
+    protocol trace contains the code. The result is empty if no server responded, or if
+    the client does not run on Linux and so cannot trace. ``text`` is the original
+    failure's message, and ``limit_s`` bounds the whole call.
     """
     codes = _known.get(text)
     if codes is None:
@@ -210,7 +212,7 @@ def refusal_codes(conninfo: str, text: str, *, limit_s: float) -> list[str]:
 
 def _ask(conninfo: str, *, limit_s: float) -> list[str]:
     try:
-        # In memory only: a password may be part of the trace.
+        # Keep the trace in memory, because it may contain a password.
         trace = os.memfd_create("trace")
     except (AttributeError, OSError):
         return []
@@ -227,7 +229,7 @@ def _ask(conninfo: str, *, limit_s: float) -> list[str]:
 
 
 def _try(conninfo: str, trace: int, *, deadline: float) -> bool:
-    """Connect with a trace; tell whether that was possible."""
+    """Connect with protocol tracing; return whether the connection succeeded."""
     pgconn = pq.PGconn.connect_start(conninfo.encode())
     try:
         if pgconn.status == pq.ConnStatus.BAD:
@@ -245,6 +247,6 @@ def _try(conninfo: str, trace: int, *, deadline: float) -> bool:
             poll.poll(_POLL_S * 1000)
         return False
     finally:
-        # The trace is written to its end with this.
+        # This flushes the trace.
         pgconn.untrace()
         pgconn.finish()

@@ -1,9 +1,9 @@
-"""A connection to Postgres with our session settings, time limits and errors.
+"""A Postgres connection that limits every statement's duration and raises our errors.
 
-Every statement ends in time: at the server, and a little later here. A client that
-gives up is not missed by a server that waits for a lock: its session stays, one more
-with every attempt, until no connection is free. So the server has a limit of its own
-for every statement of ours.
+Each statement has a timeout on the server and a slightly longer one in the client. A
+client timeout alone is not enough: a backend that waits for a lock does not notice the
+disconnect, so each retry would leave another session behind until no connections were
+left.
 """
 
 from __future__ import annotations
@@ -32,23 +32,26 @@ Answer = TypeVar("Answer")
 Record = TypeVar("Record")
 
 STATEMENT_LIMIT_S: Final = 30.0
-"""For catalogs and single rows, on a loaded server too."""
+"""Enough for catalog queries and single rows, even on a loaded server."""
 
 SCAN_LIMIT_S: Final = 3600.0
-"""For whole tables, and for all that a slot has kept: nothing comes before the end."""
+"""For scans of a whole table or of a slot's WAL, which return nothing until done."""
 
 LOCK_LIMIT_S: Final = 0.5
-"""Well below ``deadlock_timeout`` (1 s): we give way to a migration before its own wait
-is looked at, and nobody queues behind us for long."""
+"""Well below the default ``deadlock_timeout`` of 1 s.
+
+We yield to a migration before its deadlock check runs, and no session queues behind us
+for long.
+"""
 
 _MARGIN_S: Final = 5.0
-"""The server's answer that the time is up has to arrive, too."""
+"""Leaves time for the server's timeout error to arrive."""
 
 _CANCEL_LIMIT_S: Final = 1.0
 _WAKE_UP_S: Final = 0.1
-"""As psycopg waits."""
+"""The same interval that psycopg uses."""
 
-# From left to right: what was, then what is to be.
+# Evaluated from left to right, so the old value is read before the new one is set.
 _SET: Final = """
 SELECT name, pg_catalog.current_setting(name), pg_catalog.set_config(name, value, false)
   FROM ROWS FROM (pg_catalog.unnest(%s::text[]), pg_catalog.unnest(%s::text[]))
@@ -61,17 +64,17 @@ _AT_REST: Final = (
 
 
 class Connection(psycopg.AsyncConnection[TupleRow]):
-    """A connection that answers in time or is cut, and raises our errors.
+    """A connection that is cut when the server does not respond in time.
 
-    :meth:`row`, :meth:`rows`, :meth:`records` and :meth:`run` take one statement each
-    and, with ``limit_s``, a time limit for the whole answer; :meth:`within` is for
-    several statements. They raise ServerUnavailable when there is no answer in time (of
-    no use any more is the connection then), and what else :mod:`slots.errors` has.
+    :meth:`row`, :meth:`rows`, :meth:`records` and :meth:`run` each execute one
+    statement, with an optional ``limit_s`` for the whole result. :meth:`within` sets
+    one limit for several statements. On timeout they raise ServerUnavailable and the
+    connection becomes unusable. Other failures raise errors from :mod:`slots.errors`.
 
     Attributes:
-        address: of the server, for messages.
-        limit_s: the longest silence while an answer is awaited, then the connection is
-            cut; 0 is for ever.
+        address: the server's address, for messages.
+        limit_s: how long to wait for a response before cutting the connection; 0 waits
+            indefinitely.
 
     """
 
@@ -85,7 +88,7 @@ class Connection(psycopg.AsyncConnection[TupleRow]):
         *,
         limit_s: float | None = None,
     ) -> TupleRow | None:
-        """Return the first row of the answer, None when there is none."""
+        """Return the first row of the result, or None if it is empty."""
         async with self.within(limit_s):
             return await (await self.execute(query, params)).fetchone()
 
@@ -96,7 +99,7 @@ class Connection(psycopg.AsyncConnection[TupleRow]):
         *,
         limit_s: float | None = None,
     ) -> list[TupleRow]:
-        """Return all rows of the answer."""
+        """Return all rows of the result."""
         async with self.within(limit_s):
             return await (await self.execute(query, params)).fetchall()
 
@@ -108,7 +111,7 @@ class Connection(psycopg.AsyncConnection[TupleRow]):
         *,
         limit_s: float | None = None,
     ) -> list[Record]:
-        """Return all rows as objects of a class whose fields the columns name."""
+        """Return all rows as instances of a class, matching columns to fields."""
         async with (
             self.within(limit_s),
             self.cursor(row_factory=class_row(record)) as cursor,
@@ -122,12 +125,12 @@ class Connection(psycopg.AsyncConnection[TupleRow]):
         *,
         limit_s: float | None = None,
     ) -> None:
-        """Run a statement whose answer does not matter."""
+        """Execute a statement and discard its result."""
         async with self.within(limit_s):
             await self.execute(query, params)
 
     async def configure(self, settings: Mapping[str, str]) -> dict[str, str]:
-        """Change settings for all later statements; return what they were.
+        """Change settings for all later statements; return their previous values.
 
         Unlike a plain ``SET``, this is also safe through a transaction pooler.
         """
@@ -136,9 +139,9 @@ class Connection(psycopg.AsyncConnection[TupleRow]):
 
     @asynccontextmanager
     async def within(self, limit_s: float | None) -> AsyncIterator[None]:
-        """Give all that is asked inside the block a time limit; raise our errors.
+        """Apply one timeout to the whole block, and translate psycopg's errors.
 
-        None leaves it to :attr:`limit_s` for each statement.
+        With None, only the per-statement :attr:`limit_s` applies.
         """
         limit = asyncio.timeout(limit_s)
         try:
@@ -154,7 +157,7 @@ class Connection(psycopg.AsyncConnection[TupleRow]):
             ) from None
 
     async def wait(self, gen: PQGen[Answer], *_args: Any, **_kwargs: Any) -> Answer:
-        """Wait as psycopg does, but not for ever, and never long when cancelled."""
+        """Wait as psycopg does, but with a timeout and prompt cancellation."""
         loop = asyncio.get_running_loop()
         cutting = loop.call_later(self.limit_s, cut, self) if self.limit_s else None
         try:
@@ -173,9 +176,9 @@ class Connection(psycopg.AsyncConnection[TupleRow]):
                 cutting.cancel()
 
     async def _end_query(self, gen: PQGen[Any]) -> None:
-        """Have the server end the query; close the connection if it does not hear.
+        """Cancel the query, and close the connection if the server does not respond.
 
-        psycopg would give a silent server ten seconds for it.
+        psycopg would wait ten seconds for an unresponsive server.
         """
         try:
             async with asyncio.timeout(_CANCEL_LIMIT_S):
@@ -191,8 +194,8 @@ class Connection(psycopg.AsyncConnection[TupleRow]):
 
 
 def cut(connection: Connection) -> None:
-    """Shut down the socket: whoever waits for an answer gets an error."""
-    # Not closed: psycopg still waits for it, and closes it itself.
+    """Shut down the socket, so that any task waiting for a response gets an error."""
+    # Leave the descriptor open: psycopg is still polling it and closes it later.
     with (
         contextlib.suppress(OSError, psycopg.Error),
         socket.socket(fileno=os.dup(connection.pgconn.socket)) as line,
@@ -202,7 +205,7 @@ def cut(connection: Connection) -> None:
 
 @contextmanager
 def client_limit(connection: Connection, seconds: float) -> Iterator[None]:
-    """Let the server be silent for longer inside the block; 0 is for ever."""
+    """Change the client-side timeout inside the block; 0 disables it."""
     before, connection.limit_s = connection.limit_s, seconds
     try:
         yield
@@ -214,10 +217,10 @@ def client_limit(connection: Connection, seconds: float) -> Iterator[None]:
 async def statement_limit(
     connection: Connection, seconds: float, *, lock_s: float = LOCK_LIMIT_S
 ) -> AsyncIterator[None]:
-    """Change the server's limits for each statement inside the block, and each lock.
+    """Change statement_timeout and lock_timeout inside the block.
 
-    0 seconds is for ever; 0 for locks leaves them to the limit of the statement. A
-    transaction that is open at the beginning is so at the end, too.
+    0 disables either; lock waits are then bounded only by the statement timeout. A
+    transaction that is open on entry must still be open on exit.
     """
     before = await connection.configure(
         {
@@ -229,7 +232,7 @@ async def statement_limit(
         with client_limit(connection, seconds and seconds + _MARGIN_S):
             yield
     finally:
-        # A line that breaks only now is found by whoever uses it next.
+        # If the connection breaks here, its next user gets the error.
         if connection.pgconn.transaction_status in _AT_REST:
             with contextlib.suppress(SlotError):
                 await connection.configure(before)

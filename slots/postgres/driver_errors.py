@@ -1,4 +1,4 @@
-"""Errors of the driver become errors of ours, by SQLSTATE."""
+"""Translates psycopg's errors into SlotError subclasses by SQLSTATE."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ _NO_PLUGIN: Final = (
     "install the plugin on the server, or use pgoutput, which is built in"
 )
 
-# The first match counts. An invalidated slot has no code of its own: 55000 stands for
-# several states, and its text differs between versions and languages. Who needs to know
-# reads the slot's row.
+# The first match wins. An invalidated slot has no SQLSTATE of its own: 55000 covers
+# several states, and its message varies with version and language. Callers that need to
+# know must query pg_replication_slots.
 _BY_SQLSTATE: Final[tuple[tuple[str, type[SlotError], str | None], ...]] = (
     ("28", AuthenticationRefused, None),
     ("3D000", DatabaseMissing, None),
@@ -72,10 +72,10 @@ def _translate(exc: psycopg.Error) -> SlotError:
     if exc.diag.message_detail:
         text = f"{text} ({_line(exc.diag.message_detail)})"
     if exc.sqlstate is None:
-        # The driver refused a value or a query of ours, as it will again.
+        # psycopg rejected a value or a query, so retrying cannot help.
         if isinstance(exc, _REFUSED_BY_DRIVER):
             return ServerRefused(f"{type(exc).__name__}: {text}")
-        # What libpq goes on to suppose is no news to who reads "lost".
+        # libpq's guess at the cause adds nothing to "connection lost".
         return ServerUnavailable(f"connection lost: {text.partition(_SUPPOSED)[0]}")
     error_class, hint = next(
         (error_class, hint)

@@ -42,7 +42,7 @@ class PooledConnection(Connection):
         self._set_local = self._set_config = b""
 
     async def configure(self, settings: Mapping[str, str]) -> dict[str, str]:
-        """Change settings for this and later transactions; return what they were."""
+        """Change settings for this and later transactions; return the old values."""
         before = {name: self._settings.get(name, "") for name in settings}
         self._settings |= settings
         # Not set_config(): a query would rule out SET TRANSACTION SNAPSHOT.

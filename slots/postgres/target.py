@@ -1,4 +1,4 @@
-"""Which server, as which role: a DSN is read, and named without its secrets."""
+"""Parses and validates DSNs, describes them without secrets, and reads passwords."""
 
 from __future__ import annotations
 
@@ -37,29 +37,32 @@ _ENCODE: Final = (
     " use a password file, or key=value pairs"
 )
 _PLACE: Final = ("host", "hostaddr", "port", "dbname", "user")
-"""Options that are shown; somebody may have put a whole DSN into one of them."""
+"""Options that appear in messages, and so must not contain a whole DSN by mistake."""
 
 _WHOLE_DSN: Final = re.compile(r"://|\bpassword\s*=")
-# As libpq reads key=value pairs (conninfo_parse in fe-connect.c).
+# Matches key=value pairs as libpq does (conninfo_parse in fe-connect.c).
 _PAIR: Final = re.compile(
     r"\s*(?P<name>[^\s=]+)\s*=\s*(?P<value>'(?:[^'\\]|\\.)*'|(?:[^\s\\]|\\.)*)"
 )
 _KEYWORD: Final = re.compile(r"[a-zA-Z_]{1,40}")
 
 COMMAND_LIMIT_S: Final = 30.0
-"""A cloud's token service answers in a second or two; a hanging one must not hold a
-reconnect for ever."""
+"""Keeps a hung password command from blocking a reconnect.
+
+Cloud token services normally respond within a second or two.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Target:
-    """A server, and how to get in.
+    """A server's connection parameters.
 
     Attributes:
-        dsn: URI or key=value; empty means libpq's own ``PG*`` variables.
-        password_file: read at every connect; one line break at the end is cut off.
-        password_command: run at every connect without a shell; its output likewise.
-        application_name: shown in pg_stat_activity, unless the DSN has its own.
+        dsn: a URI or key=value pairs; if empty, libpq's ``PG*`` variables apply.
+        password_file: read for each connection; one trailing newline is removed.
+        password_command: run for each connection, without a shell; one trailing newline
+            is removed from its output.
+        application_name: shown in pg_stat_activity, unless the DSN sets its own.
         may_be_pooled: keep no session state, as a transaction pooler requires.
 
     """
@@ -72,7 +75,7 @@ class Target:
 
 
 def address(target: Target) -> str:
-    """Name the target without a secret: ``host:port/database as user``."""
+    """Describe the target without secrets, as ``host:port/database as user``."""
     try:
         parts = parse(target.dsn)
     except BadConnectionSettings:
@@ -95,10 +98,10 @@ def address(target: Target) -> str:
 
 
 def parse(dsn: SecretStr) -> dict[str, Any]:
-    """Take a DSN apart; an empty one has no parts.
+    """Parse a DSN into its options; an empty DSN has none.
 
-    Raises BadConnectionSettings when it cannot be read. What it says is never quoted:
-    where a password ends is exactly what is not known then.
+    Raises BadConnectionSettings if it is invalid. The message never quotes the DSN,
+    because there is no telling where the password ends in a malformed one.
     """
     text = libpq_form(dsn.get_secret_value())
     if text.startswith(_SCHEMES):
@@ -106,7 +109,7 @@ def parse(dsn: SecretStr) -> dict[str, Any]:
     try:
         parts = conninfo_to_dict(text)
     except (psycopg.Error, ValueError):
-        # The driver's text quotes the DSN, and with it the password.
+        # psycopg's message quotes the DSN, including the password.
         parts = None
     if parts is None:
         raise _unreadable(text)
@@ -118,9 +121,9 @@ def parse(dsn: SecretStr) -> dict[str, Any]:
 
 
 def defaults(parts: Mapping[str, Any]) -> dict[str, str]:
-    """Return what libpq takes from elsewhere for what a DSN leaves out.
+    """Return libpq's defaults for the options that a DSN omits.
 
-    That is the service that the DSN names, then the environment.
+    They come from the service that the DSN names, then from the environment.
     """
     return {
         option.keyword.decode(): option.val.decode(errors="surrogateescape")
@@ -134,7 +137,7 @@ def _options(parts: Mapping[str, Any]) -> list[ConninfoOption]:
     before, service = os.environ.get("PGSERVICE"), parts.get("service")
     if not service:
         return psycopg.pq.Conninfo.get_defaults()
-    os.environ["PGSERVICE"] = str(service)  # libpq reads the file for this one only
+    os.environ["PGSERVICE"] = str(service)  # get_defaults() takes no service argument
     try:
         return psycopg.pq.Conninfo.get_defaults()
     finally:
@@ -145,7 +148,7 @@ def _options(parts: Mapping[str, Any]) -> list[ConninfoOption]:
 
 
 def is_loopback(host: str) -> bool:
-    """Tell whether a host, or a socket's folder, is on this machine."""
+    """Whether a host is a loopback address or a Unix socket directory."""
     if not host or host == "localhost" or host.startswith(("/", "@")):
         return True
     try:
@@ -161,12 +164,12 @@ def secrets(parts: Mapping[str, Any]) -> list[str]:
 
 
 def scrub(text: str, hidden: Iterable[str]) -> str:
-    """Mask secrets, in whatever form, and make one line of it."""
+    """Mask secrets in all their forms and collapse the text to one line."""
     return " ".join(redacted(text, hidden).split())
 
 
 def _unreadable(text: str) -> BadConnectionSettings:
-    """Say why a DSN cannot be read, as far as that can be said without quoting it."""
+    """Explain why a DSN is invalid, as far as possible without quoting it."""
     if text.startswith(("'", '"')):
         return BadConnectionSettings(
             "the DSN is in quotation marks",
@@ -200,31 +203,31 @@ def _unreadable(text: str) -> BadConnectionSettings:
 
 
 def _keywords(text: str) -> Iterator[tuple[str, bool]]:
-    """Name the keywords of a DSN, and whether each may be a piece of a secret."""
+    """Yield each keyword of a DSN, and whether it may be part of a secret."""
     if text.startswith(_SCHEMES):
         rest = text.partition("://")[2]
         login, at, place = rest.partition("@")
         query = (place if at and "/" not in login else rest).partition("?")[2]
         for pair in query.split("&") if query else []:
-            if pair != "ssl=true":  # libpq takes JDBC's word for sslmode=require
+            if pair != "ssl=true":  # libpq accepts this as sslmode=require
                 yield unquote(pair.partition("=")[0]), "@" in query
         return
     position, may_be_secret = 0, False
     while found := _PAIR.match(text, position):
         yield found["name"], may_be_secret
-        # A password with a space in it goes on where the next keyword would stand.
+        # The rest of an unquoted password with a space looks like the next keyword.
         is_quoted = found["value"].startswith("'")
         may_be_secret |= found["name"] in SECRET_OPTIONS and not is_quoted
         position = found.end()
 
 
 def is_whole_dsn(text: str) -> bool:
-    """Tell whether somebody has put a DSN where a host or a database is to be named."""
+    """Whether a value meant to be a host or database name is really a DSN."""
     return _WHOLE_DSN.search(text) is not None
 
 
 def _refuse_whole_dsns(parts: Mapping[str, Any]) -> None:
-    """Refuse a DSN inside of one, or in a variable of libpq's: it would be shown."""
+    """Reject a DSN nested in an option or PG* variable, which messages would show."""
     for option in _options(parts):
         name = option.keyword.decode()
         if name not in _PLACE:
@@ -241,7 +244,7 @@ def _refuse_whole_dsns(parts: Mapping[str, Any]) -> None:
 
 
 def _refuse_reserved(rest: str) -> None:
-    """Refuse a URI whose password was not encoded; part of it would become a host."""
+    """Reject a URI with an unencoded password, part of which would become the host."""
     authority, _, path = rest.partition("?")[0].partition("/")
     if authority.count("@") > 1 or "@" in path:
         raise BadConnectionSettings(
@@ -251,9 +254,9 @@ def _refuse_reserved(rest: str) -> None:
 
 
 async def current_password(target: Target) -> str | None:
-    """Read the password file or run the command; None when neither is set.
+    """Read the password file or run the command; return None if neither is set.
 
-    Raises BadConnectionSettings, which does not say what was read.
+    Raises BadConnectionSettings, whose message never includes the content.
     """
     if target.password_file is not None:
         source = f"password file {target.password_file}"
@@ -266,7 +269,7 @@ async def current_password(target: Target) -> str | None:
     try:
         password = read.decode("utf-8-sig").removesuffix("\n").removesuffix("\r")
     except UnicodeDecodeError:
-        password = None  # the error quotes what it could not read
+        password = None  # the error would quote the undecodable bytes
     if password is None:
         raise BadConnectionSettings(f"{source} is not UTF-8 text")
     if not password:
@@ -296,7 +299,7 @@ async def _run(command: str) -> bytes:
             start_new_session=True,
         )
     except (OSError, ValueError, TypeError) as exc:
-        # The command line may hold a secret itself; the error's text quotes it.
+        # The error's message quotes the command line, which may contain a secret.
         reason = getattr(exc, "strerror", None) or "it is empty or badly quoted"
     if process is None:
         raise BadConnectionSettings(f"the password command cannot be run: {reason}")
@@ -309,7 +312,7 @@ async def _run(command: str) -> bytes:
         ) from None
     finally:
         if process.returncode is None:
-            # With everything that it has started.
+            # Kill its child processes too.
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             await process.wait()

@@ -25,7 +25,7 @@ _JDBC_ONLY: Final = {
 
 
 def libpq_form(dsn: str) -> str:
-    """Return a DSN as libpq reads it; unknown parameters stay, to be reported."""
+    """Convert a DSN to libpq's format, keeping unknown parameters to be reported."""
     found = _URL.fullmatch(dsn.strip())
     if found is None:
         return dsn.strip()

@@ -1,4 +1,9 @@
-"""What replication slots are like, and what that means."""
+"""The model of replication slots and their diagnosis, without any I/O.
+
+Start reading at ``slot.py``, which defines a reading. ``trend`` derives rates from
+successive readings, ``health`` compares them with the thresholds in ``limits``, and
+``causes`` explains why WAL is retained.
+"""
 
 from slots.state.causes import Cause, causes, stake
 from slots.state.health import (

@@ -1,10 +1,10 @@
-"""Who holds the WAL that a slot retains, what is at stake, and what to do.
+"""Explains why a slot retains WAL, what is at risk, and how to fix it.
 
-Retained WAL is lag and transaction gap. Lag is the consumer's: it has not confirmed.
-The gap is everybody's: a write transaction anywhere in the cluster, prepared ones
-included, keeps restart_lsn at its beginning until it has ended, a running-xacts record
-has followed, and the consumer has confirmed beyond that. Transactions that only read
-hold no WAL back.
+Retained WAL has two parts. Lag is WAL that the consumer has not confirmed. The
+transaction gap is confirmed WAL that is retained for a write transaction anywhere in
+the cluster, including a prepared one. Such a transaction holds restart_lsn at its start
+until it has ended, a running-xacts record has followed, and the consumer has confirmed
+past that record. Read-only transactions retain no WAL.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ if TYPE_CHECKING:
     from slots.state.trend import Trend
 
 _SHORT_S: Final = 1.0
-"""Younger transactions are the ordinary traffic, and gone by the time one looks."""
+"""Younger transactions are normal traffic and will end before anyone investigates."""
 
 _SHOWN: Final = 3
 _NO_LIMIT: Final = "there is no limit (max_slot_wal_keep_size is -1)"
 _FOR_STANDBYS: Final = "WaitForStandbyConfirmation"
-"""What a walsender waits for that may not send before a standby has the WAL."""
+"""The wait event of a walsender that must wait for a standby to receive the WAL."""
 
 _HEARTBEAT: Final = (
     "; if only other tables are written to, it has nothing to confirm and needs a"
@@ -51,15 +51,15 @@ _WORTH_A_WORD: Final = 1 * MB
 
 @dataclass(frozen=True, slots=True)
 class Cause:
-    """Somebody or something that holds WAL.
+    """One reason why a slot retains WAL.
 
     Attributes:
-        who: a word for machines: ``consumer``, ``inactive``, ``transaction``,
-            ``prepared_transaction``, ``ended_transaction``, ``standby``, ``creation``,
-            ``lost``.
-        held_bytes: how much of the WAL; None where that is not known.
-        text: who, with what is known of them.
-        remedy: what to do.
+        who: a machine-readable category: ``consumer``, ``inactive``, ``transaction``,
+            ``prepared_transaction``, ``ended_transaction``, ``standby``, ``creation``
+            or ``lost``.
+        held_bytes: the amount of WAL that it accounts for, if known.
+        text: the description, with all known details.
+        remedy: what the operator should do.
 
     """
 
@@ -70,7 +70,7 @@ class Cause:
 
 
 def causes(reading: Reading, slot: Slot, trend: Trend) -> tuple[Cause, ...]:
-    """Name who holds the WAL of a slot; empty when it holds nothing to speak of."""
+    """Return why a slot retains WAL; empty if the amount is insignificant."""
     if slot.is_lost:
         return (_lost(slot),)
     if slot.is_being_made:
@@ -79,7 +79,7 @@ def causes(reading: Reading, slot: Slot, trend: Trend) -> tuple[Cause, ...]:
 
 
 def stake(found: Diagnosis) -> str:
-    """Say how much WAL is held, what is left, and for how long at the present rate."""
+    """Describe the retained WAL, the remaining budget and how long that will last."""
     if found.slot.is_lost:
         return "the slot is invalidated, retains no WAL and cannot be resumed"
     held = f"{show_bytes(found.retained_bytes)} of WAL retained"
@@ -95,7 +95,7 @@ def stake(found: Diagnosis) -> str:
     if found.slot.wal_status is WalStatus.UNRESERVED or left.safe_bytes <= 0:
         used_up = f"{held}; {left.source} is exhausted"
         if found.slot.safe_wal_bytes is None:
-            return used_up  # a limit of the user's, of which the server knows nothing
+            return used_up  # the user's own limit, which the server does not enforce
         return (
             f"{used_up}: the next checkpoint removes the WAL; to prevent that, if the"
             f" disk has room: {keep_more(found.retained_bytes or 0)}"
@@ -104,7 +104,7 @@ def stake(found: Diagnosis) -> str:
 
 
 def describe_blocker(blocker: Blocker) -> str:
-    """Name a transaction, its session and its age, as far as they are known."""
+    """Describe a transaction, its session and its age, as far as they are known."""
     if blocker.gid is not None:
         subject = f"prepared transaction {blocker.gid!r} (xid {blocker.xid})"
     elif blocker.pid is not None:
@@ -126,7 +126,7 @@ def describe_blocker(blocker: Blocker) -> str:
 
 
 def describe_consumer(slot: Slot) -> str:
-    """Name who streams from a slot, as far as it is known."""
+    """Describe the session that streams from a slot, as far as it is known."""
     known = (
         f"pid {slot.active_pid}",
         slot.active_application and f"application {slot.active_application}",
@@ -137,7 +137,7 @@ def describe_consumer(slot: Slot) -> str:
 
 
 def standby_problem(reading: Reading, name: str) -> str | None:
-    """Say why a slot of synchronized_standby_slots holds failover slots up."""
+    """Return why a slot in synchronized_standby_slots blocks failover slots."""
     standby = reading.slot(name)
     if standby is None:
         return "does not exist"
@@ -151,7 +151,7 @@ def _of_lag(reading: Reading, slot: Slot, trend: Trend) -> Iterator[Cause]:
     if reading.lacks_consumer(slot):
         text, remedy = inactivity(slot, trend)
         if slot.name in (reading.server.synchronized_standby_slots or ()):
-            # Without its slot the standby is waited for all the same.
+            # Dropping the standby's slot does not stop failover slots waiting for it.
             text += ", and consumers of failover slots receive nothing meanwhile"
             gone = (
                 f"if it is decommissioned, first {_without(reading, [slot.name])} then"
@@ -171,14 +171,14 @@ def _of_lag(reading: Reading, slot: Slot, trend: Trend) -> Iterator[Cause]:
 
 
 def absent_standbys(reading: Reading, slot: Slot) -> dict[str, str]:
-    """Say of each standby that a slot waits for in vain what is wrong with it."""
+    """Return the problem of each unavailable standby that a slot waits for."""
     awaited = reading.server.synchronized_standby_slots if slot.failover else None
     problems = {name: standby_problem(reading, name) for name in awaited or ()}
     return {name: problem for name, problem in problems.items() if problem}
 
 
 def waits_for_standbys(reading: Reading, late: Mapping[str, str]) -> tuple[str, str]:
-    """Say what a slot waits for, and what to do."""
+    """Return the text and remedy for a slot that is blocked by standbys."""
     problems = "; ".join(f"slot {name} {problem}" for name, problem in late.items())
     text = (
         "its consumer receives changes only after the standbys in"
@@ -192,7 +192,7 @@ def waits_for_standbys(reading: Reading, late: Mapping[str, str]) -> tuple[str, 
 
 
 def _without(reading: Reading, late: Collection[str]) -> str:
-    """Return the statements that have nobody wait for these standbys any more."""
+    """Return the SQL that removes these slots from synchronized_standby_slots."""
     awaited = reading.server.synchronized_standby_slots or ()
     left = ", ".join(name for name in awaited if name not in late)
     return alter_system("synchronized_standby_slots", sql_literal(left))
@@ -221,9 +221,9 @@ def _slow_consumer(reading: Reading, slot: Slot, trend: Trend, lag: int) -> Caus
 
 
 def _late_standbys(reading: Reading, slot: Slot, *, is_moving: bool) -> dict[str, str]:
-    """Say of each standby that a failover slot waits for what is wrong with it."""
+    """Return the problem of each standby that delays a failover slot."""
     late = {}
-    # A standby that keeps up is behind for a moment, again and again.
+    # Even a healthy standby is often briefly behind.
     is_held = slot.active_wait == _FOR_STANDBYS and not is_moving
     for name in (
         reading.server.synchronized_standby_slots or () if slot.failover else ()
@@ -257,7 +257,7 @@ def _of_gap(reading: Reading, slot: Slot) -> Iterator[Cause]:
 
 
 def _blocking(reading: Reading, gap: int | None) -> Iterator[Cause]:
-    """Name the oldest transactions; one whose age is hidden may be an old one."""
+    """Yield the oldest transactions, including those whose age is hidden."""
     old = [
         one for one in reading.blockers if one.open_s is None or one.open_s >= _SHORT_S
     ]

@@ -1,4 +1,4 @@
-"""What is wrong with a slot, how badly, and what to do about it."""
+"""Diagnoses slots: finds their problems, with a severity and a remedy for each."""
 
 from __future__ import annotations
 
@@ -30,10 +30,11 @@ if TYPE_CHECKING:
 
 
 class Kind(enum.StrEnum):
-    """What can be wrong; the names are labels of metrics, and sections of the runbook.
+    """The kinds of problem, which also name metric labels and runbook sections.
 
-    What is measured has the name of its limit. Failover is for ``slots check
-    --failover`` alone; consumer, outage and parked are what a relay says of itself.
+    A measured kind has the name of its threshold. Only ``slots check --failover``
+    reports ``failover``. A relay reports ``consumer``, ``outage`` and ``parked`` about
+    itself.
     """
 
     LOST = "lost"
@@ -63,7 +64,7 @@ class Kind(enum.StrEnum):
 
     @property
     def alert(self) -> str:
-        """The name of its rule for Prometheus, and of its section in the runbook."""
+        """The name of its Prometheus alerting rule and of its runbook section."""
         is_of_server = self in {
             Kind.SLOT_COUNT,
             Kind.NO_WAL_LIMIT,
@@ -78,11 +79,11 @@ class Kind(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One thing that is wrong.
+    """One problem with a slot or a server.
 
     Attributes:
-        text: the fact, with its numbers; the slot's name is not in it.
-        remedy: what to do.
+        text: the description, with figures but without the slot's name.
+        remedy: what the operator should do.
 
     """
 
@@ -93,10 +94,10 @@ class Finding:
 
 
 _Measured = tuple[Kind, float | None, str, str]
-"""A kind, its number (None is unknown), and text and remedy of the finding."""
+"""A kind, its measured value (None if unknown), and the finding's text and remedy."""
 
 WAL_LIMIT: Final = "50GB"
-"""The size is the operator's to choose; this one is a start for disks of 100 GB."""
+"""The suggested max_slot_wal_keep_size: a starting point for a 100 GB disk."""
 
 _NOTHING_WAS: Final[Mapping[Kind, Level]] = {}
 _RELAY_PLUGINS: Final = ("pgoutput", "wal2json")
@@ -110,7 +111,7 @@ _LOSS_REASONS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Diagnosis:
-    """A slot of a reading, and what is wrong with it; nothing found is good health."""
+    """A slot and its findings in one reading; a healthy slot has none."""
 
     reading: Reading
     slot: Slot
@@ -125,22 +126,22 @@ class Diagnosis:
 
     @property
     def retained_bytes(self) -> int | None:
-        """What the server keeps for it: lag and transaction gap."""
+        """The WAL retained for the slot: lag plus transaction gap."""
         return self.reading.retained_bytes(self.slot)
 
     @property
     def lag_bytes(self) -> int | None:
-        """What its consumer has not confirmed."""
+        """The WAL that the consumer has not confirmed."""
         return self.reading.lag_bytes(self.slot)
 
     @property
     def gap_bytes(self) -> int | None:
-        """What is kept although confirmed: for open write transactions."""
+        """Confirmed WAL that is still retained for open write transactions."""
         return self.reading.gap_bytes(self.slot)
 
     @property
     def time_to_loss_s(self) -> float | None:
-        """When its budget is used up; None when that is not in sight."""
+        """The forecast time until the budget is exhausted, if there is one."""
         return time_to_loss_s(self.budget, self.trend)
 
 
@@ -153,17 +154,17 @@ RESNAPSHOT: Final = (
     "`cdc resnapshot`, with the relay's settings, creates a new slot and publishes the"
     " missing rows that are still in the table"
 )
-"""What `cdc run` says of a lost slot, too: there is one remedy."""
+"""The remedy for a relay's lost slot, shared with `cdc run`."""
 
 
 def keep_more(retained_bytes: int) -> str:
-    """Return the statements that let a slot keep twice as much as it does."""
+    """Return the SQL that raises the limit to twice the currently retained WAL."""
     size_gb = max(1, -(-2 * retained_bytes // GB))
     return wal_limit(f"{size_gb}GB")
 
 
 def wal_limit(size: str) -> str:
-    """Return the statements that limit what a slot may keep; no restart is needed."""
+    """Return the SQL that sets max_slot_wal_keep_size without a restart."""
     return alter_system("max_slot_wal_keep_size", f"'{size}'")
 
 
@@ -174,7 +175,7 @@ def diagnose(
     limits: Limits,
     was: Mapping[Kind, Level] = _NOTHING_WAS,
 ) -> Diagnosis:
-    """Judge a slot of a reading; levels found before are left with a margin only."""
+    """Diagnose a slot; ``was`` holds the previous levels, for hysteresis."""
     found = Diagnosis(reading, slot, trend, budget(reading, slot, limits))
     if slot.is_lost:
         return replace(
@@ -189,7 +190,7 @@ def diagnose(
 def diagnoses(
     reading: Reading, history: History, limits: Limits, names: Collection[str] = ()
 ) -> list[Diagnosis]:
-    """Judge the slots of these names that are there; all for none."""
+    """Diagnose the named slots that exist, or all slots if none is named."""
     return [
         diagnose(reading, slot, history.trend(slot), limits)
         for slot in reading.slots
@@ -198,23 +199,23 @@ def diagnoses(
 
 
 def neediest(found: Iterable[Diagnosis]) -> Diagnosis:
-    """Return the slot to look at first: the worst, and the soonest lost among equals.
+    """Return the most urgent slot: the most severe, then the soonest to be lost.
 
-    Raises ValueError when there is none.
+    Raises ValueError if there are no slots.
     """
     return max(found, key=_need)
 
 
 def _need(found: Diagnosis) -> tuple[Level, bool, float, int]:
     seconds = math.inf if found.time_to_loss_s is None else found.time_to_loss_s
-    # What is lost can wait for one that can still be saved.
+    # A slot that can still be saved is more urgent than one that is already lost.
     return found.level, not found.slot.is_lost, -seconds, found.retained_bytes or 0
 
 
 def server_health(
     reading: Reading, limits: Limits, was: Mapping[Kind, Level] = _NOTHING_WAS
 ) -> tuple[Finding, ...]:
-    """Judge what concerns all slots."""
+    """Return the server-wide findings."""
     server, used = reading.server, len(reading.slots)
     limit = server.max_replication_slots
     text = f"{used} of {limit} replication slots are in use"
@@ -255,9 +256,9 @@ def loss(slot: Slot) -> tuple[str, str]:
 
 
 def inactivity(slot: Slot, trend: Trend) -> tuple[str, str]:
-    """Return since when a slot has no consumer, as far as it is known, and the remedy.
+    """Return how long a slot has been inactive, if known, and the remedy.
 
-    Only Postgres 17 and later tell; before, it takes a watch that has seen it.
+    Postgres 17 and later report the time. On older servers only a running watch knows.
     """
     if slot.inactive_since is not None:
         since = f"since {show_moment(slot.inactive_since)}"
@@ -288,7 +289,7 @@ def _judged(
 
 
 def _states(found: Diagnosis, limits: Limits) -> Iterator[Finding]:
-    """Find what is wrong without a number."""
+    """Yield the findings that follow from the slot's state, not from a measurement."""
     slot, trend = found.slot, found.trend
     if slot.wal_status is WalStatus.UNRESERVED:
         yield Finding(
@@ -349,7 +350,7 @@ def _sizes(found: Diagnosis) -> Iterator[_Measured]:
     yield Kind.BUDGET, left.share, text, remedy
     text = f"{left.source} will be exhausted in {show_seconds(seconds)}"
     text += f" at {show_rate(found.trend.growth_bytes_s)}"
-    # A consumer that is away for a moment is shown a time, and is no alarm.
+    # A briefly disconnected consumer gets a forecast but raises no alarm.
     is_certain = found.trend.is_settled or left.safe_bytes <= 0
     yield Kind.TIME_TO_LOSS, seconds if is_certain else None, text, remedy
 

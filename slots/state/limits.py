@@ -1,6 +1,6 @@
-"""From when on a number is worth a warning, and how people write and read numbers.
+"""Alarm thresholds, and the parsing and formatting of sizes, durations and counts.
 
-Sizes are Postgres' own: a kB has 1024 bytes, ``10GB`` is what it is in postgresql.conf.
+Size units follow postgresql.conf, where a kB is 1024 bytes.
 """
 
 from __future__ import annotations
@@ -35,29 +35,29 @@ _MANY: Final = 100
 
 
 def parse_bytes(text: str) -> int:
-    """Read ``10GB``; a bare number is bytes; raise ValueError for anything else."""
+    """Parse a size such as ``10GB``, or a number of bytes; raise ValueError."""
     return round(_parse(text, _SIZES, "a size like 500MB or 10GB"))
 
 
 def parse_seconds(text: str) -> float:
-    """Read ``90s``, ``5min``, ``6h``; a bare number is seconds; or ValueError."""
+    """Parse a duration such as ``5min``, or a number of seconds; raise ValueError."""
     return _parse(text, _TIMES, "a time like 90s, 5min or 6h")
 
 
 def parse_share(text: str) -> float:
-    """Read ``80%`` or ``0.8`` as 0.8; raise ValueError for anything else."""
+    """Parse ``80%`` or ``0.8`` as 0.8; raise ValueError for anything else."""
     stripped = text.strip()
     share = _parse(stripped.removesuffix("%"), {"": 1}, "a share like 80%")
     return share / 100 if stripped.endswith("%") else share
 
 
 def parse_count(text: str) -> float:
-    """Read ``1000`` or ``10M``; raise ValueError for anything else."""
+    """Parse a count such as ``1000`` or ``10M``; raise ValueError otherwise."""
     return _parse(text, _COUNTS, "a number like 10M")
 
 
 def show_bytes(size: float | None) -> str:
-    """Print a size with three digits or so: ``1.21 GB``."""
+    """Format a size with about three significant digits: ``1.21 GB``."""
     if size is None:
         return "-"
     for unit, name in ((TB, "TB"), (GB, "GB"), (MB, "MB"), (KB, "kB")):
@@ -70,12 +70,12 @@ def show_bytes(size: float | None) -> str:
 
 
 def show_rate(rate: float | None) -> str:
-    """Print bytes a second."""
+    """Format a rate in bytes per second."""
     return "-" if rate is None else f"{show_bytes(rate)}/s"
 
 
 def show_seconds(seconds: float | None) -> str:
-    """Print a time in its two largest units: ``3 h 20 min``."""
+    """Format a duration in its two largest units: ``3 h 20 min``."""
     if seconds is None:
         return "-"
     whole = round(seconds)
@@ -91,7 +91,7 @@ def show_seconds(seconds: float | None) -> str:
 
 
 def show_briefly(seconds: float | None) -> str:
-    """Print a time in one unit, for a narrow table: ``74 s``, ``12 min``, ``3 d``."""
+    """Format a duration in one unit, for narrow tables: ``74 s``, ``12 min``."""
     if seconds is None:
         return "-"
     for unit, name in ((DAY_S, "d"), (HOUR_S, "h"), (MINUTE_S, "min")):
@@ -101,17 +101,17 @@ def show_briefly(seconds: float | None) -> str:
 
 
 def show_moment(moment: datetime) -> str:
-    """Print a moment to the second, with its time zone."""
+    """Format a timestamp to the second, with its time zone."""
     return f"{moment:%Y-%m-%d %H:%M:%S %Z}"
 
 
 def show_share(share: float | None) -> str:
-    """Print a share in per cent."""
+    """Format a fraction as a percentage."""
     return "-" if share is None else f"{share:.0%}"
 
 
 def show_count(count: float | None) -> str:
-    """Print a number: ``12.3M``."""
+    """Format a count with a suffix: ``12.3M``."""
     if count is None:
         return "-"
     for unit, name in ((1_000_000, "M"), (1000, "k")):
@@ -129,15 +129,17 @@ def _parse(text: str, units: Mapping[str, int], wanted: str) -> float:
 
 
 CLEAR_MARGIN: Final = 0.1
-"""A level once reached is kept until the number is this much on the good side of its
-limit, or an alarm would come and go with every poll around the limit."""
+"""Hysteresis: a level clears only once the value is this fraction past its threshold.
+
+Otherwise a value near the threshold would make the alarm flap.
+"""
 
 ON: Final = "on"
 OFF: Final = "off"
 
 
 class Level(enum.IntEnum):
-    """How bad it is."""
+    """The severity of a finding."""
 
     OK = 0
     WARNING = 1
@@ -145,16 +147,16 @@ class Level(enum.IntEnum):
 
     @property
     def word(self) -> str:
-        """The level in lower case, as labels and JSON have it."""
+        """The lower-case name, as used in labels and JSON."""
         return self.name.lower()
 
 
 @dataclass(frozen=True, slots=True)
 class Threshold:
-    """A limit for a warning and one for critical; None is never.
+    """A warning and a critical threshold; None disables either.
 
     Attributes:
-        falls: small numbers are the bad ones (time left).
+        falls: whether lower values are worse, as with remaining time.
 
     """
 
@@ -163,7 +165,7 @@ class Threshold:
     falls: bool = False
 
     def __post_init__(self) -> None:
-        """Refuse limits in the wrong order."""
+        """Reject thresholds in the wrong order."""
         first, second = self.warning, self.critical
         if first is None or second is None or first == second:
             return
@@ -174,13 +176,13 @@ class Threshold:
 
     @property
     def is_off(self) -> bool:
-        """Whether no number reaches it."""
+        """Whether both thresholds are disabled."""
         return self.warning is None and self.critical is None
 
     def level(self, value: float | None, was: Level = Level.OK) -> Level:
-        """Judge a number; one that is not known is not judged bad.
+        """Return the level for a value; an unknown value is OK.
 
-        The level that it had before is left with a margin only.
+        The previous level, ``was``, clears only beyond ``CLEAR_MARGIN``.
         """
         if value is None:
             return Level.OK
@@ -202,23 +204,22 @@ class Threshold:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """When something is worth an alarm; the names are those of the settings.
+    """The alarm thresholds, named after their settings.
 
     Attributes:
-        retained: WAL kept for the slot, in bytes; off unless somebody asks.
-        lag: WAL its consumer has not confirmed, in bytes.
-        budget: share used of what the slot may retain.
-        time_to_loss: seconds until the budget is used up at the present rate.
-        transaction_gap: WAL kept for open write transactions, in bytes.
-        transaction_age: seconds the oldest of them is open, where a slot waits for it.
+        retained: bytes of WAL retained for the slot; off by default.
+        lag: bytes of WAL that the consumer has not confirmed.
+        budget: the used fraction of the WAL that the slot may retain.
+        time_to_loss: seconds until the budget is exhausted at the current rate.
+        transaction_gap: bytes of WAL retained for open write transactions.
+        transaction_age: age in seconds of the oldest of them, if it blocks a slot.
         inactive: seconds without a consumer.
-        no_progress: seconds in which a consumer that is behind confirmed nothing.
-        xmin_age: transactions since the oldest row version kept for the slot.
-        slot_count: share used of max_replication_slots.
-        disk: bytes of WAL the disk can take for a slot; the budget where the server has
-            no max_slot_wal_keep_size.
-        no_wal_limit: whether a server without max_slot_wal_keep_size is worth a
-            warning.
+        no_progress: seconds in which a lagging consumer has confirmed nothing.
+        xmin_age: age in transactions of the slot's xmin or catalog_xmin.
+        slot_count: the used fraction of max_replication_slots.
+        disk: bytes of disk space available for a slot's WAL. This is the budget if
+            max_slot_wal_keep_size is not set.
+        no_wal_limit: whether to warn if max_slot_wal_keep_size is not set.
 
     """
 
@@ -237,12 +238,11 @@ class Limits:
 
     @classmethod
     def of(cls, texts: Mapping[str, str]) -> Self:
-        """Read limits as people write them over the defaults.
+        """Parse thresholds by name, using the defaults for the rest.
 
-        A threshold is ``WARNING:CRITICAL``, ``WARNING``, ``:CRITICAL`` or ``off``; the
-        disk is a size or ``off``, no_wal_limit ``on`` or ``off``.
-
-        Raises ValueError, in one line, for an unknown name or any other text.
+        A threshold is ``WARNING:CRITICAL``, ``WARNING``, ``:CRITICAL`` or ``off``.
+        ``disk`` is a size or ``off``, and ``no_wal_limit`` is ``on`` or ``off``. An
+        unknown name or an invalid value raises ValueError with a one-line message.
         """
         limits = cls()
         for name, text in texts.items():
@@ -250,7 +250,7 @@ class Limits:
         return limits
 
     def of_kind(self, kind: str) -> Threshold:
-        """Return the limits of something that is measured."""
+        """Return the threshold for a measured kind of finding."""
         threshold: Threshold = getattr(self, kind)
         return threshold
 

@@ -1,4 +1,4 @@
-"""A replication slot as the server shows it."""
+"""The records that make up a reading: slots, server settings and open transactions."""
 
 from __future__ import annotations
 
@@ -19,46 +19,47 @@ RELAY_SESSION: Final = "walferry status of "
 
 _RELAY: Final = "walferry"
 _OURS: Final = "walferry slots"
-"""What these commands call themselves, which read from no slot."""
+"""The application name of the ``slots`` commands, which never consume a slot."""
 
 
 class WalStatus(enum.StrEnum):
-    """What the server says of the WAL a slot needs (pg_replication_slots)."""
+    """The availability of a slot's WAL (pg_replication_slots.wal_status)."""
 
     RESERVED = "reserved"
     """Within max_wal_size."""
     EXTENDED = "extended"
-    """Beyond max_wal_size, kept for the slot."""
+    """Beyond max_wal_size, but retained for the slot."""
     UNRESERVED = "unreserved"
-    """Beyond max_slot_wal_keep_size: the next checkpoint takes it."""
+    """Beyond max_slot_wal_keep_size: the next checkpoint removes it."""
     LOST = "lost"
-    """Gone; the slot is of no use any more."""
+    """Removed; the slot is no longer usable."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Slot:
-    """A row of pg_replication_slots; None where the server has no such column.
+    """A row of pg_replication_slots; columns that the server lacks are None.
+
+    The consumer's address, state, wait event and timestamps require pg_monitor.
 
     Attributes:
-        active_application: of whoever streams from it.
-        active_address: likewise; None on a local socket, or without pg_monitor.
-        active_state: of its walsender: ``catchup``, ``streaming``; likewise.
-        active_wait: what its walsender waits for, as pg_stat_activity names it;
-            likewise.
-        active_since: when its consumer connected, likewise.
-        active_reply_at: when its consumer has last reported, likewise.
-        xmin_age: in transactions; what a standby's queries still have to see.
-        catalog_xmin_age: in transactions; catalog rows kept for decoding.
-        safe_wal_bytes: what may still be written until the slot is in danger, below
-            zero once it is; None when the server sets no limit or the slot is lost.
-        two_phase_at: from where prepared transactions are sent (18 and later).
-        inactive_since: since when nobody streams from it (17 and later).
-        invalidation_reason: why it is lost (17 and later).
-        synced: copied here from a primary (17 and later).
-        decoded_transactions: since it was made, or its statistics were reset.
-        statistics_reset_at: when that was.
-        relay_pid: a session of its walferry relay, if that is running.
-        is_walferry: whether it is known to be a walferry relay's.
+        active_application: the consumer's application name.
+        active_address: the consumer's address; None on a Unix socket.
+        active_state: the walsender's state, such as ``catchup`` or ``streaming``.
+        active_wait: the walsender's wait event in pg_stat_activity.
+        active_since: when the consumer connected.
+        active_reply_at: when the consumer last sent a status update.
+        xmin_age: age in transactions of the rows retained for a standby's queries.
+        catalog_xmin_age: age in transactions of the catalog rows kept for decoding.
+        safe_wal_bytes: how much WAL can be written before the slot is at risk, and
+            negative once it is. None if the server has no limit or the slot is lost.
+        two_phase_at: the LSN from which prepared transactions are sent (18 and later).
+        inactive_since: when the slot became inactive (17 and later).
+        invalidation_reason: why the slot was invalidated (17 and later).
+        synced: whether it was synchronized from a primary (17 and later).
+        decoded_transactions: counted since creation or the last statistics reset.
+        statistics_reset_at: when the statistics were last reset.
+        relay_pid: a session of the slot's walferry relay, if that is running.
+        is_walferry: whether the slot is known to belong to a walferry relay.
 
     """
 
@@ -96,12 +97,12 @@ class Slot:
 
     @property
     def is_logical(self) -> bool:
-        """Whether it is for decoding; otherwise it is a standby's or a backup's."""
+        """Whether it is a logical slot rather than a physical one."""
         return self.slot_type == LOGICAL
 
     @property
     def is_lost(self) -> bool:
-        """Whether it can never be streamed from again."""
+        """Whether it has been invalidated and can never stream again."""
         return (
             self.wal_status is WalStatus.LOST
             or self.invalidation_reason is not None
@@ -110,23 +111,23 @@ class Slot:
 
     @property
     def is_being_made(self) -> bool:
-        """Whether its creation still waits for older write transactions to end.
+        """Whether its creation is still waiting for older write transactions.
 
-        It has no confirmed position yet, and pins WAL already.
+        Such a slot has no confirmed position yet, but already retains WAL.
         """
         return self.is_logical and not self.is_lost and self.confirmed_flush_lsn is None
 
     @property
     def position(self) -> Lsn | None:
-        """What its consumer has confirmed; a physical slot shows its restart_lsn."""
+        """The confirmed position, or restart_lsn for a physical slot."""
         return self.confirmed_flush_lsn if self.is_logical else self.restart_lsn
 
 
 def is_relays(slot: Slot, relay_slots: Collection[str] = ()) -> bool:
-    """Whether a slot is a walferry relay's, as far as that can be told.
+    """Whether a slot appears to belong to a walferry relay.
 
-    A slot has no owner. A relay says who it is while it reads; behind that there are
-    only names: those that somebody knows, and the default one.
+    Slots have no owner. A running relay is recognized by its sessions. Otherwise only
+    the slot's name helps: it is in ``relay_slots``, or it is the default name.
     """
     application = slot.active_application or ""
     return slot.is_logical and (
@@ -137,26 +138,19 @@ def is_relays(slot: Slot, relay_slots: Collection[str] = ()) -> bool:
     )
 
 
-# One look at a server: its slots, its settings, and who holds transactions open.
-#
-# Distances are never negative: a slot can be ahead of the WAL (a standby that replays,
-# a promoted one that lacks the end of the old primary's), and then nothing is retained
-# for it. None means unknown, never nothing.
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Server:
-    """The server at one moment; None where it has no such setting.
+    """The server's state at one instant; settings that it lacks are None.
 
     Attributes:
-        version: as ``server_version_num`` has it, 150020 for 15.20.
-        wal_position: the end of the WAL written, on a standby of the WAL replayed.
-        max_slot_wal_keep_bytes: None for no limit.
-        idle_replication_slot_timeout_s: 18 and later; 0 for never.
+        version: ``server_version_num``, such as 150020 for 15.20.
+        wal_position: the current WAL position, or the replay position on a standby.
+        max_slot_wal_keep_bytes: None if there is no limit.
+        idle_replication_slot_timeout_s: 0 if disabled (18 and later).
         synchronized_standby_slots: what failover slots wait for (17 and later).
-        sees_sessions: whether we may see other roles' sessions (pg_monitor).
-        free_disk_bytes: what the disk with its WAL has left; None for a server on
-            another machine.
+        sees_sessions: whether the role can see other roles' sessions (pg_monitor).
+        free_disk_bytes: free space on the WAL's disk; None if the server is on another
+            machine.
 
     """
 
@@ -179,23 +173,22 @@ class Server:
 
     @property
     def major(self) -> int:
-        """The major version, 15."""
+        """The major version, such as 15."""
         return self.version // 10_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Blocker:
-    """An open write transaction: no slot's restart_lsn can pass its beginning.
+    """An open write transaction, whose start no slot's restart_lsn can pass.
 
     Attributes:
         xid: its transaction id.
-        age_transactions: the oldest blocks first.
-        pid: of its session; None for a prepared transaction, and for one whose
-            session is not to be seen.
-        gid: the name of a prepared transaction.
-        state: what the session does; None without pg_monitor.
-        open_s: since its beginning, or its PREPARE; None without pg_monitor.
-        query_s: since the latest query began, likewise.
+        age_transactions: the age of its xid; the oldest is the one that blocks.
+        pid: its backend; None for a prepared transaction or a hidden session.
+        gid: the identifier of a prepared transaction.
+        state: the session's state; None without pg_monitor.
+        open_s: seconds since it began or was prepared; None without pg_monitor.
+        query_s: seconds since its latest query began; None without pg_monitor.
 
     """
 
@@ -213,7 +206,7 @@ class Blocker:
 
 
 class Written(NamedTuple):
-    """When all WAL up to a position was written."""
+    """The time at which the WAL reached a position."""
 
     at: datetime
     wal: Lsn
@@ -221,12 +214,16 @@ class Written(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reading:
-    """All slots of a cluster, and what judging them takes, from one round trip.
+    """All slots of a cluster and the context to diagnose them, from one round trip.
+
+    Distances are never negative, and None means unknown rather than zero. A slot can be
+    ahead of the WAL on a standby that is replaying, or on a promoted standby that
+    missed the end of the old primary's WAL. Such a slot retains nothing.
 
     Attributes:
-        blockers: the oldest open write transactions of the whole cluster.
-        blocker_count: how many there are.
-        written: how the WAL has grown until now, oldest first, as far as it is known.
+        blockers: the oldest open write transactions in the cluster.
+        blocker_count: the total number of open write transactions.
+        written: the known history of WAL positions, oldest first.
 
     """
 
@@ -241,21 +238,21 @@ class Reading:
         return next((slot for slot in self.slots if slot.name == name), None)
 
     def retained_bytes(self, slot: Slot) -> int | None:
-        """Return how much WAL the server keeps for it: lag and transaction gap."""
+        """Return the WAL retained for a slot: lag plus transaction gap."""
         if slot.is_lost:  # after idle_timeout it still shows a restart_lsn
             return None
         return _distance(self.server.wal_position, slot.restart_lsn)
 
     def lag_bytes(self, slot: Slot) -> int | None:
-        """Return what its consumer has not confirmed; for a physical slot, retained."""
+        """Return the unconfirmed WAL, or all retained WAL for a physical slot."""
         if slot.is_lost:
             return None
         return _distance(self.server.wal_position, slot.position)
 
     def unconfirmed_since(self, slot: Slot) -> datetime | None:
-        """Return since when everything that was written waits for its consumer.
+        """Return when the slot's oldest unconfirmed WAL segment was completed.
 
-        None where it is not known, or less than a WAL file waits.
+        Returns None if that is unknown, or if no completed segment is unconfirmed.
         """
         position = slot.position
         if slot.is_lost or position is None:
@@ -263,7 +260,7 @@ class Reading:
         return next((one.at for one in self.written if one.wal > position), None)
 
     def gap_bytes(self, slot: Slot) -> int | None:
-        """Return what is kept although confirmed: for open write transactions."""
+        """Return the confirmed WAL that is retained for open write transactions."""
         if slot.is_lost or not slot.is_logical:
             return None
         return _distance(slot.confirmed_flush_lsn, slot.restart_lsn)
@@ -271,17 +268,17 @@ class Reading:
     def lacks_consumer(self, slot: Slot) -> bool:
         """Whether a slot that needs a consumer has none.
 
-        A standby's copy of a slot of the primary waits for the standby's promotion.
+        A synchronized slot on a standby needs none until the standby is promoted.
         """
-        # A promoted server still says of its slots that they were synced.
+        # The synced flag stays set after a promotion.
         is_copy = self.server.is_in_recovery and bool(slot.synced)
         return not slot.active and not is_copy
 
     def ahead_bytes(self, slot: Slot) -> int:
-        """Return by how much a primary's slot is beyond the end of its WAL.
+        """Return how far a primary's slot is beyond the end of the WAL.
 
-        Commits up to there would be skipped without a word. Standbys are let off: a
-        slot copied from the primary may be ahead of what has been replayed.
+        Commits up to that position would be skipped silently. Standbys are exempt,
+        because a synchronized slot may be ahead of the replay position.
         """
         position, end = slot.position, self.server.wal_position
         if slot.is_lost or self.server.is_in_recovery or not position or end is None:

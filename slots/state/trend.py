@@ -1,7 +1,7 @@
-"""How a slot has moved over the last hour, and when its budget is used up.
+"""Tracks slots over the last hour and forecasts when their WAL budget runs out.
 
-Times are the server's; a server whose clock or WAL has gone back (a failover, a
-restored backup) begins a new history.
+All times come from the server's clock. If the clock or the WAL position moves
+backwards, as after a failover or a restore, the history starts over.
 """
 
 from __future__ import annotations
@@ -22,36 +22,41 @@ if TYPE_CHECKING:
 
 WINDOWS_S: Final = (5 * MINUTE_S, HOUR_S)
 _SPACING_S: Final = 10.0
-"""Readings that follow each other faster are not all kept: an hour is 360 of them."""
+"""Closer samples are thinned out, so that an hour needs only 360 of them."""
 
 _DETAILED: Final = 60
-"""The latest readings are kept whatever their distance, to be looked at."""
+"""How many recent samples are kept for plots, regardless of their spacing."""
 
 _SHORTEST_S: Final = 0.5
 _SETTLED_S: Final = 60.0
-"""A slot that is read from gives WAL free in steps, with every running-xacts record
-(bgwriter: 15 s); over less than that its growth is chance."""
+"""Growth measured over a shorter time is noise.
+
+An active slot releases WAL in steps, one per running-xacts record, which the background
+writer logs every 15 s.
+"""
 
 _STEP_S: Final = 30.0
-"""Such a step comes in this time, with the consumer's confirmation."""
+"""The longest time between two such steps, including the consumer's confirmation."""
 
 DISK: Final = "the disk's free space"
-"""The limit where there is no other, and we run beside the server."""
+"""The budget's source if no limit is set and the server runs on this machine."""
 
 _KIND: Final = ("slot_type", "plugin", "database", "temporary")
 _BEHIND_BYTES: Final = 16 * MB
-"""Less than a WAL file behind, a consumer that says nothing has cost nothing: an idle
-server writes a little WAL, and some consumers confirm only what is theirs."""
+"""A silent consumer counts as stuck only once it is a WAL segment behind.
+
+An idle server writes a little WAL, and some consumers confirm only their own changes.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Budget:
-    """What a slot may retain.
+    """How much WAL a slot may retain.
 
     Attributes:
-        safe_bytes: what is left; below zero once it is used up.
-        share: what is used.
-        source: what sets the limit: the server, the user, or the disk.
+        safe_bytes: the remaining bytes; negative once the budget is exceeded.
+        share: the fraction that is used.
+        source: where the limit comes from: the server, the user, or the disk.
 
     """
 
@@ -62,19 +67,19 @@ class Budget:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trend:
-    """What is known of a slot's movement; None is unknown.
+    """How a slot has changed over time; None means unknown.
 
     Attributes:
-        growth_bytes_s: of what is retained, the faster of 5 minutes and an hour; below
-            zero when it shrinks.
-        is_still: whether its consumer confirms nothing at present, so that the slot
-            grows as the WAL does: that can be forecast from.
-        is_settled: whether the forecast is more than chance, and worth an alarm.
-        inactive_s: for how long nobody has streamed from it.
-        stuck_s: for how long its consumer has confirmed nothing although behind.
-        may_be_stuck_longer: whether it was stuck at the first reading, and the role
-            may not see since when.
-        still_s: for how long its position has been the same, behind or not.
+        growth_bytes_s: the growth of retained WAL over 5 minutes or an hour, whichever
+            is faster; negative if it shrinks.
+        is_still: whether the consumer is confirming nothing, so that the slot grows at
+            the WAL's rate, which allows a forecast.
+        is_settled: whether the forecast is reliable enough for an alarm.
+        inactive_s: how long the slot has had no consumer.
+        stuck_s: how long the consumer has been lagging without confirming anything.
+        may_be_stuck_longer: whether it was already stuck at the first reading, and the
+            role lacks the privilege to see since when.
+        still_s: how long the position has been unchanged, lagging or not.
 
     """
 
@@ -89,7 +94,7 @@ class Trend:
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """How much a slot retained at a moment, or how far the WAL had come."""
+    """A slot's retained WAL, or the server's WAL position, at one time."""
 
     at_s: float
     size: int
@@ -97,7 +102,7 @@ class Sample:
 
 @dataclass(slots=True)
 class _Past:
-    """What is remembered of a slot."""
+    """The recorded history of one slot."""
 
     samples: deque[Sample]
     recent: deque[Sample]
@@ -109,10 +114,11 @@ class _Past:
 
 
 class History:
-    """Readings of the last hour, in bounded memory whatever the polling interval.
+    """The last hour of readings, in bounded memory at any polling interval.
 
-    Where the server does not tell since when a slot is inactive, that is known only of
-    a continuous history: since the first reading that shows it so.
+    If the server does not report when a slot became inactive, a continuous history
+    counts from the first reading that showed it inactive. Otherwise the time is
+    unknown.
     """
 
     def __init__(self, *, is_continuous: bool = True) -> None:
@@ -124,7 +130,7 @@ class History:
         self._has_past = False
 
     def observe(self, reading: Reading) -> None:
-        """Remember a reading; slots that are gone are forgotten."""
+        """Record a reading, and forget the slots that no longer exist."""
         server = reading.server
         wal = server.wal_position or ZERO
         if (self._at and server.at < self._at) or ZERO < wal < self._wal:
@@ -142,21 +148,22 @@ class History:
         }
 
     def forget(self, name: str) -> None:
-        """Forget a slot that has been dropped and made again."""
+        """Forget a slot that has been dropped and recreated."""
         self._past.pop(name, None)
 
     def trend(self, slot: Slot) -> Trend:
-        """Return what is known of a slot of the latest reading."""
+        """Return the trend of a slot in the latest reading."""
         past = self._past.get(slot.name)
         if past is None or self._at is None:
             return Trend()
         inactive_s = self._since(slot.inactive_since or past.inactive_from)
         stuck_s = self._since(past.stuck_from)
-        # A consumer that reconnects is away for a moment: no reason for an alarm.
+        # A consumer that disconnects briefly must not raise an alarm.
         away_s = stuck_s or 0.0 if slot.active else inactive_s
         is_moving = away_s is not None and away_s < _SETTLED_S
         is_still = not slot.active or bool(stuck_s)
-        # A burst on a server that has just started says nothing of the next hour.
+        # A burst of writes just after the server's start does not predict the next
+        # hour.
         is_young = self._has_past and _span_s(self._written) < _SETTLED_S
         return Trend(
             growth_bytes_s=(
@@ -174,7 +181,7 @@ class History:
         )
 
     def samples(self, name: str) -> tuple[Sample, ...]:
-        """Return what is kept of a slot, oldest first; in detail while it is young."""
+        """Return a slot's samples, oldest first; unthinned while there are few."""
         past = self._past.get(name)
         if past is None:
             return ()
@@ -214,7 +221,7 @@ class History:
 
 
 def budget(reading: Reading, slot: Slot, limits: Limits) -> Budget | None:
-    """Return what a slot may retain; None when nothing limits it, or it is lost."""
+    """Return a slot's WAL budget, or None if it is unlimited or the slot is lost."""
     retained = reading.retained_bytes(slot)
     if retained is None:
         return None
@@ -231,10 +238,10 @@ def budget(reading: Reading, slot: Slot, limits: Limits) -> Budget | None:
 
 
 def time_to_loss_s(left: Budget | None, trend: Trend) -> float | None:
-    """Forecast when a budget is used up; None when that is not in sight.
+    """Forecast the seconds until a budget is exhausted, or return None.
 
-    The server takes WAL away with a checkpoint, so the real end comes later by up to
-    one checkpoint_timeout.
+    The server removes WAL only at a checkpoint, so the slot is actually lost up to one
+    checkpoint_timeout later.
     """
     if left is None:
         return None
@@ -248,11 +255,12 @@ def time_to_loss_s(left: Budget | None, trend: Trend) -> float | None:
 
 
 def is_replaced(before: Slot, now: Slot, *, has_restarted: bool) -> bool:
-    """Whether a slot has been dropped and made again between two readings.
+    """Whether a slot was dropped and recreated between two readings.
 
-    A slot has no identity besides its name. What gives a new one away: another kind or
-    plugin, life after loss, or decoding statistics that have begun again without having
-    been reset (a restart after a crash begins them again, too).
+    A slot has no identity besides its name. It is considered new if its type, plugin or
+    database changed, if it is valid after having been lost, or if its decoding
+    statistics went down without a reset. Restarts are excluded from the last test,
+    because a crash also clears the statistics.
     """
     if before.is_lost and not now.is_lost:
         return True
@@ -266,7 +274,8 @@ def is_replaced(before: Slot, now: Slot, *, has_restarted: bool) -> bool:
 def _stuck_since(reading: Reading, slot: Slot) -> datetime:
     """Estimate from one reading since when a lagging consumer has been stuck.
 
-    It is the age of its oldest unconfirmed WAL file, but at most of its connection.
+    This is when its oldest unconfirmed WAL segment was completed, or when it connected
+    if that is later.
     """
     since = reading.unconfirmed_since(slot) or reading.server.at
     return max(since, slot.active_since or since)
@@ -278,17 +287,17 @@ def _keep(samples: deque[Sample], fresh: Sample) -> None:
         samples[-1] = fresh
     else:
         samples.append(fresh)
-    # One more than the window: a rate over an hour needs its beginning.
+    # Keep one sample beyond the longest window, as the starting point of its rate.
     while samples[-1].at_s - samples[0].at_s > WINDOWS_S[-1] + _SPACING_S:
         samples.popleft()
 
 
 def _growth(samples: deque[Sample], step_s: float = 0.0) -> float | None:
-    """Return the faster growth of the windows.
+    """Return the fastest growth rate among the windows.
 
-    For what nobody reads from these are samples of the WAL: what was retained before
-    the consumer stopped would hide what is coming. What is given free in steps piles up
-    between them: there only the least that is kept shows a growth.
+    For a slot that is not advancing, pass samples of the WAL position: its own samples
+    from before the consumer stopped would understate the growth. An advancing slot
+    releases WAL in steps, so with ``step_s`` only the minima are compared.
     """
     rates = [_rate(samples, window_s, step_s) for window_s in WINDOWS_S]
     known = [rate for rate in rates if rate is not None]
