@@ -1,7 +1,9 @@
-"""Starts a Postgres, a Kafka and a RabbitMQ for the demo, the tests and the benchmarks.
+"""Runs local Postgres, Kafka and RabbitMQ servers for the demo, tests and benchmarks.
 
-The servers listen on loopback only and write to temporary folders. They end, and the
-folders are removed, when the process that started them ends in any way.
+The servers listen only on loopback and write to temporary folders. They are stopped and
+their folders removed however the parent process exits. Start reading at
+``postgres.py``; ``processes.py`` and ``cleanup.py`` manage all three servers'
+processes.
 """
 
 from cdc.local.kafka import LocalKafka

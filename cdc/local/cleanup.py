@@ -1,9 +1,9 @@
-"""Ends our servers and removes their folders, even when this process is killed.
+"""Stops our servers and removes their folders, even if this process is killed.
 
-A small watchdog process is told what has been started and made, and outlives us by the
-moment it takes to clean up: an interpreter that is killed runs no ``finally`` and no
-``atexit``. PR_SET_PDEATHSIG would not do: it is cleared when the
-child changes its user, and it speaks of the death of the *thread* that forked.
+A killed interpreter runs neither ``finally`` nor ``atexit``. So every server and folder
+is registered with a small watchdog process, which cleans up after we exit.
+PR_SET_PDEATHSIG would not work: it is cleared when the child changes its user, and it
+fires when the forking *thread* exits.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _PATIENCE_S = 15.0
 
 
 class _Watchdog:
-    """The watchdog process, started with the first thing that it has to know."""
+    """A handle to the watchdog process, which is started on first use."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -35,7 +35,7 @@ class _Watchdog:
                 self._process = _start_watchdog()
                 atexit.register(self.clear)
             if self._process.stdin is None or self._process.poll() is not None:
-                return  # it was killed; the servers run on without it
+                return  # the watchdog was killed; the servers continue without it
             try:
                 self._process.stdin.write(line + "\n")
                 self._process.stdin.flush()
@@ -43,7 +43,7 @@ class _Watchdog:
                 return
 
     def clear(self) -> None:
-        """End and remove everything that is left, and wait for that."""
+        """Make the watchdog clean up whatever is left, and wait for it."""
         with self._lock:
             program, self._process = self._process, None
         if program is not None and program.stdin is not None:
@@ -55,17 +55,17 @@ _watchdog = _Watchdog()
 
 
 def process_started(pid: int, end_signal: int) -> None:
-    """End this process with that signal after our own end."""
+    """Register a process to receive ``end_signal`` when we exit."""
     _watchdog.tell(f"start {pid} {int(end_signal)}")
 
 
 def process_ended(pid: int) -> None:
-    """Forget a process: its number may be used again soon."""
+    """Unregister a process, whose pid may soon be reused."""
     _watchdog.tell(f"end {pid}")
 
 
 def make_folder(purpose: str, account: Account = OURSELVES) -> Path:
-    """Make an empty folder that is removed after our own end."""
+    """Create an empty folder that is removed when we exit."""
     folder = Path(tempfile.mkdtemp(prefix=f"walferry-{purpose}-"))
     _watchdog.tell(f"make {folder}")
     return account.owns(folder)
@@ -84,6 +84,6 @@ def _start_watchdog() -> subprocess.Popen[str]:
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
         text=True,
-        # Out of reach of the terminal's Ctrl-C, which is meant for us.
+        # Keep the terminal's Ctrl-C from reaching the watchdog.
         start_new_session=True,
     )

@@ -1,7 +1,7 @@
-"""A cache of downloads.
+"""A download cache that concurrent processes can share.
 
-An entry is complete as soon as it has its name: it is made beside it and renamed. Two
-processes that need the same entry make it once.
+An entry is built under a temporary name and then renamed, so any entry that exists is
+complete. A lock ensures that it is built only once.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-# Root's home is closed to the account that root's servers run under.
+# Under root, servers run as another user, who cannot enter root's home directory.
 _ROOTS_CACHE = Path("/var/cache/walferry")
 
 
 def cache_folder() -> Path:
-    """Return the cache: ``$WALFERRY_CACHE``, else the usual place."""
+    """Return the cache folder: ``$WALFERRY_CACHE``, or the conventional location."""
     if chosen := os.environ.get("WALFERRY_CACHE"):
         return Path(chosen).expanduser().absolute()
     if os.geteuid() == 0:
@@ -33,11 +33,11 @@ def cache_folder() -> Path:
 
 
 def cached(name: str, make: Callable[[Path], None]) -> Path:
-    """Return the folder of this name from the cache, made first if it is not there.
+    """Return the named cache folder, building it first if necessary.
 
     Args:
-        name: what it is, with its version.
-        make: fills the empty folder it is given; when it raises, nothing is kept.
+        name: the entry's name, including its version.
+        make: fills the empty folder that it is given. If it raises, nothing is kept.
 
     """
     cache = cache_folder()
@@ -62,7 +62,7 @@ def cached(name: str, make: Callable[[Path], None]) -> Path:
 
 @contextlib.contextmanager
 def _alone(lock: Path) -> Iterator[None]:
-    """Keep other processes out until done; the kernel ends the lock with us."""
+    """Hold an exclusive file lock, which the kernel releases if this process dies."""
     with lock.open("ab") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         yield

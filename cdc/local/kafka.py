@@ -1,4 +1,4 @@
-"""Starts an Apache Kafka: one node, broker and controller in one (KRaft)."""
+"""Runs a single Apache Kafka node as both broker and controller (KRaft)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 PLAIN = "PLAIN"
 CONTROLLER = "CONTROLLER"
-# One node cannot replicate, and partitions of internal topics cost start-up time.
+# A single node cannot replicate, and each internal partition slows the start.
 _DEFAULTS: Mapping[str, str] = {
     "process.roles": "broker,controller",
     "node.id": "1",
@@ -36,8 +36,8 @@ _DEFAULTS: Mapping[str, str] = {
     "share.coordinator.state.topic.num.partitions": "1",
     "group.initial.rebalance.delay.ms": "0",
     "auto.create.topics.enable": "false",
-    # A killed broker may not register again before its old session has run out; with
-    # the stock 9 s a restart takes 12 s.
+    # A killed broker cannot register again until its old session expires. With the
+    # default of 9 s, a restart takes 12 s.
     "broker.session.timeout.ms": "3000",
     "broker.heartbeat.interval.ms": "500",
 }
@@ -49,21 +49,21 @@ _LOGGING = (
 )
 _READY_DEADLINE_S = 60.0
 _STOP_DEADLINE_S = 30.0
-# Since 4.0 a single controller starts a quorum that can grow; 3.9 names its voters.
+# Kafka 4.0 and later start a dynamic quorum; 3.9 gets a static list of voters.
 _FIRST_GROWING_QUORUM = 4
 
 
 class LocalKafka:
-    """An Apache Kafka on loopback whose data lives as long as this object.
+    """An Apache Kafka broker on loopback whose data lives as long as this object.
 
     Args:
-        version: of Apache Kafka, "4.4.0" or "3.9.1" for instance.
-        properties: for server.properties; they win over ours.
-        provider: where Java and the jars come from (``kafka_jars``).
-        progress: called with what is being fetched and started.
+        version: the Kafka release, such as "4.4.0" or "3.9.1".
+        properties: entries for server.properties, which override our defaults.
+        provider: the source of Java and the jars; see ``kafka_jars``.
+        progress: called with a message for each download and start.
 
     Attributes:
-        jvm_options: heap and collector; small and quick to start by default.
+        jvm_options: heap and GC options; the defaults favour size and start-up time.
 
     """
 
@@ -101,12 +101,12 @@ class LocalKafka:
 
     @property
     def bootstrap_servers(self) -> str:
-        """Where clients begin."""
+        """The bootstrap address for clients."""
         return f"{LOOPBACK}:{self.port()}"
 
     @property
     def is_running(self) -> bool:
-        """Whether the broker's process is there."""
+        """Whether the broker's process is running."""
         return self._program is not None and self._program.is_running()
 
     def port(self, listener: str = PLAIN) -> int:
@@ -114,7 +114,7 @@ class LocalKafka:
         return self._leases[listener].port
 
     def start(self) -> None:
-        """Start the broker, on the first call with fresh data, and wait until ready."""
+        """Start the broker and wait until it is ready; format its data on first use."""
         if self.is_running:
             return
         self._progress(f"starting Kafka {self.version} on port {self.port()}")
@@ -131,22 +131,22 @@ class LocalKafka:
         self._program.wait_ready(self._is_ready, _READY_DEADLINE_S)
 
     def stop(self) -> None:
-        """Stop the broker the orderly way and keep its data."""
+        """Shut the broker down cleanly and keep its data."""
         if self._program is not None:
             self._program.send(signal.SIGTERM)
             self._program.wait_end(_STOP_DEADLINE_S)
         self._program = None
 
     def kill(self) -> None:
-        """End the broker with SIGKILL and keep its data."""
+        """Kill the broker with SIGKILL and keep its data."""
         if self._program is not None:
             self._program.kill()
         self._program = None
 
     def close(self) -> None:
-        """End the broker, remove its data and give up its ports."""
+        """Kill the broker, remove its data and release its ports."""
         try:
-            # Its data is going to be removed: an orderly stop would write for nobody.
+            # A clean shutdown is pointless, since the data is about to be removed.
             self.kill()
         finally:
             cleanup.remove_folder(self.folder)
@@ -154,7 +154,7 @@ class LocalKafka:
                 lease.release()
 
     def _options(self) -> list[str]:
-        """Return the JVM's options; what it unpacks stays in a folder of ours."""
+        """Return the JVM options, which keep its temporary files inside our folder."""
         folder = self.folder / "jvm"
         folder.mkdir(exist_ok=True)
         return [
@@ -188,7 +188,7 @@ class LocalKafka:
         draft.rename(self._configuration)
 
     def _quorum(self, controller: str) -> tuple[dict[str, str], list[str]]:
-        """Return the properties and format options of a cluster of this node alone."""
+        """Return the properties and format options for a single-node quorum."""
         options = ["-t", _cluster_id()]
         if int(self.version.split(".")[0]) < _FIRST_GROWING_QUORUM:
             return {"controller.quorum.voters": f"1@{controller}"}, options
@@ -200,14 +200,14 @@ class LocalKafka:
 
 
 def _escaped(value: str) -> str:
-    """Write a value as java.util.Properties reads it."""
+    """Escape a value for java.util.Properties."""
     return value.replace("\\", "\\\\").replace("\n", "\\n")
 
 
 def _cluster_id() -> str:
-    """Return a new cluster's identifier: 16 bytes as Kafka writes them.
+    """Return a new cluster id: 16 bytes in URL-safe base64.
 
-    The first byte is fixed: a random one makes one identifier in 64 begin with a dash,
-    which the tool takes for an option.
+    The first byte is fixed. Otherwise one id in 64 would start with a dash, which the
+    storage tool would parse as an option.
     """
     return base64.urlsafe_b64encode(b"W" + secrets.token_bytes(15)).decode().rstrip("=")

@@ -1,7 +1,7 @@
-"""The operating system account that servers run under.
+"""Chooses the operating system account that servers run under.
 
-Postgres refuses to run as root, and containers and CI like to be root. Then its
-programs run as ``postgres``, which Debian's package makes, or else as ``nobody``.
+Postgres refuses to run as root, which containers and CI often are. In that case it runs
+as ``postgres``, which Debian's package creates, or else as ``nobody``.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Account:
-    """Whom to run as; without numbers, as whoever we are."""
+    """The user and group to run as; None means the current ones."""
 
     uid: int | None = None
     gid: int | None = None
@@ -35,7 +35,7 @@ OURSELVES = Account()
 
 
 def unprivileged() -> Account:
-    """Return an account that Postgres agrees to run under."""
+    """Return a non-root account for Postgres."""
     if os.geteuid() != 0:
         return OURSELVES
     for name in ("postgres", "nobody"):

@@ -1,9 +1,8 @@
-"""Ports on loopback, reserved for as long as a server may need them.
+"""Reserves loopback ports for the lifetime of a server.
 
-Asking the kernel for "any free port" hands out a port of the ephemeral range, which
-the next outgoing connection of anybody may take as its own while our server is being
-restarted. So ports are chosen below that range, and a lease keeps other launchers on
-this machine off for as long as it lives.
+Binding port 0 would yield an ephemeral port, which any outgoing connection could take
+while the server restarts. So ports are chosen below the ephemeral range, and a lease
+keeps other launchers on this machine from choosing the same one.
 """
 
 from __future__ import annotations
@@ -18,11 +17,11 @@ _RANGE = range(20_000, 32_000)
 
 
 class PortLease:
-    """A TCP port on loopback that nobody else listens on.
+    """A reserved, unused TCP port on loopback.
 
-    The lease is a UDP socket on the same number: it does not hinder the TCP server
-    that will listen there, two launchers cannot both have it, and the kernel drops it
-    with the process.
+    The lease is a UDP socket bound to the same port number. It does not interfere with
+    the TCP server, only one launcher can hold it, and the kernel releases it when the
+    process exits.
     """
 
     def __init__(self) -> None:
@@ -38,7 +37,7 @@ class PortLease:
         raise OSError(f"no free port on {LOOPBACK} among 500 tried")
 
     def release(self) -> None:
-        """Give the port up; harmless when repeated."""
+        """Release the port; calling this again has no effect."""
         self._mark.close()
 
     def __enter__(self) -> Self:
@@ -49,7 +48,7 @@ class PortLease:
 
 
 def is_listening(port: int) -> bool:
-    """Tell whether somebody accepts connections on this port of loopback."""
+    """Whether this loopback port accepts connections."""
     try:
         with socket.create_connection((LOOPBACK, port), timeout=1):
             return True

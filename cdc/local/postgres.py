@@ -1,7 +1,7 @@
-"""Starts a Postgres server, stops it, crashes it, and starts it again.
+"""Starts, stops, kills and restarts a local Postgres server.
 
-All versions are run the same way, by ``postgres`` itself in the foreground; ``pg_ctl``
-would only stand between us and the process.
+Every version runs ``postgres`` directly in the foreground. ``pg_ctl`` would detach the
+process from us.
 """
 
 from __future__ import annotations
@@ -27,34 +27,34 @@ if TYPE_CHECKING:
 
 StopMode = Literal["smart", "fast", "immediate"]
 
-# postmaster: "Smart, Fast, Immediate" (server shutdown modes of the documentation).
+# See "Shutting Down the Server" in the Postgres manual.
 _STOP_SIGNALS: Mapping[StopMode, signal.Signals] = {
     "smart": signal.SIGTERM,
     "fast": signal.SIGINT,
     "immediate": signal.SIGQUIT,
 }
-# Recovery after a crash under load replays WAL before the server is ready.
+# After a crash under load, the server must replay WAL before it is ready.
 _READY_DEADLINE_S = 60.0
-# A walsender whose client is stuck holds a shutdown up for wal_sender_timeout.
+# A walsender with a stuck client delays the shutdown for wal_sender_timeout.
 _STOP_DEADLINE_S = 90.0
 
 
 class LocalPostgres:
     """A Postgres server on loopback whose data lives as long as this object.
 
-    The superuser is ``postgres`` and needs no password. ``wal_level`` is logical;
-    everything else is the server's default unless ``settings`` says otherwise.
+    The superuser is ``postgres`` and needs no password. ``wal_level`` is logical, and
+    the limits on slots, walsenders and prepared transactions are raised.
 
     Args:
-        version: major version, "14" to "19".
-        settings: lines for postgresql.conf, values as they would stand in quotes.
-        encoding: of the databases made from the templates.
-        wal_segment_mb: size of a WAL file, for tests that want to fill many.
-        hba: lines for pg_hba.conf, above those that trust everybody on loopback.
-        progress: called with what is being fetched and started.
+        version: the major version, "14" to "19".
+        settings: entries for postgresql.conf, with unquoted values.
+        encoding: the encoding of the template databases.
+        wal_segment_mb: the WAL segment size, for tests that need to fill many segments.
+        hba: lines for pg_hba.conf, placed before those that trust loopback connections.
+        progress: called with a message for each download and start.
 
     Attributes:
-        make_cluster: makes the data folder before the first start.
+        make_cluster: creates the data directory before the first start.
 
     """
 
@@ -109,18 +109,18 @@ class LocalPostgres:
 
     @property
     def is_running(self) -> bool:
-        """Whether the server's process is there."""
+        """Whether the server's process is running."""
         return self._program is not None and self._program.is_running()
 
     def dsn(self, dbname: str = "postgres", user: str = "postgres") -> str:
-        """Return the address of a database, as a URI without a password."""
+        """Return a connection URI without a password."""
         return (
             f"postgresql://{quote(user, safe='')}@{LOOPBACK}:{self.port}"
             f"/{quote(dbname, safe='')}"
         )
 
     def start(self) -> None:
-        """Start the server, on the first call with fresh data, and wait until ready."""
+        """Start the server and wait until it is ready; run initdb on first use."""
         if self.is_running:
             return
         if not self.data_dir.exists():
@@ -138,7 +138,7 @@ class LocalPostgres:
         self._program.wait_ready(lambda: self._data.is_ready(pid), _READY_DEADLINE_S)
 
     def stop(self, mode: StopMode = "fast") -> None:
-        """Stop the server and keep its data; harmless when it is not running."""
+        """Stop the server, if it is running, and keep its data."""
         if self._program is not None:
             self._program.send(_STOP_SIGNALS[mode])
             self._program.wait_end(_STOP_DEADLINE_S)
@@ -150,13 +150,13 @@ class LocalPostgres:
         self.start()
 
     def kill(self) -> None:
-        """End every process of the server with SIGKILL, as a machine's crash would."""
+        """Kill all of the server's processes with SIGKILL, to simulate a crash."""
         if self._program is not None:
             self._program.kill()
         self._program = None
 
     def close(self) -> None:
-        """Stop the server, remove its data and give up its port."""
+        """Stop the server, remove its data and release its port."""
         try:
             self.stop("immediate")
         finally:
@@ -165,22 +165,22 @@ class LocalPostgres:
             self._lease.release()
 
     def put(self, name: str, text: str) -> Path:
-        """Write a file that only the server can read: a key, a certificate.
+        """Write a file that only the server can read, such as a key or a certificate.
 
-        It stands in the data folder, which is there once the server has been started.
+        It goes into the data directory, which exists only after the first start.
         """
         return self._data.write(name, text)
 
     def set(self, **settings: str) -> None:
-        """Change settings in the file; in force from the next reload or start.
+        """Change settings, which take effect at the next reload or start.
 
-        The data must be there: before the first start, settings are an argument.
+        Before the first start, pass settings to the constructor instead.
         """
         self._settings.update(settings)
         self._configure()
 
     def reload(self) -> None:
-        """Have the running server read its configuration files again."""
+        """Make the running server reload its configuration files."""
         if self._program is not None:
             self._program.send(signal.SIGHUP)
 

@@ -1,4 +1,4 @@
-"""The data folder of a local Postgres, with its configuration files."""
+"""Creates a local Postgres server's data directory and configuration files."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 MakeCluster = Callable[[Path, Sequence[str], Path, Account], None]
-"""Makes a new cluster: the programs, initdb's options, the data folder, its owner."""
+"""Creates a cluster, given the binaries, initdb options, data directory and owner."""
 
 SUPERUSER = "postgres"
-# Also for the postgres in front of a standby: it must not offer less than its primary.
+# Standbys get these too, since their limits must be at least the primary's.
 _DEFAULTS: Mapping[str, str] = {
     "wal_level": "logical",
     "max_replication_slots": "20",
     "max_wal_senders": "20",
     "max_prepared_transactions": "20",
-    # Files of the data folder: a killed server leaves nothing in /dev/shm.
+    # Use files in the data directory, so a killed server leaves nothing in /dev/shm.
     "dynamic_shared_memory_type": "mmap",
 }
 PLUGIN_ALLOWANCE = "output_plugin_libraries"
@@ -41,19 +41,19 @@ _IPC_RMID = 0
 def initdb(
     programs: Path, options: Sequence[str], folder: Path, account: Account
 ) -> None:
-    """Make a new cluster with Postgres' own program."""
+    """Create a cluster by running ``initdb``."""
     argv = [str(programs / "initdb"), "-D", str(folder), *options]
     run(argv, account=account, cwd=folder.parent)
 
 
 class DataFolder:
-    """One cluster's files.
+    """The data directory of one cluster.
 
     Args:
-        path: where they are or will be.
-        programs: of the version that the cluster is for.
-        account: who owns them.
-        make_cluster: makes them.
+        path: the directory, which need not exist yet.
+        programs: the binaries of the cluster's Postgres version.
+        account: the directory's owner.
+        make_cluster: creates the cluster.
 
     """
 
@@ -71,8 +71,8 @@ class DataFolder:
         self._make_cluster = make_cluster
 
     def initialise(self, encoding: str, wal_segment_mb: int | None) -> None:
-        """Make a new cluster; leave nothing when that fails."""
-        # The C locale is in every system and goes with every encoding.
+        """Create the cluster, leaving nothing behind on failure."""
+        # The C locale exists on every system and supports every encoding.
         options = ["-U", SUPERUSER, "--auth=trust", "--no-sync", "--locale=C"]
         options += ["-E", encoding]
         if wal_segment_mb is not None:
@@ -94,17 +94,17 @@ class DataFolder:
         self.write("pg_hba.conf", access_rules(hba))
 
     def write(self, name: str, text: str) -> Path:
-        """Write a file that the server alone can read, and return its path."""
+        """Write a file that only the server can read, and return its path."""
         path = self.path / name
         path.touch(mode=0o600)
         path.write_text(text, encoding="utf-8")
         return self._account.owns(path)
 
     def is_ready(self, pid: int) -> bool:
-        """Tell whether the server of this process accepts connections.
+        """Whether the server with this pid accepts connections.
 
-        The server itself writes so into its lock file, where ``pg_ctl -w`` reads it. A
-        killed server leaves its lock file behind, hence the process.
+        Like ``pg_ctl -w``, this reads the status in postmaster.pid. The pid is checked
+        because a killed server leaves that file behind.
         """
         lines = self._lock_file()
         return (
@@ -114,7 +114,7 @@ class DataFolder:
         )
 
     def remove_shared_memory(self) -> None:
-        """Remove the System V segment that a killed server left for its next start."""
+        """Remove the System V shared memory segment that a killed server leaves."""
         lines = self._lock_file()
         if len(lines) > _SHARED_MEMORY_LINE and lines[_SHARED_MEMORY_LINE].strip():
             identifier = int(lines[_SHARED_MEMORY_LINE].split()[1])
@@ -132,13 +132,13 @@ def _has_plugin_allowance(programs: Path) -> bool:
 
 
 def configuration(settings: Mapping[str, str], *, has_plugin_allowance: bool) -> str:
-    """Return the text of a configuration file with our defaults under these settings.
+    """Return the text of a configuration file.
 
     Args:
-        settings: the server's own; they win.
-        has_plugin_allowance: whether this server knows ``output_plugin_libraries``.
-            Minors since August 2026 refuse wal2json without it, and those before
-            refuse to start with it.
+        settings: these override our defaults.
+        has_plugin_allowance: whether the server has ``output_plugin_libraries``. Minor
+            releases since August 2026 refuse wal2json without this setting, and earlier
+            ones refuse to start with it.
 
     """
     defaults = dict(_DEFAULTS)

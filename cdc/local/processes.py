@@ -1,6 +1,6 @@
-"""Runs server programs: start, wait until ready, send signals, wait for the end.
+"""Starts, signals and waits for server processes.
 
-Every wait has a deadline, and an error quotes the last lines of the program's log.
+Every wait for a server has a deadline, and errors quote the end of its log.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ _KILL_DEADLINE_S = 10.0
 
 
 class Program:
-    """One running server program, in a session of its own.
+    """A server process, running in its own session.
 
-    Ctrl-C at the terminal does not reach it: whoever started it decides when it ends.
+    Ctrl-C at the terminal does not reach it, so the caller decides when it stops.
     """
 
     def __init__(
@@ -58,15 +58,15 @@ class Program:
         cleanup.process_started(self.pid, end_signal)
 
     def is_running(self) -> bool:
-        """Tell whether the program has not ended yet."""
+        """Whether the process is still running."""
         return self._process.poll() is None
 
     def send(self, number: signal.Signals) -> None:
-        """Send a signal, unless it has ended."""
+        """Send a signal, unless the process has exited."""
         self._process.send_signal(number)
 
     def wait_ready(self, is_ready: Callable[[], bool], deadline_s: float) -> None:
-        """Wait until it serves; raise when it ends or the deadline passes first."""
+        """Wait until it is ready; raise if it exits or the deadline passes first."""
         deadline = time.monotonic() + deadline_s
         while not is_ready():
             if not self.is_running():
@@ -76,7 +76,7 @@ class Program:
             time.sleep(_POLL_S)
 
     def wait_end(self, deadline_s: float) -> None:
-        """Wait until it has ended; raise when the deadline passes first."""
+        """Wait until it exits; raise if the deadline passes first."""
         try:
             self._process.wait(deadline_s)
         except subprocess.TimeoutExpired as exc:
@@ -84,7 +84,7 @@ class Program:
         cleanup.process_ended(self.pid)
 
     def kill(self) -> None:
-        """End it and its children at once with SIGKILL, and wait until all are gone."""
+        """Kill the process and its children with SIGKILL, and wait for all to exit."""
         if not self.is_running():
             return
         family = [self.pid, *_children(self.pid)]
@@ -112,7 +112,7 @@ def run(
     cwd: Path | None = None,
     environment: Mapping[str, str] | None = None,
 ) -> str:
-    """Run a program to its end and return what it printed; raise when it fails."""
+    """Run a program to completion and return its output; raise if it fails."""
     done: subprocess.CompletedProcess[str] = subprocess.run(
         argv,
         stdin=subprocess.DEVNULL,
@@ -135,7 +135,7 @@ def run(
 
 
 def program_environment() -> Mapping[str, str]:
-    """Return our environment without what would steer libpq or a server elsewhere."""
+    """Return the environment without PG* variables, which would redirect libpq."""
     return {
         name: value for name, value in os.environ.items() if not name.startswith("PG")
     }
@@ -173,10 +173,10 @@ def _children(pid: int) -> list[int]:
 
 def _parent(stat: Path) -> int | None:
     try:
-        # The name in parentheses may hold anything; after it come state and parent.
+        # The name in parentheses may contain anything; state and ppid follow it.
         text = stat.read_text(encoding="utf-8", errors="replace")
         return int(text.rpartition(")")[2].split()[1])
-    except (OSError, IndexError):  # it ended between listing and reading
+    except (OSError, IndexError):  # it exited after it was listed
         return None
 
 

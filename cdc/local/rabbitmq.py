@@ -1,4 +1,4 @@
-"""Starts a RabbitMQ: one node, Debian's or, by micromamba, conda-forge's."""
+"""Runs a single RabbitMQ node, from Debian's package or from conda-forge."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 NEWEST_RABBITMQ = "4.2.5"
-"""What the tests run beside Debian 12's 3.10."""
+"""The version that the tests run in addition to Debian 12's 3.10."""
 
 _PACKAGES = Path("/usr/lib/rabbitmq/lib")
 _PORTS = ("amqp", "stream", "nodes", "names")
@@ -31,13 +31,13 @@ _GREETING = b"AMQP\0\0\x09\x01"
 
 
 class LocalRabbitmq:
-    """A RabbitMQ on loopback whose data lives as long as this object.
+    """A RabbitMQ broker on loopback whose data lives as long as this object.
 
-    Its user is ``guest``, its password ``guest``, and its virtual host ``/``.
+    The user and password are both ``guest``, and the virtual host is ``/``.
 
     Args:
-        settings: for rabbitmq.conf; they win over ours.
-        version: of conda-forge; without one, Debian's where it is installed.
+        settings: entries for rabbitmq.conf, which override our defaults.
+        version: a conda-forge release. If empty, Debian's is used where installed.
 
     """
 
@@ -56,7 +56,8 @@ class LocalRabbitmq:
             "stream.listeners.tcp.1": f"{LOOPBACK}:{self._leases['stream'].port}",
             "log.console": "true",
             "log.file": "false",
-            # Disks of test machines are often nearly full; it is an alarm of its own.
+            # Test machines often have little free disk space, which would raise an
+            # alarm.
             "disk_free_limit.absolute": "1MB",
             **(settings or {}),
         }
@@ -77,19 +78,20 @@ class LocalRabbitmq:
 
     @property
     def url(self) -> str:
-        """Where clients connect."""
+        """The AMQP URL for clients."""
         return f"amqp://guest:guest@{LOOPBACK}:{self.port}"
 
     @property
     def stream_url(self) -> str:
-        """Where clients connect by the protocol for streams."""
+        """The URL for clients of the stream protocol."""
         return f"amqp://guest:guest@{LOOPBACK}:{self._leases['stream'].port}"
 
     def start(self) -> None:
         """Start the broker and wait until it speaks AMQP."""
         names = self._leases["names"].port
         if self._names is None:
-            # Else the broker starts a daemon that outlives us.
+            # Start epmd ourselves, or the broker starts it as a daemon that outlives
+            # us.
             self._names = Program(
                 [self._installation.program("epmd"), "-port", str(names)],
                 log=self.log,
@@ -107,20 +109,20 @@ class LocalRabbitmq:
             self._program.wait_ready(self._is_ready, _READY_DEADLINE_S)
 
     def stop(self) -> None:
-        """Stop the broker the orderly way and keep its data."""
+        """Shut the broker down cleanly and keep its data."""
         if self._program is not None:
             self._program.send(signal.SIGTERM)
             self._program.wait_end(_STOP_DEADLINE_S)
         self._program = None
 
     def kill(self) -> None:
-        """End the broker with SIGKILL and keep its data."""
+        """Kill the broker with SIGKILL and keep its data."""
         if self._program is not None:
             self._program.kill()
         self._program = None
 
     def close(self) -> None:
-        """End the broker, remove its data and give up its ports."""
+        """Kill the broker, remove its data and release its ports."""
         try:
             self.kill()
             if self._names is not None:
@@ -142,7 +144,7 @@ class LocalRabbitmq:
             "HOME": folder,
             "ERL_EPMD_PORT": str(self._leases["names"].port),
             "ERL_EPMD_ADDRESS": LOOPBACK,
-            # With these two the script becomes the broker, so that signals reach it.
+            # These two make the script exec the broker, so that signals reach it.
             "RABBITMQ_ALLOW_INPUT": "1",
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "-noinput"
             " -kernel inet_dist_use_interface {127,0,0,1}",
@@ -157,7 +159,7 @@ class LocalRabbitmq:
         }
 
     def _is_ready(self) -> bool:
-        """Tell whether it answers: the port is open earlier."""
+        """Whether the broker answers an AMQP greeting; the port opens earlier."""
         with (
             contextlib.suppress(OSError),
             socket.create_connection((LOOPBACK, self.port), timeout=5) as link,
@@ -169,11 +171,11 @@ class LocalRabbitmq:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Installation:
-    """A RabbitMQ on this machine.
+    """A RabbitMQ installation on this machine.
 
     Attributes:
-        programs: its own; Debian's wrappers insist on their user.
-        path: where its Erlang is; None where that is on the PATH.
+        programs: RabbitMQ's own scripts; Debian's wrappers require a specific user.
+        path: the folder with Erlang's binaries, or None if they are on the PATH.
 
     """
 
@@ -181,22 +183,22 @@ class _Installation:
     path: Path | None = None
 
     def environment(self) -> dict[str, str]:
-        """Return what leads to its Erlang."""
+        """Return the variables that select this installation's Erlang."""
         if self.path is None:
             return {}
         return {
             "PATH": f"{self.path}:{os.environ.get('PATH', '')}",
-            # Its scripts know the folder that it was fetched into.
+            # Erlang's scripts hard-code the temporary folder that it was installed in.
             "ERL_ROOTDIR": str(self.path.parent / "lib" / "erlang"),
         }
 
     def program(self, name: str) -> str:
-        """Return a program of its Erlang."""
+        """Return the path of an Erlang binary."""
         return str(self.path / name) if self.path else shutil.which(name) or name
 
 
 def _installation(version: str) -> _Installation:
-    """Return the one of Debian, or one that micromamba has fetched into the cache."""
+    """Return Debian's installation, or fetch one into the cache with micromamba."""
     found = sorted(_PACKAGES.glob("rabbitmq_server-*/sbin"))
     if found and not version:
         return _Installation(programs=found[-1])

@@ -1,9 +1,9 @@
-"""A program that ends processes and removes folders after its parent has ended.
+"""A script that stops processes and removes folders once its parent has exited.
 
-The parent writes to its standard input what it has started and made. When the input
-ends, the parent is gone. Imports only the standard library, to start at once.
+The parent registers them on stdin, and end of file means that the parent is gone. The
+script imports only the standard library so that it starts quickly.
 
-Lines: ``start PID SIGNAL``, ``end PID``, ``make FOLDER``, ``remove FOLDER``.
+Input lines: ``start PID SIGNAL``, ``end PID``, ``make FOLDER``, ``remove FOLDER``.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _PATIENCE_S = 5.0
 
 
 def remains(lines: Iterable[str]) -> tuple[dict[int, int], list[str]]:
-    """Read what the parent writes; return the processes and folders that are left."""
+    """Read the parent's lines; return the processes and folders still registered."""
     processes: dict[int, int] = {}
     folders: list[str] = []
     for line in lines:
@@ -41,7 +41,7 @@ def remains(lines: Iterable[str]) -> tuple[dict[int, int], list[str]]:
 
 
 def is_alive(pid: int) -> bool:
-    """Tell whether a process runs; one that only waits to be reaped does not."""
+    """Whether a process is running; a zombie is not."""
     try:
         os.kill(pid, 0)
     except ProcessLookupError:
@@ -50,13 +50,13 @@ def is_alive(pid: int) -> bool:
         return True
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(encoding="ascii", errors="replace")
-    except OSError:  # no /proc on this system, or gone this instant: ask again later
+    except OSError:  # no /proc here, or it has just exited: check again later
         return True
     return stat.rpartition(")")[2].split()[0] not in {"Z", "X"}
 
 
 def end(processes: dict[int, int], patience_s: float = _PATIENCE_S) -> None:
-    """End each process with its own signal, and with SIGKILL what outlives that."""
+    """Send each process its signal, then SIGKILL to those that do not exit in time."""
     for pid, number in processes.items():
         _send(pid, number)
     deadline = time.monotonic() + patience_s
@@ -70,14 +70,14 @@ def end(processes: dict[int, int], patience_s: float = _PATIENCE_S) -> None:
 def _send(pid: int, number: int) -> None:
     try:
         os.kill(pid, number)
-        # A frozen process hears nothing but SIGKILL until it is thawed.
+        # A stopped process handles no signal except SIGKILL until it is continued.
         os.kill(pid, signal.SIGCONT)
     except ProcessLookupError:
         pass
 
 
 def main() -> None:
-    """Wait for the parent's end, then clear up."""
+    """Wait for the parent to exit, then clean up."""
     processes, folders = remains(sys.stdin)
     end(processes)
     for folder in folders:

@@ -1,4 +1,8 @@
-"""Test support: in-memory fakes, and the sink contract in :mod:`.contract`."""
+"""Helpers for testing sinks and code that runs a relay.
+
+To test a custom sink, start at :mod:`.contract`. ``memory`` and ``scripted_stream``
+contain in-memory fakes of a sink and of a replication stream.
+"""
 
 from cdc.testing.memory import FaultScript, MemoryParking, MemoryPositions, MemorySink
 from cdc.testing.scripted_stream import ScriptedStream

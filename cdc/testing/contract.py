@@ -39,13 +39,14 @@ class Destination:
     """An empty destination, as the tests see it.
 
     Attributes:
-        settings: the ``CDC_`` variables that select the sink and reach it.
+        settings: the ``CDC_`` variables that select and configure the sink.
         received: returns the ids of all events stored so far, duplicates included, in
             the order in which a consumer gets them.
         outage: returns a context in which the destination accepts nothing.
-        too_large_bytes: a payload size that the sink rejects permanently. Without one
-            the tests use a row that has no topic.
-        aggregate_type: of all events; with the default template it names their topic.
+        too_large_bytes: a payload size that the sink rejects permanently. If None, the
+            tests use a row that has no topic.
+        aggregate_type: used for all events; the default template derives their topic
+            from it.
 
     """
 

@@ -1,6 +1,6 @@
-"""A sink and positions in memory, for our tests and for yours.
+"""An in-memory sink, position store and parking store for tests.
 
-They keep the same promises as the real ones. ``FaultScript`` makes a ``MemorySink``
+They give the same guarantees as the real ones. ``FaultScript`` makes a ``MemorySink``
 fail on demand.
 """
 
@@ -41,12 +41,12 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True, kw_only=True)
 class FaultScript:
-    """What goes wrong at which batch, counted from 0 over the life of the sink.
+    """The faults to inject, by batch number, counted from 0 over the sink's lifetime.
 
     Attributes:
-        refuse: ``publish()`` raises this.
-        fail: the delivery raises this, and the events are not kept.
-        lose_answer: the delivery raises this, and the events *are* kept.
+        refuse: ``publish()`` raises this error.
+        fail: the delivery raises this error, and the events are not stored.
+        lose_answer: the delivery raises this error, but the events *are* stored.
         hold: the delivery resolves only after :meth:`MemorySink.release`.
 
     """
@@ -58,18 +58,19 @@ class FaultScript:
 
 
 class MemorySink(Sink):
-    """Keeps events in a list.
+    """A sink that stores events in a list.
 
     Args:
-        faults: what goes wrong.
-        missing_topics: events of these wait for :meth:`create_topic`, others flow.
+        faults: the faults to inject.
+        missing_topics: events for these topics wait for :meth:`create_topic`, while
+            other events are delivered.
 
     Attributes:
-        events: what is durable, in order, repeats included.
-        entered: how often it was entered.
-        positions: kept likewise.
-        parking: takes events that cannot be delivered, likewise.
-        published_ids: the sink itself.
+        events: the delivered events in order, including duplicates.
+        entered: how many times the sink was entered with ``async with``.
+        positions: its in-memory position store.
+        parking: its in-memory store for undeliverable events.
+        published_ids: the sink itself, which can list its events' ids.
 
     """
 
@@ -100,7 +101,7 @@ class MemorySink(Sink):
         self._waiting.clear()
 
     async def publish(self, batch: EventBatch) -> Delivery:
-        """Keep a batch, or do what the script says of it."""
+        """Store a batch, or inject the fault that is scripted for it."""
         number, self._count = self._count, self._count + 1
         if number in self._faults.refuse:
             raise self._faults.refuse[number]
@@ -111,26 +112,26 @@ class MemorySink(Sink):
             self._keep(batch.events)
             delivery.set_exception(self._faults.lose_answer[number])
         elif number in self._faults.hold or self._held:
-            # What comes behind a held batch waits as well: order is kept.
+            # Batches after a held one wait too, to preserve the order.
             self._held.append((delivery, batch.events))
         else:
             self._deliver(delivery, batch.events)
         return delivery
 
     def release(self) -> None:
-        """Let every held batch become durable, in order."""
+        """Deliver all held batches in order."""
         while self._held:
             self._deliver(*self._held.popleft())
 
     def create_topic(self, topic: str) -> None:
-        """Let the events that wait for a topic become durable, in order."""
+        """Create a missing topic and deliver its waiting events in order."""
         self._missing.discard(topic)
         waiting, self._waiting = self._waiting, []
         for delivery, events in waiting:
             self._deliver(delivery, events)
 
     async def wait_for(self, count: int, *, limit_s: float = 10.0) -> list[Event]:
-        """Wait until so many events are durable; raise TimeoutError after the limit."""
+        """Wait until ``count`` events are delivered, or raise TimeoutError."""
         async with asyncio.timeout(limit_s):
             while len(self.events) < count:
                 self._grown.clear()
@@ -138,7 +139,7 @@ class MemorySink(Sink):
         return self.events
 
     async def ids(self, topic: str, *, since_ms: int) -> AsyncIterator[list[str]]:
-        """Yield the ids of a topic's events: the sink is its own read-back."""
+        """Yield the ids of a topic's events from ``since_ms`` on."""
         yield [
             event.event_id
             for event in self.events
@@ -148,7 +149,7 @@ class MemorySink(Sink):
     async def event_positions(
         self, topic: str, *, since_ms: int
     ) -> AsyncIterator[list[tuple[str, str]]]:
-        """Yield their positions and ids, likewise."""
+        """Yield the position and id of a topic's events from ``since_ms`` on."""
         yield [
             (position_of(event.headers), event.event_id)
             for event in self.events
@@ -157,18 +158,18 @@ class MemorySink(Sink):
 
     @property
     def troubles(self) -> Sequence[str]:
-        """Name the missing topics that events wait for."""
+        """The missing topics that events are waiting for."""
         topics = {
             event.topic for _delivery, events in self._waiting for event in events
         }
         return [f"topic '{topic}' does not exist" for topic in sorted(topics)]
 
     async def check(self, constant_topics: Sequence[str]) -> list[CheckResult]:
-        """Memory is always there."""
+        """Report success, since this sink is always available."""
         return [ok("sink.memory", f"{len(constant_topics)} constant topics")]
 
     def _deliver(self, delivery: asyncio.Future[None], events: list[Event]) -> None:
-        """Keep events but those of missing topics; the delivery waits for these."""
+        """Store the events whose topics exist; the delivery waits for the others."""
         self._keep(event for event in events if event.topic not in self._missing)
         rest = [event for event in events if event.topic in self._missing]
         if rest:
@@ -204,15 +205,15 @@ class _MemoryReader(RecordReader):
 
 
 class MemoryPositions(PositionStore):
-    """Keeps positions in a dictionary.
+    """A position store backed by a dictionary.
 
     Args:
-        pace: how often it wants to be written to; as often as there is something.
+        pace: how often the relay should write; by default, on every change.
 
     Attributes:
-        kept: what is durable, by name.
+        kept: the stored positions by name.
         written: every write, in order.
-        failing: raised by the next writes until it is None again.
+        failing: if set, writes raise this error.
 
     """
 
@@ -229,11 +230,11 @@ class MemoryPositions(PositionStore):
         return
 
     async def read(self, name: str) -> StoredPosition | None:
-        """Return what the highest term has written last."""
+        """Return the latest position written by the highest term."""
         return self.kept.get(name)
 
     async def write(self, kept: StoredPosition) -> None:
-        """Keep it, unless a later term has written already."""
+        """Store a position, unless a higher term has already written one."""
         if self.failing is not None:
             raise self.failing
         self.written.append(kept)
@@ -242,24 +243,24 @@ class MemoryPositions(PositionStore):
             self.kept[kept.name] = kept
 
     async def remove_position(self, name: str) -> None:
-        """Forget a relay."""
+        """Delete a relay's position."""
         self.kept.pop(name, None)
 
     async def check(self) -> list[CheckResult]:
-        """Nothing can be wrong with it."""
+        """Report success, since this store is always available."""
         return [ok("memory.positions", "kept until the process ends")]
 
     async def make(self) -> list[str]:
-        """Nothing has to be made."""
+        """Create nothing; this store needs no set-up."""
         return []
 
 
 class MemoryParking:
-    """Keeps parked events in a list.
+    """A parking store backed by a list.
 
     Attributes:
-        records: keys and documents, in order.
-        failing: raised by the next calls until it is None again.
+        records: the (key, document) pairs, in order.
+        failing: if set, reads and appends raise this error.
 
     """
 
@@ -276,14 +277,14 @@ class MemoryParking:
         return
 
     async def read(self, start: int = 0) -> AsyncIterator[ParkedRecords]:
-        """Yield what is there, in one piece."""
+        """Yield all records from ``start`` on, as one chunk."""
         if self.failing is not None:
             raise self.failing
         if records := self.records[start:]:
             yield ParkedRecords(records, start + len(records))
 
     async def append(self, records: Sequence[tuple[str, bytes | None]]) -> None:
-        """Keep them."""
+        """Append the records after calling ``before_send``."""
         if self.failing is not None:
             raise self.failing
         if self.before_send is not None:
@@ -291,9 +292,9 @@ class MemoryParking:
         self.records.extend(records)
 
     async def check(self) -> list[CheckResult]:
-        """Nothing can be wrong with it."""
+        """Report success, since this store is always available."""
         return [ok("memory.parked", "kept until the process ends")]
 
     async def make(self) -> list[str]:
-        """Nothing has to be made."""
+        """Create nothing; this store needs no set-up."""
         return []

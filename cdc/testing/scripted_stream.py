@@ -33,20 +33,20 @@ class ScriptedStream:
         self.is_finished = False
 
     def play(self, *frames: Frame, received: Lsn = ZERO) -> None:
-        """Let frames arrive; keepalives and ``received`` say how far the server is."""
+        """Queue frames; keepalives and ``received`` advance the server's position."""
         self._frames.extend(frames)
         ends = [frame.wal_end for frame in frames if isinstance(frame, Keepalive)]
         self._received = max(self._received, received, *ends)
         self._arrived.set()
 
     def break_off(self, failure: CdcError) -> None:
-        """End the stream once what has arrived is taken."""
+        """Make the stream fail once the queued frames have been read."""
         self.failure = failure
         self.ended.set()
         self._arrived.set()
 
     async def read(self) -> list[Frame]:
-        """Wait for frames and take all; raise the failure once there are no more."""
+        """Wait for frames and return them all; raise the failure once none are left."""
         await self._arrived.wait()
         if not self._frames and self.failure is not None:
             raise self.failure
@@ -60,7 +60,7 @@ class ScriptedStream:
         self._arrived.set()
 
     def received(self, position: Lsn) -> None:
-        """Take note of a position read from a commit."""
+        """Record a position that was read from a commit."""
         self._received = max(self._received, position)
 
     def confirm(self, position: Lsn) -> None:
@@ -75,6 +75,6 @@ class ScriptedStream:
         self.confirmations.append(position)
 
     async def finish(self, *, limit_s: float) -> None:
-        """End in order."""
+        """Record that the stream was closed cleanly."""
         del limit_s
         self.is_finished = True

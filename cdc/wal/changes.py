@@ -1,7 +1,7 @@
-r"""What both decoders say about the WAL, in the same words.
+r"""The plugin-independent changes that both decoders produce.
 
-Values are bytes: the text Postgres prints for the value, UTF-8, whichever plugin sent
-it (booleans ``t``/``f``, bytea ``\x00ff``). ``None`` is SQL NULL.
+A value is Postgres' text output for it, as UTF-8 bytes, whichever plugin sent it: ``t``
+or ``f`` for a boolean, ``\x00ff`` for a bytea. ``None`` is SQL NULL.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 
 
 class Unchanged(enum.Enum):
-    """The value was not sent: a TOASTed column that an UPDATE left alone.
+    """Marks a TOASTed value that was not sent because the UPDATE did not change it.
 
-    Not NULL: nobody knows the value without reading the table.
+    This is not NULL: the value is unknown without reading the table.
     """
 
     UNCHANGED = "unchanged"
@@ -38,24 +38,24 @@ NEWEST_US: Final = 253_402_300_799_000_000
 
 
 def commit_time_us(time_us: int) -> int:
-    """Return a commit time, moved into the years 1 to 9999 if it lies outside.
+    """Clamp a commit time to the years 1 to 9999.
 
-    A replication origin may give any time, ``infinity`` too. That is no reason to stop,
-    and only these years have a form that everybody reads.
+    A replication origin may set any time, even ``infinity``. That must not stop the
+    relay, and only these years have a format that every consumer can parse.
     """
     return min(max(time_us, OLDEST_US), NEWEST_US)
 
 
 BYTEA_OID: Final = 17
-"""The built-in type's oid, the same in every server (pg_type.dat)."""
+"""The oid of bytea, which is the same on every server (pg_type.dat)."""
 
 
 class ColumnType(enum.Enum):
-    """How a column's text becomes a record's bytes."""
+    """The column types that affect how a value is converted for a record."""
 
     TEXT = "text"
     BYTEA = "bytea"
-    """Hex text with a ``\\x`` in front, or a domain over bytea."""
+    r"""Hex text with a ``\\x`` prefix: bytea, or a domain over it."""
     JSON = "json"
     UUID = "uuid"
     SMALLINT = "int2"
@@ -88,7 +88,7 @@ _BUILT_IN: Final = {
 
 
 class Column(NamedTuple):
-    """A column as the WAL names it, at the time of the change."""
+    """A column's name and type at the time of the change."""
 
     name: str
     type: ColumnType = ColumnType.TEXT
@@ -96,13 +96,13 @@ class Column(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Relation:
-    """A table's layout at one moment; compared by identity, one object per layout.
+    """One layout of a table. Each layout is one object, compared by identity.
 
     Attributes:
-        oid: None where the plugin does not tell (wal2json).
+        oid: None if the plugin does not report it (wal2json).
         columns: the published columns, in the order of a row's values.
-        json_prefixes: what wal2json writes before each value of a row; empty for
-            pgoutput.
+        json_prefixes: the bytes that wal2json writes before each value of a row; empty
+            for pgoutput.
 
     """
 
@@ -114,35 +114,35 @@ class Relation:
 
     @property
     def wire_key(self) -> int | bytes:
-        """How the plugin identifies the table in the message of a row."""
+        """How the plugin identifies the table in a row's message."""
         if self.json_prefixes:
             return self.json_prefixes[0].partition(b',"columns":[')[0]
         return self.oid or 0
 
 
 class Begin(NamedTuple):
-    """A committed transaction starts. Its commit position is known from here on.
+    """The start of a committed transaction, which already carries its commit LSN.
 
-    A named tuple like all that comes once a row or once a transaction: a frozen
-    dataclass takes three times as long to make.
+    Like everything created per row or per transaction, this is a named tuple: a frozen
+    dataclass takes three times as long to construct.
     """
 
     xid: int
     commit_lsn: Lsn
     committed_at_us: int
-    """Commit time in microseconds since 1970-01-01 UTC, see :func:`commit_time_us`.
+    """Commit time in microseconds since 1970-01-01 UTC; see :func:`commit_time_us`.
 
-    Under a replication origin it is the time that the origin gave, which can stand
-    still for hours or be any other.
+    Under a replication origin, the origin sets this time. It may then be arbitrary, or
+    stay the same for hours.
     """
     is_from_origin: bool = False
-    """Told by wal2json here, by pgoutput in a message of its own."""
+    """wal2json reports the origin here; pgoutput sends a separate message."""
     read_at_us: int = 0
-    """When the relay read it, for a transaction from a replication origin; else 0."""
+    """When the relay read the transaction, if it has a replication origin; else 0."""
 
     @property
     def timed_at_us(self) -> int:
-        """What records and latencies go by: the commit time, if that can be trusted."""
+        """The time for records and latencies: the commit time, if it is trustworthy."""
         return self.read_at_us or self.committed_at_us
 
 
@@ -154,7 +154,7 @@ class Insert(NamedTuple):
 
 
 class SkipKind(enum.StrEnum):
-    """Changes that an outbox relay has no use for; they are counted."""
+    """The kinds of change that the relay counts but does not publish."""
 
     UPDATE = "update"
     DELETE = "delete"
@@ -169,9 +169,9 @@ class SkipKind(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Skipped:
-    """A change of no use, named so that it can be counted.
+    """A change that is counted but not published.
 
-    ``relation`` is given for updates and deletes where the plugin tells the table.
+    ``relation`` is set for updates and deletes if the plugin identifies the table.
     """
 
     kind: SkipKind
@@ -185,7 +185,7 @@ def skip(kind: SkipKind) -> Callable[..., Skipped]:
 
 
 class Commit(NamedTuple):
-    """A transaction ends: ``end_lsn`` is what may be confirmed once it is delivered."""
+    """The end of a transaction; ``end_lsn`` may be confirmed once it is delivered."""
 
     commit_lsn: Lsn
     end_lsn: Lsn

@@ -1,8 +1,8 @@
-"""COPY BOTH frames of a logical replication stream.
+"""Parses and builds the CopyBoth frames of a logical replication stream.
 
-Source: "Streaming Replication Protocol" in the Postgres manual: XLogData (``w``),
-Primary keepalive (``k``), Standby status update (``r``). Times on the wire count
-microseconds from 2000-01-01.
+See "Streaming Replication Protocol" in the Postgres manual: XLogData (``w``), Primary
+keepalive (``k``) and Standby status update (``r``). Timestamps on the wire are
+microseconds since 2000-01-01.
 """
 
 from __future__ import annotations
@@ -23,28 +23,31 @@ _KEEPALIVE_TAG = ord("k")
 
 WAL_DATA_TAG = ord("w")
 WAL_DATA_HEADER = 1 + struct.calcsize("!QQq")
-"""What comes before the message in a frame of that tag."""
+"""The number of bytes before the plugin's message in an XLogData frame."""
 
 REPLY_PAUSE_S: Final = 0.1
-"""Between two answers: a server that shuts down asks as fast as it is answered."""
+"""The minimum time between replies: during shutdown, each one triggers a new request.
+"""
 
 CONFIRM_PAUSE_S: Final = 0.1
-"""A position that has moved is sent this soon, without waiting for the timer: what is
-not confirmed comes again after a crash of ours. An update is 34 bytes."""
+"""A new position is confirmed within this time, ahead of the periodic update.
+
+Unconfirmed events are redelivered after a crash, and an update costs only 34 bytes.
+"""
 
 ASKING_PAUSE_S: Final = 0.5
-"""Requests closer together than this are a server shutting down, no routine."""
+"""Reply requests that are closer together than this indicate a server shutdown."""
 
 WalData: TypeAlias = bytes
-"""A message of the output plugin, as it is; there is one for every row.
+"""An undecoded message from the output plugin; each row has one.
 
-The frame's own ``walStart`` is left out. It is no position to keep: for a commit it is
-the end of the transaction, for a pgoutput Relation it is 0/0.
+The frame's ``walStart`` is dropped because it is not a usable position: for a commit it
+is the end of the transaction, and for a pgoutput Relation it is 0/0.
 """
 
 
 class Keepalive(NamedTuple):
-    """The server tells how far it has read, and may ask for a reply."""
+    """Reports how far the server has read the WAL, and may request a reply."""
 
     wal_end: Lsn
     sent_at_us: int
@@ -55,7 +58,7 @@ Frame: TypeAlias = WalData | Keepalive
 
 
 def parse(data: bytes) -> Frame:
-    """Read one CopyData payload; raise DecodeError for anything but ``w`` and ``k``."""
+    """Parse a CopyData payload; raise DecodeError unless it is ``w`` or ``k``."""
     if not len(data):
         raise DecodeError("replication frame: empty, at offset 0")
     tag = data[0]
@@ -74,17 +77,17 @@ def parse(data: bytes) -> Frame:
 
 
 def is_routine(data: bytes) -> bool:
-    """Tell whether a frame is a keepalive that asks for no reply."""
+    """Whether a frame is a keepalive that requests no reply."""
     return len(data) == _KEEPALIVE_SIZE and data[0] == _KEEPALIVE_TAG and not data[-1]
 
 
 def status_update(
     *, received: Lsn, confirmed: Lsn, now_us: int, asks: bool = False
 ) -> bytes:
-    """Build the reply that tells the server how far we are.
+    """Build a Standby status update.
 
-    Only the flush position moves a logical slot; write is what we have received. With
-    ``asks`` the server answers with a keepalive.
+    ``confirmed`` is sent as the flush position, the only one that advances a logical
+    slot, and ``received`` as the write position. ``asks`` requests a keepalive.
     """
     return _STATUS.pack(
         b"r", received, confirmed, confirmed, now_us - POSTGRES_EPOCH_US, asks
@@ -92,10 +95,9 @@ def status_update(
 
 
 class StatusSchedule:
-    """Decides when the next status update goes out.
+    """Decides when the next status update is sent.
 
-    Times are seconds of any steady clock. No pause between two updates is longer than
-    ``interval_s``.
+    Times are seconds on a monotonic clock. Updates are at most ``interval_s`` apart.
     """
 
     def __init__(self, interval_s: float, *, now: float) -> None:
@@ -107,36 +109,36 @@ class StatusSchedule:
         self._has_moved = False
 
     def asked(self, *, now: float) -> None:
-        """Take note of a keepalive that wants a reply."""
+        """Record a keepalive that requests a reply."""
         if self._asked_at is None or now - self._asked_at > ASKING_PAUSE_S:
             self._asking_since = now
         self._asked_at = now
         self._is_asked = True
 
     def moved(self) -> None:
-        """Take note that the confirmed position has changed."""
+        """Record that the confirmed position has changed."""
         self._has_moved = True
 
     def sent(self, *, now: float) -> None:
-        """Take note that a status update went out."""
+        """Record that a status update was sent."""
         self._sent_at = now
         self._is_asked = False
         self._has_moved = False
 
     def wait_s(self, *, now: float) -> float:
-        """Tell how many seconds may pass until the next update; 0 when it is due."""
+        """Return the seconds until the next update, or 0 if it is due."""
         pause = self._interval_s
         if self._has_moved:
             pause = min(pause, CONFIRM_PAUSE_S)
         if self._is_asked:
             pause = min(pause, REPLY_PAUSE_S)
             if self._asking_since == self._asked_at:
-                # A first question is answered at once, only repeats are held back.
+                # Answer the first request at once; throttle only repeated ones.
                 pause = 0.0
         return max(0.0, self._sent_at + pause - now)
 
     def asked_for_s(self, *, now: float) -> float:
-        """Tell how long the server has been asking without a pause; 0 if it is not."""
+        """Return how long the server has been requesting replies nonstop, or 0."""
         if self._asked_at is None or now - self._asked_at > ASKING_PAUSE_S:
             return 0.0
         return now - self._asking_since

@@ -1,6 +1,6 @@
-"""Reads JSON whose large strings must not be copied by a parser.
+"""Extracts large strings from JSON so that the parser does not have to copy them.
 
-A parser needs a copy of its input, and Python up to four bytes for each character.
+A parser copies its input, and a Python string takes up to four bytes per character.
 """
 
 from __future__ import annotations
@@ -13,13 +13,17 @@ import orjson
 
 LARGE_BYTES: Final = 1 << 20
 
-# Without the closing quote, too: a search would start again at every escaped one.
+# The closing quote is optional. Otherwise an unterminated string would be searched
+# again from each escaped quote.
 _STRING: Final = re.compile(rb'"((?:[^"\\]++|\\.)*+)"?', re.DOTALL)
 _CHUNK: Final = re.compile(
     rb"(?:[^\\]{1,256}[\x80-\xbf]{0,3}|\\u[dD][89abAB].{8}|\\u.{4}|\\.?){1,256}",
     re.DOTALL,
 )
-"""Splits no character, escape or surrogate pair. Larger chunks fragment the heap."""
+"""Never splits a character, escape or surrogate pair.
+
+Larger chunks fragment the heap.
+"""
 
 
 def abridged(text: bytes) -> bytes:

@@ -71,7 +71,7 @@ class ReadPacing:
             interval_s = BULK_INTERVAL_S
         elif frames < LIGHT_FRAMES and self._rowless_frames < 2 * EMPTY_TRANSACTIONS:
             interval_s = LIGHT_INTERVAL_S
-        # A read that was early leaves no debt.
+        # Reading early does not delay later reads.
         start = min(now, max(self._due_at, now - BURST * INTERVAL_S))
         self._due_at = start + interval_s
         return max(now, self._due_at)

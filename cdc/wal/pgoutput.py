@@ -1,10 +1,10 @@
-"""Decode pgoutput, protocol version 1, text values.
+"""Decodes pgoutput messages: protocol version 1, with values as text.
 
-Source: "Logical Replication Message Formats" in the Postgres manual, 14 to 19. Messages
-of transactions in progress and of prepared ones are errors, because they may carry rows
-of ours: the first are not asked for, the second come from a slot with ``two_phase``,
-which the start refuses. A stream abort comes unasked and carries nothing. Bytes that do
-not fit raise DecodeError with kind and offset.
+See "Logical Replication Message Formats" in the Postgres manual, versions 14 to 19.
+Messages of in-progress or prepared transactions are errors, because skipping them could
+lose outbox rows. We do not request the former, and the relay refuses to start on a
+``two_phase`` slot, which sends the latter. A Stream Abort can arrive unrequested, but
+carries no rows. Malformed bytes raise DecodeError with the message type and offset.
 """
 
 from __future__ import annotations
@@ -46,20 +46,20 @@ _TEXT, _BINARY, _NULL, _UNCHANGED = b"tbnu"
 _NEW_TUPLE = b"N"
 _skip_type = skip(SkipKind.TYPE)
 _insert_of = partial(tuple.__new__, Insert)
-"""Makes an Insert of its values in order; there is one for every row."""
+"""Builds an Insert from a tuple, bypassing the slower constructor for every row."""
 
 
 def options(publication: str) -> dict[str, str]:
-    """Return what START_REPLICATION has to ask for so that this decoder understands."""
+    """Return the START_REPLICATION options that this decoder requires."""
     quoted = publication.replace('"', '""')
     return {"proto_version": "1", "publication_names": f'"{quoted}"'}
 
 
 class Decoder:
-    """Turns pgoutput messages into changes; knows the relations of one connection.
+    """Decodes the pgoutput messages of one connection, and tracks their relations.
 
     Args:
-        base_types: by the oid of each known domain, that of its base type.
+        base_types: maps the oid of each known domain to the oid of its base type.
 
     """
 
@@ -85,7 +85,7 @@ class Decoder:
         }
 
     def decode(self, payload: bytes) -> Change:
-        """Decode one message; raise DecodeError for bytes that are not one."""
+        """Decode one message; raise DecodeError if it is malformed."""
         if not payload:
             raise DecodeError("pgoutput: empty message at offset 0")
         decode = self._decoders.get(payload[0])
@@ -103,15 +103,15 @@ class Decoder:
             ) from exc
 
     def _type(self, payload: bytes) -> Skipped:
-        """Take note of a type that is not built in; a domain has the name below it.
+        """Record a user-defined type; for a domain, the message names its base type.
 
-        It comes before each relation that has such a column.
+        The server sends this before each Relation message that uses the type.
         """
         (oid,) = _uint32(payload, 1)
         schema, offset = _string(payload, 5)
         name, offset = _string(payload, offset)
         _expect_end(payload, offset)
-        # An empty namespace is pg_catalog's, by the protocol.
+        # In the protocol, an empty namespace means pg_catalog.
         self._domains[oid] = ColumnType.TEXT if schema else ColumnType.of(name)
         return _skip_type(payload)
 
@@ -119,7 +119,7 @@ class Decoder:
         (oid,) = _uint32(payload, 1)
         schema, offset = _string(payload, 5)
         name, offset = _string(payload, offset)
-        offset += 1  # replica identity: an outbox only ever inserts
+        offset += 1  # replica identity, which inserts do not need
         (count,) = _uint16(payload, offset)
         offset += 2
         columns = []
@@ -169,7 +169,7 @@ class Decoder:
 
 
 def _values(payload: bytes, offset: int, count: int) -> list[Value]:
-    """Slice a tuple's values. A length that overshoots shows at the end."""
+    """Slice out a tuple's values; the final check catches an excessive length."""
     values: list[Value] = []
     for _ in range(count):
         kind = payload[offset]
@@ -202,7 +202,7 @@ def _commit(payload: bytes) -> Commit:
 
 
 def _string(payload: bytes, offset: int) -> tuple[str, int]:
-    """Read a NUL-terminated string; return it and the offset behind it."""
+    """Read a NUL-terminated string; return it and the offset after it."""
     end = payload.index(b"\0", offset)
     return payload[offset:end].decode(), end + 1
 

@@ -1,9 +1,9 @@
-"""Parse wal2json, format version 2, into the same changes as pgoutput.
+"""Decodes wal2json, format version 2, into the same changes as pgoutput.
 
-The plugin prints numbers bare and exactly; a parser that makes floats of them would
-change digits, or refuse a numeric that no float can hold, so a row with such a number
-is read a second time with numbers left as text. NaN and infinities are null already
-when they reach us: the plugin knows no better (facts in ARCHITECTURE.md).
+The plugin prints numbers unquoted and exactly. Parsing them as floats would change
+digits, or fail on a numeric that is out of range, so such a row is parsed again with
+its numbers kept as text. The plugin itself turns NaN and infinities into null (see
+ARCHITECTURE.md).
 """
 
 from __future__ import annotations
@@ -43,30 +43,32 @@ if TYPE_CHECKING:
 
 _HEX_PREFIX: Final = b"\\x"
 _MESSAGE: Final = b'{"action":"M",'
-"""How another application's message begins. Its content is any bytes, so that the rest
-may be no JSON."""
+"""The prefix of a logical message from another application.
+
+Its content is arbitrary bytes, so the rest may not be valid JSON.
+"""
 
 _LIST_SYNTAX: Final = " \t\n\v\f\r',.*\\"
 
 _MAX_RELATIONS = 4096
-"""Layouts remembered; a database that makes tables all day must not fill memory."""
+"""Bounds the layout cache, in case the database keeps creating tables."""
 
 _UNIX_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
 _TOO_LATE: Final = re.compile(r"infinity|[1-9]\d{4,}-\d\d-\d\d [0-9:.+-]+")
 _TOO_EARLY: Final = re.compile(r"-infinity|\d{4,}-\d\d-\d\d [0-9:.+-]+ BC")
-"""Times that Postgres has and Python has not."""
+"""Timestamps that Postgres can represent but Python cannot."""
 
 _EXACT_DIGITS: Final = 18
 _insert_of = partial(tuple.__new__, Insert)
-"""Makes an Insert of its values in order; there is one for every row."""
+"""Builds an Insert from a tuple, bypassing the slower constructor for every row."""
 
 
 def options(tables: Sequence[tuple[str, str]]) -> dict[str, str]:
-    """Return what START_REPLICATION has to ask for so that this decoder understands.
+    """Return the START_REPLICATION options that this decoder requires.
 
     Args:
-        tables: (schema, table) whose changes are wanted; empty for all.
+        tables: the (schema, table) pairs to stream; empty for all tables.
 
     """
     chosen = {
@@ -75,7 +77,7 @@ def options(tables: Sequence[tuple[str, str]]) -> dict[str, str]:
         "include-timestamp": "true",
         "include-lsn": "true",
         "include-origin": "true",
-        # Names of types in a schema that needs quotes come out as broken JSON.
+        # The plugin emits invalid JSON for type names whose schema needs quoting.
         "include-types": "false",
         "include-type-oids": "true",
     }
@@ -87,22 +89,22 @@ def options(tables: Sequence[tuple[str, str]]) -> dict[str, str]:
 
 
 def _escaped(name: str) -> str:
-    """Escape what the plugin's own list syntax would take for syntax."""
+    """Escape the characters that are special in the plugin's table lists."""
     return "".join(f"\\{c}" if c in _LIST_SYNTAX else c for c in name)
 
 
 class _Layout(NamedTuple):
-    """A relation, and whether text of its rows is taken as it is."""
+    """A relation, and whether its text values need no conversion (no bytea)."""
 
     relation: Relation
     is_plain: bool
 
 
 class Decoder:
-    """Turns wal2json objects into changes; remembers the layouts it has seen.
+    """Decodes wal2json messages, and caches the table layouts that it has seen.
 
     Args:
-        base_types: by the oid of each known domain, that of its base type.
+        base_types: maps the oid of each known domain to the oid of its base type.
 
     """
 
@@ -120,7 +122,7 @@ class Decoder:
         }
 
     def decode(self, payload: bytes) -> Change:
-        """Decode one message; raise DecodeError for bytes that are not one."""
+        """Decode one message; raise DecodeError if it is malformed."""
         message = _parse(payload)
         if not isinstance(message, dict):
             raise DecodeError("wal2json: not a JSON object, at offset 0")
@@ -169,7 +171,7 @@ class Decoder:
     def _layout(
         self, message: dict[str, Any], names: Sequence[Any], type_oids: Sequence[Any]
     ) -> _Layout:
-        """Find or make the one layout of this table and these columns."""
+        """Return the layout for this table and columns, caching a new one."""
         key = (message["schema"], message["table"], names, type_oids)
         layout = self._layouts.get(key)
         if layout is None:
@@ -215,7 +217,7 @@ def _parse(payload: bytes) -> Any:
     try:
         return orjson.loads(abridged(payload))
     except orjson.JSONDecodeError as exc:
-        # It refuses a number that is beyond every float; a numeric may be.
+        # orjson rejects numbers beyond the range of a float, which a numeric can be.
         try:
             return _parse_exactly(payload)
         except ValueError:
@@ -225,7 +227,7 @@ def _parse(payload: bytes) -> Any:
 
 
 def _parse_exactly(payload: bytes) -> Any:
-    """Parse with every number left as text whose digits would not come back."""
+    """Parse JSON, keeping as text each number whose digits might otherwise change."""
     try:
         return _EXACTLY.decode(abridged(payload).decode())
     except RecursionError:
@@ -244,13 +246,13 @@ _EXACTLY = json.JSONDecoder(parse_int=_whole, parse_float=str, parse_constant=_c
 
 
 def _loses_digits(value: object, payload: bytes) -> bool:
-    """Tell whether the quick parser may have changed the text of a number."""
-    # Floats have no exact digits, whole numbers do, but for the sign of a zero.
+    """Whether orjson may have changed the text of a number."""
+    # Floats are inexact. Integers are exact, except that -0 loses its sign.
     return type(value) is float or (value == 0 and b":-0" in payload)
 
 
 def _value(value: object, column_type: ColumnType, payload: bytes) -> Value:
-    """Give the text Postgres prints for a JSON value of wal2json."""
+    """Convert a wal2json value to Postgres' text output for it."""
     if isinstance(value, str):
         text = value.encode()
         return _prefix(text, column_type) + text
@@ -268,7 +270,7 @@ def _value(value: object, column_type: ColumnType, payload: bytes) -> Value:
 
 
 def _prefix(text: bytes, column_type: ColumnType) -> bytes:
-    """Return what the plugin cuts off a bytea, though not off a domain over bytea."""
+    """Return the prefix that the plugin strips from a bytea, but not from a domain."""
     is_cut = column_type is ColumnType.BYTEA and not text.startswith(b"\\")
     return _HEX_PREFIX if is_cut else b""
 
@@ -289,7 +291,7 @@ def _commit(message: dict[str, Any], _payload: bytes) -> Commit:
 
 
 def _microseconds(text: str) -> int:
-    """Read ``2026-11-30 21:12:35.553895+00``, exactly, as microseconds since 1970."""
+    """Parse ``2026-11-30 21:12:35.553895+00`` to exact microseconds since 1970."""
     try:
         moment = datetime.fromisoformat(text)
     except ValueError:
@@ -312,7 +314,7 @@ def _oid(value: object) -> int:
 
 
 def _text(value: object) -> str:
-    """Take a name; a lone surrogate, which has no UTF-8 form, is a ValueError."""
+    """Validate a name; raise ValueError for a lone surrogate, which is not UTF-8."""
     if not isinstance(value, str):
         _wrong("a name is not text")
     value.encode()

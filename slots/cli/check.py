@@ -1,7 +1,7 @@
-"""``slots check``: a probe for monitoring systems, in their plugins' convention.
+"""``slots check``: a Nagios-style plugin for monitoring systems.
 
-One line and an exit code: 0 ok, 1 warning, 2 critical, 3 for whatever kept it from
-measuring.
+It prints one line and exits with 0 (ok), 1 (warning), 2 (critical) or 3 (the check
+could not be run).
 """
 
 from __future__ import annotations
@@ -40,10 +40,10 @@ COMMAND: Final = "check"
 TITLE: Final = "SLOTS"
 UNKNOWN: Final = 3
 _SIZE_LIMITS: Final = ("lag", "budget", "transaction_gap")
-"""Off where -w or -c is given: the user has said what too much is."""
+"""The default size thresholds, which -w and -c turn off in favour of the user's."""
 
 _Found = tuple[Finding, str]
-"""What is wrong, and with what: a slot, a standby, the server."""
+"""A finding and its subject: a slot, a standby or the server."""
 
 
 @command(
@@ -115,7 +115,7 @@ def _check(
 def _limits(
     texts: list[str] | None, warning: str | None, critical: str | None
 ) -> Limits:
-    """Read limits; ``-w`` and ``-c`` go before, for what is retained or its share."""
+    """Read the thresholds; ``-w`` and ``-c`` set retained WAL or its budget share."""
     if warning is None and critical is None:
         return read_limits(texts)
     limits = read_limits(texts, dict.fromkeys(_SIZE_LIMITS, "off"))
@@ -151,7 +151,7 @@ def _report(found: Iterable[_Found], well: str, numbers: str = "") -> int:
         f"{one.level.word}: {subject}: {one.text} ({one.remedy})"
         for one, subject in worst_first
     )
-    # The bar begins the numbers, and a line break the next plugin's output.
+    # In plugin output, "|" starts the performance data and a newline ends the line.
     line = " ".join((text or well).replace("|", "/").split())
     echo(f"{TITLE} {level.name} - {line}" + (f" | {numbers}" if numbers else ""))
     return int(level)
@@ -167,7 +167,7 @@ def _all_well(slots: Sequence[Diagnosis]) -> str:
 
 
 def _numbers(found: Diagnosis, limits: Limits) -> str:
-    """Return a slot's numbers: value;warning;critical;minimum."""
+    """Return a slot's performance data: value;warning;critical;minimum."""
     name, retained, left = found.slot.name, found.retained_bytes, found.budget
     if retained is None:
         return f"'{name}_retained'=U"
@@ -183,11 +183,10 @@ def _numbers(found: Diagnosis, limits: Limits) -> str:
     return numbers if lag is None else f"{numbers} '{name}_lag'={lag}B;;;0;"
 
 
-# ``slots check --failover``: what is silent until the next switchover.
-#
-# A failover slot is worth its name when every standby that may be promoted holds a copy
-# that is synced, persistent and alive, and when consumers are given nothing that the
-# standby lacks (synchronized_standby_slots). Postgres 17 and later.
+# ``slots check --failover`` finds problems that stay hidden until a switchover. A
+# failover slot (Postgres 17 and later) is safe if every standby that may be promoted
+# has a synced, persistent and valid copy, and if consumers receive nothing that the
+# standby lacks (synchronized_standby_slots).
 
 _SINCE: Final = 17
 _SET_UP: Final = (
@@ -199,9 +198,9 @@ _SET_UP: Final = (
 async def _failover(
     target: Target, standbys: Sequence[str], names: Sequence[str], *, limit_s: float
 ) -> tuple[list[_Found], str]:
-    """Return what would go wrong at a switchover, and what to say when nothing would.
+    """Return what would fail in a switchover, and the message for when nothing would.
 
-    The target is the primary; the standbys' DSNs share its password file or command.
+    ``target`` is the primary. The standbys use its password file or command.
     """
     primary, _ = await look(target, limit_s=limit_s)
     if primary.server.major < _SINCE:
