@@ -1,4 +1,4 @@
-"""Servers are gone with the process that started them, however that one ends."""
+"""Local servers stop when the process that started them exits, however it exits."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def nothing_is_left(facts: dict[str, Any]) -> bool:
     )
 
 
-async def test_a_process_killed_with_its_whole_group_leaves_nothing(
+async def test_killed_process_group_leaves_nothing_behind(
     starter: subprocess.Popen[str],
 ) -> None:
     facts = started(starter)
@@ -70,7 +70,7 @@ async def test_a_process_killed_with_its_whole_group_leaves_nothing(
     await eventually(lambda: nothing_is_left(facts), 15, what="all is cleared up")
 
 
-def test_a_process_that_ends_without_closing_has_cleared_up_when_it_is_gone(
+def test_exit_without_close_waits_for_cleanup(
     starter: subprocess.Popen[str],
 ) -> None:
     facts = started(starter)

@@ -1,4 +1,4 @@
-"""The fixtures that the other tests stand on."""
+"""The shared fixtures that the other tests rely on."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from tests.servers.proxy import Proxy
 
 
-async def test_a_source_has_an_outbox_and_a_slot_of_its_own(source: Source) -> None:
+async def test_source_has_its_own_outbox_and_slot(source: Source) -> None:
     await source.create_outbox()
     identifier = await source.insert_event("order", "7", payload={"n": 1})
 
@@ -39,10 +39,10 @@ async def test_a_source_has_an_outbox_and_a_slot_of_its_own(source: Source) -> N
     assert await source.slot_row() is None
 
 
-async def test_a_source_leaves_nothing_to_the_next_one(
+async def test_sources_are_isolated_from_each_other(
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
-    """Its database may be used again, unless it has become another one."""
+    """A database may be reused, unless a test has altered it."""
     outer = await source_of("15")
     databases = []
     for change in ("CREATE SCHEMA more", "ALTER DATABASE {} SET work_mem = '1MB'"):
@@ -69,7 +69,7 @@ async def test_a_source_leaves_nothing_to_the_next_one(
 
 
 @pytest.mark.kafka
-async def test_records_are_read_as_they_were_sent(
+async def test_records_are_read_back_unchanged(
     kafka: KafkaAddress, topic: str, topics: Topics
 ) -> None:
     await topics.create(topic, partitions=3)
@@ -86,7 +86,7 @@ async def test_records_are_read_as_they_were_sent(
 
 
 @pytest.mark.kafka
-async def test_a_transaction_shows_only_when_committed(
+async def test_transaction_is_visible_only_after_commit(
     kafka: KafkaAddress, topic: str, topics: Topics
 ) -> None:
     await topics.create(topic)
@@ -105,10 +105,10 @@ async def test_a_transaction_shows_only_when_committed(
 
 
 @pytest.mark.kafka
-async def test_everything_to_kafka_goes_through_its_proxy(
+async def test_all_kafka_traffic_uses_the_proxy(
     kafka_proxy: Proxy, topic: str, topics: Topics
 ) -> None:
-    """A cut proxy fails a send that a direct connection would have carried."""
+    """A send that would succeed on a direct connection fails while the proxy is cut."""
     await topics.create(topic)
     async with AIOKafkaProducer(
         bootstrap_servers=kafka_proxy.address, request_timeout_ms=1000
@@ -125,7 +125,7 @@ async def test_everything_to_kafka_goes_through_its_proxy(
     assert sending.done()
 
 
-async def test_a_cut_proxy_ends_connections_and_refuses_new_ones(
+async def test_cut_proxy_closes_and_refuses_connections(
     source_of: Callable[..., Awaitable[Source]], proxy: Callable[..., Awaitable[Proxy]]
 ) -> None:
     source = await source_of("18")
@@ -144,7 +144,7 @@ async def test_a_cut_proxy_ends_connections_and_refuses_new_ones(
         assert await (await again.execute("SELECT 1")).fetchone() == (1,)
 
 
-async def test_a_stalled_proxy_keeps_connections_and_lets_nothing_through(
+async def test_stalled_proxy_keeps_connections_but_forwards_nothing(
     source_of: Callable[..., Awaitable[Source]], proxy: Callable[..., Awaitable[Proxy]]
 ) -> None:
     source = await source_of("18")
@@ -160,7 +160,7 @@ async def test_a_stalled_proxy_keeps_connections_and_lets_nothing_through(
         assert await cursor.fetchone() == (1,)
 
 
-async def test_a_proxy_delays_and_crumbles_without_losing_a_byte(
+async def test_proxy_delays_and_fragments_without_losing_bytes(
     source_of: Callable[..., Awaitable[Source]], proxy: Callable[..., Awaitable[Proxy]]
 ) -> None:
     source = await source_of("18")
@@ -175,7 +175,7 @@ async def test_a_proxy_delays_and_crumbles_without_losing_a_byte(
     assert asyncio.get_running_loop().time() - started >= 0.05
 
 
-async def test_waiting_fails_with_what_was_seen_last() -> None:
+async def test_wait_timeout_reports_the_last_value() -> None:
     seen = iter([0, 0, 3])
     assert await eventually(lambda: next(seen)) == 3
     with pytest.raises(AssertionError, match=r"not within 0.05 s: the moon; last: 0"):
@@ -193,7 +193,7 @@ print(watch.seconds, time.monotonic() - began)
 """
 
 
-async def test_a_stopwatch_stands_still_while_the_machine_has_no_time_for_us() -> None:
+async def test_stopwatch_pauses_while_process_is_starved() -> None:
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-c", MEASURED),
         stdin=asyncio.subprocess.PIPE,
@@ -212,7 +212,7 @@ async def test_a_stopwatch_stands_still_while_the_machine_has_no_time_for_us() -
     assert passed_s > 1.0
 
 
-def test_a_stopwatch_measures_a_wait() -> None:
+def test_stopwatch_measures_a_wait() -> None:
     with Stopwatch() as watch:
         threading.Event().wait(0.3)
     assert 0 < watch.seconds < 0.5

@@ -1,4 +1,4 @@
-"""The tests' Kafka lets in whom it should, and nobody else."""
+"""The secured test broker accepts valid credentials and rejects all others."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def send(topic: str, **options: Any) -> None:
 
 
 @pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"])
-async def test_a_password_lets_in_and_a_wrong_one_does_not(
+async def test_only_the_correct_password_is_accepted(
     kafka_security: KafkaSecurity, topics: Topics, topic: str, mechanism: str
 ) -> None:
     await topics.create(topic)
@@ -57,7 +57,7 @@ async def test_a_password_lets_in_and_a_wrong_one_does_not(
     assert len(await topics.read_to_end(topic)) == 1
 
 
-async def test_a_token_lets_in(
+async def test_token_is_accepted(
     kafka_security: KafkaSecurity, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic)
@@ -70,7 +70,7 @@ async def test_a_token_lets_in(
     )
 
 
-async def test_tls_lets_in_who_knows_the_authority_and_keeps_out_who_does_not(
+async def test_tls_requires_the_certificate_authority(
     kafka_security: KafkaSecurity, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic)
@@ -84,7 +84,7 @@ async def test_tls_lets_in_who_knows_the_authority_and_keeps_out_who_does_not(
         await send(topic, **address, ssl_context=ssl.create_default_context())
 
 
-async def test_a_password_goes_over_tls(
+async def test_password_authentication_works_over_tls(
     kafka_security: KafkaSecurity, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic)

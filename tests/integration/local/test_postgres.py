@@ -1,4 +1,4 @@
-"""A Postgres of one's own is there when it says so, and gone when it is closed."""
+"""A local Postgres is ready once started, and gone once closed."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def ask(server: LocalPostgres, query: str, dsn: str = "") -> Any:
 
 
 @pytest.mark.parametrize("major", ["15", "18"])
-def test_nothing_is_left_of_a_closed_server(major: str) -> None:
+def test_closed_server_leaves_nothing_behind(major: str) -> None:
     with LocalPostgres(major) as server:
         pid = int((server.data_dir / "postmaster.pid").read_text().split()[0])
         assert ask(server, "SHOW wal_level") == "logical"
@@ -50,7 +50,7 @@ def test_nothing_is_left_of_a_closed_server(major: str) -> None:
         pass  # the port can be had again
 
 
-def test_it_can_be_reached_by_loopback_only(
+def test_server_listens_only_on_loopback(
     private_postgres: Callable[..., LocalPostgres],
 ) -> None:
     server = private_postgres("18")
@@ -60,7 +60,7 @@ def test_it_can_be_reached_by_loopback_only(
 
 
 @pytest.mark.parametrize("major", ["15", "18"])
-def test_what_is_committed_outlives_every_way_of_stopping(
+def test_commits_survive_every_stop_mode(
     private_postgres: Callable[..., LocalPostgres], major: str
 ) -> None:
     server = private_postgres(major)
@@ -82,7 +82,7 @@ def test_what_is_committed_outlives_every_way_of_stopping(
         assert ask(server, "SELECT count(*) FROM kept") == count + 1
 
 
-def test_a_killed_and_closed_server_leaves_no_shared_memory() -> None:
+def test_killed_server_leaves_no_shared_memory_after_close() -> None:
     before = Path("/proc/sysvipc/shm").read_text()
     with LocalPostgres("18") as server:
         line = (server.data_dir / "postmaster.pid").read_text().splitlines()[6]
@@ -96,7 +96,7 @@ def test_a_killed_and_closed_server_leaves_no_shared_memory() -> None:
 @pytest.mark.parametrize(
     ("major", "plugin"), [("15", "wal2json"), ("15", "pgoutput"), ("18", "pgoutput")]
 )
-def test_the_output_plugins_of_the_relay_are_allowed(
+def test_relay_output_plugins_are_allowed(
     postgres_servers: Any, major: str, plugin: str
 ) -> None:
     server = postgres_servers[major]
@@ -106,12 +106,12 @@ def test_the_output_plugins_of_the_relay_are_allowed(
 
 @pytest.mark.matrix
 @pytest.mark.parametrize("major", ["14", "16", "17", "19"])
-def test_the_further_versions_run(postgres_servers: Any, major: str) -> None:
+def test_other_versions_run(postgres_servers: Any, major: str) -> None:
     version = ask(postgres_servers[major], "SHOW server_version_num")
     assert int(version) // 10_000 == int(major)
 
 
-def test_encoding_and_segment_size_are_as_asked(
+def test_encoding_and_segment_size_are_configurable(
     private_postgres: Callable[..., LocalPostgres],
 ) -> None:
     server = private_postgres("18", encoding="LATIN1", wal_segment_mb=1)
@@ -119,7 +119,7 @@ def test_encoding_and_segment_size_are_as_asked(
     assert ask(server, "SHOW wal_segment_size") == "1MB"
 
 
-async def test_settings_can_be_changed_while_it_runs(
+async def test_settings_can_change_at_runtime(
     private_postgres: Callable[..., LocalPostgres],
 ) -> None:
     server = private_postgres("15", settings={"wal_keep_size": "8MB"})
@@ -132,7 +132,7 @@ async def test_settings_can_be_changed_while_it_runs(
     assert ask(server, "SHOW output_plugin_libraries") == "pgoutput"
 
 
-def test_a_setting_that_the_server_refuses_is_told_with_its_own_words() -> None:
+def test_invalid_setting_is_reported_with_the_servers_message() -> None:
     with (
         pytest.raises(RequirementMissing, match="unrecognized configuration parameter"),
         LocalPostgres("18", settings={"no_such_setting": "1"}),
@@ -140,7 +140,7 @@ def test_a_setting_that_the_server_refuses_is_told_with_its_own_words() -> None:
         pass
 
 
-def test_passwords_and_tls_are_asked_for_where_the_rules_say_so(
+def test_hba_rules_can_require_password_and_tls(
     private_postgres: Callable[..., LocalPostgres], tmp_path: Path
 ) -> None:
     server = private_postgres(
@@ -168,7 +168,7 @@ def test_passwords_and_tls_are_asked_for_where_the_rules_say_so(
         ask(server, "SELECT 1", f"{relay}?sslmode=disable&password=sesame")
 
 
-async def test_a_standby_follows_and_can_be_promoted(
+async def test_standby_replicates_and_can_be_promoted(
     private_postgres: Callable[..., LocalPostgres],
 ) -> None:
     primary = private_postgres("18")
@@ -186,7 +186,7 @@ async def test_a_standby_follows_and_can_be_promoted(
     assert not standby.folder.exists()
 
 
-def test_a_cold_copy_is_the_same_cluster_with_its_slots(
+def test_cold_copy_keeps_cluster_identity_and_slots(
     private_postgres: Callable[..., LocalPostgres],
 ) -> None:
     server = private_postgres("15")
@@ -209,7 +209,7 @@ def test_a_cold_copy_is_the_same_cluster_with_its_slots(
         *(pytest.param(v, marks=pytest.mark.matrix) for v in ("14", "16", "17", "19")),
     ],
 )
-def test_two_servers_of_one_template_are_two_clusters(major: str) -> None:
+def test_servers_from_one_template_are_distinct_clusters(major: str) -> None:
     identifier = "SELECT system_identifier FROM pg_control_system()"
     with TemplatePostgres(major) as one, TemplatePostgres(major) as other:
         assert ask(one, identifier) != ask(other, identifier)
@@ -218,7 +218,7 @@ def test_two_servers_of_one_template_are_two_clusters(major: str) -> None:
         assert ask(one, "SELECT 1") == 1
 
 
-def test_a_slot_can_be_carried_to_a_stopped_standby(
+def test_slot_can_be_copied_to_a_stopped_standby(
     private_postgres: Callable[..., LocalPostgres],
 ) -> None:
     primary = private_postgres("15")
@@ -234,10 +234,10 @@ def test_a_slot_can_be_carried_to_a_stopped_standby(
         assert ask(standby, slots) == made
 
 
-def test_programs_that_the_servers_account_cannot_reach_are_copied(
+def test_inaccessible_binaries_are_copied_to_the_cache(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A virtual environment below /root is closed to the account of root's servers."""
+    """Under root, servers run as a user who cannot enter a virtualenv in /root."""
     account = unprivileged()
     with (
         tempfile.TemporaryDirectory() as closed,
@@ -256,7 +256,7 @@ def test_programs_that_the_servers_account_cannot_reach_are_copied(
         assert is_copied == (account.uid is not None)
 
 
-def test_what_steers_libpq_elsewhere_is_kept_from_the_server(
+def test_libpq_variables_do_not_reach_the_server(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("PGDATA", "/nowhere")

@@ -1,4 +1,4 @@
-"""Stages for slots, and the command that looks at them."""
+"""Fixtures for staging slot problems and running the ``slots`` command."""
 
 from __future__ import annotations
 

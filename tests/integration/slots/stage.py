@@ -1,4 +1,4 @@
-"""A private server on which slots get into trouble, and the command that looks."""
+"""Stages slot problems on a private server, and runs the ``slots`` command on it."""
 
 from __future__ import annotations
 

@@ -129,10 +129,10 @@ def run_promtool(promtool: str, folder: Path, tests: list[dict[str, Any]]) -> No
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-async def test_alerts_fire_for_what_is_up_in_a_real_run_and_for_nothing_else(
+async def test_alerts_match_the_alarms_of_a_real_run(
     stage_of: Callable[..., Awaitable[Stage]], promtool: str, tmp_path: Path
 ) -> None:
-    """From well, through every trouble that can be staged at once, to an outage."""
+    """The run starts healthy, stages many problems at once, and ends in an outage."""
     stage = await stage_of(
         "18", max_slot_wal_keep_size="24MB", max_replication_slots="5"
     )
@@ -203,7 +203,7 @@ async def test_alerts_fire_for_what_is_up_in_a_real_run_and_for_nothing_else(
     )
 
 
-def test_an_alert_says_which_slot_where_how_much_and_what_to_do(
+def test_alert_names_slot_server_amount_and_remedy(
     promtool: str, tmp_path: Path
 ) -> None:
     labels = {"slot_name": "orders", "slot_type": "logical", "database": "shop"}
@@ -244,9 +244,7 @@ def test_an_alert_says_which_slot_where_how_much_and_what_to_do(
     )
 
 
-def test_a_watch_that_is_away_is_an_alert_of_its_own(
-    promtool: str, tmp_path: Path
-) -> None:
+def test_watch_that_is_down_fires_an_alert(promtool: str, tmp_path: Path) -> None:
     firing = 'ALERTS{alertname="WalferrySlotsNotWatched",alertstate="firing"}'
     expected = firing[:-1] + ',severity="critical"}'
 
@@ -282,10 +280,10 @@ def test_a_watch_that_is_away_is_an_alert_of_its_own(
         ("WalferryDecisionNeeded", 'walferry_state{state="stuck"}', "1 1 1 1"),
     ],
 )
-def test_a_relay_that_publishes_nothing_is_an_alert(
+def test_relay_that_publishes_nothing_fires_an_alert(
     promtool: str, tmp_path: Path, alert: str, series: str, bad: str
 ) -> None:
-    """A moment of it is none."""
+    """A brief pause does not."""
     firing = f'count(ALERTS{{alertname="{alert}",alertstate="firing"}})'
     good = {"walferry_leader": "1"}.get(series, "0")
 

@@ -1,4 +1,4 @@
-"""Whoever holds WAL on a real server is named, and the right alarm is up."""
+"""On a real server, each cause of WAL retention is reported with the right alarm."""
 
 from __future__ import annotations
 
@@ -21,9 +21,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.postgres
 
 
-async def test_a_consumer_that_confirms_nothing_is_named(
-    stage: Stage, slots: Command
-) -> None:
+async def test_stuck_consumer_is_reported(stage: Stage, slots: Command) -> None:
     await catalog.create_slot(stage.admin, "orders")
     await stage.consumer("orders")
     async with stage.watch(no_progress="1s:1h") as watched:
@@ -45,7 +43,7 @@ async def test_a_consumer_that_confirms_nothing_is_named(
 
 
 @pytest.mark.parametrize("database", ["postgres", "other"])
-async def test_a_long_write_transaction_in_any_database_is_named(
+async def test_long_write_transaction_in_any_database_is_reported(
     stage: Stage, slots: Command, database: str
 ) -> None:
     await stage.admin.execute("CREATE DATABASE other")
@@ -73,7 +71,7 @@ async def test_a_long_write_transaction_in_any_database_is_named(
     assert f"pg_terminate_backend({session.info.backend_pid})" in cause["remedy"]
 
 
-async def test_a_prepared_transaction_is_named_with_its_statements(
+async def test_prepared_transaction_is_reported_with_its_remedy(
     stage: Stage, slots: Command
 ) -> None:
     await catalog.create_slot(stage.admin, "orders")
@@ -91,7 +89,7 @@ async def test_a_prepared_transaction_is_named_with_its_statements(
     assert "ROLLBACK PREPARED 'left behind' in database postgres" in cause["remedy"]
 
 
-async def test_a_transaction_that_only_reads_holds_nothing(
+async def test_read_only_transaction_retains_no_wal(
     stage: Stage, slots: Command
 ) -> None:
     await catalog.create_slot(stage.admin, "orders")
@@ -109,7 +107,7 @@ async def test_a_transaction_that_only_reads_holds_nothing(
     assert document["slot"]["transaction_gap_bytes"] < 1 * MB
 
 
-async def test_an_inactive_slot_is_named_with_since_when(
+async def test_inactive_slot_is_reported_with_its_idle_time(
     stage: Stage, slots: Command
 ) -> None:
     await catalog.create_slot(stage.admin, "orders")
@@ -129,7 +127,7 @@ async def test_an_inactive_slot_is_named_with_since_when(
     assert "slots drop orders" in cause["remedy"]
 
 
-async def test_a_standby_that_is_not_there_is_named(
+async def test_unavailable_standby_is_reported(
     stage_of: Callable[..., Awaitable[Stage]], slots: Command
 ) -> None:
     stage = await stage_of("18", synchronized_standby_slots="standby_1")
@@ -151,7 +149,7 @@ async def test_a_standby_that_is_not_there_is_named(
     assert "synchronized_standby_slots" in causes["standby"]["remedy"]
 
 
-async def test_a_slot_that_is_still_being_made_names_who_it_waits_for(
+async def test_slot_being_created_lists_its_blockers(
     stage: Stage, slots: Command
 ) -> None:
     session = await stage.begin_write()
@@ -174,10 +172,10 @@ async def test_a_slot_that_is_still_being_made_names_who_it_waits_for(
     assert not session.closed
 
 
-async def test_names_from_a_database_of_another_encoding_are_no_end(
+async def test_names_in_another_encoding_are_tolerated(
     stage: Stage,
 ) -> None:
-    """What all databases share is stored in the encoding of the one that made it."""
+    """Shared catalogs store a name in the encoding of the database that created it."""
     await stage.admin.execute(
         "CREATE DATABASE other ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0"
     )

@@ -1,4 +1,4 @@
-"""The ``slots`` command on real servers: what it prints, asks, refuses and returns."""
+"""The ``slots`` command on real servers: output, prompts, errors and exit codes."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def stage(stage: Stage) -> Stage:
     return stage
 
 
-async def test_list_shows_a_row_a_slot_and_what_is_wrong(
+async def test_list_shows_each_slot_and_its_problems(
     stage: Stage, slots: Command
 ) -> None:
     await catalog.create_slot(stage.admin, "standby", plugin=None)
@@ -47,7 +47,7 @@ async def test_list_shows_a_row_a_slot_and_what_is_wrong(
     assert "slots why orders" in slots.out
 
 
-async def test_list_shows_the_slots_that_are_named_only(
+async def test_list_shows_only_the_named_slots(
     stage: Stage, slots: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await catalog.create_slot(stage.admin, "other")
@@ -67,7 +67,7 @@ async def test_list_shows_the_slots_that_are_named_only(
     assert "run `cdc check` with the relay's settings" in slots.err
 
 
-async def test_a_server_without_slots_says_so(stage: Stage, slots: Command) -> None:
+async def test_server_without_slots_is_reported(stage: Stage, slots: Command) -> None:
     await catalog.drop_slot(stage.admin, "orders")
 
     assert await slots(stage.target, "list", "--sample", "0") == 0
@@ -76,18 +76,14 @@ async def test_a_server_without_slots_says_so(stage: Stage, slots: Command) -> N
     assert slots.out == "SLOTS OK - there are no replication slots\n"
 
 
-async def test_show_says_everything_and_the_verdict_in_words(
-    stage: Stage, slots: Command
-) -> None:
+async def test_show_prints_details_and_verdict(stage: Stage, slots: Command) -> None:
     assert await slots(stage.target, "show", "orders", "--limit", "lag=1MB:2MB") == 0
 
     for shown in ("wal_status", "restart_lsn", "transaction gap", "verdict: critical"):
         assert shown in slots.out
 
 
-async def test_why_says_what_is_at_stake_and_what_to_do(
-    stage: Stage, slots: Command
-) -> None:
+async def test_why_prints_risk_and_remedy(stage: Stage, slots: Command) -> None:
     assert await slots(stage.target, "why", "orders") == 0
 
     assert "left of max_slot_wal_keep_size" in slots.out
@@ -95,7 +91,7 @@ async def test_why_says_what_is_at_stake_and_what_to_do(
     assert "-> start its consumer" in slots.out
 
 
-async def test_why_without_a_name_explains_the_slot_that_needs_it_most(
+async def test_why_defaults_to_the_most_urgent_slot(
     stage: Stage, slots: Command
 ) -> None:
     await catalog.create_slot(stage.admin, "young")
@@ -134,7 +130,7 @@ async def test_why_without_a_name_explains_the_slot_that_needs_it_most(
         (("--no-such-option",), 3, "UNKNOWN"),
     ],
 )
-async def test_check_is_one_line_and_the_plugin_exit_code(
+async def test_check_prints_one_line_with_plugin_exit_code(
     stage: Stage, slots: Command, arguments: tuple[str, ...], code: int, word: str
 ) -> None:
     assert await slots(stage.target, "check", "orders", *arguments) == code
@@ -143,7 +139,7 @@ async def test_check_is_one_line_and_the_plugin_exit_code(
     assert slots.out.startswith(f"SLOTS {word} - ")
 
 
-async def test_check_gives_numbers_with_their_limits(
+async def test_check_prints_performance_data_with_thresholds(
     stage: Stage, slots: Command
 ) -> None:
     await slots(stage.target, "check", "orders", "-w", "1MB", "-c", "1GB")
@@ -163,15 +159,13 @@ async def test_check_is_unknown_when_it_cannot_measure(slots: Command) -> None:
     assert slots.err == ""
 
 
-async def test_check_is_unknown_when_the_time_is_up(
-    stage: Stage, slots: Command
-) -> None:
+async def test_check_is_unknown_on_timeout(stage: Stage, slots: Command) -> None:
     assert await slots(stage.target, "check", "-t", "0.001s") == 3
     assert "no answer within 0.001 s" in slots.out
 
 
 @pytest.mark.parametrize("command", ["list", "show", "why", "drop", "advance", "copy"])
-async def test_a_server_that_is_away_is_one_line_with_the_remedy(
+async def test_unreachable_server_prints_one_line_with_remedy(
     slots: Command, command: str
 ) -> None:
     names = {"list": [], "advance": ["a", "now"], "copy": ["a", "b"]}.get(
@@ -186,7 +180,7 @@ async def test_a_server_that_is_away_is_one_line_with_the_remedy(
     assert "s3cr3t" not in slots.err
 
 
-async def test_without_a_yes_nothing_is_done(stage: Stage, slots: Command) -> None:
+async def test_changes_require_confirmation(stage: Stage, slots: Command) -> None:
     for arguments in (
         ("create", "new"),
         ("drop", "orders"),
@@ -201,9 +195,7 @@ async def test_without_a_yes_nothing_is_done(stage: Stage, slots: Command) -> No
     assert one.name == "orders"
 
 
-async def test_drop_refuses_a_slot_that_is_read_and_force_ends_its_reader(
-    stage: Stage, slots: Command
-) -> None:
+async def test_drop_of_active_slot_requires_force(stage: Stage, slots: Command) -> None:
     await stage.consumer("orders")
 
     assert await slots(stage.target, "drop", "orders", "--yes") == 1
@@ -216,7 +208,7 @@ async def test_drop_refuses_a_slot_that_is_read_and_force_ends_its_reader(
     assert await catalog.get_slot(stage.admin, "orders") is None
 
 
-async def test_drop_says_what_can_be_lost(stage: Stage, slots: Command) -> None:
+async def test_drop_warns_of_lost_changes(stage: Stage, slots: Command) -> None:
     assert await slots(stage.target, "drop", "orders", "--yes") == 0
 
     assert slots.err.startswith("Drop logical slot orders at 127.0.0.1:")
@@ -225,7 +217,7 @@ async def test_drop_says_what_can_be_lost(stage: Stage, slots: Command) -> None:
     assert "does not exist" in slots.err
 
 
-async def test_advance_says_what_is_given_up_and_never_goes_back(
+async def test_advance_warns_of_skipped_changes_and_never_rewinds(
     stage: Stage, slots: Command
 ) -> None:
     assert await slots(stage.target, "advance", "orders", "now") == 2
@@ -240,16 +232,14 @@ async def test_advance_says_what_is_given_up_and_never_goes_back(
     assert "not an LSN" in slots.err
 
 
-async def test_advance_refuses_a_slot_that_is_read(
-    stage: Stage, slots: Command
-) -> None:
+async def test_advance_refuses_active_slot(stage: Stage, slots: Command) -> None:
     await stage.consumer("orders")
 
     assert await slots(stage.target, "advance", "orders", "now", "--yes") == 1
     assert "in use by pid" in slots.err
 
 
-async def test_copy_moves_to_another_plugin_at_the_same_position(
+async def test_copy_switches_plugin_at_the_same_position(
     stage: Stage, slots: Command
 ) -> None:
     arguments = ("copy", "orders", "new", "--plugin", "test_decoding", "--yes")
@@ -261,7 +251,7 @@ async def test_copy_moves_to_another_plugin_at_the_same_position(
     assert new.confirmed_flush_lsn == old.confirmed_flush_lsn
 
 
-async def test_create_lists_what_it_waits_for_and_gives_up_in_time(
+async def test_create_lists_blockers_and_times_out(
     stage: Stage, slots: Command
 ) -> None:
     session = await stage.begin_write()
@@ -274,7 +264,7 @@ async def test_create_lists_what_it_waits_for_and_gives_up_in_time(
     assert await catalog.get_slot(stage.admin, "new") is None
 
 
-async def test_create_makes_every_kind_of_slot(stage: Stage, slots: Command) -> None:
+async def test_create_supports_every_slot_type(stage: Stage, slots: Command) -> None:
     assert await slots(stage.target, "create", "two", "--two-phase", "--yes") == 0
     assert (await stage.slot("two")).two_phase is True
     assert await slots(stage.target, "create", "phys", "--physical", "--yes") == 0
@@ -289,7 +279,7 @@ async def test_create_makes_every_kind_of_slot(stage: Stage, slots: Command) -> 
         assert "Postgres 17 or later" in slots.err
 
 
-async def test_create_of_an_unknown_plugin_names_the_remedy(
+async def test_create_with_unknown_plugin_prints_remedy(
     stage: Stage, slots: Command
 ) -> None:
     assert await slots(stage.target, "create", "x", "--plugin", "nosuch", "--yes") == 1
@@ -297,7 +287,7 @@ async def test_create_of_an_unknown_plugin_names_the_remedy(
     assert slots.err.count("\n") == 2
 
 
-async def test_limits_come_from_variables_and_options_win(
+async def test_threshold_options_override_variables(
     stage: Stage, slots: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SLOTS_LAG", "1MB:2MB")
@@ -307,7 +297,7 @@ async def test_limits_come_from_variables_and_options_win(
     assert await slots(stage.target, "check", "--limit", "lag=1GB") == 0
 
 
-async def test_the_server_comes_from_a_variable_or_libpqs(
+async def test_server_comes_from_dsn_or_libpq_variables(
     stage: Stage, slots: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SLOTS_DSN", stage.target.dsn.get_secret_value())
@@ -329,7 +319,9 @@ async def test_the_server_comes_from_a_variable_or_libpqs(
     assert "orders" in slots.out
 
 
-async def test_watch_once_prints_a_line_a_slot(stage: Stage, slots: Command) -> None:
+async def test_watch_once_prints_one_line_per_slot(
+    stage: Stage, slots: Command
+) -> None:
     process = await asyncio.create_subprocess_exec(
         SLOTS,
         "watch",
@@ -352,7 +344,7 @@ async def test_watch_once_prints_a_line_a_slot(stage: Stage, slots: Command) -> 
     assert line[1] == (await slots.json(stage.target, "show", "orders"))["verdict"]
 
 
-async def test_list_watch_goes_on_until_interrupted(stage: Stage) -> None:
+async def test_list_watch_runs_until_interrupted(stage: Stage) -> None:
     dsn = stage.target.dsn.get_secret_value()
     process = await warm.start(
         "slots.cli", ("list", "--watch", "--sample", "0.1s", "--dsn", dsn), {}

@@ -1,4 +1,4 @@
-"""Connections to real servers: pinned, kept alive, refused with a reason."""
+"""Connections to real servers: pinned settings, keepalives, passwords and errors."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ async def settings_of(wanted: Target, *, replication: bool) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("replication", [False, True])
-async def test_hostile_role_defaults_change_nothing(
+async def test_pinned_settings_override_role_defaults(
     server: LocalPostgres, *, replication: bool
 ) -> None:
     found = await settings_of(
@@ -104,10 +104,10 @@ async def test_hostile_role_defaults_change_nothing(
 
 
 @pytest.mark.parametrize("replication", [False, True])
-async def test_variables_that_libpq_sends_change_no_value(
+async def test_pinned_settings_override_libpq_variables(
     server: LocalPostgres, monkeypatch: pytest.MonkeyPatch, *, replication: bool
 ) -> None:
-    """The server takes them behind what the DSN's options say."""
+    """The server applies these variables after the DSN's options."""
     monkeypatch.setenv("PGTZ", "Asia/Tokyo")
     monkeypatch.setenv("PGDATESTYLE", "German")
 
@@ -117,7 +117,7 @@ async def test_variables_that_libpq_sends_change_no_value(
     assert found["DateStyle"].startswith("ISO")
 
 
-async def test_what_the_dsn_asks_for_stays_unless_it_is_pinned(
+async def test_dsn_settings_apply_unless_pinned(
     server: LocalPostgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     given = quote("-c work_mem=7MB -c statement_timeout=5")
@@ -135,10 +135,10 @@ async def test_what_the_dsn_asks_for_stays_unless_it_is_pinned(
         assert await (await connection.execute("SHOW work_mem")).fetchone() == ("9MB",)
 
 
-async def test_a_limit_that_is_exceeded_is_the_one_to_raise(
+async def test_exceeded_limit_is_named_in_the_remedy(
     server: LocalPostgres,
 ) -> None:
-    """A large table is put in order on disk; Postgres says itself what slots lack."""
+    """Sorting a large table spills to disk. For slots, Postgres supplies the hint."""
     limits = quote("-c temp_file_limit=0 -c work_mem=64")
     sort = "SELECT count(*) FROM (SELECT FROM generate_series(1, 99999) n ORDER BY n) s"
     async with await connect(target(f"{server.dsn()}?options={limits}")) as connection:
@@ -148,7 +148,7 @@ async def test_a_limit_that_is_exceeded_is_the_one_to_raise(
     assert refused.value.hint.startswith("raise that limit")
 
 
-async def test_transaction_timeout_is_off_where_it_exists(
+async def test_transaction_timeout_is_disabled_where_supported(
     server: LocalPostgres,
 ) -> None:
     with psycopg.connect(server.dsn(), autocommit=True) as admin:
@@ -166,17 +166,17 @@ async def test_transaction_timeout_is_off_where_it_exists(
             assert shown == [("0",)]
 
 
-async def test_replication_makes_a_walsender(server: LocalPostgres) -> None:
+async def test_replication_connection_is_a_walsender(server: LocalPostgres) -> None:
     async with await connect(target(server.dsn()), replication=True) as connection:
         rows = await (await connection.execute("IDENTIFY_SYSTEM")).fetchall()
 
     assert rows[0][3] == "postgres"
 
 
-async def test_a_walsender_is_asked_the_same_thing_any_number_of_times(
+async def test_walsender_query_can_be_repeated_indefinitely(
     server: LocalPostgres,
 ) -> None:
-    """It knows no prepared statements, and what holds a lock on it asks for long."""
+    """A walsender has no prepared statements, and a lock holder polls it for long."""
     async with await connect(target(server.dsn()), replication=True) as connection:
         for _ in range(12):
             cursor = await connection.execute("SELECT 1")
@@ -194,7 +194,7 @@ async def test_keepalive_is_set_on_the_socket(server: LocalPostgres) -> None:
             line.detach()
 
 
-async def test_g01_a_password_by_uri_and_by_pairs_gets_in(
+async def test_g01_password_works_in_uri_and_key_value_dsn(
     server: LocalPostgres,
 ) -> None:
     uri = server.dsn(user="scram").replace("scram@", f"scram:{quote(PASSWORD, '')}@")
@@ -205,7 +205,7 @@ async def test_g01_a_password_by_uri_and_by_pairs_gets_in(
             assert connection.info.user == "scram"
 
 
-async def test_a_password_file_is_read_at_every_connect(
+async def test_password_file_is_read_for_each_connection(
     server: LocalPostgres, tmp_path: Path
 ) -> None:
     file = tmp_path / "password"
@@ -221,7 +221,7 @@ async def test_a_password_file_is_read_at_every_connect(
         await connect(wanted)
 
 
-async def test_a_password_command_is_run_at_every_connect(
+async def test_password_command_runs_for_each_connection(
     server: LocalPostgres, tmp_path: Path
 ) -> None:
     file = tmp_path / "token"
@@ -246,7 +246,7 @@ async def test_a_password_command_is_run_at_every_connect(
         ("printf 'a\\0b'", "NUL"),
     ],
 )
-async def test_a_password_command_that_fails_says_why_without_its_words(
+async def test_failing_password_command_is_reported_without_its_output(
     server: LocalPostgres, command: str, reason: str
 ) -> None:
     with pytest.raises(errors.BadConnectionSettings, match=reason) as caught:
@@ -255,7 +255,7 @@ async def test_a_password_command_that_fails_says_why_without_its_words(
     assert "s3cr3t" not in str(caught.value)
 
 
-async def test_a_password_command_that_hangs_is_ended_with_its_children(
+async def test_hung_password_command_is_killed_with_its_children(
     server: LocalPostgres, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(password, "COMMAND_LIMIT_S", 0.2)
@@ -313,7 +313,7 @@ REFUSALS = {
 
 
 @pytest.mark.parametrize("case", REFUSALS)
-async def test_g01_a_refusal_names_target_and_reason_and_no_secret(
+async def test_g01_connect_error_names_target_and_reason_but_no_secret(
     server: LocalPostgres, case: str
 ) -> None:
     user, database, rest, expected = REFUSALS[case]
@@ -334,7 +334,7 @@ async def test_g01_a_refusal_names_target_and_reason_and_no_secret(
     assert caught.value.__context__ is None
 
 
-async def test_a_role_that_may_not_replicate_is_told_the_statement(
+async def test_missing_replication_privilege_prints_the_sql_to_grant_it(
     server: LocalPostgres,
 ) -> None:
     with pytest.raises(errors.PermissionDenied) as caught:
@@ -344,10 +344,10 @@ async def test_a_role_that_may_not_replicate_is_told_the_statement(
     assert "rds_replication" in caught.value.hint
 
 
-async def test_words_of_the_server_are_not_taken_for_libpqs(
+async def test_server_message_is_not_mistaken_for_libpqs(
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
-    """A login trigger, an extension or a proxy refuses in any words."""
+    """A login trigger, an extension or a proxy can refuse with any message."""
     source = await source_of("18")
     await source.execute(
         "CREATE FUNCTION guard() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN"
@@ -363,14 +363,14 @@ async def test_words_of_the_server_are_not_taken_for_libpqs(
     assert caught.value.sqlstate == "P0001"
 
 
-async def test_nobody_there_is_worth_a_retry() -> None:
+async def test_refused_connection_is_retryable() -> None:
     with pytest.raises(errors.ServerUnavailable) as caught:
         await connect(target("postgresql://u@127.0.0.1:1/d"), timeout_s=2)
 
     assert caught.value.retryable
 
 
-async def test_a_server_that_says_nothing_is_given_up_in_time() -> None:
+async def test_unresponsive_server_times_out() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         port = silent.getsockname()[1]
         async with asyncio.timeout(20):
@@ -378,7 +378,7 @@ async def test_a_server_that_says_nothing_is_given_up_in_time() -> None:
                 await connect(target(f"postgresql://u@127.0.0.1:{port}/d"), timeout_s=2)
 
 
-async def test_the_first_host_that_will_have_us_is_taken(
+async def test_first_host_that_accepts_is_used(
     server: LocalPostgres,
 ) -> None:
     dsn = f"postgresql://postgres@127.0.0.1:1,127.0.0.1:{server.port}/postgres"
@@ -396,7 +396,7 @@ async def test_the_first_host_that_will_have_us_is_taken(
         ("CREATE ROLE x", errors.PermissionDenied),
     ],
 )
-async def test_errors_of_a_statement_become_ours(
+async def test_statement_errors_are_translated(
     server: LocalPostgres, statement: str, expected: type[errors.SlotError]
 ) -> None:
     with psycopg.connect(server.dsn(), autocommit=True) as admin:
@@ -412,7 +412,7 @@ async def test_errors_of_a_statement_become_ours(
     assert caught.value.sqlstate
 
 
-async def test_a_lost_line_is_worth_a_retry(
+async def test_lost_connection_is_retryable(
     server: LocalPostgres, proxy: Callable[..., Any]
 ) -> None:
     between = await proxy("127.0.0.1", server.port)

@@ -29,7 +29,7 @@ def expect(expression, value):
     return {"expr": expression, "eval_time": "5m", "exp_samples": samples}
 
 
-def test_every_relay_panel_shows_what_a_relay_and_an_audit_export(tmp_path):
+def test_every_relay_panel_has_data_from_relay_and_audit(tmp_path):
     metrics = RelayMetrics()
     metrics.events.inc()
     metrics.errors.labels(kind="sink").inc()

@@ -1,4 +1,4 @@
-"""The HTTP endpoint, asked over real sockets."""
+"""The HTTP endpoint, tested over real sockets."""
 
 from __future__ import annotations
 
@@ -82,13 +82,15 @@ async def get(served: Endpoint, path: str) -> tuple[int, dict[str, str], str]:
     return await ask(served, f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
 
 
-async def test_livez_says_200_whatever_the_state(served: Endpoint, told: Told) -> None:
+async def test_livez_returns_200_in_any_state(served: Endpoint, told: Told) -> None:
     told.ready = (False, "the server is away")
 
     assert (await get(served, "/livez"))[0] == 200
 
 
-async def test_readyz_says_whether_and_why(served: Endpoint, told: Told) -> None:
+async def test_readyz_returns_readiness_and_reason(
+    served: Endpoint, told: Told
+) -> None:
     assert (await get(served, "/readyz"))[::2] == (200, "streaming\n")
 
     told.ready = (False, "waiting for slot a")
@@ -111,7 +113,7 @@ async def test_status_is_json_with_a_schema_version(served: Endpoint) -> None:
     assert json.loads(body) == {"schema_version": 1, "state": "streaming"}
 
 
-async def test_the_page_may_run_nothing_but_what_is_in_it(served: Endpoint) -> None:
+async def test_page_policy_allows_only_its_own_script(served: Endpoint) -> None:
     code, headers, body = await get(served, "/")
 
     assert (code, headers["Content-Type"]) == (200, "text/html; charset=utf-8")
@@ -122,14 +124,14 @@ async def test_the_page_may_run_nothing_but_what_is_in_it(served: Endpoint) -> N
     assert not re.search(r"(src|href)=.?https?:", body)
 
 
-async def test_what_the_page_shows_is_json(served: Endpoint) -> None:
+async def test_page_content_is_served_as_json(served: Endpoint) -> None:
     code, headers, body = await get(served, "/page.json")
 
     assert (code, headers["Content-Type"]) == (200, "application/json")
     assert json.loads(body)["sentence"] == "All is well"
 
 
-async def test_head_has_the_length_and_no_body(served: Endpoint) -> None:
+async def test_head_returns_content_length_without_body(served: Endpoint) -> None:
     code, headers, body = await ask(served, b"HEAD /livez HTTP/1.1\r\n\r\n")
 
     assert (code, headers["Content-Length"], body) == (200, "6", "")
@@ -146,14 +148,14 @@ async def test_head_has_the_length_and_no_body(served: Endpoint) -> None:
         (b"GET /" + b"a" * 20_000 + b" HTTP/1.1\r\n\r\n", 431),
     ],
 )
-async def test_a_bad_request_is_told_so(
+async def test_bad_request_gets_an_error_status(
     served: Endpoint, request_bytes: bytes, code: int
 ) -> None:
     assert (await ask(served, request_bytes))[0] == code
     assert (await get(served, "/livez"))[0] == 200
 
 
-async def test_a_client_that_never_finishes_is_let_go(
+async def test_incomplete_request_times_out(
     served: Endpoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(endpoint, "_HEAD_LIMIT_S", 0.1)
@@ -171,7 +173,7 @@ async def test_probe_at_connection_limit_evicts_oldest_idle_connection(
         assert await oldest.read() == b""
 
 
-async def test_a_failing_status_is_a_500_that_tells_nothing(
+async def test_failing_status_returns_500_without_details(
     served: Endpoint, told: Told, capsys: pytest.CaptureFixture[str]
 ) -> None:
     told.status = None
@@ -183,7 +185,7 @@ async def test_a_failing_status_is_a_500_that_tells_nothing(
     assert (await get(served, "/livez"))[0] == 200
 
 
-async def test_leaving_ends_open_connections(served: Endpoint) -> None:
+async def test_shutdown_closes_open_connections(served: Endpoint) -> None:
     async with dialled(served) as (reader, _), asyncio.timeout(5):
         await get(served, "/livez")
 
@@ -193,7 +195,7 @@ async def test_leaving_ends_open_connections(served: Endpoint) -> None:
             assert await reader.read() == b""
 
 
-async def test_a_taken_address_is_one_line_with_the_remedy(served: Endpoint) -> None:
+async def test_address_in_use_raises_one_line_with_remedy(served: Endpoint) -> None:
     host, port = served.address
     second = Endpoint(
         f"{host}:{port}",
@@ -220,13 +222,13 @@ async def test_a_taken_address_is_one_line_with_the_remedy(served: Endpoint) -> 
         ("localhost:0", ("localhost", 0)),
     ],
 )
-def test_an_address_is_loopback_unless_it_says_otherwise(
+def test_listen_address_defaults_to_loopback(
     text: str, address: tuple[str, int]
 ) -> None:
     assert parse_listen(text) == address
 
 
 @pytest.mark.parametrize("text", ["", "8080", "host", "::1:8080", "a:99999", "a:b"])
-def test_what_is_no_address_is_refused(text: str) -> None:
+def test_invalid_listen_address_is_rejected(text: str) -> None:
     with pytest.raises(BadListenAddress):
         parse_listen(text)

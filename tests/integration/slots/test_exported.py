@@ -1,4 +1,4 @@
-"""A slot and the snapshot of its beginning are made together, or nothing is made."""
+"""A slot and its exported snapshot are created together or not at all."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ async def sent_by_slot(stage: Stage) -> list[str]:
 
 
 @pytest.mark.parametrize("major", MAJORS)
-async def test_snapshot_and_slot_make_the_whole_without_a_gap_or_an_overlap(
+async def test_snapshot_and_stream_have_no_gap_or_overlap(
     stage_of: StageOf, major: str
 ) -> None:
     stage = await stage_of(major)
@@ -74,7 +74,7 @@ async def test_snapshot_and_slot_make_the_whole_without_a_gap_or_an_overlap(
     assert await sent_by_slot(stage) == ["3"]
 
 
-async def test_out_of_time_it_names_who_is_waited_for_and_leaves_nothing(
+async def test_timeout_lists_blockers_and_leaves_no_slot(
     stage: Stage,
 ) -> None:
     await stage.admin.execute("CREATE DATABASE other")
@@ -98,7 +98,7 @@ async def test_out_of_time_it_names_who_is_waited_for_and_leaves_nothing(
     assert await seen_by(await stage.session(), made.snapshot_name) == []
 
 
-async def test_a_transaction_that_began_during_the_wait_is_not_blamed(
+async def test_transaction_begun_during_the_wait_is_not_listed(
     stage: Stage,
 ) -> None:
     old = await stage.begin_write()
@@ -123,7 +123,7 @@ async def test_a_transaction_that_began_during_the_wait_is_not_blamed(
     assert f"pid {new.info.backend_pid} " not in raised.value.hint
 
 
-async def test_being_cancelled_leaves_nothing_behind(stage: Stage) -> None:
+async def test_cancellation_leaves_no_slot(stage: Stage) -> None:
     await stage.begin_write()
     line = await line_of(stage)
 
@@ -140,7 +140,7 @@ async def test_being_cancelled_leaves_nothing_behind(stage: Stage) -> None:
     assert await catalog.get_slot(stage.admin, "orders") is None
 
 
-async def test_a_cut_line_is_an_error_of_ours(stage: Stage) -> None:
+async def test_lost_connection_raises_slot_error(stage: Stage) -> None:
     await stage.begin_write()
     line = await line_of(stage)
 
@@ -157,7 +157,7 @@ async def test_a_cut_line_is_an_error_of_ours(stage: Stage) -> None:
         await making
 
 
-async def test_a_name_that_is_taken_is_refused_and_the_slot_stays(stage: Stage) -> None:
+async def test_duplicate_name_is_rejected_and_existing_slot_kept(stage: Stage) -> None:
     await catalog.create_slot(stage.admin, "orders")
     line = await line_of(stage)
 
@@ -167,7 +167,7 @@ async def test_a_name_that_is_taken_is_refused_and_the_slot_stays(stage: Stage) 
     assert (await stage.slot("orders")).plugin == "pgoutput"
 
 
-async def test_failover_is_of_17_and_later(stage: Stage) -> None:
+async def test_failover_requires_postgres_17(stage: Stage) -> None:
     line = await line_of(stage)
 
     async def making() -> Exported:
@@ -184,7 +184,7 @@ async def test_failover_is_of_17_and_later(stage: Stage) -> None:
         assert (await stage.slot("a")).failover
 
 
-async def test_beside_a_silent_server_it_ends_all_the_same(
+async def test_creation_ends_despite_unresponsive_server(
     stage: Stage,
     proxy: Callable[..., Awaitable[Proxy]],
     monkeypatch: pytest.MonkeyPatch,

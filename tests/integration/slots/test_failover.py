@@ -1,4 +1,4 @@
-"""``slots check --failover``: what would go wrong at a switchover is found before."""
+"""``slots check --failover`` finds switchover problems in advance."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ async def check(slots: Command, primary: Stage, *arguments: str) -> int:
     return await slots(primary.target, "check", "--failover", *arguments)
 
 
-async def test_a_failover_slot_that_is_ready_everywhere_is_ok(
+async def test_slot_ready_on_all_standbys_is_ok(
     primary: Stage, standby: LocalPostgres, slots: Command
 ) -> None:
     await catalog.create_slot(primary.admin, "orders", failover=True)
@@ -65,7 +65,7 @@ async def test_a_failover_slot_that_is_ready_everywhere_is_ok(
     assert slots.out.startswith("SLOTS OK - 1 failover slot is ready on 1 standby")
 
 
-async def test_a_switchover_that_would_lose_slots_is_critical(
+async def test_switchover_that_would_lose_slots_is_critical(
     primary: Stage, slots: Command
 ) -> None:
     assert await check(slots, primary) == 2
@@ -78,7 +78,7 @@ async def test_a_switchover_that_would_lose_slots_is_critical(
     assert "gone: does not exist on the primary" in slots.out
 
 
-async def test_what_is_not_set_or_not_looked_at_is_a_warning(
+async def test_missing_setting_or_unchecked_standby_is_a_warning(
     primary: Stage, slots: Command
 ) -> None:
     await catalog.create_slot(primary.admin, "orders", failover=True)
@@ -88,7 +88,7 @@ async def test_what_is_not_set_or_not_looked_at_is_a_warning(
     assert "pass --standby DSN for each" in slots.out
 
 
-async def test_a_standby_that_holds_delivery_up_is_critical(
+async def test_standby_that_blocks_delivery_is_critical(
     primary: Stage, slots: Command
 ) -> None:
     await catalog.create_slot(primary.admin, "orders", failover=True)
@@ -103,7 +103,7 @@ async def test_a_standby_that_holds_delivery_up_is_critical(
     assert "nosuch: does not exist, and failover slots wait for it" in slots.out
 
 
-async def test_a_name_in_the_way_is_critical(
+async def test_conflicting_slot_name_on_standby_is_critical(
     primary: Stage, standby: LocalPostgres, slots: Command
 ) -> None:
     target = Target(dsn=SecretStr(standby.dsn()))
@@ -117,7 +117,7 @@ async def test_a_name_in_the_way_is_critical(
         await catalog.drop_slot(connection, "orders")
 
 
-async def test_a_standby_that_does_not_sync_is_critical(
+async def test_standby_that_does_not_sync_is_critical(
     primary: Stage, standby: LocalPostgres, slots: Command
 ) -> None:
     standby.set(sync_replication_slots="off")
@@ -132,7 +132,7 @@ async def test_a_standby_that_does_not_sync_is_critical(
     assert "sync_replication_slots = on" in slots.out
 
 
-async def test_the_wrong_way_round_is_unknown(
+async def test_swapped_primary_and_standby_is_unknown(
     primary: Stage, standby: LocalPostgres, slots: Command
 ) -> None:
     target = Target(dsn=SecretStr(standby.dsn()))
@@ -145,10 +145,10 @@ async def test_the_wrong_way_round_is_unknown(
     assert "is not a standby" in slots.out
 
 
-async def test_a_standby_reads_its_own_slots(
+async def test_standby_reports_its_own_slots(
     primary: Stage, standby: LocalPostgres, slots: Command
 ) -> None:
-    """Distances on a standby are from what it has replayed."""
+    """On a standby, distances are measured from the replay position."""
     await primary.write(3)
     target = Target(dsn=SecretStr(standby.dsn()))
 
@@ -158,7 +158,7 @@ async def test_a_standby_reads_its_own_slots(
     assert document["server"]["wal_position"] is not None
 
 
-async def test_a_promoted_standby_is_read_like_any_primary(
+async def test_promoted_standby_is_treated_as_primary(
     primary: Stage, standby: LocalPostgres, slots: Command
 ) -> None:
     await catalog.create_slot(primary.admin, "orders", failover=True)
@@ -183,7 +183,7 @@ async def test_a_promoted_standby_is_read_like_any_primary(
     assert "a copy from the primary" not in slots.out
 
 
-async def test_failover_slots_are_of_17_and_later(
+async def test_failover_slots_require_postgres_17(
     private_postgres: Callable[..., Any], slots: Command
 ) -> None:
     server = private_postgres("15")

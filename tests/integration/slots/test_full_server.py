@@ -1,4 +1,4 @@
-"""A server on which nothing is free says so in its own language, and is waited for."""
+"""A server with no free connections is recognized in any language, and retried."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def taken(server: LocalPostgres) -> Iterator[None]:
         yield
 
 
-async def test_what_is_used_up_is_worth_a_retry_and_named(small: LocalPostgres) -> None:
+async def test_exhausted_limit_is_retryable_and_named(small: LocalPostgres) -> None:
     is_german = small.version == "15"
     async with await connect(target_of(small), replication=True):
         with pytest.raises(ServerUnavailable) as no_walsender:

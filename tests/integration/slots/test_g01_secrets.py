@@ -1,4 +1,4 @@
-"""G01: a password is in no output, whatever goes wrong, and however it was given."""
+"""G01: no output contains the password, whatever fails and however it was given."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ GETS_IN = WAYS[:5]
 
 
 @pytest.mark.parametrize("way", WAYS)
-async def test_g01_no_output_holds_the_password(
+async def test_g01_no_output_contains_the_password(
     server: LocalPostgres, tmp_path: Path, way: str
 ) -> None:
     variables = await asyncio.to_thread(ways, server, tmp_path)

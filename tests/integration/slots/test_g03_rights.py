@@ -1,4 +1,4 @@
-"""G03: with LOGIN alone slots are seen; with pg_monitor their sessions are, too."""
+"""G03: LOGIN is enough to see slots; pg_monitor adds the details of their sessions."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def staged(stage: Stage) -> Stage:
 
 
 @pytest.mark.parametrize("role", ROLES)
-async def test_g03_every_role_sees_slots_and_who_holds_their_wal(
+async def test_g03_any_role_sees_slots_and_their_blockers(
     staged: Stage, slots: Command, role: str
 ) -> None:
     target = staged.as_role(role)
@@ -56,7 +56,7 @@ async def test_g03_every_role_sees_slots_and_who_holds_their_wal(
     assert document["causes"][-1]["who"] == "transaction"
 
 
-async def test_g03_what_is_not_seen_is_said_with_the_statement_that_helps(
+async def test_g03_hidden_details_are_reported_with_the_grant(
     staged: Stage, slots: Command
 ) -> None:
     assert await slots(staged.as_role("plain"), "why", "orders") == 0
@@ -67,7 +67,7 @@ async def test_g03_what_is_not_seen_is_said_with_the_statement_that_helps(
 
 
 @pytest.mark.parametrize("role", ["plain", "monitor"])
-async def test_g03_changing_a_slot_takes_the_replication_right(
+async def test_g03_changing_a_slot_requires_replication(
     staged: Stage, slots: Command, role: str
 ) -> None:
     target = staged.as_role(role)
@@ -83,7 +83,7 @@ async def test_g03_changing_a_slot_takes_the_replication_right(
     assert "rds_replication" in caught.value.hint
 
 
-async def test_g03_a_replication_role_may_make_move_copy_and_drop(
+async def test_g03_replication_role_can_create_advance_copy_and_drop(
     staged: Stage, slots: Command
 ) -> None:
     target = staged.as_role("streamer")

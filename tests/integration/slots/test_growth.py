@@ -1,4 +1,4 @@
-"""Since when a slot stands still, and how long the disk lasts: known at first sight."""
+"""A single command reports how long a slot has been stuck and when the disk fills."""
 
 from __future__ import annotations
 
@@ -61,10 +61,10 @@ async def beside(work: Awaitable[None]) -> AsyncIterator[None]:
             await task
 
 
-async def test_a_consumer_without_a_heartbeat_is_told_since_when_and_what_helps(
+async def test_consumer_without_heartbeat_gets_stuck_time_and_remedy(
     stage: Stage, slots: Command
 ) -> None:
-    """Other tables are busy, its own are not: it has nothing to confirm."""
+    """Only other tables are written to, so it has nothing to confirm."""
     await catalog.create_slot(stage.admin, "debezium")
     async with beside(_confirm_own(await stage.consumer("debezium"))):
 
@@ -91,10 +91,10 @@ async def test_a_consumer_without_a_heartbeat_is_told_since_when_and_what_helps(
         await eventually(moves)
 
 
-async def test_without_a_limit_the_disk_is_looked_at_and_the_time_is_told(
+async def test_forecast_uses_disk_space_without_a_wal_limit(
     stage_of: Callable[..., Awaitable[Stage]], slots: Command
 ) -> None:
-    """Beside the server its disk is known; from elsewhere SLOTS_DISK says its size."""
+    """A local server's disk is measured; SLOTS_DISK gives a remote one's size."""
     stage = await stage_of("18", max_slot_wal_keep_size="-1")
     await catalog.create_slot(stage.admin, "orders")
     async with stage.watch() as watched:
@@ -119,7 +119,7 @@ async def test_without_a_limit_the_disk_is_looked_at_and_the_time_is_told(
     await eventually(is_told)
 
 
-async def test_from_another_machine_the_size_of_the_disk_is_asked_for(
+async def test_remote_server_prompts_for_disk_size(
     stage_of: Callable[..., Awaitable[Stage]],
     slots: Command,
     monkeypatch: pytest.MonkeyPatch,

@@ -1,4 +1,4 @@
-"""C09, what is shown of it: on the way to loss, lost, dropped, made again."""
+"""C09: how a slot is reported as it nears loss, is lost, dropped or recreated."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ SMALL = {"max_slot_wal_keep_size": "16MB", "max_wal_size": "6MB"}
 
 
 @pytest.mark.parametrize("major", ["15", "18"])
-async def test_c09_every_status_on_the_way_is_seen_and_told(
+async def test_c09_every_wal_status_is_reported(
     stage_of: Callable[..., Awaitable[Stage]], slots: Command, major: str
 ) -> None:
-    """Reserved, extended, unreserved: each is shown, and unreserved is critical."""
+    """Reserved, extended and unreserved are each shown, and unreserved is critical."""
     stage = await stage_of(major, **SMALL, checkpoint_completion_target="1.0")
     await catalog.create_slot(stage.admin, "orders")
     seen: list[str] = []
@@ -50,7 +50,7 @@ async def test_c09_every_status_on_the_way_is_seen_and_told(
 
 
 @pytest.mark.parametrize("major", ["15", "18"])
-async def test_c09_an_unreserved_slot_is_critical_and_can_be_saved(
+async def test_c09_unreserved_slot_is_critical_and_can_be_saved(
     stage_of: Callable[..., Awaitable[Stage]], major: str
 ) -> None:
     stage = await stage_of(major, max_slot_wal_keep_size="8MB")
@@ -74,7 +74,7 @@ async def test_c09_an_unreserved_slot_is_critical_and_can_be_saved(
 
 
 @pytest.mark.parametrize("major", ["15", "18"])
-async def test_c09_a_jump_to_lost_between_two_looks_is_told_at_once(
+async def test_c09_loss_between_two_polls_is_reported_at_once(
     stage_of: Callable[..., Awaitable[Stage]], slots: Command, major: str
 ) -> None:
     stage = await stage_of(major, max_slot_wal_keep_size="8MB")
@@ -97,7 +97,7 @@ async def test_c09_a_jump_to_lost_between_two_looks_is_told_at_once(
     assert shown["confirmed_flush_lsn"] in slots.out
 
 
-async def test_c09_a_slot_lost_for_idleness_says_so(
+async def test_c09_idle_timeout_is_reported_as_the_reason(
     stage_of: Callable[..., Awaitable[Stage]], slots: Command
 ) -> None:
     stage = await stage_of("18", idle_replication_slot_timeout="1s")
@@ -118,7 +118,7 @@ async def test_c09_a_slot_lost_for_idleness_says_so(
     assert document["retained_bytes"] is None
 
 
-async def test_a_slot_dropped_and_made_again_under_the_watch_is_told(
+async def test_dropped_and_recreated_slot_is_reported(
     stage: Stage,
 ) -> None:
     await catalog.create_slot(stage.admin, "orders")
@@ -132,8 +132,8 @@ async def test_a_slot_dropped_and_made_again_under_the_watch_is_told(
         assert await watched.up() == {"replaced": Level.WARNING}
 
 
-async def test_a_slot_made_again_between_two_looks_is_told(stage: Stage) -> None:
-    """Its decoding statistics have begun again."""
+async def test_slot_recreated_between_two_polls_is_reported(stage: Stage) -> None:
+    """It is recognized because its decoding statistics have restarted."""
     await catalog.create_slot(stage.admin, "orders", plugin="test_decoding")
     await stage.admin.execute("INSERT INTO public.t VALUES (1)")
     await stage.admin.execute(
@@ -153,9 +153,7 @@ async def test_a_slot_made_again_between_two_looks_is_told(stage: Stage) -> None
         assert await watched.up() == {"replaced": Level.WARNING}
 
 
-async def test_a_named_slot_that_is_missing_is_critical(
-    stage: Stage, slots: Command
-) -> None:
+async def test_missing_named_slot_is_critical(stage: Stage, slots: Command) -> None:
     async with stage.watch("orders") as watched:
         assert await watched.up() == {"missing": Level.CRITICAL}
 

@@ -1,4 +1,4 @@
-"""Webhooks, told over HTTP: once, in order, and never in the watch's way."""
+"""Webhooks receive each change once and in order, without delaying the watch."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_unencoded_slash_in_password_is_rejected_at_start():
         Webhook(SecretStr("http://ann:pa/ss@127.0.0.1/"))
 
 
-async def test_a_change_arrives_as_one_body_with_a_text(
+async def test_change_is_posted_as_one_body_with_text(
     receiver: WebhookReceiver,
 ) -> None:
     async with Webhook(SecretStr(receiver.url)) as webhook:
@@ -113,7 +113,7 @@ async def test_changes_arrive_in_order(receiver: WebhookReceiver) -> None:
 
 
 @pytest.mark.parametrize("code", [500, 503, 429])
-async def test_a_failure_that_may_pass_is_tried_again(
+async def test_transient_failure_is_retried(
     receiver: WebhookReceiver, code: int
 ) -> None:
     receiver.answers = [code, code]
@@ -126,7 +126,7 @@ async def test_a_failure_that_may_pass_is_tried_again(
 
 
 @pytest.mark.parametrize(("code", "tries"), [(404, 1), (302, 1), (500, 3)])
-async def test_a_failure_is_given_up_after_bounded_tries(
+async def test_retries_are_bounded(
     receiver: WebhookReceiver,
     code: int,
     tries: int,
@@ -142,7 +142,7 @@ async def test_a_failure_is_given_up_after_bounded_tries(
     assert SECRET not in "".join(capsys.readouterr())
 
 
-async def test_a_webhook_that_is_away_is_counted_without_its_address(
+async def test_unreachable_webhook_is_counted_without_logging_its_url(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     async with Webhook(SecretStr(f"http://127.0.0.1:1/{SECRET}")) as webhook:
@@ -154,7 +154,7 @@ async def test_a_webhook_that_is_away_is_counted_without_its_address(
     assert SECRET not in shown + repr(webhook.__dict__)
 
 
-async def test_a_slow_webhook_holds_nobody_up_and_drops_what_is_too_much(
+async def test_slow_webhook_never_blocks_and_drops_overflow(
     receiver: WebhookReceiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(notify, "LEAVE_S", 0.05)
@@ -169,7 +169,7 @@ async def test_a_slow_webhook_holds_nobody_up_and_drops_what_is_too_much(
         receiver.resume_filter.set()
 
 
-async def test_leaving_waits_for_what_is_still_to_be_told(
+async def test_shutdown_waits_for_queued_changes(
     receiver: WebhookReceiver,
 ) -> None:
     async with Webhook(SecretStr(receiver.url)) as webhook:
@@ -179,7 +179,7 @@ async def test_leaving_waits_for_what_is_still_to_be_told(
     await eventually(lambda: len(receiver.bodies) == 20)
 
 
-async def test_what_answers_nonsense_is_tried_again_and_its_words_not_shown(
+async def test_malformed_response_is_retried_and_not_logged(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     async def nonsense(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -198,14 +198,14 @@ async def test_what_answers_nonsense_is_tried_again_and_its_words_not_shown(
 @pytest.mark.parametrize(
     "url", ["", "file:///etc/passwd", f"ftp://h/{SECRET}", "http://", SECRET]
 )
-def test_what_is_no_http_address_is_refused_and_not_quoted(url: str) -> None:
+def test_invalid_url_is_rejected_and_not_quoted(url: str) -> None:
     with pytest.raises(BadWebhook) as caught:
         Webhook(SecretStr(url))
 
     assert SECRET not in f"{caught.value} {caught.value.hint}"
 
 
-def test_a_cleared_alarm_is_told_as_such(capsys: pytest.CaptureFixture[str]) -> None:
+def test_cleared_alarm_is_posted_as_cleared(capsys: pytest.CaptureFixture[str]) -> None:
     cleared = change(AlarmState.CLEARED)
 
     assert sentence(cleared, SERVER) == f"CLEARED lag: slot orders at {SERVER}"

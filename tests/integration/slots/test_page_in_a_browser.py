@@ -1,4 +1,4 @@
-"""The status page in a browser: foreign text, commands to copy, a process that ends."""
+"""The status page in a browser: untrusted text, copyable commands, a stopped server."""
 
 from __future__ import annotations
 
@@ -50,8 +50,8 @@ PAGE = Page(
 )
 
 
-async def test_text_stays_text_and_commands_can_be_copied(browser: Browser) -> None:
-    """Names of topics and messages of servers come from outside."""
+async def test_text_is_escaped_and_commands_can_be_copied(browser: Browser) -> None:
+    """Topic names and server messages are untrusted input."""
     shown = [PAGE]
     async with AsyncExitStack() as stack:
         endpoint = Endpoint(

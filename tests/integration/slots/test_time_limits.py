@@ -1,4 +1,4 @@
-"""Every statement of ours ends in time, at the server and here."""
+"""Every statement has a timeout, on the server and in the client."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def sessions(source: Source) -> int:
     )
 
 
-async def test_we_give_way_to_a_migration_before_its_deadlock_check_runs(
+async def test_lock_wait_yields_to_migration_before_its_deadlock_check(
     locked: Source,
 ) -> None:
     async with await connect(target_of(locked)) as connection:
@@ -58,7 +58,7 @@ async def test_we_give_way_to_a_migration_before_its_deadlock_check_runs(
     assert caught.value.retryable
 
 
-async def test_a_statement_may_take_longer_only_where_it_says_so(
+async def test_longer_timeout_applies_only_inside_its_block(
     locked: Source,
 ) -> None:
     async with await connect(target_of(locked)) as connection:
@@ -74,7 +74,7 @@ async def test_a_statement_may_take_longer_only_where_it_says_so(
         assert await shown.fetchone() == ("30s", "500ms")
 
 
-async def test_a_limit_inside_another_one_gives_the_outer_one_back(
+async def test_nested_timeout_restores_the_outer_one(
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
     source = await source_of("18")
@@ -90,7 +90,7 @@ async def test_a_limit_inside_another_one_gives_the_outer_one_back(
         assert connection.limit_s > 3600
 
 
-async def test_a_question_that_is_given_up_leaves_no_session_behind(
+async def test_timed_out_query_leaves_no_session_behind(
     locked: Source,
 ) -> None:
     async with await connect(target_of(locked)) as connection:
@@ -105,7 +105,7 @@ async def test_a_question_that_is_given_up_leaves_no_session_behind(
 
 
 @pytest.mark.parametrize("replication", [False, True])
-async def test_a_line_that_has_gone_silent_is_cut(
+async def test_unresponsive_connection_is_cut(
     source_of: Callable[..., Awaitable[Source]],
     proxy: Callable[..., Any],
     monkeypatch: pytest.MonkeyPatch,
@@ -127,7 +127,7 @@ async def test_a_line_that_has_gone_silent_is_cut(
                 await connection.execute("SELECT 1")
 
 
-async def test_a_query_that_is_cancelled_ends_at_the_server_and_frees_the_connection(
+async def test_cancelled_query_stops_on_server_and_frees_connection(
     locked: Source,
 ) -> None:
     async with await connect(target_of(locked)) as connection:
@@ -150,7 +150,7 @@ async def test_a_query_that_is_cancelled_ends_at_the_server_and_frees_the_connec
         assert await connection.row("SELECT 1") == (1,)
 
 
-async def test_nobody_waits_long_for_a_silent_server_once_cancelled(
+async def test_cancellation_is_prompt_with_unresponsive_server(
     source_of: Callable[..., Awaitable[Source]], proxy: Callable[..., Any]
 ) -> None:
     source = await source_of("18")
@@ -170,7 +170,7 @@ async def test_nobody_waits_long_for_a_silent_server_once_cancelled(
         assert connection.closed
 
 
-async def test_a_server_lost_while_a_query_is_cancelled_leaves_no_stray_error(
+async def test_server_lost_during_cancellation_leaves_no_stray_error(
     locked: Source, proxy: Callable[..., Any]
 ) -> None:
     """Asyncio would log an exception that "was never retrieved"."""

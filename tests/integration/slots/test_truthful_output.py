@@ -1,4 +1,4 @@
-"""The commands agree with each other, and print what a server says as text."""
+"""The commands agree with each other, and escape text that comes from the server."""
 
 import asyncio
 import re

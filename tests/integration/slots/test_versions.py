@@ -1,4 +1,4 @@
-"""Every server version gives the same keys, in one round trip, for little."""
+"""On every server version, a reading has the same keys and is one cheap round trip."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ SINCE = {"conflicting": 16, "inactive_since": 17, "failover": 17, "synced": 17}
 
 
 @pytest.mark.parametrize("major", MAJORS)
-async def test_the_listing_has_the_same_keys_from_every_version(
+async def test_listing_has_the_same_keys_on_every_version(
     stage_of: StageOf, slots: Command, major: str
 ) -> None:
     stage = await stage_of(major)
@@ -58,7 +58,7 @@ async def test_the_listing_has_the_same_keys_from_every_version(
 
 
 @pytest.mark.parametrize("major", MAJORS)
-async def test_slots_are_made_moved_copied_and_dropped(
+async def test_slots_can_be_created_advanced_copied_and_dropped(
     stage_of: StageOf, major: str
 ) -> None:
     stage = await stage_of(major)
@@ -85,9 +85,7 @@ async def test_slots_are_made_moved_copied_and_dropped(
 
 
 @pytest.mark.parametrize("major", ["15", "18"])
-async def test_one_look_is_one_round_trip_and_costs_the_server_under_5_ms(
-    stage_of: StageOf, major: str
-) -> None:
+async def test_poll_is_one_round_trip_under_5_ms(stage_of: StageOf, major: str) -> None:
     stage = await stage_of(major, max_replication_slots="60")
     for number in range(50):
         await catalog.create_slot(stage.admin, f"s{number}")
@@ -111,7 +109,7 @@ async def test_one_look_is_one_round_trip_and_costs_the_server_under_5_ms(
 
 
 @pytest.mark.slow
-async def test_3600_looks_at_50_slots_keep_memory_flat(stage_of: StageOf) -> None:
+async def test_3600_polls_of_50_slots_keep_memory_flat(stage_of: StageOf) -> None:
     stage = await stage_of("18", max_replication_slots="60")
     for number in range(50):
         await catalog.create_slot(stage.admin, f"s{number}")

@@ -149,7 +149,7 @@ async def test_alarms_are_posted_and_shown_when_raised_and_cleared(
     assert SECRET not in out + err
 
 
-async def test_an_outage_is_an_alarm_and_no_number_survives_it(
+async def test_outage_raises_alarm_and_removes_stale_metrics(
     stage: Stage, receiver: WebhookReceiver
 ) -> None:
     await catalog.create_slot(stage.admin, "orders")
@@ -185,7 +185,7 @@ async def test_an_outage_is_an_alarm_and_no_number_survives_it(
     assert "Traceback" not in err
 
 
-async def test_a_webhook_that_hangs_does_not_hold_the_watch_up(
+async def test_hung_webhook_does_not_block_the_watch(
     stage: Stage, receiver: WebhookReceiver
 ) -> None:
     await catalog.create_slot(stage.admin, "orders")
@@ -209,7 +209,7 @@ async def test_a_webhook_that_hangs_does_not_hold_the_watch_up(
         await watch.end()
 
 
-async def test_an_address_in_use_is_one_line_with_the_remedy(stage: Stage) -> None:
+async def test_address_in_use_prints_one_line_with_remedy(stage: Stage) -> None:
     with PortLease() as lease:
         listen = f"127.0.0.1:{lease.port}"
         server = await asyncio.start_server(
@@ -225,7 +225,7 @@ async def test_an_address_in_use_is_one_line_with_the_remedy(stage: Stage) -> No
     assert err.count("\n") == 1
 
 
-async def test_a_server_that_does_not_answer_is_a_failed_reading_in_time(
+async def test_unresponsive_server_fails_the_reading_in_time(
     stage: Stage, proxy: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watch_module, "READING_LIMIT_S", 0.5)
@@ -249,7 +249,7 @@ async def test_a_server_that_does_not_answer_is_a_failed_reading_in_time(
     await watch.close()
 
 
-async def test_a_watch_over_a_silent_server_ends_at_once_when_it_is_told_to(
+async def test_watch_stops_promptly_despite_unresponsive_server(
     stage: Stage, proxy: Callable[..., Any]
 ) -> None:
     between = await proxy("127.0.0.1", stage.server.port)

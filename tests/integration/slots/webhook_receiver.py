@@ -1,4 +1,4 @@
-"""An HTTP server that answers as told and remembers what it was sent."""
+"""An HTTP server that returns scripted responses and records its requests."""
 
 from __future__ import annotations
 

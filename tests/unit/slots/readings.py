@@ -1,4 +1,4 @@
-"""Readings made by hand, for tests of what is computed from them."""
+"""Builds synthetic readings for the unit tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Alarms are raised once, change their level once, and are cleared once."""
+"""Each raise, level change and clearing of an alarm is reported exactly once."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def lagging(lag: int, seconds: float) -> Reading:
     return reading(one, seconds=seconds)
 
 
-def test_an_alarm_is_raised_once_and_cleared_once() -> None:
+def test_alarm_is_raised_once_and_cleared_once() -> None:
     stand = Stand()
 
     assert stand.look(lagging(0, 0)) == []
@@ -50,7 +50,7 @@ def test_an_alarm_is_raised_once_and_cleared_once() -> None:
     assert stand.look(lagging(500 * MB, 50)) == []
 
 
-def test_a_level_is_told_when_it_changes_in_either_direction() -> None:
+def test_level_change_is_reported_in_either_direction() -> None:
     stand = Stand()
     stand.look(lagging(1 * GB, 0))
 
@@ -58,7 +58,7 @@ def test_a_level_is_told_when_it_changes_in_either_direction() -> None:
     assert stand.look(lagging(2 * GB, 20)) == [(RAISED, Kind.LAG, Level.WARNING)]
 
 
-def test_an_alarm_keeps_its_beginning_and_shows_todays_numbers() -> None:
+def test_alarm_keeps_its_start_time_and_updates_its_figures() -> None:
     stand = Stand()
     stand.look(lagging(1 * GB, 0))
     stand.look(lagging(3 * GB, 60))
@@ -74,7 +74,7 @@ def test_an_alarm_keeps_its_beginning_and_shows_todays_numbers() -> None:
     )
 
 
-def test_a_change_says_when_and_what_was_before() -> None:
+def test_change_carries_time_and_previous_level() -> None:
     stand = Stand()
     stand.look(lagging(1 * GB, 0))
 
@@ -83,7 +83,7 @@ def test_a_change_says_when_and_what_was_before() -> None:
     assert (change.was, change.at) == (Level.WARNING, at(7))
 
 
-def test_what_is_lost_is_raised_before_the_rest_is_cleared() -> None:
+def test_loss_is_raised_before_other_alarms_clear() -> None:
     stand = Stand()
     stand.look(reading(behind(900 * MB)))
 
@@ -94,7 +94,7 @@ def test_what_is_lost_is_raised_before_the_rest_is_cleared() -> None:
     assert stand.up() == [("a", Kind.LOST, Level.CRITICAL)]
 
 
-def test_the_servers_alarms_have_no_slot() -> None:
+def test_server_alarms_have_no_slot_name() -> None:
     stand = Stand()
 
     stand.look(reading(slot(), max_slot_wal_keep_bytes=None))
@@ -102,7 +102,7 @@ def test_the_servers_alarms_have_no_slot() -> None:
     assert stand.up() == [("", Kind.NO_WAL_LIMIT, Level.WARNING)]
 
 
-def test_a_failed_reading_is_an_alarm_and_leaves_the_rest_up() -> None:
+def test_failed_reading_raises_alarm_and_keeps_the_others() -> None:
     stand = Stand(Limits.of({"no_progress": "off"}))
     stand.look(lagging(1 * GB, 0))
 
@@ -124,14 +124,14 @@ def test_a_failed_reading_is_an_alarm_and_leaves_the_rest_up() -> None:
     assert told(again) == [(RAISED, Kind.READING_FAILED, Level.WARNING)]
 
 
-def test_a_clock_that_goes_back_while_failing_is_no_matter() -> None:
+def test_clock_moving_backwards_during_failure_is_tolerated() -> None:
     stand = Stand()
     stand.alarms.failed("away", at(10))
 
     assert stand.alarms.failed("away", at(5)) == ()
 
 
-def test_a_dropped_slot_is_told_for_an_hour() -> None:
+def test_dropped_slot_alarm_lasts_an_hour() -> None:
     stand = Stand()
     stand.look(reading(slot()))
 
@@ -142,14 +142,14 @@ def test_a_dropped_slot_is_told_for_an_hour() -> None:
     assert stand.look(reading(slot(), seconds=3620)) == []
 
 
-def test_a_temporary_slot_comes_and_goes_without_a_word() -> None:
+def test_temporary_slot_raises_no_alarm_when_dropped() -> None:
     stand = Stand()
     stand.look(reading(slot(temporary=True)))
 
     assert stand.look(reading(seconds=10)) == []
 
 
-def test_a_dropped_slot_that_comes_back_is_another_one() -> None:
+def test_dropped_slot_that_reappears_is_reported_as_replaced() -> None:
     stand = Stand()
     stand.look(reading(slot()))
     stand.look(reading(seconds=10))
@@ -163,7 +163,7 @@ def test_a_dropped_slot_that_comes_back_is_another_one() -> None:
     ]
 
 
-def test_a_slot_replaced_between_two_looks_is_noticed() -> None:
+def test_slot_replaced_between_two_polls_is_detected() -> None:
     stand = Stand()
     stand.look(reading(slot(decoded_transactions=9)))
     stand.look(reading(slot(decoded_transactions=9), seconds=100))
@@ -174,7 +174,7 @@ def test_a_slot_replaced_between_two_looks_is_noticed() -> None:
     assert stand.history.trend(slot()).growth_bytes_s is None
 
 
-def test_statistics_lost_in_a_restart_are_no_replacement() -> None:
+def test_statistics_cleared_by_restart_are_not_a_replacement() -> None:
     stand = Stand()
     stand.look(reading(slot(decoded_transactions=9)))
 
@@ -183,7 +183,7 @@ def test_statistics_lost_in_a_restart_are_no_replacement() -> None:
     assert stand.look(after) == []
 
 
-def test_a_named_slot_that_has_yet_to_be_made_is_no_alarm() -> None:
+def test_named_slot_that_need_not_exist_yet_raises_no_alarm() -> None:
     alarms, history = Alarms(Limits(), names=("a",)), History()
 
     assert alarms.observe(reading(), history, may_lack=True) == ()
@@ -192,7 +192,7 @@ def test_a_named_slot_that_has_yet_to_be_made_is_no_alarm() -> None:
     assert told(gone) == [(RAISED, Kind.MISSING, Level.CRITICAL)]
 
 
-def test_a_named_slot_has_to_be_there() -> None:
+def test_named_slot_must_exist() -> None:
     stand = Stand(None, "a", "b")
 
     assert stand.look(reading(slot("a"))) == [(RAISED, Kind.MISSING, Level.CRITICAL)]
@@ -204,7 +204,7 @@ def test_a_named_slot_has_to_be_there() -> None:
     assert "last seen at" in stand.alarms.up[0].text
 
 
-def test_slots_that_are_not_named_are_not_watched() -> None:
+def test_unnamed_slots_are_not_watched() -> None:
     stand = Stand(None, "a")
 
     stand.look(reading(slot("a"), slot("b", wal_status=WalStatus.LOST)))
@@ -214,8 +214,8 @@ def test_slots_that_are_not_named_are_not_watched() -> None:
 
 
 @given(st.lists(st.integers(min_value=0, max_value=7 * GB), max_size=30))
-def test_what_was_told_adds_up_to_what_is_up(lags: list[int]) -> None:
-    """Whoever listens to changes alone knows every alarm that is up, and its level."""
+def test_changes_add_up_to_the_active_alarms(lags: list[int]) -> None:
+    """The changes alone are enough to know every active alarm and its level."""
     stand = Stand()
     known: dict[tuple[str, Kind], Level] = {}
     for number, lag in enumerate(lags):
@@ -234,7 +234,7 @@ def test_what_was_told_adds_up_to_what_is_up(lags: list[int]) -> None:
 
 
 @pytest.mark.parametrize("wobble", [0, 50 * MB, 99 * MB])
-def test_a_number_that_wobbles_at_its_limit_raises_once(wobble: int) -> None:
+def test_value_oscillating_at_threshold_raises_once(wobble: int) -> None:
     stand = Stand()
 
     changes = [
@@ -246,7 +246,7 @@ def test_a_number_that_wobbles_at_its_limit_raises_once(wobble: int) -> None:
     assert changes == [(RAISED, Kind.LAG, Level.WARNING)]
 
 
-def test_what_a_consumer_says_of_itself_is_an_alarm_while_it_says_so() -> None:
+def test_consumer_finding_is_an_alarm_while_reported() -> None:
     stand = Stand(Limits(no_wal_limit=False))
     finding = Finding(
         kind=Kind.CONSUMER, level=Level.CRITICAL, text="has stopped", remedy="decide"
@@ -260,8 +260,8 @@ def test_what_a_consumer_says_of_itself_is_an_alarm_while_it_says_so() -> None:
     assert (CLEARED, Kind.CONSUMER, Level.CRITICAL) in stand.look(look)
 
 
-def test_a_remedy_makes_the_slot_before_it_copies_the_data() -> None:
-    """What is committed during the copy is lost to the consumer otherwise."""
+def test_remedy_creates_the_slot_before_the_snapshot() -> None:
+    """Otherwise the consumer would miss what is committed during the snapshot."""
     named, all_there = Alarms(Limits(), names=("a", "b")), Alarms(Limits())
     named.observe(reading(idle("a", wal_status=WalStatus.LOST)), History())
     all_there.observe(reading(slot("c")), History())
@@ -278,8 +278,8 @@ def test_a_remedy_makes_the_slot_before_it_copies_the_data() -> None:
         assert "then take a new snapshot" in remedy
 
 
-def test_a_relays_slot_has_the_relays_remedy() -> None:
-    """A new slot, made by hand, would begin behind what is missing."""
+def test_relay_slot_gets_the_relay_remedy() -> None:
+    """A slot created by hand would start after the missing events."""
     ours = idle("a", is_walferry=True)
     gone, again = Alarms(Limits()), Alarms(Limits())
     named = Alarms(Limits(), names=("a",), relay_slots=("a",))

@@ -1,4 +1,4 @@
-"""Alert rules, runbook and dashboard speak of the same things as the code."""
+"""The alert rules, runbook and dashboard are consistent with the code."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_the_dashboard_shows_every_metric() -> None:
     assert exported() <= used
 
 
-def test_the_dashboards_panels_do_not_overlap() -> None:
+def test_dashboard_panels_do_not_overlap() -> None:
     taken: set[tuple[int, int]] = set()
     for panel in json.loads(DASHBOARD)["panels"]:
         place = panel["gridPos"]
@@ -79,6 +79,6 @@ def test_the_dashboards_panels_do_not_overlap() -> None:
         taken |= cells
 
 
-def test_limits_that_the_runbook_names_exist() -> None:
+def test_thresholds_named_in_the_runbook_exist() -> None:
     for name, value in re.findall(r"(?:SLOTS|CDC_ALARMS_)_([A-Z_]+)=(\w+)", RUNBOOK):
         Limits.of({name.lower(): value})

@@ -1,4 +1,4 @@
-"""The walferry_slot_ metrics: their names, labels and what is left out."""
+"""The walferry_slot_ metrics: their names and labels, and when they are absent."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ class Shown:
         return generate_latest(self.registry).decode()
 
 
-def test_before_the_first_look_there_is_nothing() -> None:
+def test_nothing_is_exported_before_the_first_poll() -> None:
     assert Shown().text() == ""
 
 
-def test_a_reading_is_shown_under_the_fixed_names() -> None:
+def test_reading_is_exported_under_stable_names() -> None:
     shown = Shown()
 
     shown.look(reading(behind(30 * MB, 10 * MB)))
@@ -54,7 +54,7 @@ def test_a_reading_is_shown_under_the_fixed_names() -> None:
     assert shown.registry.get_sample_value("walferry_slots_poll_success") == 1
 
 
-def test_the_status_is_one_of_four() -> None:
+def test_exactly_one_wal_status_is_set() -> None:
     shown = Shown()
 
     shown.look(reading(slot(wal_status=WalStatus.EXTENDED)))
@@ -66,7 +66,7 @@ def test_the_status_is_one_of_four() -> None:
     assert values == {"reserved": 0, "extended": 1, "unreserved": 0, "lost": 0}
 
 
-def test_a_forecast_is_shown_where_there_is_one() -> None:
+def test_forecast_is_exported_when_available() -> None:
     shown = Shown()
     for moment in (0, 100):
         shown.look(
@@ -80,7 +80,7 @@ def test_a_forecast_is_shown_where_there_is_one() -> None:
     assert shown.value("walferry_slot_time_to_loss_seconds") == 500
 
 
-def test_a_lost_slot_has_no_sizes_and_no_xmin_age() -> None:
+def test_lost_slot_has_no_sizes_or_xmin_age() -> None:
     shown = Shown()
 
     shown.look(reading(idle(wal_status=WalStatus.LOST, safe_wal_bytes=None)))
@@ -91,7 +91,7 @@ def test_a_lost_slot_has_no_sizes_and_no_xmin_age() -> None:
     assert shown.value("walferry_slot_alarm", alarm="lost", level="critical") == 1
 
 
-def test_a_physical_slot_has_no_database_and_no_gap() -> None:
+def test_physical_slot_has_no_database_or_gap() -> None:
     shown = Shown()
     one = slot(
         slot_type="physical",
@@ -110,7 +110,7 @@ def test_a_physical_slot_has_no_database_and_no_gap() -> None:
     assert "walferry_slot_wal_status{" not in shown.text()
 
 
-def test_a_slot_that_is_gone_is_gone_from_the_metrics() -> None:
+def test_dropped_slot_disappears_from_metrics() -> None:
     shown = Shown()
     shown.look(reading(slot()))
 
@@ -120,7 +120,7 @@ def test_a_slot_that_is_gone_is_gone_from_the_metrics() -> None:
     assert shown.value("walferry_slot_retained_bytes", slot_name="b") == 0
 
 
-def test_after_a_failed_reading_no_number_is_shown() -> None:
+def test_failed_reading_exports_no_stale_values() -> None:
     shown = Shown()
     shown.look(reading(slot()))
 
@@ -132,7 +132,7 @@ def test_after_a_failed_reading_no_number_is_shown() -> None:
     assert 'alarm="reading_failed"' in shown.text()
 
 
-def test_slots_that_are_not_named_are_not_shown() -> None:
+def test_unnamed_slots_are_not_exported() -> None:
     shown = Shown("a")
 
     shown.look(reading(slot("a"), slot("b")))

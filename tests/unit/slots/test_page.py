@@ -1,4 +1,4 @@
-"""What the status page of `slots watch` says."""
+"""The content of the status page of `slots watch`."""
 
 from __future__ import annotations
 
@@ -41,20 +41,20 @@ def figures(one: Page, number: int = 0) -> dict[str, Figure]:
         (reading(slot(), max_replication_slots=1), "Something needs attention"),
     ],
 )
-def test_the_sentence_counts_what_needs_somebody(now: Reading, sentence: str) -> None:
+def test_summary_counts_slots_that_need_attention(now: Reading, sentence: str) -> None:
     shown = page(seen(now))
 
     assert shown.sentence == sentence
     assert (shown.level == "ok") == (not shown.advice)
 
 
-def test_before_the_first_look_nothing_is_claimed() -> None:
+def test_page_is_empty_before_the_first_poll() -> None:
     shown = page(None)
 
     assert (shown.sentence, shown.sections) == ("Querying the slots", [])
 
 
-def test_slots_that_cannot_be_read_are_not_well() -> None:
+def test_unreadable_slots_are_not_shown_as_healthy() -> None:
     error = ServerUnavailable("db.example:5432: connection refused")
 
     shown = page(View(error=error, history=History(), alarms=()))
@@ -63,8 +63,8 @@ def test_slots_that_cannot_be_read_are_not_well() -> None:
     assert shown.reason == "db.example:5432: connection refused"
 
 
-def test_a_slot_shows_what_it_keeps_and_how_long_that_lasts() -> None:
-    """The consumer has stopped, and 4 MB a second are written."""
+def test_slot_shows_retained_wal_and_forecast() -> None:
+    """The consumer has stopped, and the server writes 4 MB per second."""
     readings = [
         reading(
             idle(safe_wal_bytes=(1000 - 40 * number) * MB),
@@ -87,7 +87,7 @@ def test_a_slot_shows_what_it_keeps_and_how_long_that_lasts() -> None:
     assert shown.sections[0].note.startswith("inactive for 1 min 30 s")
 
 
-def test_wal_that_open_transactions_hold_is_told_apart() -> None:
+def test_transaction_gap_is_shown_separately() -> None:
     shown = page(seen(reading(behind(30 * MB, 10 * MB))))
 
     kept = figures(shown)["WAL retained"]
@@ -96,7 +96,7 @@ def test_wal_that_open_transactions_hold_is_told_apart() -> None:
     assert figures(shown)["Limit reached"].value == "not expected"
 
 
-def test_a_slot_without_a_limit_and_one_beyond_it_say_so() -> None:
+def test_unlimited_and_exceeded_budgets_are_labelled() -> None:
     free = page(seen(reading(slot(safe_wal_bytes=None), max_slot_wal_keep_bytes=None)))
     late = slot(safe_wal_bytes=-MB, wal_status=WalStatus.UNRESERVED)
     full = page(seen(reading(late)))
@@ -106,8 +106,8 @@ def test_a_slot_without_a_limit_and_one_beyond_it_say_so() -> None:
     assert figures(full)["Limit reached"].value == "now"
 
 
-def test_a_forecast_of_weeks_is_none() -> None:
-    """One byte a second is chance."""
+def test_forecast_of_weeks_is_not_shown() -> None:
+    """Growth of one byte per second is noise."""
     readings = [
         reading(idle(), seconds=10 * number, wal=BEGIN + 10 * number)
         for number in range(10)
@@ -116,7 +116,7 @@ def test_a_forecast_of_weeks_is_none() -> None:
     assert figures(page(seen(*readings)))["Limit reached"].value == "not expected"
 
 
-def test_a_lost_slot_has_no_numbers_and_comes_first() -> None:
+def test_lost_slot_comes_first_without_figures() -> None:
     shown = page(seen(reading(slot("a"), lost("b"))))
 
     assert [one.title for one in shown.sections] == ["Slot b", "Slot a"]
@@ -135,12 +135,12 @@ def test_a_lost_slot_has_no_numbers_and_comes_first() -> None:
         ("run `SELECT 1;`", "Run `SELECT 1;`"),
     ],
 )
-def test_what_is_to_be_typed_can_be_copied(remedy: str, shown: str) -> None:
+def test_commands_and_sql_can_be_copied(remedy: str, shown: str) -> None:
     assert instruction(remedy) == shown
 
 
-def test_a_remedy_is_said_once_for_all_that_it_mends() -> None:
-    """Both retained WAL and lag are looked into with the same command."""
+def test_shared_remedy_is_shown_once() -> None:
+    """Retained WAL and lag are investigated with the same command."""
     limits = Limits.of({"retained": "1MB", "lag": "1MB"})
     now = reading(behind(30 * MB))
 
@@ -153,7 +153,7 @@ def test_a_remedy_is_said_once_for_all_that_it_mends() -> None:
     assert advice.remedies == ["Find the cause with `slots why a`"]
 
 
-def test_a_curve_has_the_last_minutes_and_keeps_noise_flat() -> None:
+def test_chart_covers_recent_minutes_and_keeps_noise_flat() -> None:
     drawn = curve([(SPAN_S + 1, 9.0), (60.04, 1234.5), (2.0, None)], show_bytes)
     calm = curve([(2.0, 0.012)], show_bytes)
 

@@ -1,4 +1,4 @@
-"""What the commands have in common."""
+"""The start-up code that both commands share."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ print("x" * {LENGTH})
 """
 
 
-def test_a_long_answer_is_printed_whole_in_a_container() -> None:
-    """Where Python does not buffer; signals come while the reader is slow."""
+def test_long_output_is_complete_when_python_is_unbuffered() -> None:
+    """Containers often disable buffering, and signals interrupt writes to a pipe."""
     process = subprocess.Popen(
         [sys.executable, "-c", INTERRUPTED],
         env={"PYTHONUNBUFFERED": "1"},
@@ -51,8 +51,8 @@ uvloop.run(connect())
 
 
 @pytest.mark.parametrize("closed", ["<&-", "2>&-", "<&- 2>&-"])
-def test_a_standard_stream_may_be_closed(closed: str) -> None:
-    """Its number would go to a connection, and closing that ends the process."""
+def test_closed_standard_stream_is_tolerated(closed: str) -> None:
+    """A socket would get its descriptor, and closing that would abort the process."""
     command = f'exec "$0" -c "$1" {closed}'
     done = subprocess.run(
         ["/bin/sh", "-c", command, sys.executable, CONNECTING],
@@ -63,8 +63,8 @@ def test_a_standard_stream_may_be_closed(closed: str) -> None:
     assert (done.returncode, done.stdout) == (0, b"done\n")
 
 
-def test_metrics_are_those_of_one_process() -> None:
-    """A service with several may share its environment with a relay."""
+def test_prometheus_multiprocess_mode_is_ignored() -> None:
+    """A multiprocess application may share its environment with a relay."""
     counting = "import cdc.cli.command, cdc.metrics; cdc.metrics.RelayMetrics()"
     subprocess.run(
         [sys.executable, "-c", counting],

@@ -1,4 +1,4 @@
-"""What is shown holds no secret, known or not."""
+"""Output contains no secrets, whether or not they are known in advance."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from slots.redaction import SECRET_OPTIONS, forms_of, print_exception, redacted
         ("http://h:8080/a, postgresql://u@h/d", "http://h:8080/a, postgresql://u@h/d"),
     ],
 )
-def test_a_secret_is_known_by_what_stands_around_it(text: str, shown: str) -> None:
+def test_unknown_secret_is_masked_by_context(text: str, shown: str) -> None:
     assert redacted(text) == shown
 
 
-def test_a_known_secret_is_masked_in_every_form() -> None:
+def test_known_secret_is_masked_in_every_form() -> None:
     forms = forms_of(["it's a/b", "", "\udcff"])
 
     assert "" not in forms
@@ -37,7 +37,7 @@ def test_a_known_secret_is_masked_in_every_form() -> None:
     )
 
 
-def test_what_libpq_marks_as_secret_is_among_the_secret_options() -> None:
+def test_secret_options_include_all_that_libpq_marks() -> None:
     from psycopg.pq import Conninfo  # noqa: PLC0415
 
     marked = {
@@ -46,7 +46,7 @@ def test_what_libpq_marks_as_secret_is_among_the_secret_options() -> None:
     assert marked <= SECRET_OPTIONS
 
 
-def test_a_traceback_is_printed_without_secrets(
+def test_traceback_is_printed_without_secrets(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     exc = ValueError("postgresql://u:s3cr3t@h/d")

@@ -1,4 +1,4 @@
-"""What is missing is named, with the command that brings it."""
+"""A missing dependency is reported with the command that installs it."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ def quiet(_text: str) -> None:
     pass
 
 
-def test_an_unknown_postgres_version_is_answered_with_the_known_ones() -> None:
+def test_unknown_postgres_version_lists_the_known_ones() -> None:
     with pytest.raises(RequirementMissing, match="Postgres 9") as caught:
         LocalPostgres("9")
     assert caught.value.hint == "use one of 14, 15, 16, 17, 18, 19"
 
 
-def test_npm_is_named_where_it_is_missing(
+def test_missing_npm_is_reported(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -35,7 +35,7 @@ def test_npm_is_named_where_it_is_missing(
     assert caught.value.hint == "apt-get install npm"
 
 
-def test_java_and_maven_are_named_where_they_are_missing(
+def test_missing_java_and_maven_are_reported(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -45,7 +45,7 @@ def test_java_and_maven_are_named_where_they_are_missing(
 
 
 @pytest.mark.parametrize("server", [LocalPostgres, LocalKafka])
-def test_the_extra_is_named_where_it_is_missing(
+def test_missing_extra_is_reported(
     monkeypatch: pytest.MonkeyPatch,
     tmp_path: Path,
     server: type[LocalPostgres | LocalKafka],
@@ -57,7 +57,7 @@ def test_the_extra_is_named_where_it_is_missing(
     assert caught.value.hint == "pip install 'walferry[demo]'"
 
 
-def test_java_too_old_for_kafka_is_not_taken(
+def test_java_too_old_for_kafka_is_not_used(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     for program in ("java", "mvn"):

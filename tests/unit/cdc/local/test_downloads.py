@@ -16,7 +16,7 @@ def cache(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     return tmp_path / "cache"
 
 
-def test_what_is_kept_is_made_once(cache: Path) -> None:
+def test_cache_entry_is_built_once(cache: Path) -> None:
     made = []
 
     def make(folder: Path) -> None:
@@ -30,7 +30,7 @@ def test_what_is_kept_is_made_once(cache: Path) -> None:
     assert len(made) == 1
 
 
-def test_a_half_finished_download_is_not_taken_for_whole(cache: Path) -> None:
+def test_partial_download_is_not_cached(cache: Path) -> None:
     def break_off(folder: Path) -> None:
         (folder / "jar").write_text("ha")
         raise ConnectionError
@@ -45,7 +45,7 @@ def test_a_half_finished_download_is_not_taken_for_whole(cache: Path) -> None:
     assert (cached("thing-1", make) / "jar").read_text() == "whole"
 
 
-def test_what_a_killed_process_left_is_removed(cache: Path) -> None:
+def test_leftovers_of_killed_process_are_removed(cache: Path) -> None:
     left = cache / "thing-1.part-abc"
     left.mkdir(parents=True)
     (left / "jar").write_text("ha")
@@ -65,7 +65,7 @@ def _fetch(log: str) -> None:
     cached("thing-1", make)
 
 
-def test_processes_that_want_the_same_thing_make_it_once(tmp_path: Path) -> None:
+def test_concurrent_processes_build_an_entry_once(tmp_path: Path) -> None:
     log = str(tmp_path / "log")
     context = multiprocessing.get_context("spawn")
     processes = [context.Process(target=_fetch, args=(log,)) for _ in range(3)]
@@ -78,7 +78,7 @@ def test_processes_that_want_the_same_thing_make_it_once(tmp_path: Path) -> None
     assert len(Path(log).read_text().splitlines()) == 1
 
 
-def test_the_cache_is_outside_the_checkout_without_a_setting(
+def test_default_cache_is_outside_the_checkout(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.delenv("WALFERRY_CACHE")
@@ -91,7 +91,7 @@ def test_the_cache_is_outside_the_checkout_without_a_setting(
     assert cache_folder() == tmp_path / ".cache" / "walferry"
 
 
-def test_roots_cache_can_be_entered_by_the_account_of_its_servers(
+def test_roots_cache_is_accessible_to_the_server_account(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.delenv("WALFERRY_CACHE")

@@ -29,28 +29,28 @@ def start(program: str) -> subprocess.Popen[str]:
     return process
 
 
-def test_what_was_ended_and_removed_is_left_alone() -> None:
+def test_unregistered_processes_and_folders_are_ignored() -> None:
     lines = ["start 7 9\n", "start 8 3\n", "make /a b\n", "make /c\n"]
     lines += ["end 7\n", "end 99\n", "remove /c\n", "remove /unknown\n"]
     assert watchdog.remains(lines) == ({8: 3}, ["/a b"])
 
 
-def test_a_process_that_only_waits_to_be_reaped_is_not_alive() -> None:
+def test_zombie_is_not_alive() -> None:
     with start("print('there', flush=True)") as process:
         os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
         assert not watchdog.is_alive(process.pid)
     assert watchdog.is_alive(os.getpid())
 
 
-def test_a_frozen_process_ends_by_its_own_signal() -> None:
+def test_stopped_process_exits_on_its_own_signal() -> None:
     with start("import time; print('there', flush=True); time.sleep(600)") as process:
         process.send_signal(signal.SIGSTOP)
         watchdog.end({process.pid: signal.SIGTERM})
         assert process.wait(5) == -signal.SIGTERM
 
 
-def test_the_end_of_the_story_clears_up(tmp_path: Path) -> None:
-    """Input that ends is a parent that is gone, whatever it could still say."""
+def test_end_of_input_triggers_cleanup(tmp_path: Path) -> None:
+    """End of file means that the parent has exited."""
     folder = tmp_path / "data"
     folder.mkdir()
     (folder / "file").touch()
@@ -72,7 +72,7 @@ def test_the_end_of_the_story_clears_up(tmp_path: Path) -> None:
     assert not folder.exists()
 
 
-def test_what_outlives_its_signal_is_killed() -> None:
+def test_process_that_ignores_its_signal_is_killed() -> None:
     with start(STUBBORN) as process:
         watchdog.end({process.pid: signal.SIGTERM}, patience_s=0.2)
         assert process.wait(5) == -signal.SIGKILL

@@ -1,4 +1,4 @@
-"""Messages as the output plugins build them, for tests: encoders in our own words."""
+"""Independent encoders for the output plugins' messages, to build test input."""
 
 from __future__ import annotations
 

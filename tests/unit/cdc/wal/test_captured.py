@@ -1,4 +1,4 @@
-"""What real walsenders sent for one script, decoded by both decoders."""
+"""Both decoders on the output that real walsenders produced for one SQL script."""
 
 from __future__ import annotations
 
@@ -64,9 +64,7 @@ def transactions_of(plugin: str, major: str) -> list[tuple[Begin, Commit]]:
 
 
 @pytest.mark.parametrize(("plugin", "major"), CAPTURES)
-def test_every_frame_is_read_and_every_message_understood(
-    plugin: str, major: str
-) -> None:
+def test_every_frame_and_message_is_decoded(plugin: str, major: str) -> None:
     parsed = [frames.parse(frame) for frame in captured_frames(plugin, major)]
     counts: dict[str, int] = {}
     for change in changes_of(plugin, major):
@@ -87,9 +85,7 @@ def test_every_frame_is_read_and_every_message_understood(
 
 
 @pytest.mark.parametrize(("plugin", "major"), CAPTURES)
-def test_transactions_come_whole_and_in_the_order_of_their_commits(
-    plugin: str, major: str
-) -> None:
+def test_transactions_are_complete_and_in_commit_order(plugin: str, major: str) -> None:
     transactions = transactions_of(plugin, major)
 
     ends = [(begun.commit_lsn, commit.end_lsn) for begun, commit in transactions]
@@ -99,7 +95,7 @@ def test_transactions_come_whole_and_in_the_order_of_their_commits(
 
 
 @pytest.mark.parametrize(("plugin", "major"), CAPTURES)
-def test_of_interleaved_transactions_the_one_that_commits_first_comes_first(
+def test_interleaved_transactions_arrive_in_commit_order(
     plugin: str, major: str
 ) -> None:
     xids = [begun.xid for begun, _ in transactions_of(plugin, major)]
@@ -117,9 +113,7 @@ def test_of_interleaved_transactions_the_one_that_commits_first_comes_first(
 
 
 @pytest.mark.parametrize(("plugin", "major"), CAPTURES)
-def test_a_table_changed_inside_a_transaction_has_each_row_by_the_names_of_its_time(
-    plugin: str, major: str
-) -> None:
+def test_rows_use_the_layout_of_their_time_across_ddl(plugin: str, major: str) -> None:
     rows = {row.get("t"): row for _, row in rows_of(plugin, major)}
 
     assert "z" not in rows[b"old layout"]
@@ -130,7 +124,7 @@ def test_a_table_changed_inside_a_transaction_has_each_row_by_the_names_of_its_t
 
 
 @pytest.mark.parametrize(("plugin", "major"), CAPTURES)
-def test_an_inserted_row_is_whole_however_large_and_however_it_is_stored(
+def test_inserted_row_is_complete_at_any_size_and_storage(
     plugin: str, major: str
 ) -> None:
     rows = [row for _, row in rows_of(plugin, major)]
@@ -142,7 +136,7 @@ def test_an_inserted_row_is_whole_however_large_and_however_it_is_stored(
 
 
 @pytest.mark.parametrize(("plugin", "major"), CAPTURES)
-def test_values_are_the_text_that_postgres_prints(plugin: str, major: str) -> None:
+def test_values_match_postgres_text_output(plugin: str, major: str) -> None:
     rows = [row for table, row in rows_of(plugin, major) if table == "outbox"]
 
     def column(name: str) -> list[Value]:
@@ -176,8 +170,8 @@ def bytes_of(value: Value) -> bytes:
     return value
 
 
-def test_both_plugins_and_both_servers_tell_the_same_rows() -> None:
-    """Apart from NaN and infinity, which wal2json does not tell from NULL."""
+def test_plugins_and_servers_yield_the_same_rows() -> None:
+    """The exceptions are NaN and infinity, which wal2json sends as NULL."""
     expected = rows_of("pgoutput", "15")
     special = {b"NaN", b"Infinity", b"-Infinity"}
     as_null = [
@@ -196,7 +190,7 @@ def test_both_plugins_and_both_servers_tell_the_same_rows() -> None:
     assert len(expected) > 40
 
 
-def test_nothing_of_a_rollback_is_there_and_everything_else_is() -> None:
+def test_only_rolled_back_rows_are_absent() -> None:
     texts = texts_of("pgoutput", "15")
 
     for absent in (b"given up", b"rolled back"):

@@ -17,7 +17,7 @@ LSNS = st.integers(0, 2**64 - 1)
 TIMES = st.integers(-(2**62), 2**62)
 
 
-def test_times_on_the_wire_count_from_the_year_2000() -> None:
+def test_wire_timestamps_count_from_the_year_2000() -> None:
     epoch = datetime(2000, 1, 1, tzinfo=UTC)
 
     assert datetime.fromtimestamp(POSTGRES_EPOCH_US / 1_000_000, UTC) == epoch
@@ -34,7 +34,7 @@ def test_wal_data_keeps_its_payload(
 
 
 @given(LSNS, TIMES, st.booleans())
-def test_keepalives_keep_position_time_and_question(
+def test_keepalive_keeps_position_time_and_reply_flag(
     end: int,
     at: int,
     asks: bool,  # noqa: FBT001 - drawn by position
@@ -44,7 +44,7 @@ def test_keepalives_keep_position_time_and_question(
     assert frame == Keepalive(Lsn(end), at + POSTGRES_EPOCH_US, asks)
 
 
-def test_a_status_says_received_and_confirmed_and_asks_nothing() -> None:
+def test_status_update_carries_positions_and_requests_no_reply() -> None:
     status = status_update(
         received=Lsn(9), confirmed=Lsn(7), now_us=POSTGRES_EPOCH_US + 5
     )
@@ -59,6 +59,6 @@ def test_a_status_says_received_and_confirmed_and_asks_nothing() -> None:
 @pytest.mark.parametrize(
     "data", [b"", b"w", b"w" + b"\0" * 23, b"k" + b"\0" * 16, b"k" + b"\0" * 18, b"x"]
 )
-def test_anything_else_is_a_decode_error(data: bytes) -> None:
+def test_invalid_frame_is_a_decode_error(data: bytes) -> None:
     with pytest.raises(DecodeError):
         parse(data)

@@ -1,7 +1,7 @@
-"""Damaged frames: a keepalive, a change or a DecodeError, never anything else.
+"""A corrupted frame yields a keepalive, a change or a DecodeError, and nothing else.
 
-The long run: ``FRAMES=1000000 SEED=1`` in the environment of pytest, this file alone;
-the frames are shared out among the captures.
+For a long run, run this file alone with ``FRAMES=1000000 SEED=1`` in the environment.
+The frames are divided among the captures.
 """
 
 from __future__ import annotations
@@ -74,9 +74,7 @@ def retold(frame: bytes, random: Random) -> bytes:
 
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize(("plugin", "major"), CAPTURES)
-def test_damaged_frames_are_a_keepalive_a_change_or_a_decode_error(
-    plugin: str, major: str
-) -> None:
+def test_corrupted_frame_is_decoded_or_a_decode_error(plugin: str, major: str) -> None:
     random = Random(SEED)  # noqa: S311 - repeatable by its seed
     whole = [f for f in captured_frames(plugin, major) if len(f) < LARGEST]
     is_json = plugin == "wal2json"

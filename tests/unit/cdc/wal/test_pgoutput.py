@@ -1,4 +1,4 @@
-"""pgoutput: what was encoded is decoded, and anything else is a DecodeError."""
+"""The pgoutput decoder round-trips valid messages and raises DecodeError for others."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def prepared() -> Decoder:
     ),
     data=st.data(),
 )
-def test_relations_and_rows_come_back_as_they_were_sent(
+def test_relations_and_rows_round_trip(
     oid: int,
     names: tuple[str, str],
     columns: list[tuple[str, int]],
@@ -70,7 +70,7 @@ def test_relations_and_rows_come_back_as_they_were_sent(
 
 
 @given(LSNS, LSNS, st.integers(0, 2**32 - 1), st.integers(OLDEST_US, NEWEST_US))
-def test_positions_xid_and_commit_time_come_back(
+def test_positions_xid_and_commit_time_round_trip(
     commit_lsn: int, end_lsn: int, xid: int, at_us: int
 ) -> None:
     decoder = Decoder()
@@ -84,14 +84,14 @@ def test_positions_xid_and_commit_time_come_back(
     ) == Commit(commit_lsn=Lsn(commit_lsn), end_lsn=Lsn(end_lsn))
 
 
-def test_a_namespace_left_empty_is_pg_catalog() -> None:
+def test_empty_namespace_is_pg_catalog() -> None:
     relation = Decoder().decode(messages.relation(5, "", "pg_class", []))
 
     assert isinstance(relation, Relation)
     assert relation.schema == "pg_catalog"
 
 
-def test_an_unchanged_value_is_not_null() -> None:
+def test_unchanged_value_is_not_null() -> None:
     row = struct.pack("!cIcH", b"I", 5, b"N", 2) + b"un"
 
     change = prepared().decode(row)
@@ -100,7 +100,7 @@ def test_an_unchanged_value_is_not_null() -> None:
     assert change.values == [UNCHANGED, None]
 
 
-def test_a_relation_described_anew_replaces_the_old_layout() -> None:
+def test_new_relation_message_replaces_the_layout() -> None:
     decoder = prepared()
     decoder.decode(messages.relation(5, "public", "outbox", [("id", 25)]))
 
@@ -110,7 +110,7 @@ def test_a_relation_described_anew_replaces_the_old_layout() -> None:
     assert [column.name for column in change.relation.columns] == ["id"]
 
 
-def test_domains_over_bytea_are_bytea_when_told_so() -> None:
+def test_known_domain_over_bytea_is_bytea() -> None:
     decoder = Decoder({16400: 17})
 
     relation = decoder.decode(messages.relation(5, "s", "t", [("raw", 16400)]))
@@ -119,8 +119,8 @@ def test_domains_over_bytea_are_bytea_when_told_so() -> None:
     assert relation.columns[0].type is ColumnType.BYTEA
 
 
-def test_a_domain_is_what_the_server_says_is_below_it() -> None:
-    """It may be younger than the session, or gone from the catalog."""
+def test_type_message_sets_a_domains_base_type() -> None:
+    """The domain may be newer than the session, or already dropped."""
     decoder = Decoder({8: 17})
     for oid, below in ((7, b"\0bytea\0"), (8, b"\0text\0"), (9, b"public\0bytea\0")):
         decoder.decode(struct.pack("!cI", b"Y", oid) + below)
@@ -149,7 +149,7 @@ def test_a_domain_is_what_the_server_says_is_below_it() -> None:
         (b"A\0\0\0\x07\0\0\0\x08", SkipKind.STREAM_ABORT, False),
     ],
 )
-def test_messages_of_no_use_are_named_and_skipped(
+def test_irrelevant_messages_are_skipped_by_kind(
     payload: bytes,
     kind: SkipKind,
     has_relation: bool,  # noqa: FBT001 - a column of the table above
@@ -162,8 +162,8 @@ def test_messages_of_no_use_are_named_and_skipped(
 
 
 @pytest.mark.parametrize("tag", b"SEcbPKrp")
-def test_what_may_bring_rows_of_ours_in_another_way_is_never_skipped(tag: int) -> None:
-    """Transactions in progress, and prepared ones."""
+def test_messages_that_may_carry_rows_are_never_skipped(tag: int) -> None:
+    """These belong to in-progress and prepared transactions."""
     with pytest.raises(DecodeError, match="was not asked for"):
         prepared().decode(bytes([tag]) + b"\0" * 25)
 
@@ -171,7 +171,7 @@ def test_what_may_bring_rows_of_ours_in_another_way_is_never_skipped(tag: int) -
 @pytest.mark.parametrize(
     ("told", "year"), [(2**63 - 1, 9999), (2**58, 9999), (-(2**63), 1), (-(2**57), 1)]
 )
-def test_any_commit_time_that_an_origin_gives_is_a_time(told: int, year: int) -> None:
+def test_any_origin_commit_time_is_accepted(told: int, year: int) -> None:
     change = Decoder().decode(messages.begin(commit_lsn=1, committed_at=told, xid=1))
 
     assert isinstance(change, Begin)
@@ -213,9 +213,7 @@ GOOD_ROW = messages.insert(5, ["id", None])
         (b"R\0\0\0\x05\xff\xfe\0t\0d\0\0", "garbled"),
     ],
 )
-def test_bytes_that_do_not_fit_are_an_error_with_the_place(
-    payload: bytes, words: str
-) -> None:
+def test_malformed_message_reports_its_offset(payload: bytes, words: str) -> None:
     with pytest.raises(DecodeError, match=words):
         prepared().decode(payload)
 
@@ -230,7 +228,7 @@ def test_any_bytes_are_a_change_or_a_decode_error(payload: bytes, tag: int) -> N
     assert isinstance(change, Begin | Commit | Relation | Insert | Skipped)
 
 
-def test_the_publication_is_quoted_for_the_option() -> None:
+def test_publication_name_is_quoted() -> None:
     assert options('my "own"') == {
         "proto_version": "1",
         "publication_names": '"my ""own"""',

@@ -1,4 +1,4 @@
-"""When status updates go out."""
+"""The schedule of standby status updates."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from cdc.wal.frames import (
 )
 
 
-def test_a_quiet_stream_is_told_once_an_interval() -> None:
+def test_idle_stream_sends_one_update_per_interval() -> None:
     schedule = StatusSchedule(10.0, now=100.0)
 
     assert schedule.wait_s(now=100.0) == 10.0
@@ -21,7 +21,7 @@ def test_a_quiet_stream_is_told_once_an_interval() -> None:
     assert schedule.wait_s(now=111.0) == 10.0
 
 
-def test_a_first_question_is_answered_at_once() -> None:
+def test_first_reply_request_is_answered_at_once() -> None:
     schedule = StatusSchedule(10.0, now=100.0)
 
     schedule.asked(now=100.01)
@@ -29,7 +29,7 @@ def test_a_first_question_is_answered_at_once() -> None:
     assert schedule.wait_s(now=100.01) == 0.0
 
 
-def test_repeated_questions_are_answered_with_a_pause_between() -> None:
+def test_repeated_reply_requests_are_throttled() -> None:
     schedule = StatusSchedule(10.0, now=100.0)
     schedule.asked(now=101.0)
     schedule.sent(now=101.0)
@@ -40,7 +40,7 @@ def test_repeated_questions_are_answered_with_a_pause_between() -> None:
     assert schedule.wait_s(now=101.0 + REPLY_PAUSE_S) == 0.0
 
 
-def test_a_moved_position_does_not_wait_for_the_interval() -> None:
+def test_new_position_is_sent_before_the_interval() -> None:
     schedule = StatusSchedule(10.0, now=100.0)
 
     schedule.moved()
@@ -50,7 +50,7 @@ def test_a_moved_position_does_not_wait_for_the_interval() -> None:
     assert schedule.wait_s(now=101.0) == 10.0
 
 
-def test_a_short_interval_is_never_stretched() -> None:
+def test_short_interval_is_never_exceeded() -> None:
     schedule = StatusSchedule(0.05, now=0.0)
     schedule.moved()
     schedule.asked(now=0.0)
@@ -60,9 +60,7 @@ def test_a_short_interval_is_never_stretched() -> None:
     assert schedule.wait_s(now=0.0) == 0.05
 
 
-def test_a_server_that_keeps_asking_is_noticed_and_one_that_stops_is_forgotten() -> (
-    None
-):
+def test_continuous_reply_requests_are_timed_until_they_stop() -> None:
     schedule = StatusSchedule(10.0, now=0.0)
     assert schedule.asked_for_s(now=0.0) == 0.0
 

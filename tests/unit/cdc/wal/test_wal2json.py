@@ -1,4 +1,4 @@
-"""wal2json: the same changes as pgoutput, exact to the digit."""
+"""The wal2json decoder yields the same changes as pgoutput, with every digit intact."""
 
 from __future__ import annotations
 
@@ -82,13 +82,13 @@ def test_numbers_keep_every_digit(number: str) -> None:
         (25, '"emoji 😀"', "emoji 😀".encode()),
     ],
 )
-def test_values_are_the_text_that_postgres_prints(
+def test_values_match_postgres_text_output(
     type_oid: int, value: str, expected: bytes | None
 ) -> None:
     assert decoded_values(("c", type_oid, value)) == (expected,)
 
 
-def test_a_domain_over_bytea_has_its_prefix_already() -> None:
+def test_domain_over_bytea_keeps_its_single_prefix() -> None:
     decoder = wal2json.Decoder({16400: 17})
 
     change = decoder.decode(
@@ -106,7 +106,7 @@ def test_a_domain_over_bytea_has_its_prefix_already() -> None:
     names=st.tuples(messages.IDENTIFIERS, messages.IDENTIFIERS),
     columns=st.lists(st.tuples(messages.IDENTIFIERS, messages.TYPED), max_size=6),
 )
-def test_both_plugins_tell_the_same_rows(
+def test_both_plugins_yield_the_same_rows(
     names: tuple[str, str], columns: list[tuple[str, messages.Typed]]
 ) -> None:
     base_types = {16400: 17}
@@ -125,7 +125,7 @@ def test_both_plugins_tell_the_same_rows(
     assert (change.relation.schema, change.relation.name) == names
 
 
-def test_one_layout_is_one_relation() -> None:
+def test_same_layout_reuses_its_relation() -> None:
     decoder = wal2json.Decoder()
     first = decoder.decode(messages.json_insert("s", "t", [("a", 25, '"x"')]))
     again = decoder.decode(messages.json_insert("s", "t", [("a", 25, '"y"')]))
@@ -141,7 +141,7 @@ def test_one_layout_is_one_relation() -> None:
 
 
 @pytest.mark.parametrize("number", ["1.5", "-0", "1" + "0" * 400])
-def test_one_layout_is_one_relation_whatever_its_numbers(number: str) -> None:
+def test_relation_is_reused_regardless_of_numeric_values(number: str) -> None:
     decoder = wal2json.Decoder()
     one = decoder.decode(messages.json_insert("s", "t", [("n", 1700, "7")]))
     other = decoder.decode(messages.json_insert("s", "t", [("n", 1700, number)]))
@@ -151,7 +151,7 @@ def test_one_layout_is_one_relation_whatever_its_numbers(number: str) -> None:
     assert one.relation is other.relation
 
 
-def test_a_database_that_makes_tables_all_day_does_not_fill_memory() -> None:
+def test_layout_cache_is_bounded() -> None:
     decoder = wal2json.Decoder()
     for number in range(wal2json._MAX_RELATIONS + 10):
         decoder.decode(messages.json_insert("s", f"t{number}", [("a", 25, "null")]))
@@ -173,7 +173,7 @@ def test_begin_and_commit_carry_the_positions() -> None:
 
 
 @given(st.integers(0, 2**32), st.sampled_from([0, 1, 500_000, 120_300, 999_999]))
-def test_commit_times_are_exact_also_where_postgres_trims_zeros(
+def test_commit_time_is_exact_with_trimmed_zeros(
     seconds: int, microseconds: int
 ) -> None:
     moment = datetime.fromtimestamp(seconds, UTC)
@@ -199,9 +199,7 @@ def test_commit_times_are_exact_also_where_postgres_trims_zeros(
         (b"0001-01-01 00:00:00+00", OLDEST_US),
     ],
 )
-def test_any_commit_time_that_an_origin_gives_is_a_time(
-    text: bytes, time_us: int
-) -> None:
+def test_any_origin_commit_time_is_accepted(text: bytes, time_us: int) -> None:
     frame = BEGIN.replace(b"2026-11-30 21:12:35.553895+00", text)
 
     change = wal2json.Decoder().decode(frame)
@@ -210,7 +208,7 @@ def test_any_commit_time_that_an_origin_gives_is_a_time(
     assert change.committed_at_us == time_us
 
 
-def test_a_begin_tells_of_a_replication_origin() -> None:
+def test_begin_reports_a_replication_origin() -> None:
     both = {"xid": 7, "commit_lsn": 1, "end_lsn": 2}
     changes = [
         wal2json.Decoder().decode(messages.json_boundary("B", **both, origin=origin))
@@ -220,7 +218,7 @@ def test_a_begin_tells_of_a_replication_origin() -> None:
     assert [change.is_from_origin for change in changes] == [False, True]  # type: ignore[union-attr]
 
 
-def test_a_message_of_another_application_may_be_any_bytes() -> None:
+def test_foreign_logical_message_may_contain_any_bytes() -> None:
     frame = b'{"action":"M","xid":7,"prefix":"other","content":"\x96\x01"}'
 
     assert wal2json.Decoder().decode(frame) == Skipped(kind=SkipKind.MESSAGE)
@@ -235,7 +233,7 @@ def test_a_message_of_another_application_may_be_any_bytes() -> None:
         ("M", SkipKind.MESSAGE),
     ],
 )
-def test_messages_of_no_use_are_named_and_skipped(action: str, kind: SkipKind) -> None:
+def test_irrelevant_messages_are_skipped_by_kind(action: str, kind: SkipKind) -> None:
     message = {"action": action, "schema": "public", "table": "outbox", "columns": []}
 
     change = wal2json.Decoder().decode(json.dumps(message).encode())
@@ -279,7 +277,7 @@ GOOD = messages.json_insert("s", "t", [("a", 25, '"x"')]).decode()
         "[" * 100_000,
     ],
 )
-def test_anything_else_is_a_decode_error(payload: str) -> None:
+def test_invalid_message_is_a_decode_error(payload: str) -> None:
     with pytest.raises(DecodeError):
         wal2json.Decoder().decode(payload.encode())
 
@@ -325,7 +323,7 @@ def test_any_json_object_is_a_change_or_a_decode_error(
     assert isinstance(change, Begin | Commit | Relation | Insert | Skipped)
 
 
-def test_the_table_list_is_escaped_the_plugins_way() -> None:
+def test_table_list_is_escaped_for_the_plugin() -> None:
     chosen = wal2json.options([("We.ird Sch", "Out,box*"), ("public", "outbox")])
 
     assert chosen["add-tables"] == r"We\.ird\ Sch.Out\,box\*,public.outbox"

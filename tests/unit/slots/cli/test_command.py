@@ -1,4 +1,4 @@
-"""The command line itself: help, versions, mistakes of usage."""
+"""The command line itself: help, version and usage errors."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ def test_every_command_has_help_with_an_example(
     assert "--dsn" in out
 
 
-def test_without_arguments_help_is_shown(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_is_shown_without_arguments(capsys: pytest.CaptureFixture[str]) -> None:
     assert run([]) == 0
     assert all(name in capsys.readouterr().out or name for name in COMMANDS)
 
 
-def test_the_version_is_told(capsys: pytest.CaptureFixture[str]) -> None:
+def test_version_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["--version"]) == 0
     assert capsys.readouterr().out == f"walferry {version('walferry')}\n"
 
@@ -57,7 +57,7 @@ def test_the_version_is_told(capsys: pytest.CaptureFixture[str]) -> None:
         ["create", "x", "--timeout", "soon", "--yes"],
     ],
 )
-def test_a_mistake_of_usage_is_one_line_and_exit_2(
+def test_usage_error_prints_one_line_and_exits_2(
     arguments: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(arguments) == 2
@@ -69,7 +69,7 @@ def test_a_mistake_of_usage_is_one_line_and_exit_2(
     assert "--help" in last
 
 
-def test_a_probes_mistake_of_usage_is_unknown(
+def test_usage_error_in_check_is_unknown(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert run(["check", "--nosuch"]) == 3
@@ -80,7 +80,7 @@ def test_a_probes_mistake_of_usage_is_unknown(
     assert err == ""
 
 
-def test_a_misspelt_variable_is_named_with_the_nearest(
+def test_misspelt_variable_gets_a_suggestion(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("SLOTS_LAGG", "1GB")
@@ -91,7 +91,7 @@ def test_a_misspelt_variable_is_named_with_the_nearest(
     )
 
 
-def test_what_kubernetes_injects_is_no_mistake(
+def test_kubernetes_service_variables_are_ignored(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for name in ("SLOTS_SERVICE_HOST", "SLOTS_PORT", "SLOTS_PORT_80_TCP_ADDR"):
@@ -106,7 +106,7 @@ def break_down(*_: object, **__: object) -> None:
     raise RuntimeError("s3cr3t detail")
 
 
-def test_a_bug_is_one_line_and_a_traceback_with_debug_only(
+def test_internal_error_shows_traceback_only_with_debug(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(showing, "read_limits", break_down)
@@ -121,7 +121,7 @@ def test_a_bug_is_one_line_and_a_traceback_with_debug_only(
         run(["--debug", "list"])
 
 
-def test_a_probes_bug_is_unknown(
+def test_internal_error_in_check_is_unknown(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("slots.cli.check.read_limits", break_down)
@@ -150,7 +150,7 @@ def test_main_exits_with_the_code(monkeypatch: pytest.MonkeyPatch) -> None:
         ["list", "--dsn", "host=h password=s3cr3t sslmod=require"],
     ],
 )
-def test_a_secret_in_the_wrong_place_is_not_shown(
+def test_misplaced_secret_is_not_shown(
     arguments: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(arguments) in {1, 2}

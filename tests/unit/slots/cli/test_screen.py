@@ -1,4 +1,4 @@
-"""The picture: plots that keep their peaks, columns that fit."""
+"""Terminal output: plots keep their peaks, and columns fit the width."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ def drawn(view: View, width: int) -> list[str]:
     return capture.get().splitlines()
 
 
-def test_a_plot_is_scaled_to_its_peak() -> None:
+def test_plot_is_scaled_to_its_peak() -> None:
     assert render.plot([0, 50, 100], 10) == "▁▅█"
     assert render.plot([], 10) == ""
     assert render.plot([0, 0], 10) == "▁▁"
     assert render.plot([-5, 10], 10) == "▁█"
 
 
-def test_a_plot_that_is_too_long_keeps_every_peak() -> None:
+def test_downsampled_plot_keeps_every_peak() -> None:
     values = [0.0] * 1000
     values[777] = 1.0
 
@@ -77,19 +77,19 @@ def test_everything_fits_the_terminal(width: int) -> None:
     assert any("`slots why NAME`" in line for line in lines)
 
 
-def test_a_server_without_slots_or_trouble_says_so() -> None:
+def test_absence_of_slots_or_alarms_is_stated() -> None:
     assert "there are no replication slots" in "".join(drawn(look(reading()), 80))
     assert "no alarms" in "".join(drawn(look(reading(slot())), 80))
 
 
-def test_a_failed_reading_shows_the_reason() -> None:
+def test_failed_reading_shows_the_reason() -> None:
     view = replace(look(reading(slot())), reading=None, error=ServerUnavailable("away"))
 
     assert "db as ops: away" in "".join(drawn(view, 80))
     assert list(render.plain_lines(view, LIMITS, ())) == []
 
 
-def test_plain_lines_are_one_a_slot() -> None:
+def test_plain_output_has_one_line_per_slot() -> None:
     view = look(reading(behind(30 * MB, 5 * MB), idle("b", wal_status=None)))
 
     first, second = render.plain_lines(view, LIMITS, ())
@@ -110,7 +110,7 @@ def test_plain_lines_are_one_a_slot() -> None:
     assert len(list(render.plain_lines(view, LIMITS, ("a",)))) == 1
 
 
-def test_one_slot_is_shown_with_the_verdict_in_words() -> None:
+def test_slot_details_include_the_verdict() -> None:
     console = Console(width=100, color_system=None)
     for one in (behind(900 * MB, synced=True, failover=True), slot(temporary=True)):
         found = diagnose(reading(one), one, Trend(), LIMITS)
@@ -121,7 +121,7 @@ def test_one_slot_is_shown_with_the_verdict_in_words() -> None:
         assert ("verdict: critical" in shown) is (one.synced is True)
 
 
-def test_a_slot_that_holds_nothing_says_so() -> None:
+def test_slot_that_retains_nothing_is_reported_as_such() -> None:
     one = slot()
     look_at = replace(
         reading(one), server=replace(reading().server, sees_sessions=False)

@@ -1,4 +1,4 @@
-"""What libpq says of a refused connection becomes one of our errors."""
+"""libpq's connection failures are translated into our errors."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def judged(text: str, *codes: str, replication: bool = False) -> errors.SlotErro
         ("FATAL: unsupported startup parameter: options", "ServerRefused"),
     ],
 )
-def test_what_libpq_itself_says_is_known_by_its_words(said: str, expected: str) -> None:
+def test_libpq_errors_are_classified_by_message(said: str, expected: str) -> None:
     error = judged(AT + said)
 
     assert type(error).__name__ == expected
@@ -67,7 +67,7 @@ def test_what_libpq_itself_says_is_known_by_its_words(said: str, expected: str) 
         ("XX000", errors.ServerUnavailable),
     ],
 )
-def test_what_a_server_says_is_known_by_its_code_in_any_language(
+def test_server_errors_are_classified_by_sqlstate_in_any_language(
     code: str, expected: type[errors.SlotError]
 ) -> None:
     error = judged(AT + "ВАЖНО: чтото", code)
@@ -76,18 +76,18 @@ def test_what_a_server_says_is_known_by_its_code_in_any_language(
     assert error.sqlstate == code
 
 
-def test_who_may_not_replicate_is_told_the_statement() -> None:
+def test_missing_replication_privilege_gets_the_sql_to_grant_it() -> None:
     hint = judged(AT + "nein", "42501", replication=True).hint
     assert hint.startswith('ALTER ROLE "u" REPLICATION; (')
     assert "GRANT CONNECT" in judged(AT + "nein", "42501").hint
 
 
 @pytest.mark.parametrize("codes", [[], ["00000"]])
-def test_what_nobody_can_tell_is_worth_a_retry(codes: list[str]) -> None:
+def test_unrecognized_error_is_retryable(codes: list[str]) -> None:
     assert judged(AT + "ВАЖНО: чтото", *codes).retryable
 
 
-def test_what_is_said_twice_is_shown_once() -> None:
+def test_duplicate_message_is_shown_once() -> None:
     error = judged(
         AT + "FATAL: no such thing " + AT.removeprefix("x") + "no such thing"
     )
@@ -95,7 +95,7 @@ def test_what_is_said_twice_is_shown_once() -> None:
     assert str(error) == "h:1/d as u: no such thing"
 
 
-def test_a_pooler_is_recognised_and_the_remedy_named() -> None:
+def test_pooler_is_recognized_and_gets_a_remedy() -> None:
     error = judged("FATAL: unsupported startup parameter: options")
 
     assert "pooler" in error.hint
@@ -110,7 +110,7 @@ def several(*said: str) -> str:
     return f"last Multiple connection attempts failed. All failures were: {listed}"
 
 
-def test_of_several_hosts_one_that_may_come_back_is_worth_a_retry() -> None:
+def test_error_is_retryable_if_any_host_is() -> None:
     error = judged(
         several("FATAL: no pg_hba.conf entry", "Connection refused"), "28000"
     )
@@ -119,7 +119,7 @@ def test_of_several_hosts_one_that_may_come_back_is_worth_a_retry() -> None:
     assert "h0:1: no pg_hba.conf entry; h1:1: Connection refused" in str(error)
 
 
-def test_of_several_hosts_that_all_refuse_the_first_reason_counts() -> None:
+def test_first_error_wins_if_all_hosts_refuse() -> None:
     error = judged(
         several('FATAL: database "d" does not exist', "FATAL: other"), "3D000", "28000"
     )

@@ -1,4 +1,4 @@
-"""What the driver itself refuses is no lost connection: to try again does not help."""
+"""psycopg's client-side errors are permanent, unlike a lost connection."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ from slots.postgres import translated
         psycopg.NotSupportedError("a client-side cursor cannot do this"),
     ],
 )
-def test_a_value_or_query_that_the_driver_refuses(error: psycopg.Error) -> None:
+def test_value_or_query_rejected_by_driver_is_not_retryable(
+    error: psycopg.Error,
+) -> None:
     with pytest.raises(ServerRefused) as told, translated():
         raise error
 
@@ -33,6 +35,6 @@ def test_a_value_or_query_that_the_driver_refuses(error: psycopg.Error) -> None:
         psycopg.DatabaseError("server closed the connection unexpectedly"),
     ],
 )
-def test_a_line_that_broke(error: psycopg.Error) -> None:
+def test_broken_connection_is_retryable(error: psycopg.Error) -> None:
     with pytest.raises(ServerUnavailable, match="connection lost"), translated():
         raise error

@@ -1,4 +1,4 @@
-"""DSNs are taken apart, named and scrubbed without ever showing a secret."""
+"""DSNs are parsed, described and scrubbed without revealing a secret."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ PASSWORD = "s3cr3t-Ä/@:%"  # noqa: S105 - a test's
         ("postgresql://u:p@ss@h/d", "an invalid DSN"),
     ],
 )
-def test_an_address_names_the_target_and_no_secret(
+def test_address_describes_target_without_secrets(
     dsn: str, shown: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("PGHOST", "PGUSER", "PGDATABASE", "PGPORT", "PGSERVICE"):
@@ -39,7 +39,7 @@ def test_an_address_names_the_target_and_no_secret(
     assert address(Target(dsn=SecretStr(dsn))) == shown
 
 
-def test_an_address_takes_libpqs_variables_where_the_dsn_says_nothing(
+def test_address_falls_back_to_libpq_variables(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("PGHOST", "db.example")
@@ -49,7 +49,7 @@ def test_an_address_takes_libpqs_variables_where_the_dsn_says_nothing(
     assert address(Target()) == "db.example:5432/ops as ops"
 
 
-def test_an_address_is_that_of_the_service_that_the_dsn_names(
+def test_address_uses_the_dsns_service(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     services = tmp_path / "services"
@@ -75,7 +75,7 @@ def test_an_address_is_that_of_the_service_that_the_dsn_names(
         "host=h port=secret",
     ],
 )
-def test_a_dsn_that_cannot_be_read_is_refused_and_not_quoted(dsn: str) -> None:
+def test_invalid_dsn_is_rejected_and_not_quoted(dsn: str) -> None:
     with pytest.raises(BadConnectionSettings) as caught:
         parse(SecretStr(dsn))
 
@@ -86,8 +86,8 @@ def test_a_dsn_that_cannot_be_read_is_refused_and_not_quoted(dsn: str) -> None:
     assert caught.value.__context__ is None
 
 
-def test_a_dsn_in_quotation_marks_is_told_as_that() -> None:
-    """A file for ``docker --env-file`` is no shell script."""
+def test_dsn_in_quotation_marks_is_diagnosed() -> None:
+    """Unlike a shell, ``docker --env-file`` keeps quotation marks in the value."""
     with pytest.raises(BadConnectionSettings, match="in quotation marks") as caught:
         parse(SecretStr('"postgresql://u:secret@h/d"'))
 
@@ -95,7 +95,7 @@ def test_a_dsn_in_quotation_marks_is_told_as_that() -> None:
     assert "secret" not in str(caught.value) + caught.value.hint
 
 
-def test_a_target_does_not_print_its_dsn() -> None:
+def test_target_does_not_print_its_dsn() -> None:
     assert PASSWORD not in repr(Target(dsn=SecretStr(f"password='{PASSWORD}'")))
 
 
@@ -109,7 +109,7 @@ def test_a_target_does_not_print_its_dsn() -> None:
         "s3cr3t-\\u00c4/@:%",
     ],
 )
-def test_a_secret_is_scrubbed_in_every_form(form: str) -> None:
+def test_secret_is_scrubbed_in_every_form(form: str) -> None:
     hidden = secrets({"password": PASSWORD, "host": "h"})
 
     assert scrub(f"connection to\n h failed: {form}!", hidden) == (
@@ -125,7 +125,7 @@ def test_quoted_forms_are_scrubbed() -> None:
     assert scrub(said, hidden) == "password='***' '***' ***"
 
 
-def test_the_environments_password_is_a_secret_too(
+def test_password_from_environment_is_scrubbed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("PGPASSWORD", PASSWORD)
@@ -146,7 +146,7 @@ def test_the_environments_password_is_a_secret_too(
         ("host=h schema=public", "schema", None),
     ],
 )
-def test_an_unknown_keyword_is_named_with_the_nearest_and_no_value(
+def test_unknown_keyword_gets_a_suggestion_without_its_value(
     dsn: str, unknown: str, meant: str | None
 ) -> None:
     with pytest.raises(BadConnectionSettings) as caught:
@@ -163,7 +163,7 @@ def test_an_unknown_keyword_is_named_with_the_nearest_and_no_value(
     "dsn",
     ["host=h password=my own=s3cr3t", "postgresql://u:a/b?own=s3cr3t@h/d", "own"],
 )
-def test_a_piece_of_a_password_is_not_taken_for_a_keyword(dsn: str) -> None:
+def test_password_fragment_is_not_reported_as_keyword(dsn: str) -> None:
     with pytest.raises(BadConnectionSettings) as caught:
         parse(SecretStr(dsn))
 
@@ -174,7 +174,7 @@ def test_a_piece_of_a_password_is_not_taken_for_a_keyword(dsn: str) -> None:
 @pytest.mark.parametrize(
     "value", ["postgresql://u:s3cr3t@h/d", "host=h password=s3cr3t"]
 )
-def test_a_whole_dsn_in_a_variable_for_a_part_is_refused_and_not_shown(
+def test_dsn_in_a_libpq_variable_is_rejected_and_not_shown(
     monkeypatch: pytest.MonkeyPatch, name: str, value: str
 ) -> None:
     monkeypatch.setenv(name, value)
@@ -185,6 +185,6 @@ def test_a_whole_dsn_in_a_variable_for_a_part_is_refused_and_not_shown(
     assert "s3cr3t" not in f"{caught.value} {caught.value.hint} {address(Target())}"
 
 
-def test_a_whole_dsn_in_the_place_of_a_name_is_refused_too() -> None:
+def test_dsn_nested_in_an_option_is_rejected() -> None:
     with pytest.raises(BadConnectionSettings, match="dbname"):
         parse(SecretStr("host=h dbname=postgresql://u:s3cr3t@h/d"))

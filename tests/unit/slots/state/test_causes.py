@@ -1,4 +1,4 @@
-"""Whoever holds WAL is named, with what is at stake and what to do."""
+"""Each cause of WAL retention is reported with its risk and remedy."""
 
 from __future__ import annotations
 
@@ -55,11 +55,11 @@ def only(one: Slot, look: Reading | None = None, trend: Trend | None = None) -> 
     return cause
 
 
-def test_a_slot_that_keeps_up_has_no_cause() -> None:
+def test_healthy_slot_has_no_cause() -> None:
     assert causes(reading(slot()), slot(), Trend()) == ()
 
 
-def test_a_lost_slot_says_why_and_since_when() -> None:
+def test_lost_slot_reports_reason_and_time() -> None:
     one = idle(
         wal_status=WalStatus.LOST,
         invalidation_reason="wal_removed",
@@ -78,7 +78,7 @@ def test_a_lost_slot_says_why_and_since_when() -> None:
     assert "since" not in bare.text
 
 
-def test_an_inactive_slot_says_since_when_and_what_waits() -> None:
+def test_inactive_slot_reports_time_and_pending_wal() -> None:
     one = replace(behind(5 * MB), active=False, inactive_since=at(-90))
 
     cause = only(one, trend=Trend(inactive_s=90))
@@ -89,7 +89,7 @@ def test_an_inactive_slot_says_since_when_and_what_waits() -> None:
     assert cause.remedy.endswith(", which discards the pending changes")
 
 
-def test_an_inactive_slot_of_an_older_server_says_what_is_not_known() -> None:
+def test_inactive_time_is_reported_as_unknown_on_older_servers() -> None:
     cause = only(idle(slot_type="physical", plugin=None))
 
     assert "Postgres 17 and later report since when" in cause.text
@@ -97,13 +97,13 @@ def test_an_inactive_slot_of_an_older_server_says_what_is_not_known() -> None:
     assert "pending changes" not in cause.remedy
 
 
-def test_a_standbys_copy_that_nobody_reads_is_no_cause() -> None:
+def test_inactive_synced_slot_on_standby_is_no_cause() -> None:
     one = idle(synced=True)
 
     assert causes(reading(one, is_in_recovery=True), one, Trend()) == ()
 
 
-def test_a_consumer_that_is_behind_is_named() -> None:
+def test_lagging_consumer_is_reported() -> None:
     one = behind(30 * MB, active_address="10.1.1.1", active_reply_at=at(-12))
 
     cause = only(one, trend=Trend(stuck_s=400))
@@ -115,7 +115,7 @@ def test_a_consumer_that_is_behind_is_named() -> None:
     assert "nothing for" not in only(behind(30 * MB)).text
 
 
-def test_a_consumer_less_than_a_megabyte_behind_is_not_worth_a_word() -> None:
+def test_lag_below_one_megabyte_is_ignored() -> None:
     one = behind(1000)
 
     assert causes(reading(one), one, Trend()) == ()
@@ -146,7 +146,7 @@ def standby(**changes: object) -> Slot:
         ),
     ],
 )
-def test_a_standby_that_failover_slots_wait_for_is_named(
+def test_standby_that_blocks_failover_slots_is_reported(
     others: tuple[Slot, ...], said: str
 ) -> None:
     one = failover()
@@ -164,7 +164,7 @@ def test_a_standby_that_failover_slots_wait_for_is_named(
     )
 
 
-def test_only_a_failover_slot_waits_for_a_standby_that_is_away() -> None:
+def test_only_failover_slots_wait_for_an_unavailable_standby() -> None:
     away = standby(active=False)
     well = replace(away, name="standby_2", active=True)
     awaited = ("standby_1", "standby_2")
@@ -174,7 +174,7 @@ def test_only_a_failover_slot_waits_for_a_standby_that_is_away() -> None:
     assert absent_standbys(look, slot()) == {}
 
 
-def test_a_slot_that_failover_slots_wait_for_is_not_just_dropped() -> None:
+def test_awaited_standby_slot_is_unlisted_before_it_is_dropped() -> None:
     one = replace(standby(active=False), confirmed_flush_lsn=None)
 
     cause = only(one, reading(one, synchronized_standby_slots=("standby_1", "two")))
@@ -196,7 +196,7 @@ def test_a_slot_that_failover_slots_wait_for_is_not_just_dropped() -> None:
         (failover(), None),
     ],
 )
-def test_a_standby_that_keeps_up_is_not_to_blame(
+def test_healthy_standby_is_not_blamed(
     one: Slot, wanted: tuple[str, ...] | None
 ) -> None:
     look = reading(one, standby(), synchronized_standby_slots=wanted)
@@ -204,7 +204,7 @@ def test_a_standby_that_keeps_up_is_not_to_blame(
     assert only(one, look).who == "consumer"
 
 
-def test_a_write_transaction_is_named_with_everything_known() -> None:
+def test_write_transaction_is_reported_with_all_details() -> None:
     one = behind(0, 20 * MB)
 
     cause = only(one, reading(one, blockers=(OLD,)))
@@ -226,7 +226,7 @@ def test_a_write_transaction_is_named_with_everything_known() -> None:
     assert "pg_terminate_backend(3)" in cause.remedy
 
 
-def test_a_prepared_transaction_is_named_with_its_statements() -> None:
+def test_prepared_transaction_is_reported_with_its_remedy() -> None:
     one = behind(0, 20 * MB)
 
     cause = only(one, reading(one, blockers=(PREPARED,)))
@@ -236,7 +236,7 @@ def test_a_prepared_transaction_is_named_with_its_statements() -> None:
     assert "ROLLBACK PREPARED 'gid-1' in database crm" in cause.remedy
 
 
-def test_the_three_oldest_are_named_and_the_young_are_not() -> None:
+def test_only_the_three_oldest_transactions_are_listed() -> None:
     one = behind(0, 20 * MB)
     young = replace(OLD, xid=99, open_s=0.2)
     hidden = Blocker(xid=5, age_transactions=20)
@@ -249,7 +249,7 @@ def test_the_three_oldest_are_named_and_the_young_are_not() -> None:
     assert "xid 99" not in "".join(cause.text for cause in found)
 
 
-def test_the_young_are_named_where_nobody_else_can_hold_so_much() -> None:
+def test_young_transactions_are_listed_if_nothing_else_explains_the_gap() -> None:
     young = replace(OLD, open_s=0.2)
     one, little = behind(0, 20 * MB), behind(0, 900)
 
@@ -257,14 +257,14 @@ def test_the_young_are_named_where_nobody_else_can_hold_so_much() -> None:
     assert causes(reading(little, blockers=(young,)), little, Trend()) == ()
 
 
-def test_a_gap_that_nobody_holds_any_more_goes_by_itself() -> None:
+def test_gap_of_an_ended_transaction_resolves_itself() -> None:
     one = behind(0, 20 * MB)
 
     assert only(one).who == "ended_transaction"
     assert causes(reading(behind(0, 900)), behind(0, 900), Trend()) == ()
 
 
-def test_a_slot_being_made_names_who_it_waits_for() -> None:
+def test_slot_being_created_lists_its_blockers() -> None:
     one = slot(confirmed_flush_lsn=None)
 
     found = causes(reading(one, blockers=(OLD,)), one, Trend())
@@ -272,7 +272,7 @@ def test_a_slot_being_made_names_who_it_waits_for() -> None:
     assert [cause.who for cause in found] == ["creation", "transaction"]
 
 
-def test_a_session_that_is_not_to_be_seen_is_a_transaction_id() -> None:
+def test_hidden_session_is_reported_by_xid() -> None:
     assert describe_blocker(Blocker(xid=5, age_transactions=1)) == "transaction 5"
 
 
@@ -334,13 +334,13 @@ GROWING = Trend(growth_bytes_s=1.0 * MB, is_settled=True)
         ),
     ],
 )
-def test_what_is_at_stake_is_said(
+def test_stake_describes_retained_wal_and_budget(
     one: Slot, trend: Trend, limits: Limits, said: str
 ) -> None:
     assert stake(diagnose(reading(one), one, trend, limits)) == said
 
 
-def test_without_a_limit_the_free_disk_is_the_stake() -> None:
+def test_stake_is_free_disk_space_without_a_limit() -> None:
     one = replace(behind(100 * MB), safe_wal_bytes=None)
     look = reading(one, free_disk_bytes=900 * MB)
 
@@ -349,7 +349,7 @@ def test_without_a_limit_the_free_disk_is_the_stake() -> None:
     assert growing.endswith(f"{UNLIMITED}, and its disk has 900 MB left, {SOON}")
 
 
-def test_a_consumer_is_told_since_when_everything_waits() -> None:
+def test_lagging_consumer_reports_oldest_unconfirmed_time() -> None:
     one = behind(30 * MB)
     written = (Written(at(-900), Lsn(BEGIN - 40 * MB)), Written(at(-360), Lsn(BEGIN)))
     look = replace(reading(one), written=written)
@@ -361,7 +361,7 @@ def test_a_consumer_is_told_since_when_everything_waits() -> None:
     assert look.unconfirmed_since(slot(wal_status=WalStatus.LOST)) is None
 
 
-def test_a_heartbeat_is_for_others_than_the_relay() -> None:
+def test_heartbeat_is_suggested_only_for_other_consumers() -> None:
     assert "heartbeat" in only(behind(30 * MB)).remedy
     assert "heartbeat" not in only(behind(30 * MB, slot_type="physical")).remedy
     assert "/readyz" in only(behind(30 * MB, is_walferry=True)).remedy
@@ -376,7 +376,7 @@ def test_a_heartbeat_is_for_others_than_the_relay() -> None:
         ({"restart_lsn": Lsn(BEGIN - 100)}, "WalSenderMain", 1.0, False),
     ],
 )
-def test_a_standby_that_holds_a_single_event_is_named(
+def test_standby_that_blocks_a_single_event_is_reported(
     standby_is: dict[str, Any],
     wait: str | None,
     still_s: float,

@@ -1,4 +1,4 @@
-"""Every kind of trouble is found, with its level, its numbers and a remedy."""
+"""Every kind of problem is found, with its level, figures and remedy."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ def found(
     return {finding.kind: finding for finding in findings}
 
 
-def test_the_consumer_is_not_sent_for_when_a_transaction_holds_the_wal() -> None:
+def test_remedy_targets_the_transaction_that_retains_the_wal() -> None:
     assert "its consumer" in found(behind(900 * MB))[Kind.BUDGET].remedy
     remedy = found(behind(0, 900 * MB))[Kind.BUDGET].remedy
     assert "its consumer" not in remedy
     assert "the transaction that retains the WAL: end it" in remedy
 
 
-def test_a_slot_that_keeps_up_is_well() -> None:
+def test_healthy_slot_has_no_findings() -> None:
     assert found(slot()) == {}
     assert diagnose(reading(slot()), slot(), Trend(), Limits()).level is Level.OK
 
@@ -69,7 +69,7 @@ def test_a_slot_that_keeps_up_is_well() -> None:
         ({"invalidation_reason": "brand_new"}, "brand_new: see the server log"),
     ],
 )
-def test_a_lost_slot_is_critical_and_nothing_else(
+def test_lost_slot_has_a_single_critical_finding(
     changes: dict[str, Any], said: str
 ) -> None:
     one = idle(**changes, catalog_xmin_age=10**9)
@@ -82,13 +82,13 @@ def test_a_lost_slot_is_critical_and_nothing_else(
     assert str(one.confirmed_flush_lsn) in findings[Kind.LOST].text
 
 
-def test_a_lost_slot_that_never_confirmed_says_so() -> None:
+def test_lost_slot_that_never_confirmed_is_reported_as_such() -> None:
     one = slot(wal_status=WalStatus.LOST, confirmed_flush_lsn=None)
 
     assert "confirmed nothing" in found(one)[Kind.LOST].text
 
 
-def test_an_unreserved_slot_can_still_be_saved() -> None:
+def test_unreserved_slot_can_still_be_saved() -> None:
     one = replace(behind(900 * MB), wal_status=WalStatus.UNRESERVED)
 
     assert found(one)[Kind.UNRESERVED].level is Level.CRITICAL
@@ -98,18 +98,18 @@ def test_an_unreserved_slot_can_still_be_saved() -> None:
 @pytest.mark.parametrize(
     ("retained", "size"), [(0, "1GB"), (512 * MB, "1GB"), (6 * GB + 1, "13GB")]
 )
-def test_the_limit_that_is_advised_leaves_a_slot_room(retained: int, size: str) -> None:
+def test_suggested_limit_leaves_headroom(retained: int, size: str) -> None:
     assert f"max_slot_wal_keep_size = '{size}';" in keep_more(retained)
 
 
-def test_a_slot_ahead_of_a_primarys_wal_is_critical() -> None:
+def test_slot_ahead_of_primarys_wal_is_critical() -> None:
     one = behind(-30 * MB)
 
     assert found(one)[Kind.AHEAD].level is Level.CRITICAL
     assert str(one.confirmed_flush_lsn) in found(one)[Kind.AHEAD].text
 
 
-def test_lag_and_retained_are_judged_by_their_limits() -> None:
+def test_lag_and_retained_wal_use_their_thresholds() -> None:
     one = replace(behind(6 * GB), safe_wal_bytes=None)
     limits = Limits(retained=Threshold(1 * GB))
 
@@ -119,7 +119,7 @@ def test_lag_and_retained_are_judged_by_their_limits() -> None:
     assert findings[Kind.RETAINED].level is Level.WARNING
 
 
-def test_an_earlier_level_is_left_with_a_margin() -> None:
+def test_previous_level_clears_with_hysteresis() -> None:
     one = slot(
         confirmed_flush_lsn=Lsn(BEGIN - round(0.95 * GB)),
         restart_lsn=Lsn(BEGIN - round(0.95 * GB)),
@@ -134,7 +134,7 @@ def test_an_earlier_level_is_left_with_a_margin() -> None:
 @pytest.mark.parametrize(
     ("lag", "level"), [(400, None), (500, Level.WARNING), (850, Level.CRITICAL)]
 )
-def test_the_share_of_the_budget_is_judged(lag: int, level: Level | None) -> None:
+def test_budget_share_uses_its_threshold(lag: int, level: Level | None) -> None:
     one = behind(lag * MB)
 
     finding = found(one).get(Kind.BUDGET)
@@ -142,7 +142,7 @@ def test_the_share_of_the_budget_is_judged(lag: int, level: Level | None) -> Non
     assert (finding.level if finding else None) is level
 
 
-def test_the_time_to_loss_is_judged_by_the_rate() -> None:
+def test_time_to_loss_follows_the_growth_rate() -> None:
     one = behind(100 * MB)
 
     finding = found(one, GROWING)[Kind.TIME_TO_LOSS]
@@ -153,7 +153,7 @@ def test_the_time_to_loss_is_judged_by_the_rate() -> None:
     assert Kind.TIME_TO_LOSS not in found(one)
 
 
-def test_a_disk_limit_of_the_users_is_a_budget_too() -> None:
+def test_configured_disk_size_is_a_budget() -> None:
     one = replace(behind(900 * MB), safe_wal_bytes=None)
 
     finding = found(one, GROWING, Limits(disk=1 * GB))[Kind.BUDGET]
@@ -165,7 +165,7 @@ def test_a_disk_limit_of_the_users_is_a_budget_too() -> None:
 OLD = Blocker(xid=7, age_transactions=9, pid=3, open_s=3600.0)
 
 
-def test_a_transaction_gap_and_an_old_transaction_are_found() -> None:
+def test_transaction_gap_and_age_are_reported() -> None:
     one = slot(
         confirmed_flush_lsn=Lsn(BEGIN),
         restart_lsn=Lsn(BEGIN - 5 * GB),
@@ -179,7 +179,7 @@ def test_a_transaction_gap_and_an_old_transaction_are_found() -> None:
     assert "1 h" in findings[Kind.TRANSACTION_AGE].text
 
 
-def test_an_old_transaction_matters_to_a_slot_that_waits_for_it_only() -> None:
+def test_old_transaction_affects_only_slots_that_it_blocks() -> None:
     made, being_made = slot(), slot(confirmed_flush_lsn=None, restart_lsn=Lsn(BEGIN))
 
     assert found(made, look=reading(made, blockers=(OLD,))) == {}
@@ -194,7 +194,7 @@ def test_an_old_transaction_matters_to_a_slot_that_waits_for_it_only() -> None:
     ("seconds", "level"),
     [(299, None), (300, Level.WARNING), (1800, Level.CRITICAL), (None, Level.WARNING)],
 )
-def test_a_slot_that_nobody_reads_is_judged_by_how_long(
+def test_inactive_slot_level_depends_on_duration(
     seconds: float | None, level: Level | None
 ) -> None:
     finding = found(idle(), Trend(inactive_s=seconds)).get(Kind.INACTIVE)
@@ -202,14 +202,14 @@ def test_a_slot_that_nobody_reads_is_judged_by_how_long(
     assert (finding.level if finding else None) is level
 
 
-def test_inactivity_that_nobody_minds_is_no_finding() -> None:
+def test_inactivity_is_ignored_when_its_threshold_is_off() -> None:
     limits = Limits(inactive=Threshold())
 
     assert found(idle(), Trend(), limits) == {}
     assert found(idle(), Trend(inactive_s=10**6), limits) == {}
 
 
-def test_a_standbys_copy_is_not_expected_to_be_read() -> None:
+def test_synced_slot_on_standby_needs_no_consumer() -> None:
     one = idle(synced=True, inactive_since=at(-9999))
     look = reading(one, is_in_recovery=True)
 
@@ -217,7 +217,7 @@ def test_a_standbys_copy_is_not_expected_to_be_read() -> None:
     assert Kind.INACTIVE in found(one, Trend(inactive_s=9999))
 
 
-def test_a_consumer_without_progress_is_found() -> None:
+def test_consumer_without_progress_is_reported() -> None:
     one = behind(20 * MB)
 
     assert found(one, Trend(stuck_s=301.0))[Kind.NO_PROGRESS].level is Level.WARNING
@@ -236,7 +236,7 @@ def test_a_consumer_without_progress_is_found() -> None:
         ({"catalog_xmin_age": None}, None, ""),
     ],
 )
-def test_old_row_versions_are_found(
+def test_old_xmin_is_reported(
     changes: dict[str, Any], level: Level | None, rows: str
 ) -> None:
     finding = found(slot(**changes)).get(Kind.XMIN_AGE)
@@ -245,7 +245,7 @@ def test_old_row_versions_are_found(
     assert rows in (finding.text if finding else "")
 
 
-def test_no_wal_limit_is_a_standing_warning_unless_switched_off() -> None:
+def test_missing_wal_limit_warns_unless_disabled() -> None:
     look = reading(slot(), max_slot_wal_keep_bytes=None)
 
     (finding,) = server_health(look, Limits())
@@ -259,7 +259,7 @@ def test_no_wal_limit_is_a_standing_warning_unless_switched_off() -> None:
 @pytest.mark.parametrize(
     ("used", "level"), [(7, None), (8, Level.WARNING), (10, Level.CRITICAL)]
 )
-def test_slots_running_out_are_found(used: int, level: Level | None) -> None:
+def test_slot_count_near_its_limit_is_reported(used: int, level: Level | None) -> None:
     look = reading(*(slot(f"s{number}") for number in range(used)))
 
     findings = server_health(look, Limits())
@@ -268,7 +268,7 @@ def test_slots_running_out_are_found(used: int, level: Level | None) -> None:
     assert server_health(reading(max_replication_slots=0), Limits()) == ()
 
 
-def test_the_slot_to_look_at_first_is_the_worst_that_can_still_be_saved() -> None:
+def test_most_urgent_slot_is_the_worst_that_can_be_saved() -> None:
     limits = Limits()
     well = diagnose(reading(slot()), slot(), Trend(), limits)
     lost = idle("lost", wal_status=WalStatus.LOST)
@@ -284,7 +284,7 @@ def test_the_slot_to_look_at_first_is_the_worst_that_can_still_be_saved() -> Non
     assert neediest([soon, large]) is soon
 
 
-def test_the_remedy_for_a_relays_slot_names_the_relays_commands() -> None:
+def test_remedy_for_relay_slot_uses_cdc_commands() -> None:
     ours = idle(is_walferry=True, confirmed_flush_lsn=Lsn(BEGIN + 1))
     findings = found(ours, limits=Limits())
 
@@ -308,14 +308,14 @@ def test_the_remedy_for_a_relays_slot_names_the_relays_commands() -> None:
         (idle("walferry", slot_type="physical"), False),
     ],
 )
-def test_a_relays_slot_is_known_by_who_reads_it_or_by_its_name(
+def test_relay_slot_is_recognized_by_consumer_or_name(
     one: Slot,
     expected: bool,  # noqa: FBT001 - a table's column
 ) -> None:
     assert is_relays(one, ["known"]) is expected
 
 
-def test_a_time_that_is_no_more_than_a_moments_is_shown_and_no_alarm() -> None:
+def test_unsettled_forecast_is_shown_without_an_alarm() -> None:
     passing = Trend(growth_bytes_s=1 * MB, is_still=True)
     one = behind(100 * MB)
 
@@ -324,7 +324,7 @@ def test_a_time_that_is_no_more_than_a_moments_is_shown_and_no_alarm() -> None:
     assert Kind.TIME_TO_LOSS in found(one, GROWING)
 
 
-def test_a_full_disk_is_not_raised() -> None:
+def test_full_disk_remedy_does_not_suggest_raising_a_limit() -> None:
     one = replace(behind(100 * MB), safe_wal_bytes=None)
     look = reading(one, free_disk_bytes=0, max_slot_wal_keep_bytes=None)
 

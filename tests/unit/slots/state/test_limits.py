@@ -1,4 +1,4 @@
-"""Limits are read from texts and judged with a margin on the way down."""
+"""Thresholds are parsed from text, and levels clear with hysteresis."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ FALLING = Threshold(100, 50, falls=True)
         (50, Level.CRITICAL, Level.OK),
     ],
 )
-def test_a_level_is_left_with_a_margin_only(
+def test_level_clears_with_hysteresis(
     value: float | None, was: Level, level: Level
 ) -> None:
     assert RISING.level(value, was) is level
@@ -44,17 +44,17 @@ def test_a_level_is_left_with_a_margin_only(
         (56, Level.CRITICAL, Level.WARNING),
     ],
 )
-def test_small_numbers_are_the_bad_ones_where_the_limit_falls(
+def test_falling_threshold_triggers_on_low_values(
     value: float, was: Level, level: Level
 ) -> None:
     assert FALLING.level(value, was) is level
 
 
-def test_a_limit_that_is_off_is_never_reached() -> None:
+def test_disabled_threshold_is_never_reached() -> None:
     assert Threshold().level(10**12) is Level.OK
 
 
-def test_limits_are_read_over_the_defaults() -> None:
+def test_parsed_thresholds_override_defaults() -> None:
     limits = Limits.of(
         {
             "lag": "2GB:10GB",
@@ -77,7 +77,7 @@ def test_limits_are_read_over_the_defaults() -> None:
     assert limits.slot_count == Limits().slot_count
 
 
-def test_time_to_loss_that_is_off_still_falls() -> None:
+def test_disabled_time_to_loss_keeps_its_direction() -> None:
     assert Limits.of({"time_to_loss": "off"}).time_to_loss == Threshold(falls=True)
     assert Limits.of({"disk": "off"}).disk is None
     assert Limits.of({"no_wal_limit": "on"}).no_wal_limit is True
@@ -104,7 +104,7 @@ def test_time_to_loss_that_is_off_still_falls() -> None:
         ("no_wal_limit", "maybe", "no_wal_limit: 'maybe' is neither on nor off"),
     ],
 )
-def test_what_is_no_limit_is_refused_in_one_line(
+def test_invalid_threshold_is_rejected_in_one_line(
     name: str, text: str, said: str
 ) -> None:
     with pytest.raises(ValueError, match=said) as caught:
@@ -113,5 +113,5 @@ def test_what_is_no_limit_is_refused_in_one_line(
     assert "\n" not in str(caught.value)
 
 
-def test_levels_have_words() -> None:
+def test_levels_have_lower_case_names() -> None:
     assert [level.word for level in Level] == ["ok", "warning", "critical"]

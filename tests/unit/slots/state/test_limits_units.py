@@ -1,4 +1,4 @@
-"""Sizes, times, shares and counts are read and printed as people write them."""
+"""Sizes, durations, shares and counts are parsed and formatted for humans."""
 
 from __future__ import annotations
 
@@ -31,7 +31,9 @@ if TYPE_CHECKING:
         (units.parse_count, "1000", 1000),
     ],
 )
-def test_texts_are_read(parse: Callable[[str], float], text: str, value: float) -> None:
+def test_valid_values_are_parsed(
+    parse: Callable[[str], float], text: str, value: float
+) -> None:
     assert parse(text) == value
 
 
@@ -47,7 +49,7 @@ def test_texts_are_read(parse: Callable[[str], float], text: str, value: float) 
         (units.parse_count, ""),
     ],
 )
-def test_other_texts_are_refused(parse: Callable[[str], float], text: str) -> None:
+def test_invalid_values_are_rejected(parse: Callable[[str], float], text: str) -> None:
     with pytest.raises(ValueError, match="is not a"):
         parse(text)
 
@@ -83,5 +85,5 @@ def test_other_texts_are_refused(parse: Callable[[str], float], text: str) -> No
         (units.show_count(12_345_678), "12.3M"),
     ],
 )
-def test_values_are_shown(shown: str, text: str) -> None:
+def test_values_are_formatted(shown: str, text: str) -> None:
     assert shown == text

@@ -1,4 +1,4 @@
-"""Distances: never negative, and unknown where a position is."""
+"""WAL distances are never negative, and are unknown if either position is."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from slots.state.limits import MB
 from tests.unit.slots.readings import BEGIN, behind, reading, slot
 
 
-def test_retained_is_lag_and_gap() -> None:
+def test_retained_wal_is_lag_plus_gap() -> None:
     one = behind(30 * MB, 12 * MB)
     look = reading(one)
 
@@ -17,14 +17,14 @@ def test_retained_is_lag_and_gap() -> None:
     assert look.retained_bytes(one) == 42 * MB
 
 
-def test_a_physical_slot_has_no_gap() -> None:
+def test_physical_slot_has_no_gap() -> None:
     one = slot(slot_type="physical", restart_lsn=Lsn(BEGIN - 5), plugin=None)
 
     assert reading(one).gap_bytes(one) is None
     assert reading(one).lag_bytes(one) == 5
 
 
-def test_a_lost_slot_retains_nothing_that_is_known() -> None:
+def test_lost_slot_has_unknown_distances() -> None:
     one = behind(30 * MB, wal_status=WalStatus.LOST)
     look = reading(one)
 
@@ -34,7 +34,7 @@ def test_a_lost_slot_retains_nothing_that_is_known() -> None:
     assert look.ahead_bytes(one) == 0
 
 
-def test_a_slot_ahead_of_the_wal_retains_nothing() -> None:
+def test_slot_ahead_of_the_wal_retains_nothing() -> None:
     one = behind(-30 * MB)
     look = reading(one)
 
@@ -44,7 +44,7 @@ def test_a_slot_ahead_of_the_wal_retains_nothing() -> None:
     assert reading(one, is_in_recovery=True).ahead_bytes(one) == 0
 
 
-def test_a_standby_that_has_replayed_nothing_knows_no_distances() -> None:
+def test_distances_are_unknown_before_a_standby_replays() -> None:
     one = behind(30 * MB)
     look = reading(one, wal=None)
 
@@ -53,7 +53,7 @@ def test_a_standby_that_has_replayed_nothing_knows_no_distances() -> None:
     assert look.ahead_bytes(one) == 0
 
 
-def test_a_slot_is_found_by_name() -> None:
+def test_slot_is_found_by_name() -> None:
     one = slot("b")
 
     assert reading(slot("a"), one).slot("b") is one

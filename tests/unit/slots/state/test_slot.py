@@ -1,4 +1,4 @@
-"""What a slot's row says of it."""
+"""Properties derived from a row of pg_replication_slots."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ from tests.unit.slots.readings import slot
         {"conflicting": True},
     ],
 )
-def test_a_slot_is_lost_in_any_of_three_ways(changes: dict[str, Any]) -> None:
+def test_each_of_three_columns_marks_a_slot_as_lost(changes: dict[str, Any]) -> None:
     assert slot(**changes).is_lost
     assert not slot(conflicting=False).is_lost
 
 
-def test_a_slot_without_a_confirmed_position_is_being_made() -> None:
+def test_slot_without_confirmed_position_is_being_created() -> None:
     assert slot(confirmed_flush_lsn=None).is_being_made
     assert not slot().is_being_made
     assert not slot(slot_type="physical", confirmed_flush_lsn=None).is_being_made
     assert not slot(confirmed_flush_lsn=None, wal_status=WalStatus.LOST).is_being_made
 
 
-def test_a_physical_slots_position_is_its_restart_lsn() -> None:
+def test_physical_slot_position_is_its_restart_lsn() -> None:
     one = slot(restart_lsn=Lsn(1), confirmed_flush_lsn=Lsn(2))
 
     assert one.position == 2

@@ -1,4 +1,4 @@
-"""Rates, forecasts and how long a slot has stood still, from readings over time."""
+"""Growth rates, forecasts and stuck times, derived from successive readings."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def writes(history: History, one: Slot, *moments: float, **changes: Any) -> Slot
     return one
 
 
-def test_a_slot_that_nobody_reads_grows_as_the_wal_does() -> None:
+def test_inactive_slot_grows_at_the_wal_rate() -> None:
     history = History(is_continuous=False)
 
     one = writes(history, idle(), 0, 1)
@@ -45,7 +45,7 @@ def test_a_slot_that_nobody_reads_grows_as_the_wal_does() -> None:
     assert history.trend(one).is_settled
 
 
-def test_a_slot_that_is_read_is_forecast_after_a_minute_only() -> None:
+def test_active_slot_is_forecast_only_after_a_minute() -> None:
     history = History()
 
     one = writes(history, slot(), 0, 30)
@@ -56,7 +56,7 @@ def test_a_slot_that_is_read_is_forecast_after_a_minute_only() -> None:
     assert history.trend(one).is_settled
 
 
-def test_a_consumer_that_reconnects_gives_no_forecast() -> None:
+def test_reconnecting_consumer_gives_no_forecast() -> None:
     history = History()
     writes(history, slot(), 0, 10, 20)
 
@@ -65,7 +65,7 @@ def test_a_consumer_that_reconnects_gives_no_forecast() -> None:
     assert not history.trend(gone).is_settled
 
 
-def test_a_slot_that_keeps_up_does_not_grow() -> None:
+def test_healthy_slot_does_not_grow() -> None:
     history = History()
     one = slot()
     for moment in (0, 30, 60, 90):
@@ -76,8 +76,8 @@ def test_a_slot_that_keeps_up_does_not_grow() -> None:
     assert history.trend(one).growth_bytes_s == 0
 
 
-def test_wal_that_is_given_free_in_steps_is_no_growth() -> None:
-    """A busy server keeps some seconds of WAL for a slot that is well."""
+def test_wal_released_in_steps_is_not_growth() -> None:
+    """A busy server retains a few seconds of WAL even for a healthy slot."""
     history = History()
     for moment in range(0, 900, 10):
         # It begins in the middle of a burst, or is idle until then.
@@ -90,7 +90,7 @@ def test_wal_that_is_given_free_in_steps_is_no_growth() -> None:
         assert not trend.is_settled or (trend.growth_bytes_s or 0) < 0.02 * RATE
 
 
-def test_what_a_transaction_holds_grows_as_fast_as_the_wal() -> None:
+def test_transaction_gap_grows_at_the_wal_rate() -> None:
     history = History()
     for moment in range(0, 310, 10):
         wal = BEGIN + moment * RATE
@@ -100,7 +100,7 @@ def test_what_a_transaction_holds_grows_as_fast_as_the_wal() -> None:
             assert history.trend(one).growth_bytes_s == pytest.approx(RATE)
 
 
-def test_the_faster_of_five_minutes_and_an_hour_counts() -> None:
+def test_growth_is_the_faster_of_both_windows() -> None:
     history = History()
     one = idle(inactive_since=at(0))
     wal = BEGIN
@@ -127,7 +127,7 @@ def test_one_reading_gives_no_rate() -> None:
     assert History().trend(one) == Trend()
 
 
-def test_two_readings_at_once_give_no_rate() -> None:
+def test_simultaneous_readings_give_no_rate() -> None:
     history = History()
 
     one = writes(history, idle(), 0, 0.1)
@@ -148,7 +148,7 @@ def test_readings_are_thinned_and_forgotten_after_an_hour() -> None:
     assert history.samples("b") == ()
 
 
-def test_a_slot_that_is_gone_is_forgotten() -> None:
+def test_dropped_slot_is_forgotten() -> None:
     history = History()
     one = writes(history, idle(), 0, 1)
 
@@ -157,7 +157,7 @@ def test_a_slot_that_is_gone_is_forgotten() -> None:
     assert history.trend(one) == Trend()
 
 
-def test_a_slot_can_be_forgotten() -> None:
+def test_slot_can_be_forgotten() -> None:
     history = History()
     one = writes(history, idle(), 0, 1)
 
@@ -170,7 +170,9 @@ def test_a_slot_can_be_forgotten() -> None:
 @pytest.mark.parametrize(
     "later", [{"seconds": -5, "wal": BEGIN + 99 * MB}, {"seconds": 5, "wal": BEGIN}]
 )
-def test_a_clock_or_a_wal_that_goes_back_begins_anew(later: dict[str, Any]) -> None:
+def test_history_restarts_if_clock_or_wal_moves_backwards(
+    later: dict[str, Any],
+) -> None:
     history = History()
     one = writes(history, idle(), 0, 1)
 
@@ -179,7 +181,7 @@ def test_a_clock_or_a_wal_that_goes_back_begins_anew(later: dict[str, Any]) -> N
     assert history.trend(one).growth_bytes_s is None
 
 
-def test_a_server_that_has_replayed_nothing_gives_no_sample() -> None:
+def test_server_without_wal_position_gives_no_sample() -> None:
     history = History()
     one = idle()
 
@@ -190,7 +192,7 @@ def test_a_server_that_has_replayed_nothing_gives_no_sample() -> None:
     assert history.samples("a") == ()
 
 
-def test_since_when_a_slot_is_inactive_the_server_knows_best() -> None:
+def test_servers_inactive_since_takes_precedence() -> None:
     history = History()
 
     told = writes(history, idle(inactive_since=at(-100)), 0)
@@ -202,7 +204,7 @@ def test_since_when_a_slot_is_inactive_the_server_knows_best() -> None:
     assert history.trend(writes(history, idle(), 17, 19)).inactive_s == 2
 
 
-def test_a_single_look_does_not_know_since_when() -> None:
+def test_single_reading_gives_no_inactive_time() -> None:
     history = History(is_continuous=False)
 
     one = writes(history, idle(), 0, 1)
@@ -210,7 +212,7 @@ def test_a_single_look_does_not_know_since_when() -> None:
     assert history.trend(one).inactive_s is None
 
 
-def test_a_consumer_behind_that_confirms_nothing_is_stuck() -> None:
+def test_lagging_consumer_that_confirms_nothing_is_stuck() -> None:
     history = History()
 
     one = writes(history, behind(20 * MB), 0, 10, 70)
@@ -221,7 +223,7 @@ def test_a_consumer_behind_that_confirms_nothing_is_stuck() -> None:
     assert trend.growth_bytes_s == RATE
 
 
-def test_a_consumer_becomes_stuck_when_it_falls_behind() -> None:
+def test_consumer_becomes_stuck_when_it_falls_behind() -> None:
     history = History()
 
     one = writes(history, slot(), 0, 10)
@@ -231,7 +233,7 @@ def test_a_consumer_becomes_stuck_when_it_falls_behind() -> None:
     assert history.trend(one).stuck_s == 10
 
 
-def test_a_consumer_that_confirms_something_is_not_stuck() -> None:
+def test_consumer_that_confirms_is_not_stuck() -> None:
     history = History()
     writes(history, behind(40 * MB), 0, 10)
 
@@ -241,7 +243,7 @@ def test_a_consumer_that_confirms_something_is_not_stuck() -> None:
     assert history.trend(writes(history, idle(), 21)).stuck_s is None
 
 
-def test_the_servers_budget_is_its_safe_wal_size() -> None:
+def test_server_budget_is_safe_wal_size() -> None:
     one = behind(250 * MB)
 
     left = budget(reading(one), one, Limits(disk=1))
@@ -251,7 +253,7 @@ def test_the_servers_budget_is_its_safe_wal_size() -> None:
     )
 
 
-def test_a_budget_can_be_overdrawn() -> None:
+def test_budget_can_be_exceeded() -> None:
     one = replace(behind(100 * MB), safe_wal_bytes=-20 * MB)
     empty = replace(slot(), safe_wal_bytes=0)
 
@@ -264,7 +266,7 @@ def test_a_budget_can_be_overdrawn() -> None:
     )
 
 
-def test_without_a_limit_of_the_server_the_disk_is_the_budget() -> None:
+def test_disk_limit_is_the_budget_without_a_server_limit() -> None:
     one = replace(behind(250 * MB), safe_wal_bytes=None)
 
     assert budget(reading(one), one, Limits()) is None
@@ -273,7 +275,7 @@ def test_without_a_limit_of_the_server_the_disk_is_the_budget() -> None:
     )
 
 
-def test_a_lost_slot_has_no_budget() -> None:
+def test_lost_slot_has_no_budget() -> None:
     one = slot(wal_status=WalStatus.LOST)
 
     assert budget(reading(one), one, Limits(disk=1 * GB)) is None
@@ -294,7 +296,7 @@ LEFT = Budget(safe_bytes=600 * MB, share=0.4, source="max_slot_wal_keep_size")
         (replace(LEFT, safe_bytes=-1), Trend(), 0),
     ],
 )
-def test_the_time_to_loss_is_what_is_left_at_the_present_rate(
+def test_time_to_loss_is_remaining_budget_over_growth_rate(
     left: Budget | None, trend: Trend, seconds: float | None
 ) -> None:
     assert time_to_loss_s(left, trend) == seconds
@@ -316,7 +318,7 @@ def test_the_time_to_loss_is_what_is_left_at_the_present_rate(
         ),
     ],
 )
-def test_a_slot_made_anew_is_recognised(
+def test_recreated_slot_is_recognized(
     before: Slot,
     now: Slot,
     expected: bool,  # noqa: FBT001 - a table's column
@@ -324,13 +326,13 @@ def test_a_slot_made_anew_is_recognised(
     assert is_replaced(before, now, has_restarted=False) is expected
 
 
-def test_statistics_that_a_restart_began_again_prove_nothing() -> None:
+def test_statistics_cleared_by_restart_do_not_imply_recreation() -> None:
     before, now = slot(decoded_transactions=7), slot(decoded_transactions=0)
 
     assert not is_replaced(before, now, has_restarted=True)
 
 
-def test_how_the_wal_has_grown_is_known_before_the_first_look() -> None:
+def test_wal_growth_is_known_at_the_first_reading() -> None:
     history = History(is_continuous=False)
     written = (Written(at(-100), Lsn(BEGIN - 100 * MB)), Written(at(-50), Lsn(BEGIN)))
 
@@ -342,7 +344,7 @@ def test_how_the_wal_has_grown_is_known_before_the_first_look() -> None:
     assert history.trend(one).is_settled
 
 
-def test_a_burst_on_a_young_server_is_no_reason_for_an_alarm() -> None:
+def test_burst_on_newly_started_server_raises_no_alarm() -> None:
     history = History(is_continuous=False)
     burst = (Written(at(-2), Lsn(BEGIN - 100 * MB)),)
 
@@ -353,7 +355,7 @@ def test_a_burst_on_a_young_server_is_no_reason_for_an_alarm() -> None:
     assert not history.trend(one).is_settled
 
 
-def test_a_slot_that_stands_still_has_a_time_from_the_second_look_on() -> None:
+def test_stalled_slot_is_forecast_from_the_second_reading() -> None:
     history = History()
     one = writes(history, behind(20 * MB), 0, 10)
     trend = history.trend(one)
@@ -364,7 +366,7 @@ def test_a_slot_that_stands_still_has_a_time_from_the_second_look_on() -> None:
     assert time_to_loss_s(LEFT, history.trend(gone)) == 600
 
 
-def test_without_any_limit_the_free_disk_is_the_budget() -> None:
+def test_free_disk_space_is_the_budget_without_any_limit() -> None:
     one = replace(behind(250 * MB), safe_wal_bytes=None)
     look = reading(one, free_disk_bytes=750 * MB)
 
