@@ -47,8 +47,11 @@ PINS: Final = {
     # Compiling a catalog query for many tables takes far longer than running it.
     "jit": "off",
 }
-"""Role and database defaults would change what values look like, hide a notice, hide
-rows, cut the connection or refuse a write that was asked for."""
+"""Session settings that override role and database defaults.
+
+Those defaults could change the format of values, hide warnings or rows, close the
+connection, or reject a requested write.
+"""
 
 _SESSION_ONLY: Final = frozenset(
     {
@@ -63,17 +66,16 @@ _SENT_BEHIND: Final = {
     "PGDATESTYLE": "SET DateStyle = 'ISO'",
     "PGTZ": "SET TimeZone = 'UTC'",
 }
-"""Variables that libpq turns into settings of their own, which win over the options."""
+"""Variables that libpq sends as start-up settings, which override ``options``."""
 
 ORDINARY: Final = {
     "statement_timeout": f"{STATEMENT_LIMIT_S:g}s",
     "lock_timeout": f"{LOCK_LIMIT_S * 1000:g}ms",
 }
-"""Time limits of every statement; :func:`statement_limit` gives more where more is
-needed."""
+"""The default timeouts; :func:`statement_limit` raises them where needed."""
 
 REPLICATION: Final = {"statement_timeout": "0", "lock_timeout": "0"}
-"""A stream is one statement, and the creation of a slot waits for transactions."""
+"""No timeouts: a stream is one statement, and slot creation waits for transactions."""
 
 _KEEPALIVE: Final = {
     "keepalives": "1",
@@ -83,22 +85,24 @@ _KEEPALIVE: Final = {
     "tcp_user_timeout": "60000",
 }
 _PREPARED_AFTER: Final = 5
-"""Uses of a statement, as the driver has it by default. A walsender has no prepared
-statements: with the sixth use of one it would refuse to go on."""
+"""How often a statement runs before it is prepared; psycopg's default.
+
+A walsender does not support prepared statements, so it would fail on the sixth run.
+"""
 
 _TRANSACTION_TIMEOUT_SINCE: Final = 170000
 _SHUTDOWN_TIMEOUT_SINCE: Final = 190000
 _SHORTEST_TIMEOUT_S: Final = 2
-"""Libpq takes anything shorter for this."""
+"""The minimum connect_timeout; libpq rounds shorter ones up to it."""
 
 _TEXTS: Final = ("bpchar", "name", "text", "varchar")
 
 
 def _decoded(data: Buffer | str) -> str:
-    """Decode a server's text; for bytes that are no UTF-8 U+FFFD stands.
+    """Decode text from the server, replacing invalid UTF-8 with U+FFFD.
 
-    Names of roles, databases and prepared transactions are stored in the encoding of
-    the database where they were made, and seen from all others.
+    The names of roles, databases and prepared transactions are visible from every
+    database, but stored in the encoding of the one where they were created.
     """
     return data if isinstance(data, str) else bytes(data).decode(errors="replace")
 
@@ -113,14 +117,15 @@ class _AnyText(TextLoader):
 async def connect(
     target: Target, *, replication: bool = False, timeout_s: float = 10.0
 ) -> Connection:
-    """Open an autocommit connection with our settings and limits.
+    """Open an autocommit connection with our session settings and timeouts.
 
-    They are in the start-up packet. What the DSN says for itself stays: its ``options``
-    (ours come behind and win), application name, time limit and keepalive.
+    The settings are sent in the start-up packet, or per transaction if the target may
+    be pooled. The DSN's application name, connect timeout and keepalives take
+    precedence over ours. Its ``options`` are kept, but ours follow and override them.
 
-    ``replication`` makes it a walsender for the target's database. ``timeout_s`` is for
-    each host that is tried. Raises SlotError, whose message names host, port, database
-    and user, and never a secret.
+    ``replication`` opens a walsender connection to the target's database. ``timeout_s``
+    applies to each host. Raises SlotError, whose message includes the host, port,
+    database and user, but never a secret.
     """
     parts = parse(target.dsn)
     elsewhere = defaults(parts)
@@ -147,8 +152,8 @@ async def connect(
             prepare_threshold=None if replication or is_pooled else _PREPARED_AFTER,
         )
     except psycopg.Error as exc:
-        # Raised further down: here the driver's error, which may quote a secret, would
-        # go with ours as its context.
+        # Raise outside this block. Otherwise psycopg's error, which may quote a secret,
+        # would be attached to ours as its context.
         text = scrub(str(exc), secrets(parts))
     else:
         connection.address = address(target)
@@ -178,9 +183,9 @@ def _options(given: str, *, replication: bool) -> str:
 async def _set_later(
     connection: Connection, *, replication: bool, limit_s: float
 ) -> None:
-    """Set what the start-up packet cannot say.
+    """Apply the settings that cannot go in the start-up packet.
 
-    Older servers refuse a packet with settings that they do not know.
+    Older servers reject a packet that contains a setting they do not know.
     """
     version = connection.info.server_version
     if isinstance(connection, PooledConnection):
@@ -196,8 +201,8 @@ async def _set_later(
         if version >= _TRANSACTION_TIMEOUT_SINCE:
             await connection.run("SET transaction_timeout = 0", limit_s=limit_s)
         if replication and version >= _SHUTDOWN_TIMEOUT_SINCE:
-            # Or a server that shuts down waits for a frozen consumer until
-            # wal_sender_timeout. What was not confirmed is sent again.
+            # Otherwise a shutdown waits for a frozen consumer until wal_sender_timeout.
+            # Unconfirmed changes are sent again later.
             query = "SET wal_sender_shutdown_timeout = '10s'"
             await connection.run(query, limit_s=limit_s)
     except BaseException:
