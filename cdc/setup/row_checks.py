@@ -122,9 +122,9 @@ class RowChecks:
         examples = {
             self._problem(row).rpartition(": ")[2]: self._problem(row) for row in bad
         }
-        detail = (
-            f"{len(bad)} of {len(rows)} sampled rows of {name} would be rejected: "
-            + "; ".join(list(examples.values())[:_SHOWN])
+        sampled = counted(len(rows), "sampled row")
+        detail = f"{len(bad):,} of {sampled} of {name} would be rejected: " + "; ".join(
+            list(examples.values())[:_SHOWN]
         )
         remedy = "correct these rows and the code that writes them"
         faults = (setting_at_fault(one, self._settings) for one in examples.values())

@@ -22,6 +22,7 @@ from cdc.sinks import (
     StoredPosition,
     WriteInterval,
 )
+from slots.text import counted
 
 if TYPE_CHECKING:
     from collections.abc import (
@@ -166,7 +167,7 @@ class MemorySink(Sink):
 
     async def check(self, constant_topics: Sequence[str]) -> list[CheckResult]:
         """Report success, since this sink is always available."""
-        return [ok("sink.memory", f"{len(constant_topics)} constant topics")]
+        return [ok("sink.memory", counted(len(constant_topics), "constant topic"))]
 
     def _deliver(self, delivery: asyncio.Future[None], events: list[Event]) -> None:
         """Store the events whose topics exist; the delivery waits for the others."""
