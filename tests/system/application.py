@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import random
 import uuid
 
 from psycopg.types.json import Jsonb
@@ -14,15 +15,26 @@ from tests.system.oracle import Event
 SIZE_LIMIT = 5000
 _TABLE = """
 CREATE TABLE outbox (
-    id {id} PRIMARY KEY, aggregatetype text, aggregateid text NOT NULL,
-    type text NOT NULL, payload jsonb, headers jsonb,
-    created_at {time} NOT NULL DEFAULT now()
+    id {id}, aggregatetype text, aggregateid text NOT NULL,
+    type text NOT NULL, payload jsonb, headers jsonb, {time} PRIMARY KEY ({key})
 )
 """
-_PARTITIONS = """ PARTITION BY HASH (id);
+_TIME_COLUMNS = {
+    "local_time": "created_at timestamp NOT NULL DEFAULT now(),",
+    "undated": "",
+}
+_CREATED_AT = "created_at timestamptz NOT NULL DEFAULT now(),"
+_PARTITIONS = {
+    "partitioned": """ PARTITION BY HASH (id);
 CREATE TABLE outbox_0 PARTITION OF outbox FOR VALUES WITH (MODULUS 2, REMAINDER 0);
 CREATE TABLE outbox_1 PARTITION OF outbox FOR VALUES WITH (MODULUS 2, REMAINDER 1)
-"""
+""",
+    "range": """ PARTITION BY RANGE (created_at);
+CREATE TABLE outbox_0 PARTITION OF outbox FOR VALUES FROM ('2020-01-01') TO (MAXVALUE)
+""",
+}
+_AGGREGATES = "abc"
+_WRITERS = 3
 
 
 class Application:
@@ -32,20 +44,24 @@ class Application:
         self._settings = history.settings
         self._numbers = itertools.count(1)
         self._connection = self.open_transaction = None
-        self._turn = asyncio.Lock()  # stands for the lock on an aggregate
+        self._locks = {name: asyncio.Lock() for name in _AGGREGATES}
+        self._turn = self._locks["a"]  # a single writer holds it for every aggregate
+        self.table_without_type = None
         self.tables = ["outbox"]
         self.topics = ["orders"]
         self.has_sequence = False
 
     async def create_table(self):
         shape, is_serial = self._settings["table"], self._settings["ids"] == "serial"
-        if shape == "default" and not is_serial:
+        has_rows = self._settings["earlier_rows"] == "yes"
+        if shape == "default" and not (is_serial or has_rows):
             return  # cdc init creates it
         statement = _TABLE.format(
             id="bigserial" if is_serial else "uuid",
-            time="timestamp" if shape == "local_time" else "timestamptz",
+            time=_TIME_COLUMNS.get(shape, _CREATED_AT),
+            key="id, created_at" if shape == "range" else "id",
         )
-        await self._database.sql(statement + _PARTITIONS * (shape == "partitioned"))
+        await self._database.sql(statement + _PARTITIONS.get(shape, ""))
 
     async def aclose(self):
         """Disconnect; an open transaction rolls back."""
@@ -57,6 +73,10 @@ class Application:
 
     async def write(self, rng):
         """Run a few transactions; some roll back, wholly or to a savepoint."""
+        if self._settings["writers"] == "several":
+            rngs = [random.Random(rng.random()) for _ in range(_WRITERS)]  # noqa: S311
+            await asyncio.gather(*map(self._write_concurrently, rngs))
+            return
         connection = await self._connect()
         for _ in range(rng.randint(1, 4)):
             events, rolls_back = [], rng.random() < 0.1
@@ -66,9 +86,25 @@ class Application:
                     events += await self._write_event(rng, connection, table)
             self._commit([] if rolls_back else events)
 
-    async def _write_event(self, rng, connection, table):
+    async def _write_concurrently(self, rng):
+        """Begin before locking an aggregate, so that ids are not in commit order."""
+        aggregate, table = rng.choice(_AGGREGATES), rng.choice(self.tables)
+        events, rolls_back = [], rng.random() < 0.1
+        async with await self._database.connect() as connection:
+            opened_with = next(self._numbers)
+            await connection.execute("BEGIN; SELECT pg_current_xact_id()")
+            await asyncio.sleep(rng.uniform(0, 0.02))
+            async with self._locks[aggregate]:
+                for _ in range(rng.randint(1, 3)):
+                    events += await self._write_event(rng, connection, table, aggregate)
+                await connection.execute("ROLLBACK" if rolls_back else "COMMIT")
+                self._commit([] if rolls_back else events)
+        for event in events:
+            event.opened_with = opened_with
+
+    async def _write_event(self, rng, connection, table, aggregates=_AGGREGATES):
         topic = rng.choice(self.topics)
-        key = f"{topic}-{self.tables.index(table)}{rng.choice('abc')}"
+        key = f"{topic}-{self.tables.index(table)}{rng.choice(aggregates)}"
         kind = rng.choices(["plain", "savepoint", "undone"], [8, 1, 1])[0]
         async with contextlib.AsyncExitStack() as stack:
             if kind != "plain":
@@ -85,6 +121,16 @@ class Application:
         event.is_rejectable = is_oversized or topic is None
         self._commit([event])
         return event
+
+    async def load(self, table, key=None):
+        """Commit a few rows to a table that no relay reads; return their numbers."""
+        connection = await self._connect()
+        events = [
+            await self._insert(connection, table, "orders", key or table)
+            for _ in range(3)
+        ]
+        self._commit(events)
+        return {event.number for event in events}
 
     async def begin(self):
         if not self.open_transaction:
@@ -104,11 +150,11 @@ class Application:
                 await connection.execute("COMMIT")
                 self._commit([first, last])
 
-    async def rows(self, condition="true"):
+    async def rows(self, condition="true", tables=None):
         """Return the numbers of the events that are still in the tables."""
         queries = [
             f"SELECT (payload->>'n')::int FROM {name} o WHERE {condition}"
-            for name in self.tables
+            for name in tables or self.tables
         ]
         return set(await self._database.sql(" UNION ".join(queries)))
 
@@ -127,12 +173,18 @@ class Application:
             identifier = f"'{uuid.uuid5(uuid.NAMESPACE_OID, str(number))}'"
         elif self._settings["ids"] == "uuid4":
             identifier = "gen_random_uuid()"
-        headers = Jsonb(event.headers) if event.headers else None
+        values = {
+            "aggregatetype": topic,
+            "aggregateid": key,
+            "payload": Jsonb(payload),
+            "headers": Jsonb(event.headers) if event.headers else None,
+        }
+        if table != self.table_without_type:
+            values["type"] = f"Type{number % 2}"
         cursor = await connection.execute(
-            f"INSERT INTO {table}"
-            " (id, aggregatetype, aggregateid, type, payload, headers)"
-            f" VALUES ({identifier}, %s, %s, %s, %s, %s) RETURNING id::text",
-            [topic, key, f"Type{number % 2}", Jsonb(payload), headers],
+            f"INSERT INTO {table} (id, {', '.join(values)})"
+            f" VALUES ({identifier}{', %s' * len(values)}) RETURNING id::text",
+            list(values.values()),
         )
         (event.id,) = await cursor.fetchone()
         return event

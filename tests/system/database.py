@@ -9,13 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import subprocess
 
 import psycopg
 
 from tests.servers.postgres_template import TemplatePostgres
-from tests.system.waiting import until
+from tests.system.waiting import PATIENCE_S, until
 
 SLOT = "walferry"
+RELAY_ROLE = "relay"
 _SEGMENT_BYTES = 1 << 20
 _SETTINGS = {
     "fsync": "off",
@@ -35,14 +37,35 @@ _SETTINGS = {
 }
 
 
+async def _run(*command, script=None):
+    return await asyncio.to_thread(
+        subprocess.check_output, command, input=script, timeout=PATIENCE_S
+    )
+
+
 class Database:
-    def __init__(self, version):
-        self._server = TemplatePostgres(version, settings=_SETTINGS, wal_segment_mb=1)
-        self._slot_folder = self._server.data_dir / "pg_replslot" / SLOT
+    def __init__(self, version, tracks_commits):
+        settings = _SETTINGS | {"track_commit_timestamp": str(tracks_commits)}
+        self._new_server = lambda: TemplatePostgres(
+            version, settings=settings, wal_segment_mb=1
+        )
+        self._server = self._new_server()
         self._connection = None
-        self.dsn = self._server.dsn()
+        self._role = "postgres"
         self.slot_copy = None
         self.was_restarted = False
+
+    @property
+    def dsn(self):
+        return self._server.dsn()
+
+    @property
+    def relay_dsn(self):
+        return self._server.dsn(user=self._role)
+
+    @property
+    def _slot_folder(self):
+        return self._server.data_dir / "pg_replslot" / SLOT
 
     async def start(self):
         await asyncio.to_thread(self._server.start)
@@ -73,6 +96,32 @@ class Database:
         """Run a statement, and return the first column of its rows."""
         cursor = await self._connection.execute(query, parameters or None)
         return [row[0] for row in await cursor.fetchall()] if cursor.description else []
+
+    async def create_relay_role(self):
+        """Let the relay have only the privileges that docs/operation.md lists."""
+        self._role = RELAY_ROLE
+        await self.sql(
+            f"CREATE ROLE {RELAY_ROLE} LOGIN REPLICATION; ALTER DEFAULT PRIVILEGES"
+            f" GRANT SELECT, UPDATE, DELETE ON TABLES TO {RELAY_ROLE}"
+        )
+
+    async def grant_relay_tables(self):
+        if self._role == RELAY_ROLE:
+            own = "SELECT tablename FROM pg_tables WHERE tablename ~ '^walferry_'"
+            for table in await self.sql(own):
+                await self.sql(f"GRANT INSERT ON {table} TO {RELAY_ROLE}")
+
+    async def move_to_new_cluster(self):
+        """Restore a dump into a new cluster, which takes the place of this one."""
+        old = self._server
+        dump = await _run(old._path("pg_dump"), self.dsn)
+        await self.aclose()
+        self._server = await asyncio.to_thread(self._new_server)
+        self.slot_copy, self.was_restarted = None, True
+        await self.start()
+        if self._role == RELAY_ROLE:
+            await self.create_relay_role()
+        await _run(old._path("psql"), "-XvON_ERROR_STOP=1", self.dsn, script=dump)
 
     async def slot(self, expression):
         """Evaluate an expression on the relay's slot; None if there is no slot."""

@@ -22,6 +22,7 @@ class Exemption(enum.StrEnum):
     INCOMPLETE_READ_BACK = "Incomplete read-back"
     APPROXIMATE_ORDER = "Approximate order"
     LATE_RECOVERY = "Late recovery"
+    REPLACED_TABLE = "Replaced table"
     DISCARDED = "Skipped or discarded"
     COMPACTION = "Compaction and retention"
     LOSSY_FAILOVER = "Lossy failover"
@@ -84,6 +85,11 @@ class History:
     recovered_keys: set[str] = field(default_factory=set)
     # Committed before a relay last started, stopped or reconnected.
     interrupted: set[int] = field(default_factory=set)
+    # In a table when it was replaced; those left behind were not copied to the new one.
+    in_replaced_table: set[int] = field(default_factory=set)
+    left_behind: set[int] = field(default_factory=set)
+    # Inserted with a creation time that is older than any retention period.
+    backdated: set[int] = field(default_factory=set)
     # How many streamed copies there were once the stored position had passed them.
     checkpointed: dict[int, int] = field(default_factory=dict)
     # Their row no longer has the server, transaction or contents of its record.
@@ -145,9 +151,9 @@ def _lost(history, copies):
 
 def _deleted(history, copies, rows):
     for number, event in history.committed.items():
-        if number in rows:
+        if number in rows or number in history.left_behind:
             continue
-        if history.settings["retention"] == "1h":
+        if history.settings["retention"] == "1h" and number not in history.backdated:
             yield Anomaly("deleted too young", number)
         elif number not in copies:
             exemption = _absence(history, event, copies)
@@ -258,12 +264,13 @@ def _inversion(history, late, early):
     if {late.run, early.run} & history.replays:
         return Exemption.REPLAY
     event = history.committed[late.number]
-    if late.run and event.is_rejectable and history.settings["rejected"] == "skip":
+    is_skipped = event.is_rejectable and history.settings["rejected"] == "skip"
+    was_passed = is_skipped or late.number in history.in_skipped_gap
+    if (late.run and was_passed) or late.run in history.late_recoveries:
         return Exemption.LATE_RECOVERY
-    if late.run and late.number in history.in_skipped_gap:
-        return Exemption.LATE_RECOVERY
-    if late.run in history.late_recoveries:
-        return Exemption.LATE_RECOVERY
+    replaced = history.in_replaced_table
+    if late.number in replaced and early.number not in replaced:
+        return Exemption.REPLACED_TABLE
     # Without txid and seq, a row of a slow transaction sorts by when that began. So it
     # can also precede a parked event, which keeps its streamed headers.
     opened_with = history.committed[early.number].opened_with or late.number

@@ -10,7 +10,9 @@ _PARK = re.compile(r"cdc (parked park [\w-]+)")
 _PARK_ALL = re.compile(r"cdc ([\w -]+ --park)")
 _ACCEPT_GAP = re.compile(r"cdc (adopt --accept-gap [0-9A-F]+/[0-9A-F]+)")
 _ADOPT = re.compile(r"cdc adopt(?! --)")
-_REJECTED = 5
+_STATEMENT = re.compile(r"(?:INSERT INTO|UPDATE) [^;]+;")
+_UNPROVEN = "cdc replay --unproven --yes"
+_REQUIREMENT, _REJECTED = 3, 5
 _MAX_STOPS = 40
 
 
@@ -29,23 +31,40 @@ async def apply_remedy(system, failure):
         await _park(system, remedy)
     elif not system.may_stop:
         raise Violation("false alarm", failure)
-    else:
+    elif not await _follow_migration_remedy(system, failure.get("reason", ""), remedy):
         await _recover(system, failure, remedy)
 
 
-async def _recover(system, failure, remedy):
-    if "cdc replay --unproven --yes" in remedy:
+async def _follow_migration_remedy(system, reason, remedy):
+    """Follow docs/lifecycle.md; return False if it does not cover this stop."""
+    if system.is_moved:
+        await _accept_new_cluster(system, remedy)
+    elif statement := _STATEMENT.search(remedy):
+        await system.database.sql(statement[0])
+    elif "column txid" in reason and _ADOPT.search(remedy):
+        await _adopt(system)
+    elif "was replaced" in reason and (accept := _ACCEPT_GAP.search(remedy)):
+        await system.database.forget_slot_copy()
+        await system.cdc(*accept[1].split(), unblocks=True)
         await run_to_end(system, "replay", "--unproven")
-    elif system.may_doubt(failure.get("reason", "")):
+    else:
+        return False
+    return True
+
+
+async def _recover(system, failure, remedy):
+    reason = failure.get("reason", "")
+    if _UNPROVEN in remedy:
+        await run_to_end(system, "replay", "--unproven")
+    elif system.may_doubt(reason):
         await resnapshot(system, "--all")
     elif _ADOPT.search(remedy):
         await _accept_other_history(system, failure)
     elif (accept := _ACCEPT_GAP.search(remedy)) and system.rng.random() < 0.25:
         await system.database.forget_slot_copy()
         await system.cdc(*accept[1].split(), unblocks=True)
-        system.has_skipped_gap = True
         arrived = {record.number for record in await system.broker.records()}
-        system.history.in_skipped_gap |= system.history.committed.keys() - arrived
+        system.note_gap(system.history.committed.keys() - arrived)
     elif "cdc resnapshot" in remedy:
         await resnapshot(system)
     else:
@@ -75,6 +94,20 @@ async def _accept_other_history(system, failure):
         await resnapshot(system, "--all")
 
 
+async def _accept_new_cluster(system, remedy):
+    if system.source == "polling" and _ADOPT.search(remedy):
+        await _adopt(system)
+    elif "cdc resnapshot --since TIME (or --all)" in remedy:
+        await resnapshot(system, "--all")
+    else:
+        raise Violation("no remedy", remedy)
+
+
+async def _adopt(system):
+    if _UNPROVEN in (await system.cdc("adopt")).out:
+        await run_to_end(system, "replay", "--unproven")
+
+
 async def resnapshot(system, *options):
     await system.database.forget_slot_copy()
     async with system.under_load():
@@ -88,11 +121,17 @@ async def run_to_end(system, *words, may_crash=False):
     """Repeat a command that publishes, parking each event that stops it."""
     if may_crash and system.rng.random() < 0.3:
         await system.cdc(*words, "--yes", kill_after_s=system.rng.uniform(0.1, 1.5))
+    # A switch refuses restored rows until their txid is reset.
+    codes = (0, _REJECTED, _REQUIREMENT) if words[0] == "switch" else (0, _REJECTED)
     for _ in range(_MAX_STOPS):
-        result = await system.cdc(*words, "--yes", codes=(0, _REJECTED), unblocks=True)
+        result = await system.cdc(*words, "--yes", codes=codes, unblocks=True)
         if result.code == 0:
             return
-        if (command := _PARK_ALL.search(result.err)) and _stops_at_rejects(system):
+        if result.code == _REQUIREMENT:
+            if not (statement := _STATEMENT.search(result.err)):
+                raise Violation("no remedy", result.err)
+            await system.database.sql(statement[0])
+        elif (command := _PARK_ALL.search(result.err)) and _stops_at_rejects(system):
             words = [word for word in command[1].split() if word != "--yes"]
         else:
             await _park(system, result.err)

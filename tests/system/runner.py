@@ -18,7 +18,6 @@ from tests.system.system import System
 from tests.system.waiting import Violation
 
 _RUN_LIMIT_S = 900
-_ALL_POLLS_CONFIRMED = "SELECT max(confirmed) >= max(first + events) FROM walferry_poll"
 
 
 @dataclass
@@ -89,11 +88,11 @@ async def _heal(system):
     system.rng = random.Random(0)  # noqa: S311
     await system.unblock()
     if system.has_skipped_gap:
-        await _catch_up(system)
+        await system.catch_up()
         await steps.replay_unproven(system)
     if system.has_rejected_event:
         await steps.raise_size_limit(system)
-    await _catch_up(system)
+    await system.catch_up()
     if system.has_rejected_event:
         await system.operate_until(lambda: _unpark(system), "nothing is parked")
 
@@ -106,18 +105,6 @@ async def _verify(system):
         await diagnostics.audit_at_rest(system)
     await steps.prune(system)
     return await system.judge(is_final=True)
-
-
-async def _catch_up(system):
-    end = await system.database.wal_end()
-    await system.settle()
-
-    async def is_confirmed():
-        if system.source == "polling":
-            return await system.database.sql(_ALL_POLLS_CONFIRMED) == [True]
-        return await system.database.slot(f"confirmed_flush_lsn - '0/0' >= {end}")
-
-    await system.operate_until(is_confirmed, "the source catches up")
 
 
 async def _unpark(system):
@@ -136,7 +123,7 @@ def coverage(outcomes):
     """Return a table of how many runs took each step under each condition."""
     counts = Counter(pair for outcome in outcomes for pair in outcome.pairs)
     conditions = [name for name, kind in STEPS.items() if kind.is_condition]
-    groups = {"fault", "ddl", "command"}
+    groups = {"fault", "ddl", "command", "maintenance"}
     others = [name for name, kind in STEPS.items() if kind.group in groups]
     lines = [" ".join([" " * 18, *conditions])]
     for name in others:

@@ -6,6 +6,7 @@ import random
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from tests.system import maintenance  # noqa: F401 - it registers its steps
 from tests.system.steps import STEPS
 
 # A value that is listed twice is twice as likely. Shrinking prefers the first one.
@@ -17,9 +18,20 @@ SETTINGS = {
     "slot_loss": ("stop", "resnapshot"),
     "retention": ("off", "1s", "1s", "1h"),
     "ids": ("uuid4", "uuid4", "uuid5", "serial"),
-    "table": ("default", "default", "partitioned", "legacy", "local_time"),
+    "table": (
+        "default",
+        "default",
+        "partitioned",
+        "legacy",
+        "local_time",
+        "range",
+        "undated",
+    ),
     "headers": ("no", "yes"),
     "batches": ("large", "small"),
+    "earlier_rows": ("no", "no", "yes"),
+    "role": ("owner", "restricted"),
+    "writers": ("one", "several"),
 }
 LENGTH = 10
 

@@ -255,7 +255,7 @@ async def lose_parking_store(system):
         system.may_stop = system.has_rejected_event
 
 
-async def _migrate(system, statement):
+async def migrate(system, statement):
     await system.application.commit()  # it would hold a lock on the table
     await system.database.sql(statement.format(table=system.application.tables[0]))
 
@@ -263,7 +263,7 @@ async def _migrate(system, statement):
 @step("ddl")
 async def add_column(system):
     column = f"extra_{system.rng.randrange(1000)}"
-    await _migrate(system, f"ALTER TABLE {{table}} ADD IF NOT EXISTS {column} int")
+    await migrate(system, f"ALTER TABLE {{table}} ADD IF NOT EXISTS {column} int")
 
 
 @step("ddl", 2)
@@ -275,7 +275,7 @@ async def rewrite_rows(system):
         f"ALTER TABLE {{table}} ALTER type TYPE varchar({length}) USING type || ''",
         "VACUUM FULL {table}",
     ]
-    await _migrate(system, system.rng.choice(statements))
+    await migrate(system, system.rng.choice(statements))
     system.history.note_rewrite()
 
 
@@ -286,7 +286,7 @@ async def rename_table(system):
         await system.stop_relays()
     await system.write()
     name = system.application.tables[0] + "x"
-    await _migrate(system, f"ALTER TABLE {{table}} RENAME TO {name}")
+    await migrate(system, f"ALTER TABLE {{table}} RENAME TO {name}")
     system.application.tables[0] = name
     await system.write()
     await system.stop_relays()
@@ -314,9 +314,9 @@ async def add_table(system):
 async def leave_publication(system):
     if system.source == "slot":
         await system.stop_relays()
-        await _migrate(system, "ALTER PUBLICATION walferry DROP TABLE {table}")
+        await migrate(system, "ALTER PUBLICATION walferry DROP TABLE {table}")
         await system.write()
-        await _migrate(system, "ALTER PUBLICATION walferry ADD TABLE {table}")
+        await migrate(system, "ALTER PUBLICATION walferry ADD TABLE {table}")
         system.may_stop = True
 
 

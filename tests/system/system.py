@@ -22,6 +22,10 @@ from tests.system.remedies import Undecided, apply_remedy
 from tests.system.waiting import PATIENCE_S, Violation, until
 
 _BLOCKED_S = 3.0
+_ALL_POLLS_CONFIRMED = (
+    "SELECT max(confirmed) >= max(first + events) FROM walferry_poll WHERE name = %s"
+)
+_OWNERS_COMMANDS = {"init", "switch", "destroy"}
 
 
 class Result(NamedTuple):
@@ -47,6 +51,7 @@ class System(contextlib.AsyncExitStack):
         self.stops = 0
         self.missing_topics = []
         self.has_rejected_event = self.may_stop = self.has_skipped_gap = False
+        self.is_moved = False
         self.rng = None
         self.log = []
         self._began = time.monotonic()
@@ -56,13 +61,19 @@ class System(contextlib.AsyncExitStack):
         await self.broker.open(servers)
         await self.broker.create_topic("orders")
         version = self.settings["server"].partition("-")[0]
-        self.database = await asyncio.to_thread(Database, version)
+        # Without a time column, retention needs commit timestamps.
+        tracks_commits = self.settings["table"] == "undated"
+        self.database = await asyncio.to_thread(Database, version, tracks_commits)
         self.push_async_callback(self.database.aclose)
         await self.database.start()
         self.application = Application(self.database, self.history)
         self.push_async_callback(self.application.aclose)
         self.push_async_callback(self._end_relays, signal.SIGKILL)
+        if self.settings["role"] == "restricted":
+            await self.database.create_relay_role()
         await self.application.create_table()
+        if self.settings["earlier_rows"] == "yes":
+            self.note_gap(await self.application.load("outbox", key="orders-0a"))
         is_legacy = self.settings["table"] == "legacy" and self.source == "slot"
         await self.init(upgrade=not is_legacy)
         await self.database.sql("ALTER TABLE outbox ALTER aggregatetype DROP NOT NULL")
@@ -71,6 +82,11 @@ class System(contextlib.AsyncExitStack):
 
     def note(self, text):
         self.log.append(f"{time.monotonic() - self._began:6.2f} {text}")
+
+    def note_gap(self, numbers):
+        """These events may arrive only with ``cdc replay --unproven``."""
+        self.has_skipped_gap = True
+        self.history.in_skipped_gap |= numbers
 
     @property
     def conditions(self):
@@ -93,7 +109,7 @@ class System(contextlib.AsyncExitStack):
             "PATH": os.environ["PATH"],
             "CDC_NAME": self.broker.name,
             "CDC_SOURCE": self.source,
-            "CDC_POSTGRES__DSN": self.database.dsn,
+            "CDC_POSTGRES__DSN": self.database.relay_dsn,
             "CDC_OUTBOX__TABLES": ",".join(f"public.{name}" for name in tables),
             "CDC_SLOT__PLUGIN": chosen["server"].partition("-")[2],
             "CDC_ON_REFUSED": chosen["rejected"],
@@ -111,10 +127,15 @@ class System(contextlib.AsyncExitStack):
             found["CDC_KAFKA__BATCH_BYTES"] = "1024"
         return found | self.broker.settings
 
-    async def cdc(self, *words, codes=(0,), unblocks=False, kill_after_s=None):
+    async def cdc(
+        self, *words, codes=(0,), unblocks=False, kill_after_s=None, changes=None
+    ):
         """Run a command; with ``unblocks``, remove what it has to wait for."""
         self.note(f"  $ cdc {' '.join(words)}")
-        process = await warm.start("cdc.cli", words, self.environment)
+        environment = self.environment | (changes or {})
+        if words[0] in _OWNERS_COMMANDS:
+            environment["CDC_POSTGRES__DSN"] = self.database.dsn
+        process = await warm.start("cdc.cli", words, environment)
         output = asyncio.ensure_future(process.communicate())
         try:
             await asyncio.wait([output], timeout=kill_after_s or _BLOCKED_S)
@@ -125,6 +146,8 @@ class System(contextlib.AsyncExitStack):
         finally:
             process.kill()
             out, err = await output
+        if words[0] in _OWNERS_COMMANDS:
+            await self.database.grant_relay_tables()
         result = Result(process.returncode, out.decode(), err.decode())
         text = " ".join(f"{result.out[:1500]} {result.err}".split())
         self.note(f"  exit {result.code}: {text}")
@@ -138,7 +161,7 @@ class System(contextlib.AsyncExitStack):
 
     def may_doubt(self, message):
         """Without a usable time column a restart can look like a restored backup."""
-        is_undated = self.settings["table"] == "local_time"
+        is_undated = self.settings["table"] in {"local_time", "undated"}
         return (
             is_undated
             and self.database.was_restarted
@@ -185,8 +208,11 @@ class System(contextlib.AsyncExitStack):
 
     async def start_relay(self):
         await self._note_checkpoint()
-        process = await warm.start("cdc.cli", ["run"], self.environment)
-        self.relays.append(Relay(process, self.note, self._note_interruption))
+        self.relays.append(await self.spawn_relay({}, self._note_interruption))
+
+    async def spawn_relay(self, changes, on_interruption):
+        process = await warm.start("cdc.cli", ["run"], self.environment | changes)
+        return Relay(process, self.note, on_interruption)
 
     async def _note_checkpoint(self):
         """Count the copies of the events that the stored position has passed."""
@@ -259,6 +285,19 @@ class System(contextlib.AsyncExitStack):
             await self.operate_until(is_decided, f"event {n} arrives")
             if self.stops == stops:
                 return
+
+    async def catch_up(self):
+        """Wait until the source has been read and confirmed to its present end."""
+        end = await self.database.wal_end()
+        await self.settle()
+
+        async def is_confirmed():
+            if self.source == "polling":
+                found = await self.database.sql(_ALL_POLLS_CONFIRMED, self.broker.name)
+                return found == [True]
+            return await self.database.slot(f"confirmed_flush_lsn - '0/0' >= {end}")
+
+        await self.operate_until(is_confirmed, "the source catches up")
 
     async def judge(self, *, is_final=False):
         """Ask the oracle; return the exempt anomalies and raise on any other."""

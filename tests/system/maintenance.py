@@ -1,0 +1,238 @@
+"""Steps for ordinary work by people: migrations, restores and other relays.
+
+The operator follows docs/lifecycle.md and the remedies that the relay prints.
+"""
+
+from __future__ import annotations
+
+import re
+import signal
+
+from tests.system import steps
+from tests.system.brokers import JsonLines
+from tests.system.database import RELAY_ROLE
+from tests.system.steps import migrate, step
+from tests.system.waiting import Violation, until
+
+_OPERATOR = 4
+_COPY_ROWS = """
+INSERT INTO {table} SELECT * FROM {old};
+DO $$ DECLARE name text := pg_get_serial_sequence('{old}', 'id'); BEGIN
+    IF name IS NOT NULL THEN
+        EXECUTE format('ALTER SEQUENCE %s OWNED BY {table}.id', name);
+    END IF;
+END $$;
+"""
+# LIKE gives an identity column a new sequence, which has to continue the old one.
+_CONTINUE_SEQ = """
+SELECT setval(pg_get_serial_sequence('{table}', 'seq'), max(seq)) FROM {table};
+"""
+_RESTORE_TYPE = """
+ALTER TABLE {table} ADD type text;
+UPDATE {table} SET type = 'Type' || mod((payload->>'n')::int, 2)
+"""
+
+
+async def _fall_behind(system):
+    """Leave events waiting; half of the time a relay runs through what follows."""
+    if system.rng.random() < 0.5:
+        await system.stop_relays(system.rng.choice([signal.SIGTERM, signal.SIGKILL]))
+    await system.write()
+
+
+async def _restart(system):
+    """Write to the changed table, and have the relays started again."""
+    await system.write()
+    await system.stop_relays()
+    system.history.renumbered |= system.history.committed.keys()
+
+
+@step("maintenance", 2)
+async def replace_table(system):
+    """Put a new table under the outbox's name, either empty or with the old rows."""
+    application, history = system.application, system.history
+    await system.unblock()
+    await _fall_behind(system)
+    table, old = application.tables[0], f"retired_{max(history.committed)}"
+    rows = await application.rows(tables=[table])
+    script = f"ALTER TABLE {table} RENAME TO {old};"
+    script += f"CREATE TABLE {table} (LIKE {old} INCLUDING ALL);"
+    # Recovery reads only the new table, so rows that still need it have to move.
+    needs_rows = system.has_rejected_event or system.has_skipped_gap
+    if needs_rows or system.rng.random() < 0.5:
+        script += _COPY_ROWS + _CONTINUE_SEQ * application.has_sequence
+        history.note_rewrite()
+    else:
+        history.left_behind |= rows
+    await migrate(system, script.format(table=table, old=old))
+    history.in_replaced_table |= rows
+    await _restart(system)
+    await system.init(upgrade=application.has_sequence)
+    system.may_stop = True
+    await system.catch_up()
+
+
+@step("maintenance")
+async def drop_mapped_column(system):
+    """Drop a column by mistake, and restore it with its values."""
+    application, history = system.application, system.history
+    await system.unblock()
+    await _fall_behind(system)
+    await migrate(system, "ALTER TABLE {table} DROP type")
+    application.table_without_type = application.tables[0]
+    await system.write()
+    await migrate(system, _RESTORE_TYPE)
+    application.table_without_type = None
+    history.note_rewrite()
+    await _restart(system)
+    system.may_stop = system.source == "slot"
+
+
+@step("maintenance")
+async def drop_ordering_columns(system):
+    """Drop ``txid`` and ``seq``, as a generated migration does, and upgrade again."""
+    application, history = system.application, system.history
+    if not application.has_sequence:
+        return
+    await _fall_behind(system)
+    await migrate(system, "ALTER TABLE {table} DROP txid, DROP seq")
+    await system.write()
+    for event in history.committed.values():
+        event.has_sequence = False
+    history.note_rewrite()
+    await system.init(upgrade=True)
+    await _restart(system)
+    system.may_stop = system.source == "polling"
+
+
+@step("maintenance")
+async def change_owner(system):
+    await _fall_behind(system)
+    owner = system.rng.choice(["pg_monitor", "pg_signal_backend", "postgres"])
+    await migrate(system, f"ALTER TABLE {{table}} OWNER TO {owner}")
+
+
+@step("maintenance", 2, role=("restricted",))
+async def revoke_grants(system):
+    """Revoke the relay's access to the outbox; run what ``cdc check`` prints."""
+    await _fall_behind(system)
+    await migrate(system, f"REVOKE ALL ON {{table}} FROM {RELAY_ROLE}")
+    await system.write()
+    result = await system.cdc("check", codes=(0, 3))
+    grants = re.findall(r"GRANT [^;]+;", result.out + result.err)
+    if system.source == "polling" and not grants:
+        raise Violation("no remedy", result.out + result.err)
+    for statement in grants:
+        await system.database.sql(statement)
+    await system.stop_relays()
+    await system.settle()
+    # Commands such as prune need more than the running relay does.
+    await migrate(system, f"GRANT SELECT, UPDATE, DELETE ON {{table}} TO {RELAY_ROLE}")
+
+
+@step("maintenance", 4, table=("range",))
+async def attach_partition(system):
+    """Load old rows into a table, attach that to the outbox, and maybe update them."""
+    application, database = system.application, system.database
+    table, year = application.tables[0], 2000 - max(system.history.committed)
+    kind = f"SELECT relkind::text FROM pg_class WHERE oid = '{table}'::regclass"
+    if await database.sql(kind) != ["p"]:
+        return  # its replacement is not partitioned
+    await _fall_behind(system)
+    await application.commit()
+    archive = f"archive_{year}"
+    await database.sql(
+        f"CREATE TABLE {archive} (LIKE {table} INCLUDING DEFAULTS);"
+        f" ALTER TABLE {archive} ALTER created_at SET DEFAULT '{year:04}-06-01'"
+    )
+    loaded = await application.load(archive)
+    await system.write()
+    bounds = f"FROM ('{year:04}-01-01') TO ('{year + 1:04}-01-01')"
+    await migrate(
+        system, f"ALTER TABLE {{table}} ATTACH PARTITION {archive} FOR VALUES {bounds}"
+    )
+    system.history.backdated |= loaded
+    system.note_gap(loaded)
+    if system.rng.random() < 0.5:
+        await database.sql(f"UPDATE {archive} SET type = type")
+        system.history.note_rewrite()
+    if system.settings["server"].endswith("wal2json"):
+        await system.stop_relays()
+        system.may_stop = system.source == "slot"
+
+
+@step("maintenance")
+async def rewrite_table(system):
+    await _fall_behind(system)
+    column = f"noise_{max(system.history.committed)}"
+    await migrate(system, f"ALTER TABLE {{table}} ADD {column} real DEFAULT random()")
+    system.history.note_rewrite()
+
+
+@step("maintenance", 2)
+async def dump_and_restore(system):
+    """Move to a new cluster, with events waiting."""
+    history = system.history
+    await system.unblock()
+    await system.stop_relays()
+    await system.write()
+    await system.application.aclose()
+    await system.database.move_to_new_cluster()
+    history.unmatchable |= history.committed.keys()
+    await _restart(system)
+    system.may_stop = system.is_moved = True
+    await system.settle()
+    system.is_moved = False
+
+
+@step("maintenance")
+async def second_service(system):
+    """Another service tries the same names for its own table, and is refused."""
+    await system.catch_up()
+    await _fall_behind(system)
+    theirs = {"CDC_OUTBOX__TABLES": "public.billing"}
+    await system.cdc("init", codes=(_OPERATOR,), changes=theirs)
+
+
+@step("maintenance", 2)
+async def second_relay(system):
+    """Prune while another relay on the same tables is down; it must miss nothing."""
+    history, sources = system.history, ["slot", "polling"]
+    await system.unblock()  # a new slot waits for open transactions
+    source = system.rng.choice(sources[: 1 + system.application.has_sequence])
+    async with JsonLines() as sink:
+        await sink.open(None)
+        theirs = sink.settings | {
+            "CDC_NAME": sink.name,
+            "CDC_SOURCE": source,
+            "CDC_SLOT__NAME": sink.name,
+            "CDC_SLOT__PUBLICATION": sink.name,
+        }
+        await system.cdc("init", changes=theirs)
+        before = set(history.committed)
+        await system.write()
+        await steps.idle(system)
+        await system.settle()
+        await steps.prune(system)
+        due = history.committed.keys() - before
+        # Without a publication, a slot is not known to read the table.
+        is_known = source == "polling" or system.settings["server"].endswith("pgoutput")
+        if is_known and (deleted := due - await system.application.rows()):
+            raise Violation("deleted before another relay", f"events {sorted(deleted)}")
+        await _deliver(system, sink, theirs, due)
+        await system.cdc("destroy", "--yes", "--force", changes=theirs)
+
+
+async def _deliver(system, sink, settings, numbers):
+    relay = await system.spawn_relay(settings, on_interruption=lambda: None)
+
+    async def has_all():
+        if relay.has_ended:
+            raise Violation("second relay stopped", relay.failure)
+        return numbers <= {record.number for record in await sink.records()}
+
+    try:
+        await until(has_all, "the second relay has every event")
+    finally:
+        if not relay.has_ended:
+            await relay.stop(signal.SIGTERM)
