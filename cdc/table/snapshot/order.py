@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from psycopg import sql
 
-from cdc.table.catalog.row_transactions import COMMIT_TIME, ROW_XID
+from cdc.table.catalog.row_transactions import COMMIT_TIME, ROW_XID, full_xid
 
 if TYPE_CHECKING:
     from cdc.table.catalog.tables import Table
@@ -20,7 +20,12 @@ if TYPE_CHECKING:
 _STATEMENT: Final = sql.SQL("cmin::text::int8")  # cid itself has no order
 _PLACE: Final = (sql.SQL("tableoid"), sql.SQL("ctid"))
 _TXID: Final = sql.SQL("NULLIF(txid, '0')")  # rows from before the column have 0
-_TRAITS: Final = """
+# A txid from before its table or after its row was copied there, as by a restore. This
+# server's commit timestamp for that id may be that of an unrelated transaction.
+_COMMITTED: Final = sql.SQL("""
+CASE WHEN pg_catalog.bool_and({txid}::text::int8 BETWEEN {created_by} AND {xid}) OVER ()
+     THEN pg_catalog.pg_xact_commit_timestamp({txid}::xid) END NULLS FIRST""")
+_TRAITS: Final = sql.SQL("""
 SELECT ARRAY(SELECT a.attname::text FROM pg_catalog.pg_attribute a
               WHERE a.attrelid = %(oid)s::oid AND a.attnum > 0 AND NOT a.attisdropped
                 AND pg_catalog.has_column_privilege(a.attrelid, a.attnum, 'SELECT')),
@@ -34,8 +39,11 @@ SELECT ARRAY(SELECT a.attname::text FROM pg_catalog.pg_attribute a
               ORDER BY a.attnum),
        EXISTS (SELECT FROM (SELECT relid FROM pg_catalog.pg_partition_tree(%(oid)s::oid)
                              UNION SELECT %(oid)s::oid) AS t
-                WHERE pg_catalog.pg_stat_get_tuples_updated(t.relid) > 0)
-"""
+                WHERE pg_catalog.pg_stat_get_tuples_updated(t.relid) > 0),
+       (SELECT COALESCE(pg_catalog.min({created_by}), 0) FROM pg_catalog.pg_depend d
+         WHERE d.classid = 'pg_catalog.pg_class'::regclass AND d.objid = %(oid)s::oid
+           AND d.refclassid = 'pg_catalog.pg_namespace'::regclass)
+""").format(created_by=full_xid(sql.SQL("d.xmin")))
 
 
 class Traits(NamedTuple):
@@ -46,6 +54,7 @@ class Traits(NamedTuple):
         is_sequenced: it has ``txid`` and ``seq``.
         serial: another column that is filled from a sequence.
         was_updated: the server's statistics have counted an UPDATE.
+        created_by: the transaction that created it in its schema.
 
     """
 
@@ -53,6 +62,7 @@ class Traits(NamedTuple):
     is_sequenced: bool = False
     serial: str | None = None
     was_updated: bool = False
+    created_by: int = 0
 
     @property
     def inserted_by(self) -> sql.Composable:
@@ -64,14 +74,14 @@ class Traits(NamedTuple):
 
 async def read_traits(connection: Connection, table: Table) -> Traits:
     """Inspect a table."""
-    ((readable, serials, was_updated),) = await connection.rows(
+    ((readable, serials, was_updated, created_by),) = await connection.rows(
         _TRAITS, {"oid": table.oid}
     )
     types = {name: one.type for name, one in table.columns.items() if name in readable}
     is_sequenced = (types.get("txid"), types.get("seq")) == ("xid8", "bigint")
     others = (one for one in serials if one != "seq" or not is_sequenced)
     serial = next((one for one in others if one in readable), None)
-    return Traits(frozenset(readable), is_sequenced, serial, was_updated)
+    return Traits(frozenset(readable), is_sequenced, serial, was_updated, created_by)
 
 
 def publishing_order(
@@ -90,8 +100,9 @@ def publishing_order(
     keys: list[sql.Composable] = []
     if traits.is_sequenced:
         if tracks_commits:
-            committed = "pg_catalog.pg_xact_commit_timestamp({}::xid) NULLS FIRST"
-            keys.append(sql.SQL(committed).format(_TXID))
+            keys.append(
+                _COMMITTED.format(txid=_TXID, created_by=traits.created_by, xid=ROW_XID)
+            )
         keys.append(sql.SQL("pg_catalog.max(seq) OVER (PARTITION BY txid), seq"))
         if all_sequenced:
             return [*keys, *_PLACE]

@@ -53,6 +53,31 @@ async def test_with_commit_timestamps_it_is_that_of_commits_then_of_statements(
     assert keys(events) == ["b1", "b2", "a1", "a2", "a3", "c1"]
 
 
+@pytest.mark.parametrize(
+    ("is_restored", "order"),
+    [(False, "b1 a1"), (True, "a1 b1")],
+)
+async def test_commit_timestamp_of_a_txid_counts_only_in_its_own_table(
+    tracking: Source, *, is_restored: bool, order: str
+) -> None:
+    await tracking.execute(
+        "ALTER TABLE outbox ADD txid xid8 DEFAULT pg_current_xact_id(),"
+        " ADD seq bigserial"
+    )
+    async with await connect(tracking.dsn) as slow, slow.transaction():
+        await insert(slow, "a1")
+        await tracking.insert_event("order", "b1")
+    await tracking.execute("UPDATE outbox SET type = type")
+    if is_restored:
+        await tracking.execute(
+            "ALTER TABLE outbox RENAME TO dumped; CREATE TABLE outbox AS TABLE dumped"
+        )
+
+    events = await replayed(relay_source(tracking))
+
+    assert keys(events) == order.split()
+
+
 async def test_without_it_is_that_of_creation_times_then_of_statements(
     plain: Source,
 ) -> None:
