@@ -15,17 +15,10 @@ from tests.system.steps import migrate, step
 from tests.system.waiting import Violation, until
 
 _OPERATOR = 4
-_COPY_ROWS = """
-INSERT INTO {table} SELECT * FROM {old};
-DO $$ DECLARE name text := pg_get_serial_sequence('{old}', 'id'); BEGIN
-    IF name IS NOT NULL THEN
-        EXECUTE format('ALTER SEQUENCE %s OWNED BY {table}.id', name);
-    END IF;
-END $$;
-"""
+_COPY_ROWS = "INSERT INTO rebuilt SELECT * FROM {table};"
 # LIKE gives an identity column a new sequence, which has to continue the old one.
 _CONTINUE_SEQ = """
-SELECT setval(pg_get_serial_sequence('{table}', 'seq'), max(seq)) FROM {table};
+SELECT setval(pg_get_serial_sequence('rebuilt', 'seq'), max(seq)) FROM rebuilt;
 """
 _RESTORE_TYPE = """
 ALTER TABLE {table} ADD type text;
@@ -55,8 +48,7 @@ async def replace_table(system):
     await _fall_behind(system)
     table, old = application.tables[0], f"retired_{max(history.committed)}"
     rows = await application.rows(tables=[table])
-    script = f"ALTER TABLE {table} RENAME TO {old};"
-    script += f"CREATE TABLE {table} (LIKE {old} INCLUDING ALL);"
+    script = "CREATE TABLE rebuilt (LIKE {table} INCLUDING ALL);"
     # Recovery reads only the new table, so rows that still need it have to move.
     needs_rows = system.has_rejected_event or system.has_skipped_gap
     if needs_rows or system.rng.random() < 0.5:
@@ -64,7 +56,8 @@ async def replace_table(system):
         history.note_rewrite()
     else:
         history.left_behind |= rows
-    await migrate(system, script.format(table=table, old=old))
+    script += f"ALTER TABLE {table} RENAME TO {old};"
+    await migrate(system, script + "ALTER TABLE rebuilt RENAME TO {table}")
     history.in_replaced_table |= rows
     await _restart(system)
     await system.init(upgrade=application.has_sequence)
