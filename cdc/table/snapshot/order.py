@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from psycopg import sql
 
-from cdc.table.catalog.row_transactions import COMMIT_TIME, ROW_XID, full_xid
+from cdc.table.catalog.row_transactions import COMMIT_TIME, ROW_XID
+from cdc.table.catalog.xid_sql import full_xid
 
 if TYPE_CHECKING:
     from cdc.table.catalog.tables import Table
