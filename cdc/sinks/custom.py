@@ -82,7 +82,7 @@ class _Forwarded:
 
 
 def _is_method_hook(sink: object, name: str) -> bool:
-    """Tell a hook from a helper that happens to have its name."""
+    """Distinguish a hook from an unrelated method that has the same name."""
     default = getattr(Sink, name)
     if not (callable(default) and callable(method := getattr(sink, name, None))):
         return False
@@ -152,7 +152,6 @@ class OwnSink(Sink):
         await self.wrapped.__aexit__(*exc)
 
     async def publish(self, batch: EventBatch) -> Delivery:
-        """Pass the batch on."""
         delivery: Delivery = await self.wrapped.publish(batch)
         return delivery
 

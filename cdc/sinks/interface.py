@@ -1,10 +1,12 @@
-"""What a sink has to do, and the store of positions that goes with it.
+"""The interfaces of a sink and of its stores for positions and parked events.
 
-A sink is entered once a session and left at its end; in between it takes batches.
-``publish()`` returning means *accepted*, in this order; the delivery it returns means
-*durable*. A sink never drops an event, never reorders events of one topic and key, and
-never waits without a limit (the one exception has a name: a topic that does not exist
-yet is waited for, with back-off, and shown in ``troubles``).
+The relay enters a sink once per session and passes it batches. When ``publish()``
+returns, the batch is *accepted*, in call order. When the returned delivery completes,
+the batch is *durable*.
+
+A sink never drops an event, never reorders events with the same topic and key, and
+never waits without a time limit. The one exception: it may wait with backoff for a
+topic that does not exist yet, and must report that in ``troubles``.
 """
 
 from __future__ import annotations
@@ -36,13 +38,13 @@ if TYPE_CHECKING:
     from cdc.sinks.reader import RecordReader
 
 Delivery: TypeAlias = Awaitable[None]
-"""Await it once: returns when every event of the batch is durable, else raises.
+"""Completes when every event of a batch is durable. Await it only once.
 
 Raises:
-    RecordRefused: the sink will never take one of the records (names the event id).
-    SinkUncertain: failed, or the outcome is unknown; the events must be sent again.
-    SinkDenied: credentials or rights are refused.
-    SinkUnavailable: nobody answers.
+    RecordRefused: the sink will never accept a record; the error names its event id.
+    SinkUncertain: the send failed or its outcome is unknown; resend the events.
+    SinkDenied: authentication or authorization failed.
+    SinkUnavailable: the destination cannot be reached.
     Withdrawn: the relay is stopping, and the sink will not finish this batch.
 
 """
@@ -51,8 +53,8 @@ Raises:
 class Withdrawn(SinkUncertain):
     """The sink gave up a batch although it was not asked to stop.
 
-    After :meth:`Sink.wind_down` this is no failure: the position stays before the
-    batch, and the next start sends it.
+    After :meth:`Sink.wind_down` this is not a failure: the position stays before the
+    batch, and the next run resends it.
     """
 
 
@@ -81,7 +83,10 @@ class RejectionHandler(Protocol):
     """
 
     def accepts(self, event: Event) -> bool:
-        """Tell whether :meth:`reject` is allowed; if not, raise RecordRefused."""
+        """Return whether :meth:`reject` is allowed.
+
+        If it is not, the sink raises RecordRefused.
+        """
         ...
 
     def reject(self, event: Event, reason: str) -> None:
@@ -114,7 +119,7 @@ class Connectable(Protocol):
         traceback: TracebackType | None,
         /,
     ) -> None:
-        """Disconnect in bounded time, giving up whatever is not durable yet."""
+        """Disconnect in bounded time, abandoning whatever is not durable yet."""
         ...
 
 
@@ -158,7 +163,7 @@ class Sink(ABC):
     Attributes:
         positions: stores the relay's position. A custom sink without one gets a table
             in the source database.
-        parking: stores parked events; likewise.
+        parking: stores parked events, with the same default.
         published_ids: lets recovery omit events that the sink already holds.
         record_reader: for audit and trace. None means "unknown", never "missing".
         naming_rule: a static method that returns what is wrong with a topic, or None.
@@ -173,8 +178,8 @@ class Sink(ABC):
             published to them, with the Unix time of the discovery in milliseconds.
         before_send: set by the relay. A sink that buffers events calls it right before
             it sends them. It raises StreamLost if another relay may have taken over.
-        is_leader: set before the sink is entered by the holder of the relay's lock,
-            who may fence earlier starts. Reset it when the sink is left.
+        is_leader: set before the sink is entered if this relay holds the lock, and so
+            may fence earlier runs. Reset it when the sink is left.
         history: set with ``is_leader``. Positions are unique within one history.
         rejection_handler: set by the relay while it streams, if it can park or skip.
         preferred_batch_bytes: the size at which a streamed batch is full, if the
@@ -229,7 +234,7 @@ class Sink(ABC):
 
     @property
     def troubles(self) -> Sequence[str]:
-        """One line for each thing it waits for, such as a missing topic."""
+        """One line for each thing that the sink is waiting for, such as a topic."""
         return ()
 
     @property
@@ -238,7 +243,7 @@ class Sink(ABC):
         return False
 
     def has(self, event: Event) -> bool:
-        """Tell whether an earlier start is known to have delivered this event."""
+        """Return whether an earlier run is known to have delivered this event."""
         del event
         return False
 
@@ -301,19 +306,19 @@ async def remedies_of(sink: Sink) -> AsyncIterator[None]:
 
 
 class Taken(NamedTuple):
-    """What a topic has taken since the relay was started."""
+    """The number of events that a topic has acknowledged since the relay started."""
 
     events: int
     at_s: float
-    """When it took the latest, Unix time."""
+    """Unix time of the latest acknowledgement."""
 
 
 class StoredPosition(NamedTuple):
-    """What a store keeps for one relay.
+    """One relay's entry in a position store.
 
-    ``term`` counts the starts of the relay: a store believes the highest, so that one
-    that wakes up late harms nobody. ``document`` is the position, JSON, at most some
-    kilobytes; a store does not look into it.
+    ``term`` increases each time the relay starts. The highest term wins, so a late
+    write by a stale relay is harmless. ``document`` is the position as JSON, a few
+    kilobytes at most, and is opaque to the store.
     """
 
     name: str
@@ -323,14 +328,14 @@ class StoredPosition(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WriteInterval:
-    """How often a store wants to be written to.
+    """How often the relay writes to a position store.
 
     Attributes:
-        events_s: at least this long between two writes while events flow.
-        idle_s: at least this long between two writes while none do.
-        idle_bytes: and not before so much foreign WAL has passed.
-        heartbeat_s: an idle relay rewrites its position this often, so that commands
-            on other servers can tell that it is alive; 0 for never. For stores that
+        events_s: the minimum time between writes while events flow.
+        idle_s: the minimum time between writes while the outbox is idle.
+        idle_bytes: the minimum amount of unrelated WAL between idle writes.
+        heartbeat_s: an idle relay rewrites its position this often, so that commands on
+            other servers can tell that it is alive; 0 for never. For stores that
             several servers can reach.
 
     """
@@ -342,19 +347,18 @@ class WriteInterval:
 
 
 class PositionStore(Connectable, Protocol):
-    """Keeps positions beside the events.
+    """Durable storage for relay positions, usually alongside the events.
 
-    A standby enters it and reads, too, while another relay leads: neither may disturb
-    that one.
+    A standby relay also enters and reads the store, which must not disturb the leader.
 
-    Every call ends in bounded time and raises SinkUnavailable, SinkUncertain or
-    SinkDenied (a table in the source database: what ``slots.postgres`` raises).
+    Every call has a time limit and raises SinkUnavailable, SinkUncertain or SinkDenied
+    on failure. A table in the source database raises ``slots.postgres`` errors instead.
     """
 
     pace: WriteInterval
 
     async def read(self, name: str) -> StoredPosition | None:
-        """Return what the highest term has written last, None if nobody has."""
+        """Return the last write of the highest term, or None if there is none."""
         ...
 
     async def newest_published(self) -> str:
@@ -365,7 +369,7 @@ class PositionStore(Connectable, Protocol):
         return ""
 
     async def write(self, kept: StoredPosition) -> None:
-        """Keep it; durable when this returns. Clears older terms of that name."""
+        """Store a position durably, and clear older terms of the same name."""
         ...
 
     async def remove_position(self, name: str) -> None:
@@ -376,71 +380,70 @@ class PositionStore(Connectable, Protocol):
         )
 
     async def check(self) -> list[CheckResult]:
-        """Test whether positions could be kept and would stay."""
+        """Check that positions can be written and will not expire."""
         ...
 
     async def make(self) -> list[str]:
-        """Make what the store lives in where it is missing; say what was made."""
+        """Create the underlying storage if it is missing; return what was created."""
         ...
 
 
 class ParkingPlace(Connectable, Protocol):
-    """A log of the events that could not be delivered, beside the others.
+    """A log of events that could not be delivered, shared by relays and commands.
 
-    Many relays and commands share it. The latest document of a key counts; None ends
-    it. Every call ends in bounded time and raises SinkUnavailable, SinkUncertain or
-    SinkDenied.
+    The latest document for a key wins, and None is a tombstone. Every call has a time
+    limit and raises SinkUnavailable, SinkUncertain or SinkDenied on failure.
 
     Attributes:
-        before_send: see :class:`Sink`; for who appends as a relay.
+        before_send: see :class:`Sink`. Set when the writer is a relay.
 
     """
 
     before_send: Callable[[], None] | None
 
     def read(self, start: int = 0) -> AsyncIterator[ParkedRecords]:
-        """Yield all that is there, in order, in pieces.
+        """Yield the log's records in order, in chunks.
 
         Args:
-            start: what the last piece said comes next; 0 is the beginning. One that is
-                not there yields nothing.
+            start: the ``next`` of an earlier chunk, or 0 for the beginning. An offset
+                that does not exist yields nothing.
 
         """
         ...
 
     async def append(self, records: Sequence[tuple[str, bytes | None]]) -> None:
-        """Append keys and documents in order; durable when this returns.
+        """Durably append (key, document) pairs in order.
 
-        Raises RequirementMissing when there is no place to write to.
+        Raises RequirementMissing if the underlying storage does not exist.
         """
         ...
 
     async def check(self) -> list[CheckResult]:
-        """Test whether events could be parked and would stay."""
+        """Check that events can be parked and will not expire."""
         ...
 
     async def make(self) -> list[str]:
-        """Make it where it is missing; say what was made."""
+        """Create the underlying storage if it is missing; return what was created."""
         ...
 
 
 class ParkedRecords(NamedTuple):
-    """A piece of what a parking place has, and where the next one begins."""
+    """A chunk of the parking log, and the offset at which the next chunk starts."""
 
     records: list[tuple[str, bytes | None]]
     next: int
 
 
 class PublishedIdReader(Connectable, Protocol):
-    """Tells which events a sink holds already."""
+    """Lists the events that a sink already holds."""
 
     def ids(self, topic: str, *, since_ms: int) -> AsyncIterator[list[str]]:
-        """Yield the ids of a topic's records up to its present end, in pieces.
+        """Yield the ids of a topic's committed records in chunks, up to its end.
 
         Args:
-            topic: one that does not exist yields nothing.
-            since_ms: milliseconds since 1970; every record with this timestamp or a
-                later one is among them, 0 is all of them. Only what is committed.
+            topic: a topic that does not exist yields nothing.
+            since_ms: Unix time. Every record with this timestamp or a later one is
+                included; 0 includes all.
 
         """
         ...

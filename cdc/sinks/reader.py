@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 TOMBSTONE_RETENTION_MS: Final = 86_400_000
-"""Kafka's default for ``delete.retention.ms``; assumed where a sink does not say."""
+"""Kafka's default ``delete.retention.ms``, assumed if a sink reports no value."""
 
 
 class Record(NamedTuple):
@@ -64,7 +64,7 @@ class Retained(NamedTuple):
 
 
 class PartitionStart(NamedTuple):
-    """Whether a partition has lost its beginning, and its first event's timestamp."""
+    """Whether a partition's oldest records are gone, and its first event's time."""
 
     is_truncated: bool
     first_ms: int | None
@@ -176,6 +176,6 @@ class RecordReader(ABC):
     async def event_positions(
         self, topic: str, *, since_ms: int
     ) -> AsyncIterator[list[tuple[str, str]]]:
-        """Yield their positions and ids, likewise."""
+        """Yield the ``cdc.position`` and the id of each record."""
         async for records in self.records(topic, since_ms=since_ms):
             yield [(record.position, record.event_id) for record in records]

@@ -1,4 +1,4 @@
-"""Work on a disk that may hang, and who may use the files beside the events."""
+"""File helpers: time limits for a disk that may hang, permissions and fsync."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 Answer = TypeVar("Answer")
 
 _LIMIT_S: Final = 30.0
-"""A disk that answers later than that hangs."""
+"""A disk that takes longer than this is considered hung."""
 
 _LEAVE_LIMIT_S: Final = 2.0
 _ANY_MODE: Final = 0o777
@@ -26,10 +26,10 @@ _FIRST_MODE: Final = 0o644
 
 
 class DiskWork:
-    """Does what blocks in threads; whoever leaves waits for them, within limits.
+    """Runs blocking file I/O in threads, and waits briefly for them on exit.
 
     Args:
-        path: of the file that is worked on, for messages.
+        path: the file being accessed.
 
     """
 
@@ -45,7 +45,7 @@ class DiskWork:
             await asyncio.wait(self._working, timeout=_LEAVE_LIMIT_S)
 
     async def _in_thread(self, work: Callable[[], Answer]) -> Answer:
-        """Do it in a thread, which nobody can cancel, and wait for a limited time."""
+        """Run ``work`` in a thread. On a timeout, the thread keeps running."""
         working = asyncio.ensure_future(asyncio.to_thread(work))
         self._working = {one for one in self._working if not one.done()} | {working}
         try:
@@ -58,10 +58,10 @@ class DiskWork:
 
 
 def let_in(descriptor: int, events: Path) -> None:
-    """Let whoever may use the events use a file beside them, too.
+    """Give a sidecar file the owner and the mode of the events file.
 
-    Another user's command, an administrator's, must not lock the relay out. Before
-    there are events, whoever may use their folder is let in.
+    A command run by another user, such as root, must not lock the relay out. If the
+    events file does not exist yet, its directory is the model.
     """
     with contextlib.suppress(FileNotFoundError, PermissionError):
         if events.is_file():
@@ -73,7 +73,7 @@ def let_in(descriptor: int, events: Path) -> None:
 
 
 def sync_folder(path: Path) -> None:
-    """Make the name of a file durable."""
+    """Fsync a file's directory, so that its directory entry is durable."""
     folder = os.open(path.parent, os.O_RDONLY)
     try:
         os.fsync(folder)

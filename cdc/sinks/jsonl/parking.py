@@ -1,8 +1,8 @@
-"""Parked events beside a file of events, in a file of their own.
+"""Stores parked events in a sidecar file next to the events file.
 
-A line is ``{"key": ..., "parked": {...}}``, or ``null`` for what is gone; the last line
-of a key counts. Nothing is ever taken out of the file, so it also tells what was
-parked. Relay and commands append to it, one at a time.
+Each line is ``{"key": ..., "parked": {...}}``, with ``null`` as a tombstone, and the
+last line for a key wins. The file is append-only, so it also records what was parked in
+the past. The relay and commands append to it under a file lock.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ _TAIL: Final = b"}\n"
 
 
 class FileParking(DiskWork):
-    """A parking place for a file of JSON lines.
+    """The parking store of the JSON lines sink.
 
     Args:
-        path: of the file with the events; parked ones go to the same with ``.parked``.
+        path: the events file. Parked events go to ``<path>.parked``.
 
     """
 
@@ -51,13 +51,13 @@ class FileParking(DiskWork):
         self._events = Path(path)
 
     async def read(self, start: int = 0) -> AsyncIterator[ParkedRecords]:
-        """Yield all that is there, in pieces; see :class:`cdc.sinks.ParkingPlace`."""
+        """Yield the records in chunks; see :class:`cdc.sinks.ParkingPlace`."""
         while (piece := await self._in_thread(partial(self._next, start))).next > start:
             start = piece.next
             yield piece
 
     async def append(self, records: Sequence[tuple[str, bytes | None]]) -> None:
-        """Append keys and documents in order; durable when this returns."""
+        """Durably append (key, document) pairs in order."""
         parts: list[bytes] = []
         for key, document in records:
             head = b'{"key":%b,"parked":' % orjson.dumps(key)
@@ -67,7 +67,7 @@ class FileParking(DiskWork):
         await self._in_thread(lambda: self._append(parts))
 
     async def check(self) -> list[CheckResult]:
-        """Test whether the file could be written."""
+        """Check that the file is writable."""
         target = self._path if self._path.exists() else self._path.parent
         if os.access(target, os.W_OK):
             return [ok(_NAME, f"{self._path} stores events that cannot be delivered")]
@@ -80,11 +80,11 @@ class FileParking(DiskWork):
         ]
 
     async def make(self) -> list[str]:
-        """Nothing has to be there before the first event."""
+        """Do nothing: the first append creates the file."""
         return []
 
     def _next(self, start: int) -> ParkedRecords:
-        """Return the records of the next whole lines."""
+        """Read the next chunk of complete lines, starting at a byte offset."""
         records, end = [], start
         try:
             with self._path.open("rb") as file:
@@ -95,7 +95,7 @@ class FileParking(DiskWork):
                     records.append(_record(line) if is_short else _long(line, file))
                     end = file.tell()
         except (FileNotFoundError, EOFError):
-            pass  # a line without an end is being written, or was never durable
+            pass  # an unterminated line is still being written, or was never durable
         except OSError as exc:
             raise self._named(exc, "read") from exc
         return ParkedRecords([*filter(None, records)], end)
@@ -111,8 +111,8 @@ class FileParking(DiskWork):
                     let_in(descriptor, self._events)
                 size = os.fstat(descriptor).st_size
                 if size and os.pread(descriptor, 1, size - 1) != b"\n":
-                    # A crash has left a part of a line; what it was to say was never
-                    # durable. It becomes a line that says nothing.
+                    # A crash left a partial line, which was never acknowledged.
+                    # Terminate it, so that readers skip it as invalid.
                     parts = [b"\n", *parts]
                 with open(descriptor, "ab", closefd=False) as file:
                     file.writelines(parts)
@@ -136,7 +136,7 @@ class FileParking(DiskWork):
 
 
 def _record(line: bytes) -> tuple[str, bytes | None] | None:
-    """Return a line's key and document; None for a part that a crash has left."""
+    """Return a line's key and document, or None for a line torn by a crash."""
     try:
         found = orjson.loads(line)
         key, document = found["key"], found["parked"]
@@ -146,7 +146,10 @@ def _record(line: bytes) -> tuple[str, bytes | None] | None:
 
 
 def _long(part: bytes, file: BinaryIO) -> tuple[str, bytes | None] | None:
-    """Read on to the end of a line, and copy its document once; raise EOFError."""
+    """Finish reading a long line, copying its document only once.
+
+    Raises EOFError if the line is unterminated.
+    """
     head, out = _HEAD.match(part), io.BytesIO()
     out.write(part[head.end() if head else 0 :])
     while not part.endswith(b"\n"):

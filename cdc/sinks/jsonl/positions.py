@@ -1,9 +1,9 @@
-"""Positions beside a file of events, in a file of their own.
+"""Stores positions in a sidecar file next to the events file.
 
-``{"name": {"term": 1, "position": {...}}}``, one entry for each relay. The file is
-replaced as a whole and never written in place, so a crash leaves the old one or the new
-one. One that is there and cannot be read is an error, never "no position": a relay that
-forgets where it was would trust whatever slot it finds.
+The format is ``{"name": {"term": 1, "position": {...}}}``, with one entry per relay.
+The file is replaced atomically, so a crash leaves either the old or the new version. An
+unreadable file is an error, never "no position": a relay without a position would trust
+whatever slot it finds.
 """
 
 from __future__ import annotations
@@ -43,15 +43,15 @@ _MODE: Final = 0o600
 
 
 class SidecarPositions(DiskWork):
-    """A position store for a file of JSON lines.
+    """The position store of the JSON lines sink.
 
     Args:
-        path: of the file with the events; positions go to the same with ``.position``.
+        path: the events file. Positions go to ``<path>.position``.
 
     Attributes:
-        pace: ten times a second while events flow, because what is not stored is
-            repeated after a crash: two fsyncs beside those of the events. Once a
-            second while only foreign WAL passes.
+        pace: ten times a second while events flow, because events after the stored
+            position are duplicated after a crash. Each write costs two extra fsyncs.
+            Once a second while there is only unrelated WAL.
 
     """
 
@@ -63,11 +63,11 @@ class SidecarPositions(DiskWork):
         self._turn = threading.Lock()
 
     async def read(self, name: str) -> StoredPosition | None:
-        """Return what the highest term has written last, None if nobody has.
+        """Return the last write of the highest term, or None if there is none.
 
         Raises:
-            OperatorNeeded: the file is there and holds something else.
-            RequirementMissing: we may not open it.
+            OperatorNeeded: the file exists but does not contain positions.
+            RequirementMissing: permission to open it is denied.
 
         """
         entries = await self._in_thread(lambda: _entries(self._path))
@@ -77,7 +77,7 @@ class SidecarPositions(DiskWork):
         return StoredPosition(name, entry["term"], orjson.dumps(entry["position"]))
 
     async def newest_published(self) -> str:
-        """Return the greatest position at the end of the file of events, or parked."""
+        """Return the greatest position among the last lines and the parked events."""
         entries = await self._in_thread(lambda: _entries(self._path))
         relays = {name.removesuffix("+added") for name in entries}
         if len(relays) != 1:
@@ -88,9 +88,9 @@ class SidecarPositions(DiskWork):
         )
 
     async def write(self, kept: StoredPosition) -> None:
-        """Keep it, unless a later term has written; durable when this returns.
+        """Store a position durably, unless a later term has written one.
 
-        Raises what :meth:`read` raises.
+        Raises the same errors as :meth:`read`.
         """
         await self._in_thread(lambda: self._write(kept))
 
@@ -99,7 +99,7 @@ class SidecarPositions(DiskWork):
         await self._in_thread(lambda: self._remove(name))
 
     async def check(self) -> list[CheckResult]:
-        """Test whether the file could be replaced, and what it holds be read."""
+        """Check that the file can be parsed and replaced."""
         try:
             await self._in_thread(lambda: _entries(self._path))
         except CdcError as exc:
@@ -116,11 +116,11 @@ class SidecarPositions(DiskWork):
         ]
 
     async def make(self) -> list[str]:
-        """Nothing has to be there before the first write."""
+        """Do nothing: the first write creates the file."""
         return []
 
     def _write(self, kept: StoredPosition) -> None:
-        # One after the other: a write that was given up goes on in its thread.
+        # A write that timed out may still be running in its thread.
         with self._locked():
             entries = _entries(self._path)
             known = entries.get(kept.name)
@@ -182,7 +182,7 @@ class SidecarPositions(DiskWork):
 
 
 def _entries(path: Path) -> dict[str, Any]:
-    """Return what a file holds by name; nothing when there is no file."""
+    """Return the file's entries by relay name; empty if the file does not exist."""
     try:
         content = path.read_bytes()
     except FileNotFoundError:

@@ -25,7 +25,7 @@ class JsonlReadBack(RecordReader):
     """Reads the file from its beginning each time. Offsets are line numbers.
 
     Args:
-        path: of the file; one that does not exist holds nothing.
+        path: the events file. A missing file counts as empty.
 
     """
 
@@ -102,7 +102,7 @@ def newest_position(path: Path) -> str:
             if events or size >= end:
                 records = filter(None, (_record(event, 0) for event in events))
                 return max((record.position for record in records), default="")
-            size *= 2  # the last line is longer
+            size *= 2  # the last line is longer than the window
     return ""
 
 

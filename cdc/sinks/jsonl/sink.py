@@ -1,14 +1,12 @@
-"""JSON lines: one event a line, on stdout or in a file.
+"""Writes one event per line of JSON, to stdout or a file.
 
 A line is ``{"id", "topic", "key", "value", "headers", "timestamp_ms"}``. Keys, values
-and header values that are UTF-8 stand as text, anything else as ``{"base64": "..."}``:
-a JSON string is always the text itself, an object always bytes. NULL is null. Headers
-are a list of [name, value] pairs in order.
+and header values are strings if they are valid UTF-8, ``{"base64": "..."}`` if not, and
+null for NULL. Headers are an ordered list of [name, value] pairs.
 
-A delivery resolves when the lines are written (stdout) or fsynced (file). A file's torn
-last line, left by a crash, is cut off when the file is opened: a part of a record is no
-record, and its event was never acknowledged. A file that was moved away or deleted is
-made anew with the next events.
+A delivery completes when its lines are written (stdout) or fsynced (file). If a crash
+left a partial last line, opening the file truncates it; that event was never
+acknowledged. A file that was moved or deleted is recreated with the next events.
 """
 
 from __future__ import annotations
@@ -72,7 +70,7 @@ def from_settings(
     source: Target,
     schemas: Sequence[str] = (),
 ) -> JsonlSink:
-    """Return the sink; lines carry any topic, and a file any relay's position."""
+    """Create the sink, which needs no setting other than its path."""
     del relay, constant_topics, source, schemas
     return JsonlSink(settings.path)
 
@@ -81,13 +79,13 @@ class JsonlSink(Sink):
     """Writes events as JSON lines.
 
     Args:
-        path: of the file, or ``-`` for stdout.
+        path: the output file, or ``-`` for stdout.
 
     """
 
     def __init__(self, path: str) -> None:
         self._path = path
-        # Neither stdout nor a pipe or a device keeps anything.
+        # Stdout, pipes and devices cannot be read back and have no sidecar files.
         is_file = path != STDOUT and (Path(path).is_file() or not Path(path).exists())
         self.positions: PositionStore = (
             SidecarPositions(path) if is_file else NoPositions()
@@ -122,15 +120,15 @@ class JsonlSink(Sink):
             os.close(self._descriptor)
             self._descriptor = -1
         else:
-            # A disk that hangs. Closed under a writing thread, the number might be
-            # another file's when it goes on; never closed, it would keep the lock.
+            # The disk hangs. Closing now could let the thread write to a reused
+            # descriptor, and never closing would keep the lock, so close afterwards.
             close = partial(os.close, self._descriptor)
             writing.add_done_callback(lambda _: close())
 
     async def publish(self, batch: EventBatch) -> Delivery:
         """Write a batch; it is durable when this returns."""
         chunks = _chunks(batch.events)
-        # Shielded: a thread cannot be cancelled, so whoever leaves waits for it.
+        # A thread cannot be cancelled, so shield it and let __aexit__ wait for it.
         self._writing = asyncio.ensure_future(asyncio.to_thread(self._write, chunks))
         try:
             await asyncio.shield(self._writing)
@@ -141,7 +139,7 @@ class JsonlSink(Sink):
         return delivery
 
     async def check(self, constant_topics: Sequence[str]) -> list[CheckResult]:
-        """Test whether the file, and that of the positions, could be written."""
+        """Check that the events file and the position file are writable."""
         del constant_topics  # lines carry any topic
         if self._path == STDOUT:
             found = ok("jsonl.path", "events go to stdout")
@@ -151,7 +149,7 @@ class JsonlSink(Sink):
 
     def _write(self, chunks: Iterator[bytes]) -> None:
         if self._is_torn:
-            # Readers of a stream have seen a part already: let them see where it ends.
+            # The pipe's reader has already seen a partial line, so terminate it.
             self._write_chunk(b"\n")
         for chunk in chunks:
             self._write_chunk(chunk)
@@ -171,9 +169,9 @@ class JsonlSink(Sink):
                 self._is_torn = not self._is_file and lines[written - 1] != ord("\n")
 
     def _require_in_place(self) -> None:
-        """Raise SinkUncertain when the file has another name by now, or none.
+        """Raise SinkUncertain if the open file was renamed or deleted.
 
-        Who rotates it may be done with it already. The next session makes a new one.
+        Log rotation may already have processed it. The next session creates a new file.
         """
         try:
             there = Path(self._path).stat()
@@ -187,7 +185,7 @@ class JsonlSink(Sink):
             )
 
     def _room(self) -> int:
-        """Wait until a pipe takes something; return how much it takes for sure."""
+        """Wait until the pipe is writable; return a size that cannot block."""
         poll = select.poll()
         poll.register(self._descriptor, select.POLLOUT)
         while not poll.poll(_POLL_MS):
@@ -197,7 +195,7 @@ class JsonlSink(Sink):
 
 
 def _chunks(events: Sequence[Event]) -> Iterator[bytes]:
-    """Yield the lines: those of small events joined, a large one in parts."""
+    """Yield the encoded lines, joining small events and splitting large ones."""
     for is_large, group in groupby(events, lambda one: one.size_bytes > LARGE_BYTES):
         if is_large:
             for event in group:
@@ -234,7 +232,7 @@ def _check_path(path: Path) -> CheckResult:
 
 
 def _open(path: Path) -> int:
-    """Open for appending, cut off a torn last line, make a new name durable."""
+    """Open the file for appending, lock it, and truncate a partial last line."""
     is_new = not path.exists()
     try:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o644)
@@ -257,7 +255,7 @@ def _prepare(descriptor: int, path: Path, *, is_new: bool) -> None:
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
         return
     try:
-        # Two writers would cut off each other's last lines.
+        # Two writers would truncate each other's last lines.
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError as exc:
         raise SinkUnavailable(

@@ -1,1 +1,4 @@
-"""Stores for positions and parked events: files, and tables in the source database."""
+"""Stores for sinks whose destination cannot hold positions or parked events.
+
+Start at ``source_table``, the base of ``position_table`` and ``parking_table``.
+"""

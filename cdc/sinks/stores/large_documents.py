@@ -42,7 +42,7 @@ async def write(
         async with cursor.copy(_COPY.format(table)) as copy:
             for chunk in _binary_copy(documents):
                 await copy.write(chunk)
-                # Flushes: libpq would buffer whatever the socket does not take.
+                # Flush, or libpq would buffer everything the socket cannot accept.
                 await connection.wait(generators.copy_to(connection.pgconn, b""))
 
 
@@ -58,7 +58,7 @@ async def read(number: int, table: sql.Identifier, connection: Connection) -> by
 
 
 def _binary_copy(documents: Mapping[str, bytes | None]) -> Iterator[bytes]:
-    """Source: "Binary Format" under COPY in the Postgres manual."""
+    """Encode rows as "Binary Format" under COPY in the Postgres manual specifies."""
     yield b"PGCOPY\n\xff\r\n\0" + bytes(8)
     for key, document in documents.items():
         name, size = key.encode(), -1 if document is None else len(document)

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 async def newest_parked(place: ParkingPlace, relay: str) -> str:
-    """Return its position; empty if there is none, or if the store may not be read."""
+    """Return the event's position; empty if there is none or access is denied."""
     parked: set[EventPosition] = set()
     with suppress(SinkDenied):
         async with place:

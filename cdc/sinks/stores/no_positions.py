@@ -14,10 +14,10 @@ if TYPE_CHECKING:
 
 
 class NoPositions(PositionStore):
-    """The store of a sink that cannot keep positions: the slot alone remembers.
+    """Stores nothing, so the slot is the only record of the relay's progress.
 
     Attributes:
-        pace: that in which the slot is confirmed anyway.
+        pace: matches the interval at which the slot is confirmed anyway.
 
     """
 
@@ -30,16 +30,14 @@ class NoPositions(PositionStore):
         return
 
     async def read(self, name: str) -> StoredPosition | None:
-        """Nothing is known of anybody."""
         del name
         return None
 
     async def write(self, kept: StoredPosition) -> None:
-        """Nothing is kept."""
         del kept
 
     async def check(self) -> list[CheckResult]:
-        """Say what is missing."""
+        """Warn that no position is stored."""
         return [
             warning(
                 "jsonl.position",
@@ -50,5 +48,4 @@ class NoPositions(PositionStore):
         ]
 
     async def make(self) -> list[str]:
-        """There is nothing to make."""
         return []

@@ -1,6 +1,7 @@
-"""Parked events in a table of the source database.
+"""Stores parked events in a table of the source database.
 
-For a broker that is no place for them: what is too large for one queue is for all.
+Some brokers cannot hold them: a message that is too large for one queue is too large
+for every queue.
 """
 
 from __future__ import annotations
@@ -23,13 +24,14 @@ if TYPE_CHECKING:
     from slots.postgres import Target
 
 _TURN: Final = int.from_bytes(b"walferry")
-"""The advisory lock of whoever appends. Numbers are then given in the order of the
-commits, and a reader that has seen one has seen all below it."""
+"""The advisory lock that serializes appends. Rows are therefore numbered in commit
+order, and a reader that has seen one number has seen all lower ones.
+"""
 
 _AT_ONCE: Final = 1000
 _PIECE_BYTES: Final = 16 << 20
 
-# An older document of a key says nothing any more.
+# A new document supersedes the older ones of its key, so they are deleted.
 _APPEND: Final = """
 turn AS MATERIALIZED (SELECT pg_catalog.pg_advisory_xact_lock(%s)),
 given AS (SELECT one.* FROM server, unnest(%s::text[], %s::bytea[])
@@ -49,7 +51,8 @@ SELECT number, key, pg_catalog.octet_length(document) > %s AS is_large,
  WHERE bytes_before IS NULL OR bytes_before < %s
  ORDER BY number"""
 
-# Every reader has seen it by then: a relay reads all anew that was away for so long.
+# Delete day-old tombstones. Every reader has seen them by then: a relay that has not
+# read for that long rereads the whole table.
 _FORGET: Final = """
 DELETE FROM {} ended
  WHERE document IS NULL AND parked_at < pg_catalog.now() - interval '1 day'
@@ -81,15 +84,15 @@ CREATE TABLE IF NOT EXISTS {} (
         self._turn = asyncio.Lock()
 
     async def read(self, start: int = 0) -> AsyncIterator[ParkedRecords]:
-        """Yield all that is there, in pieces; nothing where there is no table."""
+        """Yield the records in chunks, or nothing if the table does not exist."""
         while (piece := await self._next(start)).next > start:
             start = piece.next
             yield piece
 
     async def append(self, records: Sequence[tuple[str, bytes | None]]) -> None:
-        """Append keys and documents in order; durable when this returns.
+        """Durably append (key, document) pairs in order.
 
-        Raises RequirementMissing when there is no table.
+        Raises RequirementMissing if the table does not exist.
         """
         latest: dict[str, bytes | None] = {}
         for key, document in records:
@@ -105,7 +108,7 @@ CREATE TABLE IF NOT EXISTS {} (
                     await self._change(_APPEND, _TURN, [*latest], [*latest.values()])
 
     async def make(self) -> list[str]:
-        """Make the table if it does not exist, else forget what ended long ago."""
+        """Create the table, or delete its old tombstones if it already exists."""
         async with self._turn:
             with _as_sink():
                 made = await super().make()
@@ -141,7 +144,7 @@ CREATE TABLE IF NOT EXISTS {} (
 
 @contextmanager
 def _as_sink() -> Iterator[None]:
-    """Raise what goes wrong as a sink's errors, which the relay tries again."""
+    """Translate Postgres errors into sink errors, which the relay retries."""
     try:
         yield
     except SlotError as exc:

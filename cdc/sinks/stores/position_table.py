@@ -1,6 +1,6 @@
-"""Positions in a table of the source database, for sinks that keep none themselves.
+"""Stores positions in a table of the source database, for sinks that cannot.
 
-Written seldom: each write is WAL of the database that is being read.
+Writes are infrequent, because each one adds WAL to the database being read.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ class TablePositions(SourceTable, PositionStore):
     """A position store in the source database; see :class:`SourceTable`.
 
     Attributes:
-        pace: every three seconds while events flow. Without events not before 16 MiB
-            of WAL have passed, one segment: the few hundred bytes that a write makes
-            are then never the reason for another one.
+        pace: every three seconds while events flow. An idle relay waits for 16 MiB of
+            WAL (one segment), so that the few hundred bytes of one write never trigger
+            the next.
 
     """
 
@@ -52,7 +52,7 @@ CREATE TABLE IF NOT EXISTS {} (
     pace = WriteInterval(events_s=3.0, idle_s=3.0, idle_bytes=_IDLE_BYTES)
 
     async def read(self, name: str) -> StoredPosition | None:
-        """Return what the highest term has written last, None if nobody has."""
+        """Return the last write of the highest term, or None if there is none."""
         # Relays with different privileges may have tables in different schemas.
         await self._locate("name = %s", name)
         for term, position in await self._ask(_READ, name):
@@ -60,9 +60,9 @@ CREATE TABLE IF NOT EXISTS {} (
         return None
 
     async def write(self, kept: StoredPosition) -> None:
-        """Keep it, unless a later term has written; durable when this returns.
+        """Store a position durably, unless a later term has written one.
 
-        A table that somebody has dropped since the last write is made again.
+        Recreates the table if it was dropped since the last write.
         """
         row = kept.name, kept.term, kept.document.decode()
         try:
@@ -88,6 +88,6 @@ CREATE TABLE IF NOT EXISTS {} (
             raise
 
     async def _try(self) -> None:
-        # Planned, not done: that finds the columns and the key.
+        # EXPLAIN verifies the columns and the primary key without writing.
         await self._plan_change(_WRITE, "", 0, "{}")
         await self._ask(_READ, "")

@@ -1,9 +1,9 @@
-"""A table of ours in the source database, for what a sink cannot keep itself.
+"""The base class of the tables that hold a sink's state in the source database.
 
-It is made by ``cdc init``, and connected to when there is something to ask. What is
-written there is lost with the database, and a restored backup brings an older state
-along. So whoever has entered a table writes only to the server process that answered
-first: on another one, a position could pass events whose parking was rolled back.
+``cdc init`` creates the tables, and the relay connects on first use. Their contents are
+lost with the database, and restoring a backup rolls them back. Once entered, a table
+therefore writes only to the postmaster that answered first. After a restart or
+failover, the position could otherwise advance past events whose parking was lost.
 """
 
 from __future__ import annotations
@@ -35,10 +35,11 @@ _SETTINGS: Final = {
     "lock_timeout": "0",
     "synchronous_commit": "on",
 }
-"""Against defaults of the role or the database. A write is durable when it returns. It
-waits for its turn behind another one instead of failing. And a server that is kept from
-answering, by a lock for one, ends the statement itself, before we give it up: it would
-not notice that we are gone, and each attempt would leave a session behind."""
+"""Overrides the defaults of the role and the database. A write must be durable when it
+returns, and must wait for a concurrent write instead of failing. The server must also
+cancel a blocked statement before the client times out: a blocked backend does not
+notice a disconnect, so each attempt would leak a session.
+"""
 
 _GRANT: Final = (
     "GRANT USAGE ON SCHEMA {schema} TO {role}; GRANT {rights} ON {table} TO {role};"
@@ -72,7 +73,7 @@ SELECT n.nspname::pg_catalog.text,
 _STARTED: Final = (
     "(extract(epoch FROM pg_catalog.pg_postmaster_start_time()) * 1000000)::int8"
 )
-# In the statement itself: a pooler hides a failover from our connection.
+# Checked in the writing statement itself, because a pooler can hide a failover.
 _ON_SAME_SERVER: Final = (
     "WITH server AS (SELECT {started} = %s AS is_same), {changes}"
     " SELECT is_same FROM server"
@@ -100,23 +101,22 @@ class Place(NamedTuple):
 
 
 class SourceTable:
-    """A table with one purpose; a subclass says which.
+    """One state table. A subclass supplies its definition and queries.
 
     Args:
-        target: the database; connected to when there is something to ask.
-        schema: of the table.
-        fallbacks: further schemas to look in, followed by the one named after the role.
-            A missing table is created in the first of all these that allows it.
+        target: the database, which is connected to on first use.
+        schema: the table's preferred schema.
+        fallbacks: further schemas to search, followed by the one named after the role.
+            A missing table is created in the first schema that allows it.
 
     Attributes:
-        name: of the table.
-        check_name: what ``cdc check`` calls it.
-        contents: what it keeps, for messages.
-        create: the statement that makes it; ``{}`` stands for the table.
-        rights: that are needed on it.
+        name: the table's name.
+        check_name: its label in ``cdc check``.
+        contents: what it stores, for use in messages.
+        create: its CREATE statement; ``{}`` stands for the qualified name.
+        rights: the privileges that the relay needs on it.
 
-    Raises what ``slots.postgres`` raises, and RequirementMissing without a table.
-
+    Raises ``slots.postgres`` errors, and RequirementMissing if the table is missing.
     """
 
     name: ClassVar[str]
@@ -153,7 +153,7 @@ class SourceTable:
         await self._disconnect()
 
     async def check(self) -> list[CheckResult]:
-        """Test whether the table is there, is what we make, and may be used."""
+        """Check the table's existence, definition and privileges."""
         try:
             found = await self._find()
             if not found:
@@ -171,7 +171,7 @@ class SourceTable:
         return [ok(self.check_name, f"table {self._place} stores {self.contents}")]
 
     async def make(self) -> list[str]:
-        """Make the table if it does not exist; say what was made."""
+        """Create the table if it is missing; return what was created."""
         if await self._find():
             return []
         try:
@@ -202,11 +202,11 @@ class SourceTable:
         ]
 
     async def _try(self) -> None:
-        """Plan what is done with the table, and do none of it."""
+        """Verify that the table's statements would work, without changing any row."""
         raise NotImplementedError
 
     async def _locate(self, condition: str = "true", *given: object) -> None:
-        """Choose the schema. Of several tables, one with matching rows is in use."""
+        """Choose the schema; if several have the table, prefer matching rows."""
         if len(self._schemas) == 1 or (self._is_located and not given):
             return
         found = await self._query(_SCHEMAS, self._schemas, self.name)
@@ -214,7 +214,7 @@ class SourceTable:
             name for name, exists, usable in found if exists and usable
         )
         if len(tables) > 1:
-            # The first schema is shared by all relays, so its rows say the least.
+            # All relays share the first schema, so its rows are the weakest hint.
             for schema in sorted(tables, key=self._schemas[0].__eq__):
                 if await self._query(
                     _HAS_ROWS.format(condition), *given, schema=schema
@@ -241,11 +241,11 @@ class SourceTable:
                 ) from exc
             if exc.sqlstate != _DUPLICATE:
                 raise
-            # IF NOT EXISTS does not see what another session is making.
+            # IF NOT EXISTS does not see another session's uncommitted table.
             await self._ask(self.create)
 
     def _fault(self, found: TupleRow) -> tuple[str, str] | None:
-        """Return what is wrong with a table that is there, and the remedy."""
+        """Return an existing table's problem and its remedy, or None."""
         is_granted, is_kept, is_hidden = found
         alter = f"ALTER TABLE {self._table.as_string(None)}"
         if not is_granted:
@@ -322,7 +322,7 @@ class SourceTable:
         return await self._run(fetch)
 
     async def _run(self, work: Callable[[Connection], Awaitable[Answer]]) -> Answer:
-        """Use our connection, and once more a new one when it was lost."""
+        """Run ``work``, and retry once if a reused connection turns out to be dead."""
         is_old = self._connection is not None and not self._connection.closed
         try:
             return await self._run_once(work)
@@ -357,7 +357,7 @@ class SourceTable:
         return connection
 
     def _explained(self, exc: SlotError) -> Exception:
-        """Name what the server's error alone does not tell."""
+        """Add the context and the remedy that the server's error lacks."""
         where = address(self._target)
         if exc.sqlstate == _NO_TABLE:
             return self._missing()
