@@ -1,1 +1,6 @@
-"""The Kafka sink."""
+"""Publishes events to Kafka, exactly once where the cluster allows it.
+
+Start at ``sink``, then follow a batch through ``session``, ``sender`` and
+``in_flight``. ``client`` speaks the protocol, ``exactly_once`` prevents duplicates
+after a restart, and ``stores`` keeps positions and parked events in topics.
+"""

@@ -1,8 +1,8 @@
-"""What a run needs from Kafka, tested one by one.
+"""The Kafka checks of ``cdc check``.
 
-A producer of its own is started and thrown away: that tests the way there, the
-credentials and the right to send idempotently, as a run would. No topic is made, and no
-record sent to one that has events.
+A temporary producer tests connectivity, credentials and permission to write
+idempotently, just as the relay would. The checks create no topic and write nothing to
+event topics.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ _JUDGED: Final = (
 async def check_cluster(
     settings: KafkaSettings, client_id: str, constant_topics: Sequence[str]
 ) -> list[CheckResult]:
-    """Test cluster, credentials and topics; the way there is tried once, for 5 s."""
+    """Check the cluster, credentials and topics. Tries to connect once, for 5 s."""
     try:
         async with producer_for_checks(settings, client_id) as producer:
             found = [
@@ -104,9 +104,10 @@ async def check_cluster(
 async def check_exactly_once(
     settings: KafkaSettings, transactional_id: str
 ) -> CheckResult:
-    """Test whether the cluster refuses what an earlier producer still sends.
+    """Check that the cluster rejects writes from a fenced producer.
 
-    Proven in the topic of the positions, under an id of its own: a relay may run.
+    Uses the state topic and a separate transactional id, because a relay may be
+    running.
     """
     name = "kafka.exactly_once"
     topic = settings.state_topic
@@ -131,10 +132,10 @@ async def check_exactly_once(
 
 
 async def _refuses_older(producer: Producer, topic: str, transactional_id: str) -> bool:
-    """Tell whether a record is refused once another producer has fenced a partition.
+    """Return whether a partition rejects a producer that another one has fenced.
 
-    Never sends a batch whose epoch is above the partition's: after a transaction, that
-    fails an assertion in Redpanda, which a gateway may keep us from recognising.
+    Never sends a batch whose epoch is above the partition's. After a transaction, that
+    fails an assertion in Redpanda, and behind a gateway we may not recognize Redpanda.
     """
     place = TopicPartition(topic, 0)
     older = Fence(producer, f"{transactional_id}~check")

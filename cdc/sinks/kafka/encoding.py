@@ -45,7 +45,7 @@ class Clock(NamedTuple):
     newest_ms: int
 
     def record_time(self, time_ms: int) -> int:
-        """Return the record timestamp for an event's."""
+        """Return the record timestamp to use for an event's timestamp."""
         is_column = isinstance(time_ms, ColumnTime)
         oldest_ms = self.oldest_column_ms if is_column else self.oldest_ms
         return int(time_ms) if oldest_ms < time_ms < self.newest_ms else self.now_ms
@@ -55,11 +55,11 @@ class LibraryRecords:
     """The records of one batch, encoded by aiokafka.
 
     Attributes:
-        encode: appends offset, timestamp, key, value and headers; returns None if the
-            record would fill the batch and is not its first. The caller counts.
+        encode: appends offset, timestamp, key, value and headers. Returns None if the
+            record does not fit and is not the first. The caller updates ``count``.
         size: returns the uncompressed size so far.
-        count: how many records there are.
-        last_ms: timestamp of the last one.
+        count: the number of records.
+        last_ms: the timestamp of the last record.
 
     """
 
@@ -70,7 +70,7 @@ class LibraryRecords:
         self.count = self.last_ms = 0
 
     def build(self, producer_id: int, epoch: int, sequence: int) -> bytearray:
-        """Return the batch as it is sent; can be called once."""
+        """Return the batch in wire format. Can be called only once."""
         self._builder.set_producer_state(producer_id, epoch, sequence)
         data: bytearray = self._builder.build()
         del self._builder, self.encode, self.size
@@ -91,7 +91,7 @@ def size_alone(event: Event) -> int:
 
 
 def partition_of(partition_key: bytes | int, partitions: int) -> int:
-    """Return the partition that Kafka's Java client chooses; a number is itself."""
+    """Partition a key as Kafka's Java client does; an int is the partition itself."""
     if isinstance(partition_key, int):
         return partition_key
     return (murmur2(partition_key) & 0x7FFFFFFF) % partitions
@@ -103,7 +103,7 @@ def python_murmur2(key: bytes, /) -> int:
 
 
 def _hash(data: bytes) -> int:
-    # The constants are written out: a global look-up a word doubles the cost.
+    # The constants are inlined, because a global lookup per word doubles the cost.
     length = len(data)
     words = length >> 2
     h = 0x9747B28C ^ length
@@ -165,7 +165,7 @@ else:
             self._compression = compression
 
         def build(self, producer_id: int, epoch: int, sequence: int) -> bytearray:
-            """Return the batch as it is sent; can be called once."""
+            """Return the batch in wire format. Can be called only once."""
             data, first_ms, max_ms = self.detach()
             if self._compression:
                 records = bytes(memoryview(data)[_HEADER_BYTES:])

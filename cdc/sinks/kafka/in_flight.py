@@ -101,7 +101,7 @@ class InFlight:
         self._fail_batches(closed)
 
     def silence(self) -> str:
-        """Describe for how long nothing was acknowledged; empty if all is well."""
+        """Describe how long nothing has been acknowledged; empty if all is well."""
         oldest = next(iter(self._batches.values()), None)
         if oldest is None:
             return ""

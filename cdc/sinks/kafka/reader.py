@@ -1,4 +1,4 @@
-"""Reads what topics hold, for recovery, audit and trace. Changes nothing."""
+"""Read-only access to Kafka topics, for recovery, audit and trace."""
 
 from __future__ import annotations
 

@@ -73,7 +73,7 @@ class Session:
             if positions is not None:
                 once = await _take_over(state, producer, topics, positions, watch)
                 if once is None:
-                    # Stale offsets would make a later start read back all since then.
+                    # With stale offsets, a later run would read back everything since.
                     positions.offsets = PublishedOffsets()
                     positions.offsets.topic_ids = topic_ids
         except BaseException:

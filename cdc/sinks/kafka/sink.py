@@ -57,7 +57,7 @@ def from_settings(
     source: Target,
     schemas: Sequence[str] = (),
 ) -> KafkaSink:
-    """Return the sink; raise SettingsError for what cannot work."""
+    """Create the sink; raise SettingsError for invalid settings."""
     del source, schemas  # positions are kept in Kafka
     if not settings.bootstrap_servers:
         raise SettingsError(
@@ -135,7 +135,7 @@ class KafkaSink(Sink):
 
     @property
     def appends_once(self) -> bool:
-        """Whether a resent event is appended once; between sessions, as in the last."""
+        """Whether resent events are deduplicated; between sessions, the last value."""
         session = self._session
         return self._appended_once if session is None else session.appends_once
 

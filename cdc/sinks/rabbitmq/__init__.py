@@ -1,1 +1,5 @@
-"""RabbitMQ: events as persistent messages, confirmed by the broker, in order."""
+"""Publishes events to RabbitMQ as persistent messages with publisher confirms.
+
+Start at ``sink``, then ``publisher``. ``routes`` and ``backlog`` keep events in order
+while a routing key has no queue. ``stream`` is the sink for RabbitMQ streams.
+"""

@@ -1,7 +1,7 @@
-# The compiled part of MessageEncoder: the frames of an event that needs no care.
+# The compiled part of MessageEncoder: encodes the frames of an ordinary event.
 #
-# It is built together with cdc/outbox/_rows.c. Where it is not, Python does the same;
-# tests hold both to the same frames.
+# It is built together with cdc/outbox/_rows.c. Without it, Python is the fallback;
+# tests verify that both produce the same frames.
 
 from cdc.outbox import Event
 
@@ -9,7 +9,7 @@ def encode(
     event: Event,
     method: bytes,  # the frame of basic.publish
     content_type: bytes,  # as a short string; empty for none
-    names: dict[str, bytes],  # how the headers known so far begin
-    most: int,  # bytes that a frame, and the value, may have
+    names: dict[str, bytes],  # the encoded prefix of each known header
+    most: int,  # the size limit of a frame, and of the value
     /,
 ) -> bytes | None: ...  # None: it has no value, an unknown header, or is too large

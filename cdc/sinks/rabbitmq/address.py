@@ -1,4 +1,4 @@
-"""Where a RabbitMQ is: the URL of the settings, read. Pure."""
+"""Parses the broker's AMQP URL. Pure."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ STREAM_PORTS: Final = {"amqp": 5552, "amqps": 5551}
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Address:
-    """A cluster, and how to log in.
+    """The nodes of a cluster, and the credentials for it.
 
     Attributes:
         hosts: host and port of each node, in the order in which they are tried.
@@ -42,19 +42,15 @@ class Address:
 
     @property
     def shown(self) -> str:
-        """The nodes, for messages."""
+        """The nodes as ``host:port,...``, without credentials."""
         return ",".join(f"{host}:{port}" for host, port in self.hosts)
 
 
 def parse_url(url: str, ports: Mapping[str, int] = PORTS) -> Address:
-    """Read ``amqp://user:password@host:port,host:port/vhost``.
+    """Parse ``amqp://user:password@host:port,host:port/vhost``.
 
-    Raises ValueError, which never quotes the URL: it may hold a password.
-
-    Args:
-        url: to be read.
-        ports: of a node for which it has none.
-
+    ``ports`` gives the default port for each scheme. Raises ValueError, which never
+    quotes the URL, because it may contain a password.
     """
     found = _URL.fullmatch(url.strip())
     if found is None:
@@ -69,7 +65,7 @@ def parse_url(url: str, ports: Mapping[str, int] = PORTS) -> Address:
             for one in found["hosts"].split(",")
         ),
         is_tls=found["scheme"] == "amqps",
-        # As RabbitMQ's own clients do: no path at all is the default virtual host.
+        # As in RabbitMQ's own clients, an empty path means the default virtual host.
         vhost=unquote(found["vhost"]) if found["vhost"] else "/",
         user=unquote(found["user"] or "guest"),
         password=unquote("guest" if found["password"] is None else found["password"]),

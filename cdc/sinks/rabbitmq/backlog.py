@@ -1,11 +1,12 @@
-"""Messages that cannot be sent yet, and whose turn it is. Pure.
+"""Orders the messages that cannot be sent yet. Pure.
 
-A message waits in two lines, its route's and its aggregate's, and is due when it heads
-both. Lines are ordered by arrival, so the oldest message always does.
+Each message waits in two lines, one for its route and one for its aggregate, and is due
+when it is first in both. Lines are ordered by arrival, so the oldest message is always
+due.
 
 An aggregate is stalled when its first message is for a route that the broker does not
 accept. Its later messages then leave their routes' lines, so that they delay no other
-aggregate, and each rejoins when it becomes its aggregate's first.
+aggregate. Each rejoins when it becomes the first of its aggregate.
 """
 
 from __future__ import annotations
@@ -29,15 +30,15 @@ class Message:
     Attributes:
         route: its routing key; see :mod:`cdc.sinks.rabbitmq.destination`.
         mark: its ``message_id``, which identifies it when it is returned.
-        frames: what is sent.
-        delivery: that of its batch.
+        frames: the encoded AMQP frames.
+        delivery: the delivery of its batch.
         aggregate: None if it is only ordered within its route.
-        headers: of its event, to name it if the broker rejects it.
-        is_mandatory: it waits until there is somewhere to go.
+        headers: its event's headers, which identify it if the broker rejects it.
+        is_mandatory: if it is unroutable, it waits until a queue is bound.
         number: increases in the order of arrival.
         tag: the broker's delivery tag; 0 until it is sent.
-        is_settled: the broker has answered.
-        is_recalled: a copy will be sent, so the answer does not matter.
+        is_settled: the broker has responded.
+        is_recalled: a copy will be sent, so the response is ignored.
 
     """
 
@@ -59,13 +60,13 @@ class Backlog:
     """The waiting messages of one connection.
 
     Args:
-        held: the routes that the broker does not accept; a live view.
+        held: a live view of the routes that the broker does not accept.
 
     Attributes:
         messages: by number.
-        counts: how many there are for each route that has any.
-        by_route: the lines, as heaps of numbers; an empty one is removed.
-        by_aggregate: likewise.
+        counts: the number of waiting messages for each route that has any.
+        by_route: each route's line, as a heap of numbers. Empty lines are removed.
+        by_aggregate: each aggregate's line, in the same form.
 
     """
 
@@ -142,7 +143,10 @@ class Backlog:
             self._stall_if_held(self.messages[number])
 
     def drop_optional(self, route: str) -> list[Message]:
-        """Remove and return those that are not mandatory; they have no aggregate."""
+        """Remove and return a route's non-mandatory messages.
+
+        These never belong to an aggregate.
+        """
         line = [self.messages[one] for one in sorted(self.by_route.pop(route, ()))]
         if kept := [one.number for one in line if one.is_mandatory]:
             self.by_route[route] = kept

@@ -29,7 +29,7 @@ _log = structlog.get_logger("cdc.sinks.rabbitmq")
 
 
 class BrokerSink(Sink):
-    """A sink for RabbitMQ, whose stores are elsewhere: a queue forgets what is read."""
+    """The base of both sinks. Their stores are external: reading empties a queue."""
 
     orders_across_topics = True
 
@@ -66,10 +66,10 @@ class BrokerSink(Sink):
 def without_headers(
     event: Event, rejection: RecordRefused, encode: Callable[[Event], _Encoded]
 ) -> _Encoded:
-    """Encode a rejected event without the headers of a column that nobody configured.
+    """Encode a rejected event without the headers from an auto-detected column.
 
-    Raises the rejection if there are none, or if they hold a task: without them no
-    worker would receive it.
+    Raises ``rejection`` if there are no such headers, or if they hold a prebuilt
+    message, which no worker would receive without them.
     """
     plain = without_detected_headers(event)
     if plain is None or FINISHED in dict(event.headers):

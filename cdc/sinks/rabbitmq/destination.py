@@ -1,7 +1,7 @@
-"""Where a message goes, as one text. Pure.
+"""Encodes a message's exchange and routing key as one string, its route. Pure.
 
-It is the routing key, or ``exchange/routing key`` where the row names the exchange.
-Most relays have one exchange, and their users know a message by its routing key.
+A route is the routing key alone, or ``exchange/routing key`` if the row names the
+exchange. Most relays have one exchange, so users know a message by its routing key.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from cdc.sinks.rabbitmq.names import check_exchange, check_routing_key
 
 
 def destination(exchange: str, routing_key: str, own: str) -> str:
-    """Return the text for an exchange and a routing key.
+    """Return the route for an exchange and a routing key.
 
     Args:
-        exchange: its name; empty for the default one.
-        routing_key: or, with the default exchange, the name of a queue.
-        own: the relay's exchange; empty where each row names its own.
+        exchange: the exchange's name; empty for the default exchange.
+        routing_key: with the default exchange, this is the name of a queue.
+        own: the relay's configured exchange; empty if each row names its own.
 
     """
     if exchange == own and own and SEPARATOR not in routing_key:
@@ -35,19 +35,19 @@ def check_destination(topic: str) -> str | None:
 
 
 def parts_of(route: str, own: str) -> tuple[str, str]:
-    """Return exchange and routing key."""
+    """Split a route into exchange and routing key."""
     exchange, between, routing_key = route.partition(SEPARATOR)
     return (unquote(exchange), routing_key) if between else (own, route)
 
 
 def named_exchange(route: str) -> str | None:
-    """Return the exchange that the text names; None where it is the relay's own."""
+    """Return the exchange that a route names, or None for the relay's own."""
     exchange, between, _ = route.partition(SEPARATOR)
     return unquote(exchange) if between else None
 
 
 def described(route: str) -> str:
-    """Return the words for it in a message."""
+    """Describe a route for a log or error message."""
     exchange, routing_key = parts_of(route, "")
     if exchange:
         return f"routing key '{routing_key}' of exchange '{exchange}'"

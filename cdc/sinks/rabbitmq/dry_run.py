@@ -55,7 +55,7 @@ async def _rejection(broker: Broker, messages: Sequence[Message]) -> str:
 
 
 async def _accepts_empty_message(broker: Broker, message: Message) -> bool:
-    """Tell a bad message from an exchange that fails for every message."""
+    """Distinguish a bad message from an exchange that rejects every message."""
     exchange, _ = parts_of(message.route, broker.exchange)
     connection = await broker.connect()
     try:

@@ -1,7 +1,7 @@
-"""Finished messages: what a service has made for a queue, and put into a row. Pure.
+"""Encodes prebuilt AMQP messages, such as Celery tasks, from outbox rows. Pure.
 
-The row's header ``amqp.message`` has all but the body, which is the payload. Workers of
-Celery cannot tell what is published from a message that came to them directly.
+The payload is the message body, and the row's ``amqp.message`` header holds everything
+else. A Celery worker cannot distinguish the result from a task that was sent directly.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ _TIME: Final = struct.Struct(">Q")
 
 
 class Finished(NamedTuple):
-    """A message that needs nothing but to be sent.
+    """A prebuilt message that is ready to send.
 
-    ``properties`` are as the header frame has them: flags first, ``message_id`` among
-    them.
+    ``properties`` is encoded as in a content header frame, starting with the flags. It
+    always includes ``message_id``.
     """
 
     exchange: str
@@ -48,9 +48,9 @@ class Finished(NamedTuple):
 
 
 def finished_message(event: Event) -> Finished:
-    """Read the message that an event holds.
+    """Decode the prebuilt message of an event.
 
-    Raises ValueError, saying what is wrong and where.
+    Raises ValueError, which names the invalid field.
     """
     try:
         given = json.loads(dict(event.headers)[FINISHED] or b"null")
@@ -87,9 +87,9 @@ def _restore(headers: Any, typed: Any) -> None:
 
 
 def _body(payload: bytes | None, form: Any) -> bytes:
-    """Return the body that a payload stands for.
+    """Decode a payload into the message body.
 
-    It is a JSON string, because jsonb would change anything else.
+    The payload is a JSON string, because jsonb would normalize any other value.
     """
     if form not in ("text", "base64"):
         raise ValueError('body must be "text" or "base64"')
@@ -139,14 +139,14 @@ def _routing_keys(keys: Any, name: str) -> list[str]:
 
 
 def _of_type(value: Any, kind: type, name: str, wanted: str) -> Any:
-    # True is a number in Python, and not in JSON.
+    # bool is a subclass of int in Python, but not a number in JSON.
     if not isinstance(value, kind) or (kind is int and isinstance(value, bool)):
         raise ValueError(f"{name} must be {wanted}")
     return value
 
 
 def _properties(given: dict[str, Any]) -> bytes:
-    """Encode properties; those that AMQP does not have are left out, as Celery does."""
+    """Encode the AMQP properties, ignoring unknown ones as Celery does."""
     flags, flag, values = 0, _FIRST_FLAG, []
     for name, encode in _PROPERTIES.items():
         if (value := given.get(name)) is not None:
@@ -175,7 +175,8 @@ def _time(value: Any, name: str) -> bytes:
     return _TIME.pack(value)
 
 
-# The broker would close the channel for these, and so hold up every other event.
+# An invalid value for one of these properties would make the broker close the channel,
+# which delays every other event.
 
 
 def _expiration(value: Any, name: str) -> bytes:
@@ -212,7 +213,7 @@ def _table(table: dict[str, Any], name: str) -> bytes:
 
 
 def _item(value: Any, name: str) -> bytes:
-    """Encode JSON with the types that Celery's own library gives it."""
+    """Encode a JSON value with the AMQP field type that Celery's client would use."""
     match value:
         case int() if not isinstance(value, bool):
             return _integer(value, name)
@@ -268,4 +269,4 @@ _PROPERTIES: Final[dict[str, Callable[[Any, str], bytes]]] = {
     "app_id": _short,
     "cluster_id": _short,
 }
-"""In the order of their flags."""
+"""The encoder of each property, in the order of the flag bits."""

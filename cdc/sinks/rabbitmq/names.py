@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 MAX_SHORT: Final = 255
-"""Bytes of a name in AMQP: of a header, an exchange, a queue, a routing key."""
+"""The byte limit of an AMQP short string: header names, exchanges, queues and keys."""
 
 
 def check_routing_key(name: str) -> str | None:

@@ -1,7 +1,8 @@
-"""What a queue is declared with: what loses nothing, and what does. Pure.
+"""Which queue arguments are safe, and which can lose messages. Pure.
 
-The broker tells no client how a queue was made. But it refuses to declare one that is
-there in another way, and says in what it differs: one thing with each attempt.
+AMQP cannot read a queue's arguments. However, the broker rejects a declaration that
+differs from the existing queue and names one difference, so repeated attempts reveal
+them all.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Any, Final
 MANY_TRIES: Final = "x-delivery-limit"
 _TYPE: Final = "x-queue-type"
 _SINCE_LIMITED: Final = 4
-"""From this version on a quorum queue drops what has come back 20 times."""
+"""From this major version on, quorum queues drop a message after 20 redeliveries."""
 
 _DIFFERS: Final = re.compile(
     r"inequivalent arg '(?P<name>[^']+)' .* current is"
@@ -23,10 +24,10 @@ _DIFFERS: Final = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class QueueSettings:
-    """How a queue was made.
+    """The options that a queue was declared with.
 
     Attributes:
-        arguments: those that begin with ``x-``.
+        arguments: the optional ``x-`` arguments.
 
     """
 
@@ -35,7 +36,7 @@ class QueueSettings:
     arguments: dict[str, Any] = field(default_factory=dict)
 
     def corrected(self, refusal: str) -> QueueSettings | None:
-        """Return this with the difference that the broker names; None for none."""
+        """Apply the difference that the broker's error names; None if it names none."""
         found = _DIFFERS.search(refusal)
         if found is None:
             return None
@@ -60,12 +61,7 @@ def _number(text: str) -> int | str:
 
 
 def safe_arguments(version: int) -> dict[str, Any]:
-    """Return the arguments of a queue that loses nothing.
-
-    Args:
-        version: the broker's, its first number.
-
-    """
+    """Return queue arguments that lose nothing on this major version of RabbitMQ."""
     arguments: dict[str, Any] = {
         _TYPE: "quorum",
         # Where a policy limits the queue, the relay waits until there is room.
@@ -77,7 +73,7 @@ def safe_arguments(version: int) -> dict[str, Any]:
 
 
 def losses(queue: QueueSettings, version: int) -> list[str]:
-    """Say how a queue may lose events, one text each."""
+    """Describe each way in which a queue can lose events."""
     given, found = queue.arguments, []
     if not queue.durable:
         found.append("a restart of the broker removes it")
@@ -88,7 +84,7 @@ def losses(queue: QueueSettings, version: int) -> list[str]:
             f"it is removed when nobody has used it for {given['x-expires']} ms"
         )
     if given.get("x-dead-letter-exchange"):
-        return found  # what it drops goes there
+        return found  # dropped messages are dead-lettered
     if "x-message-ttl" in given:
         found.append(f"it drops events after {given['x-message-ttl']} ms")
     limits = [name for name in ("x-max-length", "x-max-length-bytes") if name in given]

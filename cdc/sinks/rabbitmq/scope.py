@@ -26,16 +26,16 @@ _REMEMBERED: Final = 4096
 class OrderScopes:
     """Reduces a topic to the part that all events of an aggregate share.
 
-    That is the aggregate type, the table, and the columns of the exchange except the
-    event type.
+    That part consists of the aggregate type, the table, and any columns in the exchange
+    name other than the event type.
 
     Args:
-        template: of the topic.
+        template: the template from which topics are built.
 
     """
 
     def __init__(self, template: Template) -> None:
-        # Field i stands between literal i and literal i + 1.
+        # Field i lies between literal i and literal i + 1.
         self._literals = [""]
         self._is_shared: list[bool] = []
         self._is_type: list[bool] = []

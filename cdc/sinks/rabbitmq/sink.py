@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 _MOST_STRIPPED: Final = 100_000
 
 ANSWER_GRACE_S: Final = 2.0
-"""For what stands before a refused event: what arrives does not have to come again."""
+"""After a rejection, wait this long for earlier events, so that they are not resent."""
 
 
 def from_settings(
@@ -49,7 +49,7 @@ def from_settings(
     source: Target,
     schemas: Sequence[str] = (),
 ) -> RabbitmqSink | StreamSink:
-    """Return the sink; raise SettingsError for what cannot work."""
+    """Create the exchange or stream sink; raise SettingsError for invalid settings."""
     del constant_topics  # any routing key may be used
     if not settings.url.get_secret_value():
         raise SettingsError(
@@ -76,14 +76,13 @@ def from_settings(
 
 
 class RabbitmqSink(BrokerSink):
-    """Publishes to an exchange; lives across sessions, with a connection for each.
+    """Publishes to an exchange, with a new connection for each session.
 
     Args:
-        settings: how to reach the broker, and limits.
-        relay: its name.
-        positions: keep them. RabbitMQ has no place for it: a queue forgets what is read
-            from it.
-        parking: keeps the events that RabbitMQ refuses; None for none.
+        settings: the broker's address and limits.
+        relay: the relay's name.
+        positions: the position store. RabbitMQ cannot be one: reading empties a queue.
+        parking: the store for rejected events, if any.
 
     """
 
@@ -103,9 +102,9 @@ class RabbitmqSink(BrokerSink):
         self._is_entered = False
         self._fence = Fence(self._broker, relay)
         self._suspects: list[Message] = []
-        # The broker's reason for an event, by its reference; used once.
+        # The broker's reason for rejecting an event, by event reference; used once.
         self._rejected: dict[str, str] = {}
-        # Sent without their headers. They may come again in a later session.
+        # Events sent without their headers, which a later session may have to resend.
         self._stripped: dict[str, None] = {}
 
     async def __aenter__(self) -> Self:
@@ -147,12 +146,12 @@ class RabbitmqSink(BrokerSink):
         self._is_entered, self._suspects = False, self._publisher.suspects
         await self._publisher.stop()
         await self._connection.close()
-        del self._publisher, self._connection  # what they hold may be large
+        del self._publisher, self._connection  # their buffers may be large
         self.before_send = None
         self.is_leader = False
 
     async def publish(self, batch: EventBatch) -> Awaitable[None]:
-        """Accept a batch; waits while the broker is behind."""
+        """Accept a batch, waiting while the send pipeline is full."""
         await self._publisher.room()
         delivery, refused = self._publisher.accept(batch.events)
         if refused is not None:
@@ -166,24 +165,24 @@ class RabbitmqSink(BrokerSink):
 
     @property
     def troubles(self) -> Sequence[str]:
-        """Routing keys without a queue, and alarms of the broker."""
+        """Routing keys without a queue, and the broker's resource alarms."""
         return self._publisher.troubles if self._is_entered else ()
 
     async def check(self, constant_topics: Sequence[str]) -> list[CheckResult]:
-        """Test the broker, then where the positions are kept."""
+        """Check the broker, then the position store."""
         del constant_topics
         return [*await check_broker(self._broker), *await self.positions.check()]
 
     async def make(self) -> list[str]:
-        """Make the exchange if it does not exist; say what was made."""
+        """Create the exchange if it is missing; return what was created."""
         return await self._broker.make_exchange()
 
     async def make_queue(self, name: str) -> list[str]:
-        """Make a queue that gets every event."""
+        """Create a queue that receives every event."""
         return await make_queue(self._broker, name)
 
     async def check_queue(self, name: str) -> CheckResult:
-        """Tell whether a queue may lose events."""
+        """Check whether a queue may lose events."""
         return await check_queue(self._broker, name)
 
     def _encode(self, event: Event, delivery: object) -> Message:

@@ -117,6 +117,7 @@ class SourceTable:
         rights: the privileges that the relay needs on it.
 
     Raises ``slots.postgres`` errors, and RequirementMissing if the table is missing.
+
     """
 
     name: ClassVar[str]

@@ -1,4 +1,4 @@
-"""Events become record batches; the outcomes of batches become one delivery."""
+"""Packs events into record batches, and combines their outcomes into one delivery."""
 
 from __future__ import annotations
 
@@ -33,26 +33,24 @@ class PartitionMissing(RecordRefused):
 
 
 class RecordBatch(Records):
-    """Records for one partition: being filled, then on their way.
+    """The records for one partition, from the first append until the response.
 
     Args:
-        topic: theirs.
-        partition: of it.
-        limit_bytes: a record that would make the batch larger is not taken, unless it
-            is the first.
-        compression: the encoder's number for it, 0 for none.
+        topic: the destination topic.
+        partition: the destination partition.
+        limit_bytes: the maximum size, which only the first record may exceed.
+        compression: the codec's number in the batch header, 0 for none.
 
     Attributes:
         place: topic and partition.
-        first_id: id of the first event, for messages.
-        first_ms: timestamp of the first event.
-        size_bytes: before compression; known when the batch is closed.
-        max_message_bytes: what the topic takes at most, 0 when nobody knows.
-        data: as it is sent; known when the batch is closed.
-        tries: how often the broker has sent it back.
-        outcome: resolves when the broker has answered, and fails as soon as the sink
-            breaks.
-        deadline: of the loop's clock; after it the outcome counts as unknown.
+        first_id: the id of the first event, for error messages.
+        first_ms: the timestamp of the first event.
+        size_bytes: the uncompressed size; set by :meth:`close`.
+        max_message_bytes: the topic's size limit, 0 if unknown.
+        data: the batch in wire format; set by :meth:`close`.
+        tries: how many times the broker has returned an error for it.
+        outcome: completes when the broker responds, and fails as soon as the sink does.
+        deadline: the loop time after which the outcome counts as unknown.
 
     """
 
@@ -76,42 +74,39 @@ class RecordBatch(Records):
 
     @property
     def where(self) -> str:
-        """Name the partition, for messages."""
+        """The topic and partition, for use in messages."""
         return f"topic {self.topic}, partition {self.partition}"
 
     def begin(self, event: Event, time_ms: int) -> None:
-        """Take the first event, whatever its size."""
+        """Append the first event, whatever its size."""
         self.encode(0, time_ms, event.key, event.value, event.headers)
         self.count = 1
         self.first_id = event.event_id
         self.first_ms = self.last_ms = time_ms
 
     def close(self, producer_id: int, epoch: int, sequence: int) -> None:
-        """Take nothing more.
+        """Finish the batch and encode it.
 
-        Args:
-            producer_id: of who sends it.
-            epoch: of that producer.
-            sequence: the first record's number among all that it sends to the
-                partition. The broker recognises a batch that is sent again by these.
-
+        The broker deduplicates retries by producer id, epoch and sequence. ``sequence``
+        is the first record's number among all that the producer sends to this
+        partition.
         """
         self.size_bytes = self.size()
         self.data = self.build(producer_id, epoch, sequence)
 
     def event_id(self, index: int) -> str | None:
-        """Return the id that a record carries, None where there is none.
+        """Return a record's event id, or None if it has none.
 
-        Read out of the batch as it was sent: to remember the ids would cost something
-        for each event, and they are asked for only when one is refused.
+        Decodes the batch, because ids are needed only after a rejection and keeping
+        them would cost time for every event.
         """
         event_id = dict(self._headers(index)).get("id")
         return None if event_id is None else event_id.decode(errors="replace")
 
     def position(self, index: int | None) -> str:
-        """Return a record's :func:`reference_of`, empty where that is unknown.
+        """Return a record's :func:`reference_of`; empty if unknown.
 
-        Without an index that of the only record, if there is no other.
+        ``index`` may be None if the batch has only one record.
         """
         if index is None and self.count > 1:
             return ""
@@ -136,14 +131,15 @@ class RecordBatch(Records):
 
 
 class KafkaDelivery:
-    """Resolves when every record batch it consists of is acknowledged.
+    """Completes when all of its record batches are acknowledged.
 
-    Without a time limit: a batch that is not answered in time is failed by the sink,
-    whether it is awaited or not; and waiting for a topic is shown, and no failure.
+    It needs no timeout of its own. The sink fails an overdue batch whether or not it is
+    awaited, and waiting for a topic is reported as a trouble, not as a failure.
 
     Attributes:
-        held: events whose topic cannot be used; resolved when they are sent.
-        sent: the outcomes of record batches; held events join them.
+        held: one future for each group of events that waits for its topic; completed
+            when the group is sent.
+        sent: the outcomes of the record batches, including those of released events.
 
     """
 
@@ -155,15 +151,15 @@ class KafkaDelivery:
         return self._settled().__await__()
 
     async def answers(self) -> None:
-        """Wait for the outcomes of what is sent, whatever they are."""
+        """Wait until every sent batch has succeeded or failed."""
         if self.sent:
             await asyncio.wait(self.sent)
 
     async def _settled(self) -> None:
         for future in itertools.chain(self.held, self.sent):
             if not future.done():
-                # Not awaited itself: whoever is cancelled here must not cancel it for
-                # others.
+                # Shielded, so that cancelling this waiter does not cancel the future
+                # for others.
                 await asyncio.shield(future)
             future.result()
 
@@ -177,17 +173,17 @@ def pack(
     now_ms: int,
     clock_limit_ms: int = ANY_TIME,
 ) -> Iterator[RecordBatch]:
-    """Fill record batches, each partition's in order; yield each when it is full.
+    """Pack events into record batches in order, yielding each batch when it is full.
 
     Args:
-        events: for one topic.
-        topic: theirs. An event that is too old for it has the time of publishing. Those
-            without a key go to its partitions in turn, a batch at a time.
-        new_batch: makes an empty batch for a partition.
-        max_record_bytes: a record that alone makes a larger batch is refused.
+        events: the events of one topic. Those without a key are distributed
+            round-robin, a batch at a time.
+        topic: their topic. An event that is too old for it gets the time of publishing.
+        new_batch: creates an empty batch for a partition.
+        max_record_bytes: an event is rejected if a batch of it alone would be larger.
         now_ms: the time of publishing.
-        clock_limit_ms: an event whose time is further from now, either way, has the
-            time of publishing, too.
+        clock_limit_ms: an event whose timestamp differs from ``now_ms`` by more than
+            this also gets the time of publishing.
 
     Raises RecordRefused at an event that is too large or names a missing partition,
     after yielding everything before it and nothing after it.
@@ -249,14 +245,14 @@ def spread(events: Sequence[Event]) -> dict[str, list[Event]]:
 
 
 def now_ms() -> int:
-    """Return the time as Kafka counts it."""
+    """Return the Unix time in milliseconds."""
     return time.time_ns() // 1_000_000
 
 
 def too_large(
     batch: RecordBatch, limit: str, limit_bytes: int, position: str
 ) -> RecordTooLarge:
-    """Return the refusal of a batch of one record."""
+    """Return the error for a single-record batch that exceeds a size limit."""
     return RecordTooLarge(
         f"event {batch.first_id} is too large for topic {batch.topic}:"
         f" {batch.size_bytes} bytes, {limit}",

@@ -14,7 +14,7 @@ def configure_topic(servers: str, topic: str, config: str) -> str:
 
 
 def create_topic(servers: str, topic: str) -> str:
-    """Return the command that makes a topic."""
+    """Return the command that creates a topic."""
     return shell_command(
         "kafka-topics.sh", "--bootstrap-server", servers, "--create", "--topic", topic
     )

@@ -100,7 +100,7 @@ def is_login_throttled(exc: BaseException) -> bool:
 
 
 def named(exc: BaseException, where: str) -> CdcError:
-    """Return our error for one of the client library's."""
+    """Translate an aiokafka or socket exception into a walferry error."""
     if isinstance(exc, CdcError):
         return exc
     if isinstance(exc, kafka_errors.InvalidProducerEpoch):
@@ -129,7 +129,7 @@ def _access_error(exc: BaseException, where: str) -> CdcError:
 
 
 def one_line(exc: BaseException) -> str:
-    """Say what an exception is, in one line."""
+    """Describe an exception in one line."""
     if isinstance(exc, OSError) and exc.strerror:
         return exc.strerror
     text = " ".join(str(exc).split())

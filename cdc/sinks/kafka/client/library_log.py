@@ -19,15 +19,15 @@ _logged_at: dict[tuple[str, str], float] = {}
 
 
 def is_logged(record: logging.LogRecord) -> bool:
-    """Tell whether a message of the client library's own log is let through.
+    """Return whether to keep a record of aiokafka's log.
 
-    Its debug messages hold requests whole, payloads and passwords included, so they are
-    dropped whatever the level says. Its warnings repeat ten times a second while a
-    broker is away; each is let through every half minute, and we report the failure.
+    Debug records contain whole requests, including payloads and passwords, so they are
+    dropped at every log level. Warnings repeat ten times a second while a broker is
+    down, so each is kept once per ``REPEAT_S``; the relay reports the failure itself.
     """
     if record.levelno < logging.INFO:
         return False
-    # The text before its arguments are filled in: the library has a few dozen.
+    # Keyed by format string, of which the library has only a few dozen.
     what = (record.name, str(record.msg))
     logged_at = _logged_at.get(what)
     if logged_at is not None and record.created - logged_at < REPEAT_S:

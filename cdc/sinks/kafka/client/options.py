@@ -1,4 +1,4 @@
-"""What our settings are to the client library: the way in, TLS, login, producer."""
+"""Translates the Kafka settings into aiokafka's connection, TLS and SASL options."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ HOST_NAME_REMEDY: Final = (
 
 
 def believes_any_host(settings: KafkaSettings) -> bool:
-    """Tell whether a broker's certificate may be that of any other host."""
+    """Return whether TLS is used with a remote broker without host name checks."""
     hosts = (
         one.strip().rpartition(":") for one in settings.bootstrap_servers.split(",")
     )
@@ -52,10 +52,10 @@ def believes_any_host(settings: KafkaSettings) -> bool:
 
 
 def client_arguments(settings: KafkaSettings, client_id: str) -> dict[str, Any]:
-    """Return what every aiokafka client takes to get in.
+    """Return the connection arguments that every aiokafka client needs.
 
-    Raises SettingsError for a file that cannot be read or a token provider that cannot
-    be loaded.
+    Raises SettingsError if a file cannot be read or the token provider cannot be
+    loaded.
     """
     arguments: dict[str, Any] = {
         "bootstrap_servers": settings.bootstrap_servers,
@@ -75,9 +75,9 @@ def client_arguments(settings: KafkaSettings, client_id: str) -> dict[str, Any]:
 
 
 def codec_of(settings: KafkaSettings) -> int:
-    """Return the number of the compression in a record batch.
+    """Return the configured codec's number in a record batch header.
 
-    Raises SettingsError when its library is missing.
+    Raises SettingsError if the codec's library is not installed.
     """
     name = settings.compression
     number, is_there = _CODECS[name]
@@ -90,14 +90,14 @@ def codec_of(settings: KafkaSettings) -> int:
 
 
 def lacks_codec(compression: str) -> bool:
-    """Tell whether we cannot read a topic with this ``compression.type``."""
+    """Return whether the library for this ``compression.type`` is missing."""
     return compression in _CODECS and not _CODECS[compression][1]()
 
 
 def principal_of(settings: KafkaSettings) -> str:
-    """Return the name under which the broker's rules (ACLs) know us."""
+    """Return the relay's principal, as it appears in the broker's ACLs."""
     if settings.security_protocol.startswith("SASL_"):
-        # What a token makes of us only its issuer knows.
+        # With OAuth, only the token's issuer knows the principal.
         return f"User:{settings.sasl.username or 'NAME'}"
     return "User:NAME" if settings.ssl.certfile is not None else "User:ANONYMOUS"
 
@@ -130,7 +130,7 @@ def _user(settings: KafkaSettings) -> dict[str, str]:
 
 
 class _Tokens(AbstractTokenProvider):  # type: ignore[misc] # aiokafka has no types
-    """Asks the user's callable for a token at every connect."""
+    """Gets a token from the user's callable for each new connection."""
 
     def __init__(
         self, name: str, provide: Callable[[], Any], extensions: dict[str, str]

@@ -1,8 +1,7 @@
-"""What aiokafka 0.14 does not know of Kafka's protocol: newer requests, newer errors.
+"""Request versions and error codes that aiokafka 0.14 lacks.
 
-Metadata from version 10 on (Kafka 2.8) tells a topic's id and what we may do with it;
-an answer to Produce from version 8 on (Kafka 2.4) tells which records of a batch are
-refused, and why. Older brokers are asked in the version that the library would take.
+Metadata version 10 (Kafka 2.8) reports a topic's id and the operations that the client
+is authorized for. Older brokers get the version that aiokafka would choose.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ _DESCRIBE: Final = 1 << 8
 
 
 class _Uuid(AbstractType[str]):  # type: ignore[misc] # aiokafka has no types
-    """Sixteen bytes, as hex."""
+    """A 16-byte UUID, represented as a hex string."""
 
     @classmethod
     def decode(cls, data: BytesIO) -> str:
@@ -109,14 +108,14 @@ class _TopicsQuestion(RequestStruct):  # type: ignore[misc] # aiokafka has no ty
 
 
 class TopicsRequest(MetadataRequest):  # type: ignore[misc] # aiokafka has no types
-    """Asks for topics without making them, for their ids and for our rights."""
+    """Requests topic ids and authorized operations, without auto-creating topics."""
 
     def __init__(self, topics: Collection[str]) -> None:
         super().__init__(list(topics), allow_auto_topic_creation=False)
         self._names = list(topics)
 
     def prepare(self, versions: Mapping[int, tuple[int, int]]) -> Any:
-        """Return what is written to a broker that speaks these versions."""
+        """Build the request for a broker that supports these API versions."""
         lowest, highest = versions.get(_TopicsQuestion.API_KEY, (0, 0))
         if lowest <= _TopicsQuestion.API_VERSION <= highest:
             return _TopicsQuestion(
@@ -130,14 +129,15 @@ class TopicsRequest(MetadataRequest):  # type: ignore[misc] # aiokafka has no ty
 
 
 def id_of(topic: tuple[Any, ...]) -> str:
-    """Return the id of a topic of the answer, empty where a broker tells none."""
+    """Return the id of a topic in the response; empty if the broker reports none."""
     return str(topic[2]) if len(topic) == len(_TOPIC) else ""
 
 
 def may_write(topic: tuple[Any, ...]) -> bool:
-    """Tell whether a topic of the answer may be written to, as far as the broker says.
+    """Return whether a topic in the response is writable, or True if unknown.
 
-    Whoever sees a topic may describe it: without that bit the broker does not know.
+    A visible topic always allows Describe. If that bit is not set, the broker has not
+    reported the authorized operations.
     """
     operations = topic[-2] if len(topic) == len(_TOPIC) else 0
     return not operations & _DESCRIBE or bool(operations & _WRITE)
@@ -172,10 +172,10 @@ _ERRORS: Final = """
 _RETRIABLE: Final = frozenset(
     {74, 75, 78, 80, 83, 84, 88, 89, 100, 103, 106, 122, 123, 133}
 )
-"""As Kafka's own clients have it."""
+"""The codes that Kafka's own clients retry."""
 
 _STALE_METADATA: Final = frozenset({74, 75, 100, 103})
-"""Asking again only helps with the partition's present leader."""
+"""The codes that need a metadata refresh, to retry with the current leader."""
 
 for _number, _name in re.findall(r"(\d+) (\w+)", _ERRORS):
     _code = int(_number)

@@ -19,25 +19,27 @@ if TYPE_CHECKING:
 _UUID_LENGTH: Final = 36
 
 MAX_TRANSACTIONS: Final = 250_000
-"""Some 50 MB of memory. There are more only where events have waited for a topic for
-long, and the position with them."""
+"""About 50 MB of memory. A read-back finds more only if events waited a long time for a
+topic and kept the position from advancing.
+"""
 
 
 class PublishedEvents:
-    """Events that are in the log already, by transaction and number.
+    """The events that are already in the log, by transaction and index.
 
-    Four bytes for each event: a transaction of a million takes 4 MB. Where two
-    histories have a transaction at the same position, the commit time tells them apart.
-    Where other tables are published than before, and rows have other numbers, the id
-    does; with key and value where it is no UUID, as a row of each table may have the
-    id 1.
+    Each event costs a four-byte checksum, so a million events take 4 MB. The commit
+    time distinguishes transactions that have the same position before and after a
+    restore. The checksum covers the event id, which detects indexes that shifted
+    because the set of published tables changed. Unless the id is a UUID, it also covers
+    key and value, since each table may have a row with id 1.
 
     Attributes:
-        last: the last transaction among them, as ``cdc.position`` begins.
-        forgotten: from this transaction on nothing is remembered, or what is sent again
-            would come out of order; empty while all of them are.
+        last: the latest transaction found, as a prefix of ``cdc.position``.
+        forgotten: the first transaction that exceeded the limit; empty if none did. All
+            later ones are treated as unpublished too, so that resent events stay in
+            order.
         incomplete: topics that lost records before they were read back.
-        compacted: those of them that lost records to compaction.
+        compacted: the incomplete topics that lost records to compaction.
 
     """
 
@@ -56,7 +58,7 @@ class PublishedEvents:
         return bool(self._transactions)
 
     def add(self, record: Published, topic: str = "", partition: int = 0) -> None:
-        """Take note of a record; one that was read from the table has no position."""
+        """Remember a record, unless it was replayed and so has no position."""
         transaction, number, mark = _place(record)
         if transaction:
             if len(self._transactions) >= self._limit:
@@ -83,10 +85,11 @@ class PublishedEvents:
             self._late.update(position_of(event.headers) for event in events)
 
     def must_send(self, event: Event, partitions: int = 1) -> bool:
-        """Tell whether to send an event; ask once for each, in order.
+        """Return whether to send an event. Call it once per event, in order.
 
-        A key must not end with a stale value. So an event that compaction has replaced
-        is not resent, and one that may have expired is followed by its successors.
+        A key must not end up with a stale value. An event that compaction has replaced
+        is therefore not resent, and resending one that may have expired also resends
+        its successors.
         """
         if (
             event.topic not in self.incomplete
@@ -116,7 +119,7 @@ class PublishedEvents:
         )
 
     def has(self, event: Published) -> bool:
-        """Tell whether an event is there."""
+        """Return whether an event is known to be in the log."""
         transaction, number, mark = _place(event)
         if self.forgotten and transaction >= self.forgotten:
             return False
@@ -124,7 +127,6 @@ class PublishedEvents:
         return len(marks) > number and marks[number] == mark
 
     def clear(self) -> None:
-        """Forget them."""
         self._transactions.clear()
         self._newest.clear()
         self._resent.clear()
@@ -132,26 +134,20 @@ class PublishedEvents:
 
 
 class Published(Protocol):
-    """An event, or the record that it has become."""
+    """The fields that an event and its Kafka record have in common."""
 
     @property
-    def key(self) -> bytes | None:
-        """As it is sent."""
-        ...
+    def key(self) -> bytes | None: ...
 
     @property
-    def value(self) -> bytes | None:
-        """As it is sent."""
-        ...
+    def value(self) -> bytes | None: ...
 
     @property
-    def headers(self) -> Iterable[tuple[str, bytes | None]]:
-        """As they are sent."""
-        ...
+    def headers(self) -> Iterable[tuple[str, bytes | None]]: ...
 
 
 def _place(event: Published) -> tuple[bytes, int, int]:
-    """Return an event's transaction, its number there, and a mark of it, not 0."""
+    """Return an event's transaction, its index in it, and a nonzero checksum."""
     known = dict(event.headers)
     position = known.get("cdc.position")
     if position is None:
@@ -160,7 +156,7 @@ def _place(event: Published) -> tuple[bytes, int, int]:
     committed = known.get("cdc.committed") or b""
     event_id = known.get("id") or b""
     mark = zlib.crc32(event_id)
-    if len(event_id) != _UUID_LENGTH:  # another table may have the same one
+    if len(event_id) != _UUID_LENGTH:  # another table may use the same id
         mark = zlib.crc32(event.value or b"", zlib.crc32(event.key or b"", mark))
     return position[:TRANSACTION] + committed, number, mark or 1
 

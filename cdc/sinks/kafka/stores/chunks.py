@@ -1,8 +1,8 @@
-"""Stores a document that is too large for one record as several.
+"""Splits a document that is too large for one record into several records.
 
-The chunks come first, under the keys ``{key}NUL{token}-{index}``. The document's own
-key then gets a manifest, which makes them count. Each write has a new token, so one
-that is interrupted damages no earlier version.
+The chunks are written first, under the keys ``{key}NUL{token}-{index}``. A manifest
+under the document's own key then commits them. Each write uses a new token, so an
+interrupted write cannot damage an earlier version.
 """
 
 from __future__ import annotations
@@ -54,10 +54,10 @@ def owner_of(key: bytes) -> bytes:
 
 
 def manifest_in(value: bytes | None) -> Manifest | None:
-    """Return the manifest that a record holds; None for anything else.
+    """Parse a record's value as a manifest; return None if it is not one.
 
-    Also for one of another version: its relay then stops at a document of unknown
-    version, and other relays that share the topic are not affected.
+    A manifest of an unknown version also gives None. Only the relay that owns it then
+    stops, at a document of unknown version; other relays that share the topic continue.
     """
     if value is None or not value.startswith(_MANIFEST):
         return None

@@ -1,4 +1,4 @@
-"""Parked events in a topic of the cluster that has the others."""
+"""Stores parked events in a compacted topic of the destination cluster."""
 
 from __future__ import annotations
 
@@ -28,25 +28,27 @@ if TYPE_CHECKING:
     from cdc.sinks.kafka.settings import KafkaSettings
 
 _LEGACY_LIMIT: Final = "100000000"
-"""``max.message.bytes`` of a topic that a release without chunks has created."""
+"""``max.message.bytes`` of a topic created by a release that could not read chunks."""
 
 _LEGACY_BYTES: Final = 16 << 20
-"""What fits into a segment there stays whole, so that such a release can read it."""
+"""In such a topic, a document that fits a segment is not split, so that the older
+release can still read it.
+"""
 
 _RECORD_BYTES: Final = 900_000
 _SMALLEST_BYTES: Final = 2048
 _OVERHEAD_BYTES: Final = 1024
-"""For a record's key, and the headers of its batch and request."""
+"""Allowance for a record's key and for the batch and request headers."""
 
 
 class KafkaParking(KeptTopic):
-    """A parking place in Kafka; see :class:`cdc.sinks.ParkingPlace`.
+    """The parking store of the Kafka sink; see :class:`cdc.sinks.ParkingPlace`.
 
     Args:
-        settings: how to reach the cluster; the time limits of events are its limits.
+        settings: the cluster's settings. The timeouts for events apply here too.
         client_id: shown in the broker's logs and quotas.
-        beside: may be connected already, and can tell whether there is a topic. Most
-            relays never need more.
+        beside: another store whose open connection can check whether the topic exists.
+            If it does not, reading needs no connection of its own.
 
     """
 
@@ -65,17 +67,18 @@ class KafkaParking(KeptTopic):
         self._beside = beside
         self._turn = asyncio.Lock()
         self._record_bytes = 0
-        # By document key: the keys of its chunks, stale ones too, and their offsets.
+        # For each document: the keys and offsets of its chunks, including stale ones.
         self._chunks: defaultdict[bytes, dict[bytes, int]] = defaultdict(dict)
 
     async def __aenter__(self) -> Self:
-        return self  # it connects when it has to
+        return self  # connects on first use
 
     async def make(self) -> list[str]:
-        """Make the topic if it does not exist; say what was made.
+        """Create the topic if it is missing; return what was created.
 
-        Raises RequirementMissing for one that would not keep events: a broker may have
-        made it, with its own settings, when somebody looked for it.
+        Raises RequirementMissing if an existing topic could lose parked events. A
+        broker may have auto-created it with default settings when a client looked it
+        up.
         """
         if made := await super().make():
             return made
@@ -86,9 +89,9 @@ class KafkaParking(KeptTopic):
         return []
 
     async def read(self, start: int = 0) -> AsyncIterator[ParkedRecords]:
-        """Yield all that is there, in pieces; nothing where there is no topic.
+        """Yield the records in chunks, or nothing if the topic does not exist.
 
-        Raises SinkDenied, which has the command that gives every right that is needed.
+        Raises SinkDenied, with the command that grants all required ACLs as its hint.
         """
         try:
             async for piece in self._read(start):
@@ -110,7 +113,7 @@ class KafkaParking(KeptTopic):
         topic = self._topic
         beginning = await producer.offset(topic, PARTITION, BEGINNING)
         end = await producer.high_watermark(topic, PARTITION)
-        # One that was made again begins anew.
+        # An offset past the end means that the topic was recreated.
         start = beginning if start > end else max(start, beginning)
         incomplete: set[bytes] = set()
         while start < end:
@@ -131,7 +134,7 @@ class KafkaParking(KeptTopic):
     async def _documents(
         self, client: KafkaClient, records: list[Any], incomplete: set[bytes]
     ) -> list[tuple[str, bytes | None]]:
-        """Return the documents that records complete; note those that lack a chunk."""
+        """Reassemble documents; add those with a missing chunk to ``incomplete``."""
         found = []
         for record in records:
             key, document = record.key or b"", record.value
@@ -146,7 +149,7 @@ class KafkaParking(KeptTopic):
                 if document is None:
                     incomplete.add(key)
                     continue
-            # What is no text is nobody's: anybody may write here.
+            # Anyone may write to this topic. A key that is not UTF-8 matches no relay.
             found.append((key.decode(errors="replace"), document))
         return found
 
@@ -166,9 +169,9 @@ class KafkaParking(KeptTopic):
         return manifest.join(key, chunks)
 
     async def append(self, records: Sequence[tuple[str, bytes | None]]) -> None:
-        """Append keys and documents of any size in order; durable when this returns.
+        """Durably append (key, document) pairs of any size, in order.
 
-        Raises RequirementMissing when there is no topic.
+        Raises RequirementMissing if the topic does not exist.
         """
         left = [(key.encode(), document) for key, document in records]
         async with self._turn:
@@ -206,7 +209,7 @@ class KafkaParking(KeptTopic):
     async def _append_some(
         self, producer: Producer, records: list[tuple[bytes, bytes | None]]
     ) -> int:
-        """Append one batch of documents, or a large one; return how many that were."""
+        """Append a batch of small documents, or one large one; return the count."""
         topic, limit = self._topic, self._record_bytes
         key, document = records[0]
         current: dict[bytes, int] = {}
@@ -219,7 +222,7 @@ class KafkaParking(KeptTopic):
                 if part[0] != key:
                     self._chunks[key][part[0]] = current[part[0]] = offset
                 await producer.append(topic, [part])
-        # Only now: until it is replaced, the earlier document needs its chunks.
+        # Delete old chunks last: the previous document needs them until it is replaced.
         stale = [
             (chunk_key, None)
             for written, _ in records[:count]

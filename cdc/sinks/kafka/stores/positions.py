@@ -1,12 +1,12 @@
-"""Positions in a topic of the cluster that has the events.
+"""Stores positions in a compacted topic of the destination cluster.
 
-One compacted partition, shared by any number of relays. The key of a record is the
-relay's name and its term, ``{name}#{term}`` with ten digits at least, the value is the
-document. The highest term is believed: what a relay writes that has been replaced
-without noticing stands under a lower one and moves nothing, whenever it arrives.
+The topic has one partition, which any number of relays can share. A record's key is
+``{name}#{term}``, with the term padded to ten digits, and its value is the position
+document. The highest term wins. A relay that was replaced without noticing writes under
+a lower term, so its records have no effect, however late they arrive.
 
-The offsets from which the next start reads back (``published_offsets``) are stored in
-the same topic, under the relay's name followed by a NUL.
+The offsets from which the next run reads back (``published_offsets``) are stored in the
+same topic, under the relay's name followed by a NUL.
 """
 
 from __future__ import annotations
@@ -39,30 +39,30 @@ if TYPE_CHECKING:
 _TERM_DIGITS: Final = 10
 _SEPARATOR: Final = b"#"
 _OFFSETS: Final = b"\0"
-"""Behind the name in the key of the offsets: no relay's name can end in it."""
+"""Follows the name in the key of the offsets. No relay's name can end in a NUL."""
 
 _SLOW_S: Final = 2.0
-"""A write that takes longer may be for a topic that somebody has deleted."""
+"""If a write takes longer than this, check whether the topic was deleted."""
 
 _OFFSETS_BYTES_S: Final = 20_000
-"""The offsets of thousands of partitions are not written with each position."""
+"""Limits the write rate of offsets, which are large with thousands of partitions."""
 
 _log = structlog.get_logger("cdc.sinks.kafka")
 
 
 class KafkaPositions(KeptTopic):
-    """A position store in Kafka.
+    """The position store of the Kafka sink.
 
     Args:
-        settings: how to reach the cluster; the time limits of events are its limits.
+        settings: the cluster's settings. The timeouts for events apply here too.
         client_id: shown in the broker's logs and quotas.
 
     Attributes:
-        pace: ten times a second while events flow, because what is not stored is
-            repeated after a crash, and a record of half a kilobyte costs the broker
-            next to nothing; once a second while only foreign WAL passes, which repeats
-            nothing and only frees the disk.
-        offsets: stored beside the position that was read; written with the next ones.
+        pace: ten times a second while events flow, because events after the stored
+            position are resent after a crash, and a 500-byte record is cheap. Once a
+            second while there is only unrelated WAL, when a write merely frees disk
+            space.
+        offsets: loaded by :meth:`read`, and written along with later positions.
 
     """
 
@@ -73,17 +73,17 @@ class KafkaPositions(KeptTopic):
 
     def __init__(self, settings: KafkaSettings, client_id: str = "walferry") -> None:
         super().__init__(settings, client_id, settings.state_topic)
-        self._keys: dict[str, dict[bytes, int]] = {}  # by relay, each with its term
+        self._keys: dict[str, dict[bytes, int]] = {}  # record key to term, by relay
         self._turn = asyncio.Lock()
-        self._latest = "", 0  # whose position was read or written last, and its term
+        self._latest = "", 0  # name and term of the position last read or written
         self._offsets_term = 0
         self._offsets_due_at = 0.0
         self.offsets = PublishedOffsets()
 
     async def read(self, name: str) -> StoredPosition | None:
-        """Return what the highest term has written last, None if nobody has.
+        """Return the last write of the highest term, or None if there is none.
 
-        Raises RequirementMissing when there is no topic to read.
+        Raises RequirementMissing if the topic does not exist.
         """
         async with self._turn:
             producer = await self._ready()
@@ -121,9 +121,9 @@ class KafkaPositions(KeptTopic):
         return newest
 
     async def write(self, kept: StoredPosition) -> None:
-        """Keep it; durable when this returns. Clears older terms of that name.
+        """Store a position durably, and write tombstones for the older terms.
 
-        Raises RequirementMissing when there is no topic to write to.
+        Raises RequirementMissing if the topic does not exist.
         """
         async with self._turn:
             producer = await self._ready()
@@ -131,7 +131,7 @@ class KafkaPositions(KeptTopic):
                 await self._read(producer, kept.name)
             self._latest = kept[:2]
             known = self._keys[kept.name]
-            # One batch: the position is there before the older ones are gone.
+            # The new position comes first in the batch, so that there always is one.
             position = _key(kept.name, kept.term), kept.document
             records = [position, *self._due_offsets(kept)]
             older = sorted(key for key, term in known.items() if term < kept.term)
@@ -152,7 +152,7 @@ class KafkaPositions(KeptTopic):
                 left = left[await self._append(producer, left) :]
 
     def _due_offsets(self, kept: StoredPosition) -> list[tuple[bytes, bytes | None]]:
-        """Return the offsets, if they are to be stored with a position."""
+        """Return the offsets record if it is due to be written with this position."""
         if not (self.offsets.producer_ids or self.offsets.topic_ids):
             return []
         self.offsets.stored(transaction_of(*end_of(kept.document)).encode())
@@ -165,7 +165,7 @@ class KafkaPositions(KeptTopic):
         return [(_key(kept.name, kept.term, _OFFSETS), document)]
 
     async def write_offsets(self, offsets: PublishedOffsets) -> None:
-        """Store offsets now, beside the latest position, and with the next ones."""
+        """Replace the offsets, and store them at once under the latest term."""
         self.offsets = offsets
         async with self._turn:
             producer = await self._ready()
@@ -175,9 +175,9 @@ class KafkaPositions(KeptTopic):
     async def _append(
         self, producer: Producer, records: Sequence[tuple[bytes, bytes | None]]
     ) -> int:
-        """Append records; make the topic again if it is deleted under a running relay.
+        """Append records, recreating the topic if it was deleted meanwhile.
 
-        The producer keeps them until then.
+        The producer keeps retrying them until the topic is back.
         """
         appending = asyncio.ensure_future(producer.append(self._topic, records))
         try:
@@ -190,7 +190,7 @@ class KafkaPositions(KeptTopic):
             await asyncio.wait([appending])
 
     async def _make_deleted(self, producer: Producer) -> None:
-        # A broker that does not answer is the producer's matter.
+        # The producer reports an unresponsive broker.
         with contextlib.suppress(CdcError):
             if not await producer.partitions(self._topic):
                 for made in await self.make():
@@ -203,8 +203,8 @@ class KafkaPositions(KeptTopic):
         """Return a relay's positions and offsets, by term."""
         await self._find_topic(producer)
         start = await producer.offset(self._topic, PARTITION, BEGINNING)
-        # Up to the high watermark, not to where a transaction is open: a position that
-        # is not the last one would be worse than none.
+        # Read up to the high watermark. Stopping at the last stable offset could return
+        # a stale position, which is worse than none.
         end = await producer.high_watermark(self._topic, PARTITION)
         whole, kinds = name.encode(), (b"", _OFFSETS)
         found: dict[bytes, dict[int, bytes]] = {whole + kind: {} for kind in kinds}

@@ -1,1 +1,4 @@
-"""Streams of RabbitMQ, by their own protocol: the broker leaves repeats out."""
+"""Publishes over RabbitMQ's stream protocol, whose broker drops duplicates.
+
+Start at ``sink``.
+"""

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 class Command(enum.IntEnum):
-    """What a frame is about."""
+    """The key that identifies a frame's type."""
 
     DECLARE_PUBLISHER = 1
     PUBLISH = 2
@@ -29,7 +29,7 @@ class Command(enum.IntEnum):
 
 
 class Code(enum.IntEnum):
-    """What an answer says."""
+    """The status code of a response."""
 
     OK = 1
     NO_STREAM = 2
@@ -43,13 +43,13 @@ class Code(enum.IntEnum):
 
 
 RESPONSE: Final = 0x8000
-"""The bit of a command in the answer to it."""
+"""Set in the command key of a response."""
 
 OVERHEAD: Final = 64
-"""No frame has so much beside its messages."""
+"""An upper bound on the bytes of a frame other than its messages."""
 
 MESSAGE_OVERHEAD: Final = 12
-"""And so much before each."""
+"""The bytes before each message in a frame: its publishing id and its size."""
 
 _SIZE: Final = struct.Struct(">I")
 _HEAD: Final = struct.Struct(">IHH")
@@ -63,30 +63,30 @@ _VERSION: Final = 1
 
 
 def text(value: str) -> bytes:
-    """Write a text."""
+    """Encode a length-prefixed string."""
     encoded = value.encode()
     return _LENGTH.pack(len(encoded)) + encoded
 
 
 def data(value: bytes) -> bytes:
-    """Write bytes."""
+    """Encode length-prefixed bytes."""
     return _SIZE.pack(len(value)) + value
 
 
 def pairs(values: Mapping[str, str]) -> bytes:
-    """Write names with their texts."""
+    """Encode a map of strings."""
     parts = [text(name) + text(value) for name, value in values.items()]
     return _SIZE.pack(len(parts)) + b"".join(parts)
 
 
 def frame(command: int, content: bytes = b"") -> bytes:
-    """Return a frame that has no answer."""
+    """Return a one-way frame, which gets no response."""
     size = _HEAD.size - _SIZE.size + len(content)
     return _HEAD.pack(size, command, _VERSION) + content
 
 
 def question(command: int, number: int, content: bytes = b"") -> bytes:
-    """Return a frame whose answer has the same number."""
+    """Return a request frame; ``number`` is its correlation id."""
     size = _ASKED.size - _SIZE.size + len(content)
     return _ASKED.pack(size, command, _VERSION, number) + content
 
@@ -94,9 +94,9 @@ def question(command: int, number: int, content: bytes = b"") -> bytes:
 def publishing(
     publisher: int, messages: Sequence[tuple[int, bytes]], frame_max: int
 ) -> bytes:
-    """Return frames with messages, each under its publishing id.
+    """Pack (publishing id, message) pairs into Publish frames.
 
-    None is larger than ``frame_max``, if no message is.
+    No frame exceeds ``frame_max``, provided that each message fits into one.
     """
     frames: list[bytes] = []
     parts: list[bytes] = []
@@ -118,7 +118,7 @@ def _published(publisher: int, parts: list[bytes], size: int) -> list[bytes]:
 
 
 def whole_frames(buffer: bytearray) -> Iterator[tuple[int, bytes]]:
-    """Yield command and content of each whole frame; the buffer keeps the rest."""
+    """Consume the buffer's complete frames, yielding each command and content."""
     received, start = bytes(buffer), 0
     while len(received) - start >= _HEAD.size:
         size, command, _ = _HEAD.unpack_from(received, start)

@@ -1,7 +1,7 @@
-"""An event as a message of a stream, and the number that tells a repeat. Pure.
+"""Encodes stream messages and the publishing ids that deduplicate them. Pure.
 
-Streams keep messages as AMQP 1.0 has them. Consumers by AMQP 0.9.1 see the properties
-and headers of a message from :mod:`cdc.sinks.rabbitmq.message`.
+Streams store messages in AMQP 1.0 format. AMQP 0.9.1 consumers see the same properties
+and headers as :mod:`cdc.sinks.rabbitmq.message` produces.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _COMPOUND: Final = struct.Struct(">BII")
 _TIME: Final = struct.Struct(">Bq")
 _BYTES, _TEXT, _SYMBOL = 0xA0, 0xA1, 0xA3
 _AS_LONG: Final = 0x10
-"""Between the code of a short value and that of one with more than 255 bytes."""
+"""Add this to a type code for the variant that holds more than 255 bytes."""
 _LIST, _MAP, _TIMESTAMP = 0xD0, 0xD1, 0x83
 
 _LSN_BITS: Final = 41
@@ -33,14 +33,14 @@ _POSITION: Final = len("EEEE-LLLLLLLLLLLLLLLL-SSSSSSSS")
 
 
 class PublishingId(NamedTuple):
-    """Where an event is among those that one publisher has sent.
+    """An event's place in the sequence of one named publisher.
 
-    The broker leaves out a message whose number is not above the last of its publisher.
+    The broker drops a message whose number is not above its publisher's last one.
 
     Attributes:
-        part: of the WAL, with its epoch; each has a publisher of its own.
-        number: grows within it. Between two commits there are at least 40 bytes of
-            WAL, so that 160 million events of a transaction have numbers of their own.
+        part: the epoch and a range of the WAL. Each part has its own publisher.
+        number: increases within a part. Commits are at least 40 bytes of WAL apart,
+            which leaves distinct numbers for 160 million events per transaction.
 
     """
 
@@ -58,8 +58,8 @@ def publishing_id_of(position: str) -> PublishingId | None:
 
 
 def encode(event: Event, content_type: str) -> bytes:
-    """Return the message of an event."""
-    # A consumer by AMQP 0.9.1 cannot be sent a header that is null.
+    """Encode an event as an AMQP 1.0 message."""
+    # A null header cannot be delivered to an AMQP 0.9.1 consumer.
     headers = [(name, value) for name, value in event.headers if value is not None]
     if event.key is not None:
         headers.append((KEY, event.key))
