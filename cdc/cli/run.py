@@ -97,7 +97,9 @@ def config(as_json: Json = False) -> None:
 def demo(
     sink: Annotated[
         str,
-        typer.Option(metavar="NAME", help="kafka, rabbitmq (if installed) or jsonl."),
+        typer.Option(
+            metavar="NAME", help="kafka, rabbitmq (if installed), http or jsonl."
+        ),
     ] = "kafka",
     source: Annotated[
         str, typer.Option(metavar="NAME", help="slot or polling.")

@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from abc import ABC, abstractmethod
+from collections import deque
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import TYPE_CHECKING, Any, Final
 
 import orjson
@@ -16,6 +20,7 @@ from typing_extensions import override
 from cdc.local import LocalKafka, LocalRabbitmq
 from cdc.sinks.rabbitmq.address import parse_url
 from cdc.sinks.rabbitmq.connection import connect
+from walferry.webhook import read_request
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -23,6 +28,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from cdc.demo.reader import Received
+    from walferry import Message
 
 TOPIC: Final = "outbox.event.order"
 _POLL_S: Final = 0.05
@@ -145,8 +151,49 @@ class _Jsonl(DemoSink):
                     received.add(headers, record["key"] or "")
 
 
+class _Receiver(ThreadingHTTPServer):
+    request_queue_size = 64
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), _Handler)
+        # Bounded, because `cdc demo --servers` never reads them.
+        self.messages: deque[Message] = deque(maxlen=100_000)
+
+
+class _Handler(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    server: _Receiver
+
+    def do_POST(self) -> None:
+        body = self.rfile.read(int(self.headers.get("content-length", 0)))
+        self.server.messages.append(read_request(self.headers, body, secrets=None))
+        self.send_response_only(HTTPStatus.NO_CONTENT)
+        self.end_headers()
+
+
+class _Http(DemoSink):
+    @override
+    def start(self, servers: ExitStack, say: Callable[[str], None]) -> dict[str, str]:
+        say("starting an HTTP receiver")
+        self._receiver = receiver = servers.enter_context(_Receiver())
+        threading.Thread(target=receiver.serve_forever, daemon=True).start()
+        servers.callback(receiver.shutdown)
+        return {"CDC_HTTP_SINK__URL": f"http://127.0.0.1:{receiver.server_port}/"}
+
+    @override
+    async def read(self, received: Received) -> None:
+        messages = self._receiver.messages
+        while True:
+            while messages:
+                one = messages.popleft()
+                headers = {name: value.decode() for name, value in one.headers if value}
+                received.add(headers, (one.key or b"").decode())
+            await asyncio.sleep(_POLL_S)
+
+
 DEMO_SINKS: Final[Mapping[str, type[DemoSink]]] = {
     "kafka": _Kafka,
     "rabbitmq": _Rabbitmq,
     "jsonl": _Jsonl,
+    "http": _Http,
 }

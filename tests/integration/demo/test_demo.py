@@ -27,7 +27,12 @@ SUMMARY = re.compile(
 
 # With a file it runs from the wheel: see test_deployment.py.
 @pytest.mark.parametrize(
-    ("sink", "source"), [("kafka", "slot"), ("rabbitmq", "polling")]
+    ("sink", "source"),
+    [
+        ("kafka", "slot"),
+        ("rabbitmq", "polling"),
+        pytest.param("http", "polling", marks=pytest.mark.slow),
+    ],
 )
 async def test_the_demo_ends_by_itself_and_finds_everything(
     sink: str, source: str

@@ -99,7 +99,11 @@ def test_headers_in_the_environment_are_a_json_object_in_order(
         ("CDC_RECORD__HEADERS", '{"a": 1}', "header 'a' must be a string"),
         ("CDC_RECORD__HEADERS", '{"id": "x"}', "reserved by walferry"),
         ("CDC_RECORD__HEADERS", '{"cdc.x": "x"}', "reserved by walferry"),
-        ("CDC_SINK", "rabbit", "must be kafka, jsonl, rabbitmq or module:factory"),
+        (
+            "CDC_SINK",
+            "rabbit",
+            "must be kafka, jsonl, rabbitmq, http or module:factory",
+        ),
         ("CDC_RABBITMQ__URL", "http://x", "must be amqp://"),
         ("CDC_RABBITMQ__EXCHANGE", "", "a name of 1 to 255 bytes"),
         ("CDC_RABBITMQ__EXCHANGE", "a b", "a name of 1 to 255 bytes without spaces"),

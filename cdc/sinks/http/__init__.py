@@ -1,0 +1,1 @@
+"""Sends each event as a request to one HTTP endpoint. Start at ``sink``."""

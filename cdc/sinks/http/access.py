@@ -1,0 +1,101 @@
+"""Reaching the endpoint: TLS, the Authorization header, and connection errors."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import ssl
+import time
+from typing import TYPE_CHECKING, Final
+
+from cdc.errors import SettingsError, SinkUnavailable
+from cdc.sinks.http.settings import check_header_value
+from slots.tls import FILES_REMEDY, UnusableFile, certificate_remedy, client_context
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from cdc.sinks.http.endpoint import Endpoint
+    from cdc.sinks.http.settings import HttpSinkSettings
+
+CONNECT_LIMIT_S: Final = 10.0
+_REREAD_S: Final = 1.0
+_MAX_FILE_BYTES: Final = 64 << 10
+
+
+class Authorization:
+    """The header's value, from a setting or from a file that is rotated."""
+
+    def __init__(self, settings: HttpSinkSettings) -> None:
+        static = settings.authorization
+        self._value = static.get_secret_value().strip() if static else ""
+        self._file = settings.authorization_file
+        self._read_at = -math.inf
+
+    async def current(self) -> str:
+        """Return it, empty for none; raise SinkUnavailable for an unusable file."""
+        if self._file is not None and time.monotonic() - self._read_at > _REREAD_S:
+            try:
+                async with asyncio.timeout(CONNECT_LIMIT_S):
+                    self._value = await asyncio.to_thread(_read, self._file)
+            except (OSError, ValueError) as exc:
+                reason = getattr(exc, "strerror", None) or str(exc) or "timed out"
+                raise SinkUnavailable(
+                    f"CDC_HTTP_SINK__AUTHORIZATION_FILE: {self._file}: {reason}",
+                    hint="name a readable file that holds the token",
+                ) from None
+            self._read_at = time.monotonic()
+        return self._value
+
+
+def _read(path: Path) -> str:
+    with path.open(encoding="utf-8-sig", errors="replace") as file:
+        value = file.read(_MAX_FILE_BYTES).strip()
+    if not value:
+        raise ValueError("is empty")
+    check_header_value(value)
+    return value if " " in value else f"Bearer {value}"
+
+
+def tls_context(settings: HttpSinkSettings) -> ssl.SSLContext:
+    """Load the certificates; raise SettingsError if that fails."""
+    try:
+        return client_context(
+            cafile=settings.cafile,
+            certfile=settings.certfile,
+            keyfile=settings.keyfile,
+            key_password=settings.key_password,
+        )
+    except UnusableFile as exc:
+        raise SettingsError(f"CDC_HTTP_SINK__{exc}", hint=FILES_REMEDY) from None
+
+
+async def probe(endpoint: Endpoint, tls: ssl.SSLContext | None) -> None:
+    """Connect and disconnect: any request might have an effect at the receiver."""
+    try:
+        async with asyncio.timeout(CONNECT_LIMIT_S):
+            transport, _ = await asyncio.get_running_loop().create_connection(
+                asyncio.Protocol, endpoint.host, endpoint.port, ssl=tls
+            )
+    except OSError as exc:  # includes TimeoutError
+        raise unreachable(endpoint, exc) from None
+    transport.abort()
+
+
+def unreachable(endpoint: Endpoint, exc: BaseException) -> SinkUnavailable:
+    """Describe a failure to connect."""
+    if isinstance(exc, ssl.SSLCertVerificationError):
+        return SinkUnavailable(
+            f"the certificate of {endpoint.origin} is not trusted:"
+            f" {getattr(exc, 'verify_message', exc)}",
+            hint=certificate_remedy(exc, "CDC_HTTP_SINK__CAFILE"),
+        )
+    if isinstance(exc, ConnectionError) and exc.errno:
+        reason = os.strerror(exc.errno)
+    else:
+        reason = getattr(exc, "strerror", None) or str(exc) or type(exc).__name__
+    return SinkUnavailable(
+        f"{endpoint.origin} cannot be reached: {reason}",
+        hint="start the receiver, or correct CDC_HTTP_SINK__URL",
+    )

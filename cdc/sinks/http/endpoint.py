@@ -1,0 +1,99 @@
+"""The configured URL, and the path that an event is sent to. Pure."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+from urllib.parse import quote, unquote_to_bytes, urlsplit
+
+from cdc.errors import RecordRefused
+
+if TYPE_CHECKING:
+    from cdc.outbox import Event
+
+_PLACEHOLDER: Final = re.compile(r"\{(topic|key|id|type)\}")
+_BRACE: Final = re.compile(r"[{}]")
+_SLASH: Final = re.compile(rb"[/\\]")
+_LITERAL: Final = "/?%:@!$&'()*+,;={}"
+_PORTS: Final = {"http": 80, "https": 443}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Endpoint:
+    """A parsed URL.
+
+    Attributes:
+        origin: scheme, host and port. Messages show no more, since the rest of a
+            webhook's URL is often its credential.
+        host: in ASCII.
+        path: percent-encoded, with its placeholders.
+        query: percent-encoded, with its question mark; empty for none.
+
+    """
+
+    origin: str
+    host: str
+    port: int
+    is_tls: bool
+    path: str
+    query: str
+
+    def url_of(self, event: Event) -> str:
+        """Return the encoded URL; raise RecordRefused if it would leave the path."""
+        path = self.path
+        if "{" in path:
+            path = "/".join(_segment(one, event) for one in path.split("/"))
+        return self.origin + path + self.query
+
+
+def parse_url(text: str) -> Endpoint:
+    """Parse the setting; the ValueError for a bad one does not quote it."""
+    try:
+        parts = urlsplit(text.strip())
+        host, port = (parts.hostname or "").encode("idna").decode(), parts.port
+    except ValueError:
+        raise ValueError("has an invalid host or port") from None
+    if parts.scheme not in _PORTS or not host:
+        raise ValueError("must begin with https:// or http:// and a host")
+    if "@" in parts.netloc:
+        raise ValueError("must not contain a login: set CDC_HTTP_SINK__AUTHORIZATION")
+    if "#" in text:
+        raise ValueError("must not contain #: write %23")
+    if _BRACE.search(parts.netloc + parts.query + _PLACEHOLDER.sub("", parts.path)):
+        raise ValueError(
+            "may only have the placeholders {topic}, {key}, {id} and {type}, and only"
+            " in its path"
+        )
+    if not re.fullmatch(r"[\w.:-]+", host):
+        raise ValueError("has an invalid host or port")
+    authority = (f"[{host}]" if ":" in host else host) + (f":{port}" if port else "")
+    return Endpoint(
+        origin=f"{parts.scheme}://{authority}",
+        host=host,
+        port=port or _PORTS[parts.scheme],
+        is_tls=parts.scheme == "https",
+        path=quote(parts.path or "/", _LITERAL),
+        query=quote(f"?{parts.query}", _LITERAL) if parts.query else "",
+    )
+
+
+def _segment(template: str, event: Event) -> str:
+    if "{" not in template:
+        return template
+    values = {
+        "topic": event.topic.encode(),
+        "key": event.key,
+        "id": event.event_id.encode(),
+        "type": dict(event.headers).get("type"),
+    }
+    segment = _PLACEHOLDER.sub(lambda at: quote(values[at[1]] or b"", ""), template)
+    # Some proxies decode %2F before they resolve dot segments.
+    parts = _SLASH.split(unquote_to_bytes(segment))
+    if not segment or b"." in parts or b".." in parts:
+        raise RecordRefused(
+            f"{template} in the URL's path would be empty, or contain . or .. as a"
+            " segment",
+            hint="correct the row, or remove the placeholder from CDC_HTTP_SINK__URL",
+        )
+    return segment

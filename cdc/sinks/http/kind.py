@@ -1,0 +1,20 @@
+"""The descriptor of the HTTP sink."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from cdc.sinks.http.settings import HttpSinkSettings
+from cdc.sinks.interface import NO_TASKS, Naming
+from cdc.sinks.kind import SinkKind
+
+if TYPE_CHECKING:
+    from cdc.sinks.kind import OutboxNaming
+
+
+def _naming(_settings: HttpSinkSettings, outbox: OutboxNaming) -> Naming:
+    return Naming(outbox.topic, no_finished=NO_TASKS)
+
+
+# The group `http` belongs to the relay's status endpoint.
+KIND: Final = SinkKind(group="http_sink", settings=HttpSinkSettings, naming=_naming)

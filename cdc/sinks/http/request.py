@@ -1,0 +1,103 @@
+"""The headers and signatures of an event's request. Pure."""
+
+from __future__ import annotations
+
+import base64
+import hmac
+from typing import TYPE_CHECKING, Final
+from urllib.parse import quote
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from cdc.outbox import Event
+
+MAX_HEADERS: Final = 64
+MAX_HEADER_BYTES: Final = 7 << 10
+"""Common servers refuse 100 headers, or 8 KiB; the client adds a few of its own."""
+
+_PRINTABLE: Final = bytes(range(0x20, 0x7F))
+_UNESCAPED: Final = _PRINTABLE.translate(None, b' "%')
+"""What the HTTP binding of CloudEvents leaves as it is in a header's value."""
+
+_STANDARD: Final = frozenset({"traceparent", "tracestate", "baggage", "content-type"})
+"""These have a syntax of their own, in which spaces and % must stay."""
+
+
+def headers_of(
+    event: Event, *, content_type: str, idempotency_key: bool
+) -> list[tuple[str, str]]:
+    """Return the headers that are the same in every attempt."""
+    event_id = _webhook_id(event)
+    headers = [("webhook-id", event_id), ("walferry-topic", _text(event.topic))]
+    if idempotency_key:
+        headers.append(("idempotency-key", f'"{event_id}"'))
+    if event.key is not None:
+        headers.append(("walferry-key", _text(event.key)))
+    if event.value is None:
+        headers.append(("walferry-null", "1"))
+    standard = {"content-type": content_type} if content_type else {}
+    for name, value in event.headers:
+        if value is None or name == "id":
+            continue
+        if name.lower() in _STANDARD:
+            standard[name.lower()] = quote(value.strip(), _PRINTABLE)
+        else:
+            headers.append((quote(_prefixed(name), ""), _text(value)))
+    return [*headers, *standard.items()]
+
+
+def is_oversized(headers: Sequence[tuple[str, str]]) -> bool:
+    """Tell whether a server with default limits may refuse these headers."""
+    size = sum(len(name) + len(value) + len(": \r\n") for name, value in headers)
+    return len(headers) > MAX_HEADERS or size > MAX_HEADER_BYTES
+
+
+def signature_headers(
+    event: Event, keys: Sequence[bytes], now_s: int
+) -> list[tuple[str, str]]:
+    """Return the Standard Webhooks headers of one attempt, with a signature per key."""
+    if not keys:
+        return []
+    content = f"{_webhook_id(event)}.{now_s}.".encode() + (event.value or b"")
+    digests = (base64.b64encode(hmac.digest(key, content, "sha256")) for key in keys)
+    signatures = " ".join(f"v1,{digest.decode()}" for digest in digests)
+    return [("webhook-timestamp", str(now_s)), ("webhook-signature", signatures)]
+
+
+def signing_keys(secrets: str) -> list[bytes]:
+    """Decode secrets that commas or spaces separate; raise ValueError if malformed."""
+    try:
+        keys = [
+            base64.b64decode(one + "=" * (-len(one) % 4), validate=True)
+            for one in encoded_keys(secrets)
+        ]
+    except ValueError:
+        keys = [b""]
+    if not all(keys):
+        raise ValueError(
+            "each secret must be whsec_ followed by base64; to generate one:"
+            " echo whsec_$(openssl rand -base64 32)"
+        )
+    return keys
+
+
+def encoded_keys(secrets: str) -> list[str]:
+    """Return the base64 part of each secret."""
+    return [one.removeprefix("whsec_") for one in secrets.replace(",", " ").split()]
+
+
+def _webhook_id(event: Event) -> str:
+    # A dot separates the parts of the signed content.
+    return quote(event.event_id, "").replace(".", "%2E")
+
+
+def _prefixed(name: str) -> str:
+    """Keep rows from setting Host, Authorization or any of our own headers."""
+    if name == "type" or name.startswith("cdc."):  # reserved, so never from a row
+        return f"walferry-{name.removeprefix('cdc.')}"
+    return name if name.lower().startswith("ce-") else f"walferry-header-{name}"
+
+
+def _text(value: str | bytes) -> str:
+    return quote(value, _UNESCAPED)

@@ -1,0 +1,201 @@
+"""The HTTP sink: one request per event, on aiohttp."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import aiohttp
+import structlog
+from yarl import URL
+
+from cdc.check_result import failure, ok
+from cdc.errors import RecordRefused, SettingsError, SinkUnavailable, SinkUncertain
+from cdc.outbox.event import without_detected_headers
+from cdc.sinks.http import access
+from cdc.sinks.http.endpoint import parse_url
+from cdc.sinks.http.request import (
+    headers_of,
+    is_oversized,
+    signature_headers,
+    signing_keys,
+)
+from cdc.sinks.http.response import error_of
+from cdc.sinks.sender import Sender
+from cdc.sinks.stores.parking_table import TableParking
+from cdc.sinks.stores.position_table import TablePositions
+from cdc.sinks.stores.source_table import setup_sql_of
+
+if TYPE_CHECKING:
+    import ssl
+    from collections.abc import Sequence
+
+    from cdc.check_result import CheckResult
+    from cdc.outbox import Event
+    from cdc.sinks.http.settings import HttpSinkSettings
+    from slots.postgres import Target
+
+_DRAIN_BYTES: Final = 64 << 10
+_DRAIN_S: Final = 1.0
+_LARGE_BODY_BYTES: Final = 1 << 20
+
+_log = structlog.get_logger("cdc.sinks.http")
+
+
+def from_settings(
+    settings: HttpSinkSettings,
+    *,
+    relay: str,
+    constant_topics: Sequence[str],
+    source: Target,
+    schemas: Sequence[str] = (),
+) -> HttpSink:
+    """Return the sink; raise SettingsError without a URL."""
+    del relay, constant_topics
+    if not settings.url.get_secret_value():
+        raise SettingsError(
+            "CDC_HTTP_SINK__URL: not set", hint="set it to https://host/path"
+        )
+    sink = HttpSink(settings)
+    sink.positions = TablePositions(source, fallbacks=schemas)
+    sink.parking = TableParking(source, fallbacks=schemas)
+    return sink
+
+
+class HttpSink(Sender):
+    """Delivers an event when the endpoint responds with a 2xx status."""
+
+    _client: aiohttp.ClientSession
+
+    def __init__(self, settings: HttpSinkSettings) -> None:
+        self._settings = settings
+        self._endpoint = parse_url(settings.url.get_secret_value())
+        self._keys = signing_keys(settings.signing_secrets.get_secret_value())
+        self._authorization = access.Authorization(settings)
+        self.concurrency = settings.concurrency
+        self.timeout_s = settings.timeout_s
+        self.max_attempts = settings.max_attempts
+
+    async def connect(self) -> None:
+        """Verify that the endpoint is reachable, and create the connection pool."""
+        tls = await self._probe()
+        self._client = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(limit=0, ssl=tls or True),
+            # The sender limits the attempt. A failure to connect must come first,
+            # since it is not the event's fault.
+            timeout=aiohttp.ClientTimeout(
+                connect=min(access.CONNECT_LIMIT_S, self.timeout_s / 2)
+            ),
+            headers={"user-agent": "walferry"},
+            skip_auto_headers=("accept-encoding", "content-type"),
+            cookie_jar=aiohttp.DummyCookieJar(),
+            auto_decompress=False,
+            trust_env=False,
+        )
+
+    async def disconnect(self) -> None:
+        """Close all connections."""
+        await self._client.close()
+
+    async def check(self, constant_topics: Sequence[str]) -> list[CheckResult]:
+        """Check the connection, without a request, and then the position table."""
+        del constant_topics
+        try:
+            await self._probe()
+            found = ok("http.endpoint", f"{self._endpoint.origin} accepts connections")
+        except (SinkUnavailable, SettingsError) as exc:
+            found = failure("http.endpoint", str(exc), exc.hint)
+        return [found, *await self.positions.check()]
+
+    def setup_sql(self, role: str) -> list[str]:
+        """Return the SQL for the tables of positions and parked events."""
+        return setup_sql_of(self, role)
+
+    async def send(self, event: Event) -> None:
+        """Send an event, without its detected headers if they are in the way."""
+        headers = self._headers(event)
+        try:
+            if is_oversized(headers) and _without_detected(event):
+                raise RecordRefused("they exceed the limits of common HTTP servers")  # noqa: TRY301
+            await self._request(event, headers)
+        except RecordRefused as exc:
+            if (plain := _without_detected(event)) is None:
+                raise
+            await self._request(plain, self._headers(plain))
+            _log.warning(
+                "headers_dropped",
+                event_id=event.event_id,
+                topic=event.topic,
+                reason=str(exc),
+            )
+
+    async def _probe(self) -> ssl.SSLContext | None:
+        # Loaded for each session, so that a renewed certificate is picked up.
+        tls = access.tls_context(self._settings) if self._endpoint.is_tls else None
+        await self._authorization.current()
+        await access.probe(self._endpoint, tls)
+        return tls
+
+    def _headers(self, event: Event) -> list[tuple[str, str]]:
+        return headers_of(
+            event,
+            content_type=self._settings.content_type.strip(),
+            idempotency_key=self._settings.idempotency_key,
+        )
+
+    async def _request(self, event: Event, headers: list[tuple[str, str]]) -> None:
+        endpoint = self._endpoint
+        url = URL(endpoint.url_of(event), encoded=True)
+        headers = headers + signature_headers(event, self._keys, int(time.time()))
+        if authorization := await self._authorization.current():
+            headers.append(("authorization", authorization))
+        try:
+            async with self._client.request(
+                self._settings.method,
+                url,
+                headers=headers,
+                data=_body(event.value or b""),
+                # aiohttp would repeat it as a GET without the body, and report success.
+                allow_redirects=False,
+            ) as response:
+                await _drain(response.content)
+        except aiohttp.ClientConnectorError as exc:
+            raise access.unreachable(endpoint, exc.__cause__ or exc) from None
+        except aiohttp.ConnectionTimeoutError:
+            raise access.unreachable(endpoint, TimeoutError("timed out")) from None
+        except (aiohttp.ClientError, OSError) as exc:
+            # Its text may contain the whole URL.
+            raise SinkUncertain(
+                f"{endpoint.origin} sent no valid response ({type(exc).__name__})",
+                hint="the receiver's log may have the cause",
+            ) from None
+        retry_after = response.headers.get("retry-after", "")
+        if error := error_of(
+            endpoint.origin, response.status, retry_after, time.time()
+        ):
+            raise error
+
+
+def _body(value: bytes) -> bytes | io.BytesIO:
+    # aiohttp warns of large byte strings, which it would write in one piece.
+    return io.BytesIO(value) if len(value) > _LARGE_BODY_BYTES else value
+
+
+def _without_detected(event: Event) -> Event | None:
+    plain = without_detected_headers(event)
+    return plain if plain and len(plain.headers) < len(event.headers) else None
+
+
+async def _drain(body: aiohttp.StreamReader) -> None:
+    """Discard a short body, so that the connection can be reused.
+
+    The status has already decided the outcome. After a long, slow or broken body,
+    aiohttp closes the connection.
+    """
+    if not body.is_eof():
+        with suppress(TimeoutError, EOFError, OSError, aiohttp.ClientError):
+            async with asyncio.timeout(_DRAIN_S):
+                await body.readexactly(_DRAIN_BYTES)

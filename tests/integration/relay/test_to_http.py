@@ -1,0 +1,216 @@
+"""Real relays with the HTTP sink."""
+
+import asyncio
+import json
+import re
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import httpx
+import pytest
+from aiohttp import web
+from psycopg.conninfo import conninfo_to_dict
+from sqlalchemy import URL
+
+from cdc.testing.contract import Destination, SinkContract
+from tests.relays.process import RelayProcess, cdc, environment
+from tests.servers.receiver import Receiver
+from tests.unit.cdc.sinks.http.test_request import NEW
+from tests.waiting import eventually
+from walferry import Inbox
+
+pytestmark = pytest.mark.postgres
+
+GUIDE = Path(__file__).parents[3] / "docs" / "http.md"
+PUBLISHED = "walferry_events_published_total"
+
+
+@pytest.fixture
+async def receiver():
+    async with Receiver().listening() as listening:
+        yield listening
+
+
+@pytest.fixture
+def postgres_dsn(postgres_servers):
+    return postgres_servers["18"].dsn()
+
+
+class TestContract(SinkContract):
+    @pytest.fixture
+    async def destination(self, receiver, proxy):
+        way = await proxy("127.0.0.1", receiver.port)
+
+        async def limited(seen):
+            return web.Response(status=413 if len(seen.body) > 5000 else 200)
+
+        async def received():
+            return list(receiver.ids)
+
+        @asynccontextmanager
+        async def outage():
+            await way.cut()
+            yield
+            await way.restore()
+
+        receiver.respond = limited
+        url = f"http://127.0.0.1:{way.port}/events"
+        return Destination(
+            settings={"CDC_SINK": "http", "CDC_HTTP_SINK__URL": url},
+            received=received,
+            outage=outage,
+            too_large_bytes=5000,
+        )
+
+
+class Shop:
+    def __init__(self, source, receiver):
+        self.source = source
+        self.receiver = receiver
+        self.settings = environment(
+            source, CDC_SINK="http", CDC_HTTP_SINK__URL=f"{receiver.url}/events"
+        )
+
+    def relay(self, **settings):
+        return RelayProcess(self.settings | settings)
+
+    async def commit(self, count, keys, padding=0):
+        """Commit ten events per transaction; event n has payload n and key n % keys."""
+        await self.source.execute(f"""DO $$ BEGIN
+            SET synchronous_commit = off;
+            FOR low IN 0..{count - 1} BY 10 LOOP
+                INSERT INTO outbox (aggregatetype, aggregateid, type, payload)
+                SELECT 'order', mod(n, {keys}), 'Placed',
+                       to_jsonb(n || repeat(' ', {padding}))
+                  FROM generate_series(low, low + 9) AS n;
+                COMMIT;
+            END LOOP;
+            RESET synchronous_commit; END $$""")
+
+    def responds(self, status_of):
+        async def respond(seen):
+            return web.Response(status=status_of(int(json.loads(seen.body))))
+
+        self.receiver.respond = respond
+
+    async def has(self, count):
+        await eventually(lambda: len(set(self.receiver.ids)) >= count, 60)
+
+
+@pytest.fixture
+async def shop(source_of, receiver):
+    source = await source_of("18", "pgoutput")
+    await source.create_outbox()
+    return Shop(source, receiver)
+
+
+def logged(relay, name):
+    return [line for line in relay.log if line["event"] == name]
+
+
+async def test_rejections_cause_no_reconnect_and_no_duplicate(shop, receiver):
+    shop.responds(lambda n: 422 if n % 50 == 7 and n < 1000 else 200)
+    async with shop.relay(CDC_ON_REFUSED="park") as relay:
+        await relay.streaming()
+        await shop.commit(2000, keys=1000)
+        await relay.shows("walferry_parked_events", 40)
+        await relay.shows(PUBLISHED, 1960)
+        assert len(receiver.ids) == 1960
+
+        shop.responds(lambda _: 200)
+        code, _, err = await cdc("parked", "retry", "--all", settings=shop.settings)
+        assert code == 0, err
+        await relay.shows(PUBLISHED, 2000)
+        assert await relay.stop() == 0
+
+    assert len(receiver.ids) == len(set(receiver.ids)) == 2000
+    assert len(logged(relay, "event_parked")) == 20
+    assert logged(relay, "retrying") == []
+    assert len([one for one in relay.log if one.get("state") == "streaming"]) == 1
+
+
+async def test_receiver_that_rejects_everything_has_nothing_parked(shop, receiver):
+    shop.responds(lambda _: 400)
+    await shop.commit(200, keys=100)
+    async with shop.relay(CDC_ON_REFUSED="park") as relay:
+        await eventually(lambda: len(receiver.requests) > 32, 30)
+        assert not (await relay.status())["ready"]
+        shop.responds(lambda _: 200)
+        await relay.shows(PUBLISHED, 200)
+        assert await relay.stop() == 0
+
+    assert logged(relay, "event_parked") == []
+
+
+async def test_two_stuck_keys_do_not_fill_a_small_window(shop, receiver):
+    shop.responds(lambda n: 503 if n in (0, 400) else 200)
+    await shop.commit(1500, keys=1500, padding=2000)
+    async with shop.relay(CDC_WINDOW__BYTES="1048576") as relay:
+        await relay.streaming()
+        await shop.has(1498)
+
+        async def both_are_reported():
+            return "2 keys" in str((await relay.status())["troubles"])
+
+        await eventually(both_are_reported)
+        shop.responds(lambda _: 200)
+        await shop.has(1500)
+        assert await relay.stop() == 0
+
+    assert len(receiver.ids) == 1500
+
+
+async def test_sigterm_in_a_backlog_is_clean_and_repeats_little(shop, receiver):
+    is_open = asyncio.Event()
+
+    async def held(_seen):
+        await is_open.wait()
+
+    receiver.respond = held
+    await shop.commit(2000, keys=2000)
+    async with shop.relay() as relay:
+        await eventually(lambda: receiver.requests, 30)
+        stopping = asyncio.create_task(relay.stop())
+        await relay.logged(event="state", state="draining")
+        is_open.set()
+        assert await stopping == 0
+    assert 0 < len(receiver.ids) < 1000
+
+    async with shop.relay() as relay:
+        await shop.has(2000)
+        assert await relay.stop() == 0
+    # Only a transaction that spans the last finished batch is repeated.
+    assert len(receiver.ids) < 2010
+
+
+async def test_documented_receiver_applies_each_event_once(shop, receiver, monkeypatch):
+    source = shop.source
+    await source.execute(Inbox.create_table() + "; CREATE TABLE invoices (total int)")
+    url = URL.create("postgresql+psycopg", query=conninfo_to_dict(source.dsn))
+    monkeypatch.setenv("DATABASE_URL", url.render_as_string(hide_password=False))
+    monkeypatch.setenv("SIGNING_SECRETS", NEW)
+    example = {}
+    exec(re.findall(r"(?s)```python\n(.*?)```", GUIDE.read_text())[0], example)  # noqa: S102
+    transport = httpx.ASGITransport(example["api"])
+    client = httpx.AsyncClient(transport=transport, base_url=receiver.url)
+
+    async def post(seen):
+        headers = [*seen.headers.items()]
+        response = await client.post(seen.target, headers=headers, content=seen.body)
+        return response.status_code
+
+    async def lose_first_response(seen):
+        status = await post(seen)
+        return web.Response(status=status if len(receiver.requests) > 1 else 502)
+
+    receiver.respond = lose_first_response
+    try:
+        async with client, shop.relay(CDC_HTTP_SINK__SIGNING_SECRETS=NEW):
+            await source.insert_event(payload={"total": 7})
+            await shop.has(1)
+            assert await post(receiver.requests[0]._replace(body=b"{}")) == 401
+    finally:
+        await example["engine"].dispose()
+
+    assert len(receiver.requests) == 2
+    assert await source.fetch("SELECT total FROM invoices") == [{"total": 7}]

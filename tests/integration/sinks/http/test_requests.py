@@ -1,0 +1,170 @@
+"""What the HTTP sink sends, and what it makes of a real server's responses."""
+
+import asyncio
+import ssl
+import time
+
+import pytest
+from aiohttp import web
+from standardwebhooks import Webhook
+
+from cdc.errors import RecordRefused, SinkUnavailable, SinkUncertain
+from cdc.outbox import batch_of
+from cdc.outbox.event import with_detected_headers
+from cdc.sinks.http.settings import HttpSinkSettings
+from cdc.sinks.http.sink import HttpSink
+from tests.servers.certificates import make_certificate
+from tests.servers.receiver import Receiver
+from tests.unit.cdc.sinks.http.test_request import NEW, OLD, event
+from tests.waiting import eventually
+from walferry.webhook import read_request
+
+
+@pytest.fixture
+async def receiver():
+    async with Receiver().listening() as listening:
+        yield listening
+
+
+def sink_for(url, **settings):
+    return HttpSink(HttpSinkSettings(url=url, **settings))
+
+
+async def test_row_text_stays_text_and_each_secret_verifies(receiver, monkeypatch):
+    async with Receiver().listening() as proxy:
+        monkeypatch.setenv("HTTP_PROXY", proxy.url)
+        headers = [("host", b"x"), ("authorization", b"y"), ("a\r\nb", b"\xff\r\n %41")]
+        sent = event(*headers, event_id="a.b c", key="a/b?c#é".encode(), value=b"\xff")
+        async with sink_for(
+            receiver.url + "/in/{key}?token=1",
+            signing_secrets=f"{NEW}, {OLD}",
+            authorization="Bearer ours\n",
+        ) as sink:
+            await sink.send(sent)
+
+    (seen,) = receiver.requests
+    assert not proxy.requests
+    assert seen.target == "/in/a%2Fb%3Fc%23%C3%A9?token=1"
+    assert seen.headers.getall("host") == [f"127.0.0.1:{receiver.port}"]
+    assert seen.headers.getall("authorization") == ["Bearer ours"]
+    assert seen.headers["idempotency-key"] == '"a%2Eb%20c"'
+    for secret in (NEW, OLD):
+        Webhook(secret).verify(seen.body, dict(seen.headers), json_parse=False)
+        message = read_request(seen.headers, seen.body, secrets=secret)
+        assert (message.topic, message.key, message.value) == sent[1:4]
+        assert set(message.headers) >= set(sent.headers)
+
+
+@pytest.mark.parametrize(
+    "value", [None, b"", b"x" * (3 << 20)], ids=["null", "0", "3M"]
+)
+async def test_payload_arrives_unchanged(receiver, value):
+    async with sink_for(receiver.url) as sink:
+        await sink.send(event(value=value))
+
+    (seen,) = receiver.requests
+    assert read_request(seen.headers, seen.body, secrets=None).value == value
+
+
+@pytest.mark.parametrize("status", [302, 307])
+async def test_redirect_is_not_followed_and_no_cookie_is_kept(receiver, status):
+    async def redirect(_seen):
+        headers = {"location": f"{receiver.url}/moved", "set-cookie": "a=b"}
+        return web.Response(status=status, headers=headers)
+
+    receiver.respond = redirect
+    async with sink_for(f"http://localhost:{receiver.port}/s3cret") as sink:
+        for _ in range(2):
+            with pytest.raises(SinkUnavailable, match=str(status)) as caught:
+                await sink.send(event())
+
+    assert [one.target for one in receiver.requests] == ["/s3cret"] * 2
+    assert "cookie" not in receiver.requests[1].headers
+    assert "s3cret" not in str(caught.value)
+
+
+async def test_retry_after_delays_the_retry_which_has_the_same_id(receiver):
+    times = []
+
+    async def throttle(_seen):
+        times.append(time.monotonic())
+        status = 429 if len(times) == 1 else 200
+        return web.Response(status=status, headers={"retry-after": "2"})
+
+    receiver.respond = throttle
+    async with sink_for(receiver.url) as sink:
+        await (await sink.publish(batch_of([event()])))
+
+    assert times[1] - times[0] >= 1.99
+    assert len({one.headers["idempotency-key"] for one in receiver.requests}) == 1
+
+
+@pytest.mark.parametrize("header", [("big", b"x" * 9000), ("content-type", b"no")])
+async def test_detected_headers_are_dropped_but_configured_ones_reject(
+    receiver, header
+):
+    async def strict(seen):
+        return web.Response(status=422 if seen.headers["content-type"] == "no" else 200)
+
+    receiver.respond = strict
+    async with sink_for(receiver.url) as sink:
+        with pytest.raises(RecordRefused):
+            await sink.send(event(header))
+        await sink.send(with_detected_headers(2)(*event(header)))
+
+    assert receiver.ids == ["e1"]
+    assert "walferry-position" in receiver.requests[-1].headers
+
+
+async def test_endless_body_is_cut_off_and_garbage_is_uncertain():
+    replies = [b"HTTP/1.1 200 OK\r\n\r\n" + b"x" * 100_000, b"garbage\r\n\r\n"]
+
+    async def reply(reader, writer):
+        try:
+            if await reader.read(1):
+                writer.write(replies.pop(0))
+                await reader.read()
+        except ConnectionError:
+            pass
+        finally:
+            writer.close()
+
+    async with await asyncio.start_server(reply, "127.0.0.1", 0) as server:
+        port = server.sockets[0].getsockname()[1]
+        async with sink_for(f"http://127.0.0.1:{port}/s3cret") as sink:
+            await sink.send(event())
+            with pytest.raises(SinkUncertain) as caught:
+                await sink.send(event())
+
+    assert "s3cret" not in str(caught.value)
+
+
+async def test_token_file_is_reread(receiver, tmp_path):
+    file = tmp_path / "token"
+    sink = sink_for(receiver.url, authorization_file=file)
+    with pytest.raises(SinkUnavailable, match="AUTHORIZATION_FILE"):
+        await sink.connect()
+
+    async def sends(expected):
+        await sink.send(event())
+        return receiver.requests[-1].headers["authorization"] == expected
+
+    file.write_bytes(b"\xef\xbb\xbfone\r\n")
+    async with sink:
+        assert await sends("Bearer one")
+        file.write_text("Basic two")
+        await eventually(lambda: sends("Basic two"))
+
+
+async def test_private_ca_must_be_named(tmp_path):
+    certificate = make_certificate(tmp_path)
+    tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    tls.load_cert_chain(tmp_path / "server.crt", tmp_path / "server.key")
+    async with Receiver().listening(tls) as receiver:
+        with pytest.raises(SinkUnavailable) as caught:
+            await sink_for(receiver.url).connect()
+        assert "CDC_HTTP_SINK__CAFILE" in caught.value.hint
+        async with sink_for(receiver.url, cafile=certificate.ca_file) as sink:
+            await sink.send(event())
+
+    assert receiver.ids == ["e1"]

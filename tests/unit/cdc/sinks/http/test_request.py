@@ -1,0 +1,174 @@
+"""URLs, headers, settings and the meaning of responses, without a server."""
+
+import time
+from datetime import UTC, datetime
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from pydantic import ValidationError
+from standardwebhooks import Webhook
+
+from cdc.errors import RecordRefused, SinkDenied, SinkUnavailable, SinkUncertain
+from cdc.outbox import Event
+from cdc.settings import Settings
+from cdc.settings.redacted import effective, secrets_of
+from cdc.sinks import Throttled
+from cdc.sinks.http.endpoint import parse_url
+from cdc.sinks.http.request import headers_of, is_oversized, signature_headers
+from cdc.sinks.http.request import signing_keys as keys_of
+from cdc.sinks.http.response import error_of
+from cdc.sinks.http.settings import HttpSinkSettings
+from walferry import UsageError
+from walferry.webhook import InvalidRequest, read_request
+
+NEW, OLD = "whsec_" + "bmV3" * 8, "whsec_" + "b2xk" * 8 + "bw"
+ORIGIN = "http://127.0.0.1:1"
+
+
+def event(*headers, event_id="e1", key=b"k", value=b"{}"):
+    ours = [("id", event_id.encode()), ("type", b"Placed")]
+    position = ("cdc.position", b"0000-0000000000000001-00000000")
+    return Event(event_id, "order", key, value, [*ours, *headers, position], 0, key, 99)
+
+
+def headers(one, **options):
+    return headers_of(one, **{"content_type": "a/b", "idempotency_key": True} | options)
+
+
+@pytest.mark.parametrize(
+    ("url", "expected"),
+    [
+        (f" {ORIGIN}\n", f"{ORIGIN}/"),
+        (ORIGIN + "/{topic}/x-{key}/{id}.{type}", f"{ORIGIN}/order/x-k/e1.Placed"),
+        ("HTTPS://[::1]/é %2F?a=b c", "https://[::1]/%C3%A9%20%2F?a=b%20c"),
+    ],
+)
+def test_url_of_an_event(url, expected):
+    assert parse_url(url).url_of(event()) == expected
+
+
+@pytest.mark.parametrize("key", [None, b"", b".", b"..", b"../admin", b"a\\..\\b"])
+def test_key_that_would_leave_its_segment_is_rejected(key):
+    with pytest.raises(RecordRefused):
+        parse_url(ORIGIN + "/orders/{key}/paid").url_of(event(key=key))
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        *(("url", url) for url in ("localhost/s3cret", "ftp://localhost/s3cret")),
+        *(("url", ORIGIN + end) for end in ("x/s3cret", "/{s3cret}", "/#s3cret")),
+        *(("url", f"http://{host}/s3cret") for host in ("{key}", "a b", "a:b@[::1]")),
+        ("url", ORIGIN + "/s3cret?{key}"),
+        ("signing_secrets", f"{NEW},s3cret!"),
+        ("signing_secrets", "whsec_"),
+        ("authorization", "s3cret\r\nhost: x"),
+    ],
+)
+def test_bad_setting_is_refused_without_being_quoted(name, value):
+    with pytest.raises(ValidationError) as caught:
+        HttpSinkSettings(**{name: value})
+
+    assert "s3cret" not in str(caught.value)
+
+
+def test_secrets_are_masked():
+    group = {"url": f"{ORIGIN}/s3cret", "signing_secrets": [NEW, OLD]}
+    settings = Settings(sink="http", http_sink=group)
+
+    assert effective(settings)["CDC_HTTP_SINK__URL"] == f"{ORIGIN}/***"
+    assert effective(settings)["CDC_HTTP_SINK__SIGNING_SECRETS"] == "***"
+    assert {group["url"], NEW[6:], OLD[6:]} <= {*secrets_of(settings)}
+
+
+def test_standard_headers_pass_through_and_options_omit_ours():
+    own = [("Content-Type", b"c/d; e=f"), ("baggage", b"a=%20\n"), ("ce-x", b"a %")]
+    sent = headers(event(*own, ("null", None), key=None), idempotency_key=False)
+
+    assert dict(sent[3:]) == {
+        "ce-x": "a%20%25",
+        "walferry-position": "0000-0000000000000001-00000000",
+        "content-type": "c/d; e=f",
+        "baggage": "a=%20",
+    }
+    assert "content-type" not in dict(headers(event(), content_type=""))
+    assert not is_oversized(sent)
+    assert is_oversized(headers(event(*[("a", b"")] * 70)))
+    assert signature_headers(event(), [], 0) == []
+
+
+@given(st.text(), st.binary(), st.binary(), st.none() | st.binary())
+def test_any_header_key_and_value_survive_as_text(name, text, key, value):
+    name = f"x{name}"
+    sent = event((name, text), key=key, value=value)
+    pairs = headers(sent) + signature_headers(sent, keys_of(NEW), int(time.time()))
+
+    assert all(a.isascii() and b.isascii() and (a + b).isprintable() for a, b in pairs)
+    message = read_request(dict(pairs), value or b"", secrets=[OLD, NEW])
+    assert (message.key, message.value) == (key, value)
+    assert message.headers[2][1] == text
+    assert message.headers[2][0].lower() == name.lower()
+
+
+@pytest.mark.parametrize(
+    ("statuses", "kind"),
+    [
+        ((200, 202, 204), type(None)),
+        ((400, 413, 414, 422, 431), RecordRefused),
+        ((401, 403), SinkDenied),
+        ((301, 404, 405, 410, 503), SinkUnavailable),
+        ((408, 409, 500, 502, 504), SinkUncertain),
+        ((429,), Throttled),
+    ],
+)
+def test_meaning_of_a_status(statuses, kind):
+    assert {type(error_of(ORIGIN, status, "", 0)) for status in statuses} == {kind}
+
+
+@pytest.mark.parametrize(
+    ("text", "seconds"),
+    [
+        ("2", 2),
+        ("9" * 400, 3600),
+        ("Thu, 01 Jan 1970 00:01:00 GMT", 50),
+        ("Thu Jan  1 00:01:00 1970", 50),
+        *((text, 1) for text in ("0", "-5", "nan", "Thu, 01 Jan 1970 00:00:00 GMT")),
+    ],
+)
+def test_retry_after(text, seconds):
+    assert error_of(ORIGIN, 429, text, now_s=10).seconds == seconds
+
+
+def signed(age_s=0):
+    at_s = int(time.time()) - age_s
+    signature = Webhook(NEW).sign("e1", datetime.fromtimestamp(at_s, UTC), "{}")
+    return {
+        "Webhook-Id": "e1",
+        "Webhook-Timestamp": str(at_s),
+        "Webhook-Signature": f"v2,é {signature}",
+    }
+
+
+@pytest.mark.parametrize(
+    ("age_s", "change"),
+    [
+        (400, {}),
+        (-400, {}),
+        *((0, {"Webhook-Id": text}) for text in ("", "e2")),
+        *((0, {"Webhook-Timestamp": text}) for text in ("", "nan", "9" * 5000)),
+        (0, {"Webhook-Signature": ""}),
+    ],
+)
+def test_receiver_refuses_what_the_signature_does_not_prove(age_s, change):
+    assert read_request(signed(), b"{}", secrets=NEW).header("id") == "e1"
+    with pytest.raises(InvalidRequest):
+        read_request(signed(age_s) | change, b"{}", secrets=NEW)
+
+
+@pytest.mark.parametrize(
+    ("body", "secrets"), [(b"{}", ""), (b"{}", []), (b"{}", "whsec_!"), ({}, NEW)]
+)
+def test_receiver_never_takes_a_bad_secret_for_none(body, secrets):
+    with pytest.raises(UsageError):
+        read_request(signed(), body, secrets=secrets)

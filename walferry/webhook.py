@@ -1,0 +1,132 @@
+"""Reads a request of the relay's HTTP sink, for :class:`walferry.Inbox`."""
+
+from __future__ import annotations
+
+import base64
+import hmac
+import time
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import unquote, unquote_to_bytes
+
+from walferry.errors import UsageError
+from walferry.inbox.message import Message, with_ordering_key
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+__all__ = ["InvalidRequest", "read_request"]
+
+_STANDARD: Final = ("traceparent", "tracestate", "baggage", "content-type")
+_NOT_HEADERS: Final = ("walferry-topic", "walferry-key", "walferry-null")
+_MAX_TIMESTAMP_DIGITS: Final = 12
+
+
+class InvalidRequest(ValueError):
+    """The request cannot be shown to come from the relay. Respond with status 401."""
+
+
+def read_request(
+    headers: Any,
+    body: bytes,
+    *,
+    secrets: str | Sequence[str] | None,
+    tolerance_s: float = 300.0,
+) -> Message:
+    """Verify a request's Standard Webhooks signature, and return its event.
+
+    The signature covers the id and the body, but no other header.
+
+    Args:
+        headers: the request's headers, from any web framework.
+        body: the raw bytes, not parsed JSON.
+        secrets: one or several ``whsec_...``; a signature with any of them suffices.
+            None accepts unsigned requests.
+        tolerance_s: how far the signature's timestamp may be from this host's clock.
+
+    Raises:
+        InvalidRequest: the id is missing, or the signature is wrong or too old.
+        UsageError: a secret is empty or malformed, or the body is not bytes.
+
+    """
+    if not isinstance(body, bytes):
+        raise UsageError(
+            "pass the request's raw body as bytes: the signature covers it"
+        )
+    pairs = [(str(name).lower(), str(value)) for name, value in headers.items()]
+    known = dict(pairs)
+    keys = None if secrets is None else _keys(secrets)
+    if not known.get("webhook-id"):
+        raise InvalidRequest("the header webhook-id is missing")
+    if keys is not None:
+        _verify(known, body, keys, tolerance_s)
+    topic, key = unquote(known.get("walferry-topic", "")), known.get("walferry-key")
+    message = Message(
+        topic=topic,
+        key=None if key is None else _decoded(key),
+        value=None if "walferry-null" in known and not body else body,
+        headers=(("id", _decoded(known["webhook-id"])), *_event_headers(pairs)),
+        place=f"topic {topic}" if topic else "",
+    )
+    if message.key is None:
+        return message
+    return with_ordering_key(message, _bytes(f"{topic} ") + message.key)
+
+
+def _keys(secrets: str | Sequence[str]) -> list[bytes]:
+    text = secrets if isinstance(secrets, str) else ",".join(secrets)
+    encoded = [one.removeprefix("whsec_") for one in text.replace(",", " ").split()]
+    try:
+        keys = [
+            base64.b64decode(one + "=" * (-len(one) % 4), validate=True)
+            for one in encoded
+        ]
+    except ValueError:
+        keys = []
+    if not keys or not all(keys):
+        raise UsageError(
+            "each secret must be whsec_ followed by base64, as in the relay's"
+            " CDC_HTTP_SINK__SIGNING_SECRETS"
+        )
+    return keys
+
+
+def _verify(
+    headers: Mapping[str, str], body: bytes, keys: Sequence[bytes], tolerance_s: float
+) -> None:
+    timestamp = headers.get("webhook-timestamp", "")
+    if not timestamp.isdecimal() or len(timestamp) > _MAX_TIMESTAMP_DIGITS:
+        raise InvalidRequest("the request is not signed")
+    if abs(time.time() - int(timestamp)) > tolerance_s:
+        raise InvalidRequest(
+            f"the signature's timestamp is more than {tolerance_s:g} s from this clock"
+        )
+    content = _bytes(f"{headers['webhook-id']}.{timestamp}.") + body
+    given = _bytes(headers.get("webhook-signature", "")).split()
+    for key in keys:
+        expected = b"v1," + base64.b64encode(hmac.digest(key, content, "sha256"))
+        if any(hmac.compare_digest(expected, one) for one in given):
+            return
+    raise InvalidRequest("no signature matches")
+
+
+def _event_headers(pairs: Sequence[tuple[str, str]]) -> Iterator[tuple[str, bytes]]:
+    for name, value in pairs:
+        if name in _STANDARD:
+            yield name, _bytes(value)
+        elif name.startswith(("walferry-header-", "ce-")):
+            own = unquote(name.removeprefix("walferry-header-"))
+            # A row's "ID" arrives in lower case, and must not pass for the event's id.
+            if own not in ("id", "type") and not own.startswith("cdc."):
+                yield own, _decoded(value)
+        elif name == "walferry-type":
+            yield "type", _decoded(value)
+        elif name.startswith("walferry-") and name not in _NOT_HEADERS:
+            yield name.replace("walferry-", "cdc.", 1), _decoded(value)
+
+
+def _decoded(value: str) -> bytes:
+    return unquote_to_bytes(_bytes(value))
+
+
+def _bytes(text: str) -> bytes:
+    return text.encode(errors="replace")
