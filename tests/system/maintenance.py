@@ -58,7 +58,7 @@ async def replace_table(system):
         history.left_behind |= rows
     script += f"ALTER TABLE {table} RENAME TO {old};"
     await migrate(system, script + "ALTER TABLE rebuilt RENAME TO {table}")
-    history.in_replaced_table |= rows
+    history.replaced_tables.append(rows)
     await _restart(system)
     await system.init(upgrade=application.has_sequence)
     system.may_stop = True

@@ -85,8 +85,8 @@ class History:
     recovered_keys: set[str] = field(default_factory=set)
     # Committed before a relay last started, stopped or reconnected.
     interrupted: set[int] = field(default_factory=set)
-    # In a table when it was replaced; those left behind were not copied to the new one.
-    in_replaced_table: set[int] = field(default_factory=set)
+    # The rows of each table that was replaced, and those that its successor lacks.
+    replaced_tables: list[set[int]] = field(default_factory=list)
     left_behind: set[int] = field(default_factory=set)
     # Inserted with a creation time that is older than any retention period.
     backdated: set[int] = field(default_factory=set)
@@ -268,8 +268,8 @@ def _inversion(history, late, early):
     was_passed = is_skipped or late.number in history.in_skipped_gap
     if (late.run and was_passed) or late.run in history.late_recoveries:
         return Exemption.LATE_RECOVERY
-    replaced = history.in_replaced_table
-    if late.number in replaced and early.number not in replaced:
+    pair = {late.number, early.number}
+    if any(rows & pair == {late.number} for rows in history.replaced_tables):
         return Exemption.REPLACED_TABLE
     # Without txid and seq, a row of a slow transaction sorts by when that began. So it
     # can also precede a parked event, which keeps its streamed headers.

@@ -105,6 +105,11 @@ def test_only_a_slow_row_without_seq_may_overtake_a_streamed_event(
     assert bool(found.exemption) == (not has_sequence and opened_with == 1)
 
 
+def test_only_an_event_of_a_later_table_may_overtake_one_of_a_replaced_table():
+    assert violations([2, 1], replaced_tables=[{1}, {1, 2}]) == []
+    assert violations([2, 1], replaced_tables=[{1, 2}]) == [("reordered", 1)]
+
+
 def test_event_lost_in_a_failover_has_to_be_reported():
     assert violations([1, 2, 3], lost_in_failover={3}) == [("invented", 3)]
     assert violations([1, 2, 3], lost_in_failover={3}, reported_lost={3}) == []
