@@ -1,7 +1,7 @@
-"""The sinks' tests run on the event loop that ``cdc run`` uses.
+"""Runs the sink tests on the event loop that ``cdc run`` uses.
 
-Which of two callbacks comes first differs between loops, and order is what is promised:
-what is about refusals runs on asyncio's own loop as well.
+Loops differ in the order of their callbacks, and sinks guarantee order, so the tests of
+rejections also run on asyncio's default loop.
 """
 
 from __future__ import annotations

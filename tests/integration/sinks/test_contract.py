@@ -1,4 +1,4 @@
-"""Every sink passes the contract; the custom one is the example of the manual."""
+"""Every sink passes the contract tests, including the manual's custom sink."""
 
 import fcntl
 import json

@@ -48,7 +48,7 @@ async def place(database: Source) -> AsyncIterator[TableParking]:
         yield entered
 
 
-async def test_what_is_appended_is_read_in_order_by_whoever_comes(
+async def test_appended_records_are_read_in_order(
     database: Source, place: TableParking
 ) -> None:
     assert await all_of(place) == []
@@ -64,7 +64,7 @@ async def test_what_is_appended_is_read_in_order_by_whoever_comes(
 async def test_only_the_latest_document_of_a_key_is_kept(
     database: Source, place: TableParking
 ) -> None:
-    """What is gone for a day is not kept at all."""
+    """Tombstones are deleted after a day."""
     await place.append([("a", b"1"), ("b", b"1"), ("a", b"2")])
     await place.append([("b", None)])
     assert await all_of(place) == [("a", b"2"), ("b", None)]
@@ -77,7 +77,7 @@ async def test_only_the_latest_document_of_a_key_is_kept(
     assert await all_of(place) == [("a", b"2")]
 
 
-async def test_large_events_are_read_in_pieces_that_memory_bears(
+async def test_large_events_are_read_in_bounded_chunks(
     place: TableParking, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(parking_table, "_PIECE_BYTES", 1000)
@@ -91,10 +91,10 @@ async def test_large_events_are_read_in_pieces_that_memory_bears(
     assert [len(piece) for piece in pieces] == [2, 2, 5, 5, 5, 1]
 
 
-async def test_a_reader_misses_nothing_of_those_who_write_at_once(
+async def test_reader_misses_nothing_from_concurrent_writers(
     database: Source, place: TableParking
 ) -> None:
-    """Who comes later waits: else its number would be seen before a lower one."""
+    """The later writer waits; otherwise its number could appear before a lower one."""
     other = await connect(database.dsn)
     changes = parking_table._APPEND.replace("{}", TABLE)
     statement: Any = f"WITH server (is_same) AS (SELECT true), {changes} SELECT"
@@ -115,7 +115,7 @@ async def test_a_reader_misses_nothing_of_those_who_write_at_once(
     assert await all_of(place) == [("a", b"{}"), ("b", b"{}")]
 
 
-async def test_a_relay_without_its_slot_writes_nothing(place: TableParking) -> None:
+async def test_nothing_is_appended_after_the_slot_is_lost(place: TableParking) -> None:
     def gone() -> None:
         raise StreamLost
 
@@ -127,7 +127,7 @@ async def test_a_relay_without_its_slot_writes_nothing(place: TableParking) -> N
 
 
 @pytest.mark.parametrize("size", [2, 2_000_000])
-async def test_a_restarted_server_is_written_to_by_the_next_session_only(
+async def test_only_a_new_session_writes_to_a_restarted_server(
     size: int,
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
@@ -146,7 +146,7 @@ async def test_a_restarted_server_is_written_to_by_the_next_session_only(
         assert await all_of(place) == [("a", b"{}"), ("c", b"{}")]
 
 
-async def test_without_a_table_nothing_is_parked_and_no_connection_is_kept(
+async def test_missing_table_parks_nothing_and_keeps_no_connection(
     database: Source,
 ) -> None:
     async with place_in(database, application_name="parking") as place:
@@ -168,7 +168,7 @@ async def test_without_a_table_nothing_is_parked_and_no_connection_is_kept(
 
 
 @pytest.mark.usefixtures("place")
-async def test_a_role_is_told_the_statement_that_lets_it_park(database: Source) -> None:
+async def test_missing_privilege_error_gives_the_grant(database: Source) -> None:
     role = f"role_{database.slot}"
     await database.execute(f'CREATE ROLE "{role}" LOGIN')
     try:
@@ -188,7 +188,7 @@ async def test_a_role_is_told_the_statement_that_lets_it_park(database: Source) 
         await database.execute(f'DROP OWNED BY "{role}"; DROP ROLE "{role}"')
 
 
-async def test_a_server_that_is_away_is_an_error_that_the_relay_tries_again(
+async def test_unavailable_server_is_a_retryable_error(
     database: Source,
 ) -> None:
     async with place_in(database, port="1") as place:

@@ -76,7 +76,7 @@ async def store(database: Source) -> AsyncIterator[TablePositions]:
         yield entered
 
 
-async def test_the_last_document_of_a_name_is_read_by_the_next_process(
+async def test_last_document_is_read_by_the_next_process(
     database: Source, store: TablePositions
 ) -> None:
     names = ["shop", 'o"ops', "größe 😀", "'; DROP TABLE x --", "%s", ""]
@@ -90,7 +90,7 @@ async def test_the_last_document_of_a_name_is_read_by_the_next_process(
             assert same(await later.read(name), kept(number, name=name))
 
 
-async def test_no_number_of_a_document_is_rounded(store: TablePositions) -> None:
+async def test_numbers_are_not_rounded(store: TablePositions) -> None:
     document = {"system_id": (1 << 64) - 1, "at": 1764560000123456}
     await store.write(StoredPosition("shop", 1, orjson.dumps(document)))
 
@@ -100,10 +100,10 @@ async def test_no_number_of_a_document_is_rounded(store: TablePositions) -> None
     assert orjson.loads(seen.document) == document
 
 
-async def test_a_position_with_everything_in_it_survives_being_stored(
+async def test_fully_populated_position_survives_storage(
     store: TablePositions,
 ) -> None:
-    """A table of JSON keeps no order, no spaces and no member twice."""
+    """A jsonb column keeps neither key order, whitespace nor duplicate keys."""
     text = "größe 😀 '\"\\\n{}%s\x01"
     wanted = position(
         (1 << 64) - 1,
@@ -125,7 +125,7 @@ async def test_a_position_with_everything_in_it_survives_being_stored(
     assert parse(seen.document) == wanted
 
 
-async def test_a_relay_that_wakes_up_late_moves_nothing(
+async def test_stale_relay_cannot_overwrite_the_position(
     database: Source, store: TablePositions
 ) -> None:
     await store.write(kept(40, term=4))
@@ -139,7 +139,7 @@ async def test_a_relay_that_wakes_up_late_moves_nothing(
     assert same(await store.read("shop"), kept(51, term=5))
 
 
-async def test_writes_at_the_same_moment_end_with_the_highest_term(
+async def test_concurrent_writes_end_with_the_highest_term(
     database: Source, store: TablePositions
 ) -> None:
     stores = [store_of(database) for _ in range(8)]
@@ -154,10 +154,10 @@ async def test_writes_at_the_same_moment_end_with_the_highest_term(
 
 
 @pytest.mark.usefixtures("store")
-async def test_a_write_is_durable_whatever_the_database_says_of_commits(
+async def test_write_is_durable_with_synchronous_commit_off(
     database: Source,
 ) -> None:
-    """A commit that may still be lost would let the slot pass what is stored."""
+    """If the commit could be lost, the slot could advance past the stored position."""
     await default(database, synchronous_commit="off")
     await database.execute(
         f"CREATE FUNCTION public.told() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN"
@@ -176,7 +176,7 @@ async def test_a_write_is_durable_whatever_the_database_says_of_commits(
 
 
 @pytest.mark.usefixtures("store")
-async def test_a_database_for_readers_only_keeps_positions_all_the_same(
+async def test_write_overrides_default_transaction_read_only(
     database: Source,
 ) -> None:
     await default(database, default_transaction_read_only="on")
@@ -187,10 +187,10 @@ async def test_a_database_for_readers_only_keeps_positions_all_the_same(
 
 
 @pytest.mark.usefixtures("store")
-async def test_a_write_that_waits_for_another_does_not_fail_for_it(
+async def test_write_blocked_by_another_succeeds(
     database: Source,
 ) -> None:
-    """It would where transactions are serializable, and that stops a relay."""
+    """Under serializable isolation it would fail, and stop the relay."""
     await default(database, default_transaction_isolation="serializable")
 
     async with store_of(database) as first, store_of(database) as second:
@@ -208,12 +208,12 @@ async def test_a_write_that_waits_for_another_does_not_fail_for_it(
 
 
 @pytest.mark.usefixtures("store")
-async def test_a_locked_table_is_given_up_by_the_server_itself(
+async def test_server_cancels_a_statement_on_a_locked_table(
     database: Source,
     proxy: Callable[..., Awaitable[Proxy]],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Else each attempt leaves a session that waits, until no more can be had."""
+    """Otherwise each attempt leaves a waiting session, until connections run out."""
     between = await proxy(*database.host_and_port)
     shorter = source_table._SETTINGS | {"statement_timeout": "400ms"}
     monkeypatch.setattr(source_table, "_SETTINGS", shorter)
@@ -250,7 +250,7 @@ async def waits_for_a_lock(database: Source) -> bool:
     )
 
 
-async def test_a_missing_table_is_named_with_the_command_that_makes_it(
+async def test_missing_table_error_gives_the_create_command(
     database: Source,
 ) -> None:
     async with store_of(database) as store:
@@ -264,7 +264,7 @@ async def test_a_missing_table_is_named_with_the_command_that_makes_it(
     assert TABLE in one.detail
 
 
-async def test_a_table_that_is_dropped_under_a_running_relay_is_made_again(
+async def test_table_dropped_under_a_running_relay_is_recreated(
     database: Source, store: TablePositions
 ) -> None:
     await store.write(kept(1))
@@ -276,7 +276,7 @@ async def test_a_table_that_is_dropped_under_a_running_relay_is_made_again(
     assert (await found(store)).status is Status.OK
 
 
-async def test_the_table_is_made_once_and_left_alone_then(database: Source) -> None:
+async def test_table_is_created_only_once(database: Source) -> None:
     async with store_of(database) as store:
         assert await store.make() == [f"table {TABLE} created"]
         await store.write(kept(1))
@@ -288,8 +288,8 @@ async def test_the_table_is_made_once_and_left_alone_then(database: Source) -> N
 
 
 @pytest.mark.usefixtures("store")
-async def test_a_role_needs_the_table_and_nothing_else(database: Source) -> None:
-    """What is missing is named as the statement that mends it, and that mends it."""
+async def test_role_needs_privileges_only_on_the_table(database: Source) -> None:
+    """The error gives the GRANT that is missing, and running it fixes the problem."""
     role = f'ro"le_{database.slot}'
     quoted = role.replace('"', '""')
     await database.execute(f'CREATE ROLE "{quoted}" LOGIN REPLICATION')
@@ -313,7 +313,7 @@ async def test_a_role_needs_the_table_and_nothing_else(database: Source) -> None
         await database.execute(f'DROP OWNED BY "{quoted}"; DROP ROLE "{quoted}"')
 
 
-async def test_who_may_not_make_the_table_is_told_who_may(database: Source) -> None:
+async def test_denied_table_creation_names_who_can_create_it(database: Source) -> None:
     role = f"role_{database.slot}"
     await database.execute(f'CREATE ROLE "{role}" LOGIN')
     await database.execute("REVOKE CREATE ON SCHEMA public FROM PUBLIC")
@@ -327,7 +327,7 @@ async def test_who_may_not_make_the_table_is_told_who_may(database: Source) -> N
     assert "cdc init" in denied.value.hint
 
 
-async def test_a_table_of_somebody_elses_is_no_place_for_positions(
+async def test_unrelated_table_with_the_same_name_is_rejected(
     database: Source,
 ) -> None:
     await database.execute(f"CREATE TABLE {TABLE} (name text, place text)")
@@ -338,10 +338,10 @@ async def test_a_table_of_somebody_elses_is_no_place_for_positions(
         assert (await found(store)).status is Status.FAILURE
 
 
-async def test_a_table_without_the_key_or_with_other_columns_is_found_beforehand(
+async def test_check_finds_a_missing_key_or_wrong_columns(
     database: Source,
 ) -> None:
-    """Reading would work, and the first write would not."""
+    """Reads would succeed, but the first write would fail."""
     columns = "name text, term bigint, position jsonb, stored_at timestamptz"
     async with store_of(database) as store:
         for made in (columns, f"{columns} PRIMARY KEY", "name text PRIMARY KEY"):
@@ -354,7 +354,7 @@ async def test_a_table_without_the_key_or_with_other_columns_is_found_beforehand
 
 
 @pytest.mark.usefixtures("store")
-async def test_a_table_that_a_crash_would_empty_is_found_and_mended(
+async def test_unlogged_table_is_reported_and_the_remedy_works(
     database: Source,
 ) -> None:
     await database.execute(f"ALTER TABLE {TABLE} SET UNLOGGED")
@@ -368,7 +368,7 @@ async def test_a_table_that_a_crash_would_empty_is_found_and_mended(
 
 
 @pytest.mark.usefixtures("store")
-async def test_a_table_whose_rows_are_hidden_from_us_is_found_and_mended(
+async def test_row_level_security_is_reported_and_the_remedy_works(
     database: Source,
 ) -> None:
     role = f"role_{database.slot}"
@@ -388,17 +388,17 @@ async def test_a_table_whose_rows_are_hidden_from_us_is_found_and_mended(
 
 
 @pytest.mark.usefixtures("store")
-async def test_a_check_writes_nothing(database: Source) -> None:
+async def test_check_writes_nothing(database: Source) -> None:
     async with store_of(database) as store:
         assert (await found(store)).status is Status.OK
 
     assert await database.value(f"SELECT count(*) FROM {TABLE}") == 0
 
 
-async def test_who_makes_the_table_just_after_somebody_else_does_not_fail(
+async def test_concurrent_table_creation_succeeds(
     database: Source,
 ) -> None:
-    """IF NOT EXISTS sees no table, waits for the other one, and is refused."""
+    """IF NOT EXISTS sees no table, waits for the other session, and then fails."""
     other = await connect(database.dsn)
     async with other, store_of(database) as store:
         async with other.transaction():
@@ -413,7 +413,7 @@ async def test_who_makes_the_table_just_after_somebody_else_does_not_fail(
         await store.write(kept(1))
 
 
-async def test_a_schema_may_have_a_percent_sign_in_its_name(database: Source) -> None:
+async def test_schema_name_may_contain_a_percent_sign(database: Source) -> None:
     await database.execute('CREATE SCHEMA "100%s"')
     target = Target(dsn=SecretStr(database.dsn))
     async with TablePositions(target, schema="100%s") as store:
@@ -424,7 +424,7 @@ async def test_a_schema_may_have_a_percent_sign_in_its_name(database: Source) ->
         assert (await found(store)).status is Status.OK
 
 
-async def test_a_schema_that_is_not_there_is_named_with_its_statement(
+async def test_missing_schema_error_gives_the_create_statement(
     database: Source,
 ) -> None:
     target = Target(dsn=SecretStr(database.dsn))
@@ -439,11 +439,11 @@ async def test_a_schema_that_is_not_there_is_named_with_its_statement(
         assert same(await store.read("shop"), kept(1))
 
 
-async def test_a_standby_keeps_nothing_and_is_waited_for(
+async def test_write_to_a_standby_is_a_retryable_error(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
-    """While roles are changing, the address may lead to the wrong one for a while."""
+    """During a failover, the address may briefly point to a standby."""
     server = private_postgres("18")
     database = await source_of("18", server=server)
     async with store_of(database) as primary:
@@ -462,7 +462,7 @@ async def test_a_standby_keeps_nothing_and_is_waited_for(
                 assert same(await store.read("shop"), kept(3))
 
 
-async def test_a_connection_that_was_lost_is_opened_again_by_the_next_call(
+async def test_lost_connection_is_reopened_by_the_next_call(
     database: Source, store: TablePositions
 ) -> None:
     await store.write(kept(1))
@@ -477,11 +477,11 @@ async def test_a_connection_that_was_lost_is_opened_again_by_the_next_call(
             assert same(await store.read("shop"), kept(2))
 
 
-async def test_a_restarted_server_is_written_to_by_the_next_session_only(
+async def test_only_a_new_session_writes_to_a_restarted_server(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
-    """It may be a promoted standby that lacks the events which the session parked."""
+    """It may be a promoted standby that lacks the events this session parked."""
     server = private_postgres("18")
     database = await source_of("18", server=server)
     async with store_of(database) as store:
@@ -504,13 +504,13 @@ async def test_a_restarted_server_is_written_to_by_the_next_session_only(
         assert same(await store.read("shop"), kept(4))
 
 
-async def test_a_silent_server_is_given_up_in_bounded_time(
+async def test_silent_server_times_out(
     database: Source,
     store: TablePositions,
     proxy: Callable[..., Awaitable[Proxy]],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """And the connection with it: the next call begins with another one."""
+    """The connection is discarded, and the next call opens a new one."""
     del store  # has made the table
     monkeypatch.setattr("cdc.sinks.stores.source_table._LIMIT_S", 1.0)
     info = (await database.open()).info

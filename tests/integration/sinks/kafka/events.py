@@ -1,4 +1,4 @@
-"""Events for a sink, without a database behind them."""
+"""Builds events for sink tests without a database."""
 
 from __future__ import annotations
 

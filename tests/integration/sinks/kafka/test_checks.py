@@ -1,4 +1,4 @@
-"""What a check finds in a real cluster, and that it changes nothing there."""
+"""The Kafka checks report a real cluster's problems, and change nothing in it."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def found(sink: KafkaSink, *topics: str) -> dict[str, tuple[Status, str]]:
     return {one.name: (one.status, one.detail) for one in findings}
 
 
-async def test_a_cluster_and_a_topic_without_fault_are_ok(
+async def test_healthy_cluster_and_topic_pass(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic, partitions=3)
@@ -63,7 +63,7 @@ async def test_a_cluster_and_a_topic_without_fault_are_ok(
         ({"message.timestamp.before.max.ms": "60000"}, "kafka.timestamps"),
     ],
 )
-async def test_a_topic_that_may_hurt_later_is_a_warning(
+async def test_risky_topic_settings_give_a_warning(
     kafka: Any, topics: Topics, topic: str, configs: dict[str, str], name: str
 ) -> None:
     await topics.create(topic, configs=configs)
@@ -75,7 +75,7 @@ async def test_a_topic_that_may_hurt_later_is_a_warning(
     assert topic in seen[name][1]
 
 
-async def test_a_missing_topic_is_a_failure_unless_it_may_be_made_and_stays_missing(
+async def test_missing_topic_fails_unless_creation_is_enabled(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
     servers = kafka.bootstrap_servers
@@ -88,16 +88,16 @@ async def test_a_missing_topic_is_a_failure_unless_it_may_be_made_and_stays_miss
     assert await topics.names() == []
 
 
-async def test_an_illegal_topic_is_a_failure(kafka: Any) -> None:
+async def test_illegal_topic_name_fails(kafka: Any) -> None:
     seen = await found(KafkaSink(options(kafka.bootstrap_servers)), "bad topic/!")
 
     assert seen["kafka.topic"][0] is Status.FAILURE
 
 
-async def test_where_the_brokers_send_their_clients_is_named(
+async def test_unreachable_advertised_listener_is_named(
     local_kafka: SharedKafka, kafka_proxy_port: int
 ) -> None:
-    """They answer at first, and are then asked for somewhere else."""
+    """The bootstrap address responds, but the advertised one does not."""
     where = f"127.0.0.1:{local_kafka.port(PROXIED)}"
 
     (broker,) = await KafkaSink(options(where)).check([])
@@ -109,7 +109,7 @@ async def test_where_the_brokers_send_their_clients_is_named(
         assert f"127.0.0.1:{kafka_proxy_port} (advertised.listeners)" in told
 
 
-async def test_nobody_there_is_one_failure_that_names_the_address() -> None:
+async def test_unreachable_broker_is_one_failure_with_the_address() -> None:
     seen = await found(KafkaSink(options("127.0.0.1:1")), "any")
 
     assert set(seen) == {"kafka.broker"}

@@ -1,4 +1,4 @@
-"""A write that is given up, whenever that is, leaves nothing for the loop to report."""
+"""A write that is cancelled at any point leaves no error for the event loop to log."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ pytestmark = [pytest.mark.kafka]
 ROUNDS = 20
 
 
-async def test_a_cancelled_write_of_a_position_is_no_complaint(
+async def test_cancelled_position_write_logs_no_error(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """As at the end of a run: the keeper is cancelled while it writes."""
+    """A shutdown can cancel a write that is in progress."""
     error_messages: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(
         lambda _loop, context: error_messages.append(context)

@@ -1,4 +1,4 @@
-"""A topic that is deleted takes its events with it, and the sink says so."""
+"""The sink reports a deleted or truncated topic, whose events are lost."""
 
 import pytest
 from structlog.testing import capture_logs

@@ -1,4 +1,4 @@
-"""Restrictions of managed services and sick clusters, modelled before a real Kafka."""
+"""Limits of managed services and degraded clusters, simulated in front of Kafka."""
 
 import asyncio
 import socket

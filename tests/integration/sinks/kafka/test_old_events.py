@@ -36,10 +36,10 @@ FORGETS = {
 }
 
 
-async def test_a_batch_whose_answer_is_lost_is_appended_once_however_old_its_events(
+async def test_old_events_are_appended_once_after_a_lost_response(
     kafka_certificate: Certificate, topic: str
 ) -> None:
-    """With the commit times of an outage the producer is forgotten before the retry."""
+    """With old commit times, the broker would expire the producer before the retry."""
     old_ms = now_ms() - HOUR_MS
     given = [event(topic, value=b"%d" % n, timestamp_ms=old_ms) for n in range(3)]
 
@@ -65,10 +65,10 @@ async def test_a_batch_whose_answer_is_lost_is_appended_once_however_old_its_eve
     assert values(records) == [b"0", b"1", b"2"]
 
 
-async def test_what_is_published_after_an_outage_can_still_be_read(
+async def test_events_published_after_an_outage_remain_readable(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """A topic's retention counts from the time of a record, too."""
+    """Retention is also measured from the record's timestamp."""
     await topics.create(topic, configs={"retention.ms": str(HOUR_MS)})
     ages_ms = [HOUR_MS, HOUR_MS // 4]
     given = [event(topic, timestamp_ms=now_ms() - age_ms) for age_ms in ages_ms]

@@ -1,4 +1,4 @@
-"""A broker that goes away, or falls silent: outcomes in time, order, no noise."""
+"""During a broker outage, deliveries end in time, order holds and logs stay quiet."""
 
 from __future__ import annotations
 
@@ -53,10 +53,10 @@ async def quiet(caplog: pytest.LogCaptureFixture) -> AsyncIterator[None]:
     assert not [r for r in caplog.records if r.levelno >= logging.CRITICAL]
 
 
-async def test_what_is_published_while_the_broker_is_away_arrives_once_in_order(
+async def test_events_published_during_an_outage_arrive_once_in_order(
     kafka_proxy: Proxy, topics: Topics, topic: str
 ) -> None:
-    """D01: nothing lost, nothing repeated, no new session needed."""
+    """D01: no loss, no duplicate, and no new session."""
     await topics.create(topic, partitions=2)
 
     async with entered(KafkaSink(options(kafka_proxy.address))) as sink:
@@ -74,7 +74,7 @@ async def test_what_is_published_while_the_broker_is_away_arrives_once_in_order(
     assert values(await topics.read_to_end(topic)) == [b"0", b"1", b"2", b"3", b"4"]
 
 
-async def test_no_answer_in_time_is_an_unknown_outcome_and_breaks_the_sink(
+async def test_timeout_is_uncertain_and_ends_the_session(
     kafka_proxy: Proxy, topics: Topics, topic: str
 ) -> None:
     """The broker has the records, so resending them creates duplicates."""
@@ -97,10 +97,10 @@ async def test_no_answer_in_time_is_an_unknown_outcome_and_breaks_the_sink(
     assert values(await topics.read_to_end(topic)) == [b"0", b"1", b"1"]
 
 
-async def test_no_answer_in_time_is_told_while_events_beside_wait_for_a_topic(
+async def test_timeout_is_reported_while_other_events_wait_for_a_topic(
     kafka_proxy: Proxy, topics: Topics, topic: str
 ) -> None:
-    """Waiting for a topic has no limit; what was sent with them has."""
+    """Waiting for a topic has no time limit, but the rest of the batch has one."""
     await topics.create(topic)
     missing = f"{topic}.missing"
 
@@ -118,7 +118,7 @@ async def test_no_answer_in_time_is_told_while_events_beside_wait_for_a_topic(
         assert waited.seconds < 4
 
 
-async def test_publishing_waits_for_room_no_longer_than_the_delivery_may_take(
+async def test_publish_blocks_no_longer_than_the_delivery_timeout(
     kafka_proxy: Proxy, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic)
@@ -139,10 +139,10 @@ async def test_publishing_waits_for_room_no_longer_than_the_delivery_may_take(
                 await delivery
 
 
-async def test_one_failure_fails_every_delivery_that_has_no_outcome(
+async def test_one_failure_fails_every_pending_delivery(
     kafka_proxy: Proxy, topics: Topics, topic: str
 ) -> None:
-    """A delivery that nobody will answer any more is not waited for."""
+    """Otherwise they would wait for responses that never come."""
     await topics.create(topic, partitions=4)
     sink = KafkaSink(options(kafka_proxy.address, delivery_timeout_s=1.0))
 
@@ -162,7 +162,7 @@ async def test_one_failure_fails_every_delivery_that_has_no_outcome(
 
 
 @pytest.mark.parametrize("trouble", ["cut", "stall", "stall with full buffers"])
-async def test_leaving_takes_no_longer_than_it_may_whatever_the_broker_does(
+async def test_close_is_bounded_whatever_the_broker_does(
     kafka_proxy: Proxy,
     topics: Topics,
     topic: str,
@@ -203,10 +203,10 @@ async def test_leaving_takes_no_longer_than_it_may_whatever_the_broker_does(
             await delivery
 
 
-async def test_a_full_queue_is_waited_for_longer_than_one_request_may_take(
+async def test_full_queue_is_awaited_beyond_the_request_timeout(
     kafka_proxy: Proxy, topics: Topics, topic: str
 ) -> None:
-    """The library gives up a full queue after the time limit of a request."""
+    """The library stops waiting for a full queue after the request timeout."""
     await topics.create(topic)
     sink = KafkaSink(options(kafka_proxy.address, request_timeout_s=0.5))
 
@@ -228,7 +228,7 @@ async def test_a_full_queue_is_waited_for_longer_than_one_request_may_take(
     assert values(await topics.read_to_end(topic)) == [b"0", b"1", b"2", b"3"]
 
 
-async def test_a_broker_that_is_away_at_the_start_is_told_at_once(
+async def test_broker_that_is_down_at_startup_is_reported_at_once(
     kafka_proxy: Proxy,
 ) -> None:
     await kafka_proxy.cut()
@@ -246,10 +246,10 @@ async def test_a_broker_that_is_away_at_the_start_is_told_at_once(
         pass
 
 
-async def test_a_topic_that_cannot_be_looked_up_is_held_until_it_can(
+async def test_topic_waits_until_its_lookup_succeeds(
     kafka_proxy: Proxy, topics: Topics, topic: str
 ) -> None:
-    """The broker goes away just when a topic is used for the first time."""
+    """The broker goes down just when a topic is first used."""
     await topics.create(topic)
 
     async with entered(KafkaSink(options(kafka_proxy.address))) as sink:
@@ -264,7 +264,7 @@ async def test_a_topic_that_cannot_be_looked_up_is_held_until_it_can(
     assert values(await topics.read(topic, 3)) == [b"0", b"1", b"2"]
 
 
-async def test_a_broker_killed_and_started_again_gets_everything_once(
+async def test_killed_and_restarted_broker_gets_everything_once(
     private_kafka: Callable[..., LocalKafka],
 ) -> None:
     broker = private_kafka()
@@ -300,7 +300,7 @@ def attempts() -> Iterator[list[str]]:
     logger.removeFilter(note)
 
 
-async def test_the_library_repeats_itself_no_more_than_every_half_minute(
+async def test_library_warnings_repeat_at_most_every_half_minute(
     kafka_proxy: Proxy,
     topics: Topics,
     topic: str,

@@ -1,4 +1,4 @@
-"""What audit, trace and recovery learn from a cluster."""
+"""The record reader that audit, trace and recovery use, on a real cluster."""
 
 import pytest
 from aiokafka import AIOKafkaConsumer, TopicPartition

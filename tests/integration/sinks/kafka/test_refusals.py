@@ -1,4 +1,4 @@
-"""What the broker refuses: named, remembered, and nothing overtakes it."""
+"""A rejected record is identified and remembered, and no later event overtakes it."""
 
 from __future__ import annotations
 
@@ -63,10 +63,10 @@ async def resend(sink: KafkaSink, given: list[Event], *, attempts: int) -> int:
     raise AssertionError(f"not through after {attempts} attempts")
 
 
-async def test_a_record_above_our_limit_is_refused_and_nothing_behind_it_goes(
+async def test_record_above_our_limit_is_rejected_and_stops_later_ones(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """D03: named with id, size and limit; what was before it is published."""
+    """D03: the error has id, size and limit, and earlier events are published."""
     await topics.create(topic)
     large = event(topic, b"key", b"x" * 1_200_000)
     given = [*events(topic, 3), large, *events(topic, 3)]
@@ -84,7 +84,7 @@ async def test_a_record_above_our_limit_is_refused_and_nothing_behind_it_goes(
     assert values(records) == [b"0", b"1", b"2"]
 
 
-async def test_batches_before_a_refusal_are_still_acknowledged(
+async def test_batches_before_a_rejection_are_still_acknowledged(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic)
@@ -98,10 +98,10 @@ async def test_batches_before_a_refusal_are_still_acknowledged(
     assert len(await topics.read(topic, 5)) == 5
 
 
-async def test_a_record_above_the_topics_limit_is_refused_with_that_limit(
+async def test_record_above_the_topic_limit_is_rejected_with_it(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """D03: here the broker answers; the batch before it arrives, none behind it."""
+    """D03: the broker rejects it. The batch before it arrives, and no later one."""
     await topics.create(topic, configs={"max.message.bytes": "100000"})
     large = event(topic, b"key", b"x" * 200_000)
 
@@ -119,10 +119,10 @@ async def test_a_record_above_the_topics_limit_is_refused_with_that_limit(
     assert values(await topics.read_to_end(topic)) == [b"0", b"1", b"2"]
 
 
-async def test_nothing_overtakes_a_refusal_on_an_empty_partition(
+async def test_nothing_overtakes_a_rejection_on_an_empty_partition(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """The broker would take what is queued behind: it has no sequence to miss."""
+    """The broker has no sequence number yet, so it would accept the next batch."""
     await topics.create(topic, configs={"max.message.bytes": "100000"})
 
     async with entered(KafkaSink(options(kafka.bootstrap_servers))) as sink:
@@ -135,10 +135,10 @@ async def test_nothing_overtakes_a_refusal_on_an_empty_partition(
     assert await topics.read_to_end(topic) == []
 
 
-async def test_nothing_overtakes_a_refusal_however_busy_the_sink_is(
+async def test_nothing_overtakes_a_rejection_under_load(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """Batches for other partitions wake the client just when the refusal arrives."""
+    """Batches for other partitions wake the client just as the rejection arrives."""
     busy = await topics.create(f"{topic}.busy", partitions=50)
     keys = {partition_of(b"%d" % number, 50): b"%d" % number for number in range(1000)}
     sink = KafkaSink(options(kafka.bootstrap_servers))
@@ -158,12 +158,12 @@ async def test_nothing_overtakes_a_refusal_however_busy_the_sink_is(
         assert await topics.read_to_end(compacted) == []
 
 
-async def test_a_refused_record_is_named_with_the_brokers_reason_at_once(
+async def test_rejected_record_is_named_at_once_with_the_reason(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """Not the first of its batch, and nothing is tried a second time.
+    """It is not the first of its batch, and nothing is retried.
 
-    Others that are refused with it are named, too: they need no attempt of their own.
+    Other records rejected with it are named too, so they need no separate attempt.
     """
     await topics.create(topic, configs=COMPACTED)
     given = [event(topic, key) for key in (b"a", b"b", None, None)]
@@ -181,10 +181,10 @@ async def test_a_refused_record_is_named_with_the_brokers_reason_at_once(
     assert [one.event_position for one in refusal.value.others] == [place]
 
 
-async def test_what_arrives_with_a_refused_batch_counts_as_delivered(
+async def test_batch_accepted_alongside_a_rejected_one_is_delivered(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """Both go in one request; only one of them has to be sent again."""
+    """Both are in one request, but only one has to be resent."""
     good = await topics.create(f"{topic}.good", partitions=20)
     bad = await topics.create(f"{topic}.bad", configs=COMPACTED)
 
@@ -198,7 +198,7 @@ async def test_what_arrives_with_a_refused_batch_counts_as_delivered(
         await first
 
 
-async def test_a_topics_own_limit_makes_batches_smaller_and_nothing_is_refused(
+async def test_topic_limit_shrinks_batches_without_a_rejection(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic, configs={"max.message.bytes": "2000"})
@@ -211,10 +211,10 @@ async def test_a_topics_own_limit_makes_batches_smaller_and_nothing_is_refused(
 
 
 @pytest.mark.parametrize("code", [10, 18])
-async def test_a_batch_that_is_too_large_is_sent_again_in_smaller_ones(
+async def test_oversized_batch_is_resent_in_smaller_ones(
     topics: Topics, topic: str, produce_proxy: KafkaProxy, code: int
 ) -> None:
-    """D03: with errors 10 and 18 for several records they are split, down to one."""
+    """D03: errors 10 and 18 split a batch, down to a single record."""
     await topics.create(topic)
     sink = KafkaSink(options(produce_proxy.address))
     given = events(topic, 8)
@@ -235,7 +235,7 @@ async def test_a_batch_that_is_too_large_is_sent_again_in_smaller_ones(
     assert sink._state.learned.batch_limits[topic] < limit
 
 
-async def test_splitting_ends_with_the_one_record_that_is_refused(
+async def test_splitting_ends_at_the_rejected_record(
     topics: Topics, topic: str, produce_proxy: KafkaProxy
 ) -> None:
     await topics.create(topic)
@@ -247,10 +247,10 @@ async def test_splitting_ends_with_the_one_record_that_is_refused(
         await resend(sink, given, attempts=10)
 
 
-async def test_a_refused_commit_time_is_replaced_by_the_time_of_publishing(
+async def test_rejected_commit_time_is_replaced_by_the_publish_time(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """A row that old must not stop the relay."""
+    """An old row must not stop the relay."""
     an_hour = {"message.timestamp.before.max.ms": str(HOUR_MS)}
     await topics.create(topic, configs=an_hour)
     old_ms, recent_ms = now_ms() - 2 * HOUR_MS, now_ms() - 1000
@@ -267,7 +267,7 @@ async def test_a_refused_commit_time_is_replaced_by_the_time_of_publishing(
     assert abs(old.timestamp - now_ms()) < HOUR_MS
 
 
-async def test_a_time_in_the_future_is_replaced_too(
+async def test_future_timestamp_is_replaced(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
     """The database's clock may be ahead of the broker's."""
@@ -282,10 +282,10 @@ async def test_a_time_in_the_future_is_replaced_too(
     assert record.timestamp <= now_ms()
 
 
-async def test_clocks_that_differ_are_told_and_repeat_nothing_for_ever(
+async def test_clock_skew_is_reported_instead_of_retried_forever(
     topics: Topics, topic: str, produce_proxy: KafkaProxy
 ) -> None:
-    """A broker whose clock is far from ours refuses the time of publishing, too."""
+    """A broker whose clock is far from ours also rejects the time of publishing."""
     await topics.create(topic)
     produce_proxy.fail_topic(topic, INVALID_TIMESTAMP)
     sink = KafkaSink(options(produce_proxy.address))
@@ -305,7 +305,7 @@ async def test_clocks_that_differ_are_told_and_repeat_nothing_for_ever(
         (87, RecordRefused),
     ],
 )
-async def test_an_error_is_named_with_its_topic_and_breaks_the_sink(
+async def test_error_names_its_topic_and_ends_the_session(
     topics: Topics,
     topic: str,
     produce_proxy: KafkaProxy,
@@ -328,10 +328,10 @@ async def test_an_error_is_named_with_its_topic_and_breaks_the_sink(
 
 
 @pytest.mark.parametrize("code", [2, 5, 6, 7, 19, 20, 44, 89, -1, 999])
-async def test_what_passes_by_itself_is_retried_without_a_repeat(
+async def test_transient_error_is_retried_without_a_duplicate(
     topics: Topics, topic: str, produce_proxy: KafkaProxy, code: int
 ) -> None:
-    """The broker had taken the batch; resending an idempotent one adds nothing."""
+    """The broker had appended the batch, and deduplicates the retry."""
     await topics.create(topic)
     produce_proxy.fail_produce(code)
 
@@ -342,10 +342,10 @@ async def test_what_passes_by_itself_is_retried_without_a_repeat(
     assert values(await topics.read_to_end(topic)) == [b"0", b"1", b"2"]
 
 
-async def test_errors_without_end_and_reason_are_a_refusal_the_second_time(
+async def test_persistent_unknown_error_is_a_rejection_the_second_time(
     topics: Topics, topic: str, produce_proxy: KafkaProxy
 ) -> None:
-    """They may pass; what does not must not have all else repeated for ever."""
+    """It may be transient, but if not, it must not cause endless resends."""
     await topics.create(topic)
     sink = KafkaSink(options(produce_proxy.address, delivery_timeout_s=0.5))
     given = event(topic)
@@ -366,10 +366,10 @@ async def flow(sink: KafkaSink, topic: str, *, for_s: float) -> None:
         await (await sink.publish(batch(event(topic))))
 
 
-async def test_a_topic_that_takes_nothing_ends_one_session_and_no_second(
+async def test_stalled_topic_ends_only_one_session(
     topics: Topics, topic: str, produce_proxy: KafkaProxy
 ) -> None:
-    """With each session all that others have taken since would come again."""
+    """Each new session would resend what the other topics have accepted since."""
     free = await topics.create(f"{topic}.free")
     stalled = await topics.create(f"{topic}.stalled")
     limit_s = 1.0
@@ -398,8 +398,8 @@ async def test_a_topic_that_takes_nothing_ends_one_session_and_no_second(
     assert values(await topics.read_to_end(stalled)) == [b"0", b"0", b"1", b"2"]
 
 
-def test_every_error_code_of_kafka_is_known(local_kafka: LocalKafka) -> None:
-    """As Kafka itself prints them, with what may be tried again."""
+def test_every_kafka_error_code_is_known(local_kafka: LocalKafka) -> None:
+    """Names and retriability are compared with Kafka's own list."""
     command = local_kafka._jars.command([], "org.apache.kafka.common.protocol.Errors")
     printed = subprocess.run(command, capture_output=True, text=True, check=True)
     rows = re.findall(r"<td>(\w+)</td><td>(-?\d+)</td><td>(\w+)</td>", printed.stdout)

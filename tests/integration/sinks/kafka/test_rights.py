@@ -1,4 +1,4 @@
-"""A topic that we may not write to waits for the right, and keeps nothing else up."""
+"""A topic that lacks the Write ACL waits for it, and delays no other topic."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def principal(kafka_security: KafkaSecurity) -> str:
 
 
 @pytest.mark.parametrize("has", [["Describe"], []], ids=["described", "unseen"])
-async def test_events_wait_for_the_right_to_write_while_others_flow(
+async def test_events_wait_for_the_write_acl_while_others_flow(
     local_kafka: LocalKafka,
     relay: KafkaSettings,
     principal: str,
@@ -55,7 +55,7 @@ async def test_events_wait_for_the_right_to_write_while_others_flow(
     topic: str,
     has: list[str],
 ) -> None:
-    """In order, nothing else is repeated, and the command that is printed helps."""
+    """Order is kept, nothing is duplicated, and the printed command fixes it."""
     free = await topics.create(f"{topic}.free")
     denied = await topics.create(f"{topic}.denied")
     await topics.allow(denied, OTHER, "Read")
@@ -82,7 +82,7 @@ async def test_events_wait_for_the_right_to_write_while_others_flow(
     assert values(await topics.read_to_end(free)) == [b"0", b"1", b"2", b"3"]
 
 
-async def test_a_right_that_is_taken_away_ends_one_session_and_no_second(
+async def test_revoked_acl_ends_only_one_session(
     relay: KafkaSettings, principal: str, topics: Topics, topic: str
 ) -> None:
     free = await topics.create(f"{topic}.free")
@@ -106,14 +106,14 @@ async def test_a_right_that_is_taken_away_ends_one_session_and_no_second(
     assert values(await topics.read_to_end(denied)) == [b"0", b"1"]
 
 
-async def test_without_rights_on_the_transactional_id_events_are_sent_at_least_once(
+async def test_denied_transactional_id_falls_back_to_at_least_once(
     local_kafka: LocalKafka,
     relay: KafkaSettings,
     topics: Topics,
     topic: str,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """Or not at all, if that is asked for; the command that is printed helps."""
+    """Unless exactly-once is required. The printed command fixes it."""
     await topics.create(topic)
     await topics.allow_transactions(f"walferry-{topic}", OTHER)
     settings = relay.model_copy(update={"state_topic": f"{topic}.positions"})
@@ -145,7 +145,7 @@ async def test_without_rights_on_the_transactional_id_events_are_sent_at_least_o
     assert values(await topics.read_to_end(topic)) == [b"0", b"1"]
 
 
-async def test_a_topic_that_all_events_go_to_is_checked_before_anything_is_read(
+async def test_constant_topic_is_checked_before_streaming(
     kafka_security: KafkaSecurity,
     login: Any,
     principal: str,
@@ -167,10 +167,10 @@ async def test_a_topic_that_all_events_go_to_is_checked_before_anything_is_read(
     assert "--operation Read" in findings["kafka.topic"].remedy
 
 
-async def test_the_reason_is_told_at_any_moment_while_rights_are_asked_for_again(
+async def test_denial_stays_reported_while_acls_are_rechecked(
     relay: KafkaSettings, topics: Topics, topic: str
 ) -> None:
-    """Whoever looks just then must not be told to make a topic that is there."""
+    """The status must never advise creating a topic that already exists."""
     await topics.create(topic)
     await topics.allow(topic, OTHER, "Read")
 
@@ -182,14 +182,14 @@ async def test_the_reason_is_told_at_any_moment_while_rights_are_asked_for_again
             await asyncio.sleep(0)
 
 
-async def test_who_may_not_read_parked_events_is_given_the_command_that_lets_them(
+async def test_denied_parked_topic_error_gives_the_grant_command(
     local_kafka: LocalKafka,
     relay: KafkaSettings,
     principal: str,
     topics: Topics,
     topic: str,
 ) -> None:
-    """A relay that never parked anything starts without these rights."""
+    """A relay that has never parked an event starts without these ACLs."""
     await topics.create(topic)
     await topics.allow(topic, OTHER, "Read")
     place = KafkaParking(relay.model_copy(update={"parked_topic": topic}))

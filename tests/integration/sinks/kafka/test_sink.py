@@ -1,4 +1,4 @@
-"""What is published is what a consumer reads."""
+"""A Kafka consumer reads exactly what the sink published."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.kafka
 
 
-async def test_records_are_the_events_byte_for_byte(
+async def test_records_match_the_events_byte_for_byte(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic)
@@ -48,10 +48,10 @@ async def test_records_are_the_events_byte_for_byte(
     assert record.timestamp == sent_ms
 
 
-async def test_null_empty_and_absent_stay_different(
+async def test_null_empty_and_absent_stay_distinct(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """D09: an empty key is a key, NULL is none; JSON null is not a null value."""
+    """D09: an empty key is not a NULL key, and JSON null is not a null value."""
     await topics.create(topic)
     pairs = [(b"", b""), (b"", None), (None, b"null"), (b"k", None)]
 
@@ -63,10 +63,10 @@ async def test_null_empty_and_absent_stay_different(
     assert [(record.key, record.value) for record in records] == pairs
 
 
-async def test_a_key_goes_where_the_java_client_puts_it(
+async def test_keys_are_partitioned_like_the_java_client(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """D09: on ten partitions, by the table of values from elsewhere."""
+    """D09: on ten partitions, compared with independently computed values."""
     await topics.create(topic, partitions=10)
     table = {
         b"21": 0,
@@ -87,7 +87,7 @@ async def test_a_key_goes_where_the_java_client_puts_it(
     assert {record.key: record.partition for record in records} == table
 
 
-async def test_the_partition_key_decides_where_the_record_key_does_not(
+async def test_partition_key_overrides_the_record_key(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic, partitions=10)
@@ -113,7 +113,7 @@ async def test_events_without_a_key_use_every_partition(
     assert {record.partition for record in records} == {0, 1, 2}
 
 
-async def test_order_of_a_key_is_kept_across_batches_that_fill_up(
+async def test_key_order_is_kept_across_full_batches(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic, partitions=2)
@@ -152,10 +152,10 @@ async def test_every_codec_arrives(
     assert values(records) == [str(number).encode() for number in range(100)]
 
 
-async def test_partitions_that_are_added_are_used(
+async def test_added_partitions_are_used(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """Keys go by the number of partitions that the topic has at the time."""
+    """Keys are partitioned by the topic's current partition count."""
     await topics.create(topic, partitions=1)
     keys = [b"key-%d" % number for number in range(20)]
 
@@ -180,7 +180,7 @@ async def _refreshed(sink: KafkaSink, topic: str, partitions: int) -> None:
     await eventually(grown, what="the client knows the new partitions")
 
 
-async def test_the_sink_is_entered_again_after_it_was_left(
+async def test_sink_can_be_entered_again(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic)
@@ -193,10 +193,10 @@ async def test_the_sink_is_entered_again_after_it_was_left(
     assert values(await topics.read(topic, 3)) == [b"0", b"1", b"2"]
 
 
-async def test_sequence_numbers_begin_again_at_zero(
+async def test_sequence_numbers_wrap_to_zero(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """After 2**31 records of a partition; a broker refuses any other number."""
+    """They wrap after 2**31 records in a partition; the broker accepts nothing else."""
     await topics.create(topic)
     sink = KafkaSink(options(kafka.bootstrap_servers, batch_bytes=400))
 
@@ -210,24 +210,23 @@ async def test_sequence_numbers_begin_again_at_zero(
     assert values(await topics.read(topic, 10)) == numbers
 
 
-async def test_nobody_there_is_unavailable_and_named() -> None:
+async def test_unreachable_broker_is_unavailable_and_named() -> None:
     sink = KafkaSink(options("127.0.0.1:1"))
 
     with pytest.raises(SinkUnavailable, match=r"127\.0\.0\.1:1"):
         await sink.__aenter__()
 
 
-async def test_an_unknown_host_is_unavailable_and_named() -> None:
+async def test_unknown_host_is_unavailable_and_named() -> None:
     sink = KafkaSink(options("no-such-host.invalid:9092"))
 
     with pytest.raises(SinkUnavailable, match=r"no-such-host\.invalid"):
         await sink.__aenter__()
 
 
-async def test_a_silent_server_is_given_up_in_time(
+async def test_silent_server_times_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """I5: no wait is unbounded."""
     monkeypatch.setattr(KafkaClient, "start_limit_s", 0.5)
 
     async def say_nothing(reader: asyncio.StreamReader, writer: Any) -> None:

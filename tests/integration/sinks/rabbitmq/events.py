@@ -1,4 +1,4 @@
-"""Events for a RabbitMQ, and sinks to send them with."""
+"""Builds events and sinks for the RabbitMQ tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What keeps a relay out of a RabbitMQ is named, and the remedy works as printed."""
+"""RabbitMQ access errors name their cause, and each remedy works as printed."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def tls_port() -> Iterator[int]:
     lease.release()
 
 
-async def test_a_missing_exchange_is_named_and_made(
+async def test_missing_exchange_is_reported_and_created(
     rabbitmq: LocalRabbitmq, topic: str
 ) -> None:
     sink = sink_to(rabbitmq.url, topic)
@@ -59,7 +59,7 @@ async def test_a_missing_exchange_is_named_and_made(
         ("guest:guest", "/elsewhere", "elsewhere not found"),
     ],
 )
-async def test_a_refused_login_is_named_without_the_password(
+async def test_failed_login_is_reported_without_the_password(
     rabbitmq: LocalRabbitmq, topic: str, login: str, vhost: str, said: str
 ) -> None:
     url = f"amqp://{login}@127.0.0.1:{rabbitmq.port}{vhost}"
@@ -70,7 +70,7 @@ async def test_a_refused_login_is_named_without_the_password(
     assert "wrong" not in f"{refused.value} {refused.value.hint}"
 
 
-async def test_the_password_is_read_from_its_file_at_every_connect(
+async def test_password_file_is_read_for_every_connection(
     rabbitmq: LocalRabbitmq, queues: Queues, topic: str, tmp_path: Path
 ) -> None:
     del queues  # makes the exchange
@@ -86,7 +86,7 @@ async def test_the_password_is_read_from_its_file_at_every_connect(
         pass
 
 
-async def test_a_user_without_rights_is_told_the_command_that_gives_them(
+async def test_missing_permissions_error_gives_the_grant_command(
     rabbitmq: LocalRabbitmq, queues: Queues, topic: str
 ) -> None:
     await queues.create(topic)
@@ -118,7 +118,7 @@ async def test_a_user_without_rights_is_told_the_command_that_gives_them(
     ]
 
 
-async def test_a_check_publishes_nothing_and_finds_a_missing_write_right(
+async def test_check_finds_missing_write_permission_without_publishing(
     rabbitmq: LocalRabbitmq, queues: Queues, topic: str
 ) -> None:
     await queues.create(topic)
@@ -134,7 +134,7 @@ async def test_a_check_publishes_nothing_and_finds_a_missing_write_right(
     assert await queues.read(topic, 0) == []
 
 
-async def test_the_next_node_is_tried_when_one_does_not_answer(
+async def test_next_node_is_tried_when_one_is_unreachable(
     rabbitmq: LocalRabbitmq, queues: Queues, topic: str
 ) -> None:
     del queues
@@ -146,7 +146,7 @@ async def test_the_next_node_is_tried_when_one_does_not_answer(
         await sink_to("amqp://127.0.0.1:1", topic).__aenter__()
 
 
-async def test_tls_trusts_the_authority_of_the_settings_only(
+async def test_tls_trusts_only_the_configured_ca(
     private_rabbitmq: Callable[..., LocalRabbitmq],
     topic: str,
     tmp_path: Path,
@@ -181,7 +181,7 @@ async def test_tls_trusts_the_authority_of_the_settings_only(
         await sink_to(url, topic, cafile=tmp_path / "none").__aenter__()
 
 
-async def test_a_broker_that_asks_for_a_certificate_gets_the_one_of_the_settings(
+async def test_configured_client_certificate_is_presented(
     private_rabbitmq: Callable[..., LocalRabbitmq],
     topic: str,
     tmp_path: Path,
@@ -214,10 +214,10 @@ async def test_a_broker_that_asks_for_a_certificate_gets_the_one_of_the_settings
         await sink_to(url, topic, certfile=tmp_path / "none").make()
 
 
-async def test_a_routing_key_that_the_user_may_not_use_is_told_with_its_command(
+async def test_denied_routing_key_error_gives_the_grant_command(
     rabbitmq: LocalRabbitmq, queues: Queues, topic: str
 ) -> None:
-    """It ends one session; then it waits for the right, and others flow."""
+    """It ends one session, then waits for the permission while other keys flow."""
     await queues.create(topic)
     control: Any = rabbitmq.control
     await asyncio.to_thread(control, "add_user", topic, "pw")

@@ -1,4 +1,4 @@
-"""Consumers that know nothing of walferry read its events by their own defaults."""
+"""Ordinary consumers read walferry's events with their default settings."""
 
 from __future__ import annotations
 

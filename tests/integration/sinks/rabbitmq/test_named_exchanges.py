@@ -1,4 +1,4 @@
-"""Rows that name their exchange: nothing of them is lost, and others do not wait."""
+"""Rows that name their exchange are never lost, and never delay other rows."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def finished(number: int, queue: str, exchange: str = "", **message: Any) -> Eve
     return batch_of([one])
 
 
-async def test_a_message_waits_for_its_queue_and_then_is_there_as_it_was_made(
+async def test_message_waits_for_its_queue_and_arrives_unchanged(
     rabbitmq: LocalRabbitmq, queues: Queues, topic: str
 ) -> None:
     await queues.create(topic)
@@ -85,10 +85,10 @@ async def test_messages_wait_for_their_exchange_and_others_flow(
     assert await numbers(queues, topic, 1) == [2]
 
 
-async def test_what_nobody_need_get_does_not_wait_for_an_exchange(
+async def test_non_mandatory_message_does_not_wait_for_its_exchange(
     rabbitmq: LocalRabbitmq, queues: Queues, topic: str
 ) -> None:
-    """Celery's workers make the one of its events only when they send some."""
+    """Celery workers declare the events exchange only when they send events."""
     await queues.create(topic)
     missing = f"{topic}-missing"
     async with sink_to(rabbitmq.url, topic) as sink, asyncio.timeout(10):
@@ -97,10 +97,10 @@ async def test_what_nobody_need_get_does_not_wait_for_an_exchange(
         assert not sink.troubles
 
 
-async def test_messages_wait_for_a_right_that_the_user_does_not_have(
+async def test_messages_wait_for_a_missing_permission(
     rabbitmq: LocalRabbitmq, queues: Queues, topic: str
 ) -> None:
-    """Only the first one ends a connection: nothing tells of a right without a try."""
+    """Only the first closes a connection: a denial is learned only by trying."""
     await queues.create(topic)
     control: Any = rabbitmq.control
     await asyncio.to_thread(control, "add_user", topic, "pw")

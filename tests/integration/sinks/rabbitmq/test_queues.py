@@ -1,4 +1,4 @@
-"""Queues that cdc init makes lose nothing, and cdc check finds those that do."""
+"""Queues from ``cdc init`` lose nothing, and ``cdc check`` reports those that can."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.rabbitmq
 
 
-async def test_a_queue_is_made_once_and_gets_every_event(
+async def test_queue_is_created_once_and_gets_every_event(
     rabbitmq: LocalRabbitmq, queues: Queues, topic: str
 ) -> None:
     sink = sink_to(rabbitmq.url, topic)
@@ -45,7 +45,7 @@ async def test_a_queue_is_made_once_and_gets_every_event(
         ({"x-queue-type": "quorum", "x-delivery-limit": 3}, "after 3 redeliveries"),
     ],
 )
-async def test_a_queue_that_may_lose_events_is_found(
+async def test_lossy_queue_is_reported(
     rabbitmq: LocalRabbitmq,
     queues: Queues,
     topic: str,
@@ -60,7 +60,7 @@ async def test_a_queue_that_may_lose_events_is_found(
     assert found.remedy.startswith(f"cdc init --queue {topic}-safe")
 
 
-async def test_a_queue_that_a_restart_removes_is_found(
+async def test_transient_queue_is_reported(
     rabbitmq: LocalRabbitmq, queues: Queues, topic: str
 ) -> None:
     await queues.ask(commands.Queue.Declare(queue=topic, auto_delete=True))
@@ -70,7 +70,7 @@ async def test_a_queue_that_a_restart_removes_is_found(
     assert "a restart of the broker removes it; it is removed with" in found.detail
 
 
-async def test_a_missing_queue_is_named_with_the_command_that_makes_it(
+async def test_missing_queue_error_gives_the_create_command(
     rabbitmq: LocalRabbitmq, topic: str
 ) -> None:
     found = await sink_to(rabbitmq.url, topic).check_queue(topic)
@@ -78,7 +78,7 @@ async def test_a_missing_queue_is_named_with_the_command_that_makes_it(
     assert (found.status, found.remedy) == (Status.FAILURE, f"cdc init --queue {topic}")
 
 
-async def test_an_exchange_that_needs_a_binding_for_each_key_gets_none(
+async def test_queue_is_not_created_for_a_direct_exchange(
     rabbitmq: LocalRabbitmq, topic: str
 ) -> None:
     sink = sink_to(rabbitmq.url, topic)
@@ -89,7 +89,7 @@ async def test_an_exchange_that_needs_a_binding_for_each_key_gets_none(
         await sink.make_queue(topic)
 
 
-async def test_who_may_not_make_a_queue_is_told_the_command_that_lets_them(
+async def test_denied_queue_creation_gives_the_grant_command(
     rabbitmq: LocalRabbitmq, queues: Queues, topic: str
 ) -> None:
     await queues.create(topic)

@@ -1,4 +1,4 @@
-"""What is published is what a consumer reads, in order, whatever comes between."""
+"""A RabbitMQ consumer reads what the sink published, in order, despite faults."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.rabbitmq
 
 
-async def test_messages_are_the_events_byte_for_byte(
+async def test_messages_match_the_events_byte_for_byte(
     rabbitmq: LocalRabbitmq, queues: Queues, topic: str
 ) -> None:
     await queues.create(topic)
@@ -75,7 +75,7 @@ async def test_thousands_of_events_arrive_in_order(
         assert own == list(range(5000))
 
 
-async def test_events_that_no_queue_gets_wait_in_order_and_others_flow(
+async def test_unroutable_events_wait_in_order_while_others_flow(
     rabbitmq: LocalRabbitmq, queues: Queues, topic: str
 ) -> None:
     await queues.create(topic, "a.b")
@@ -96,7 +96,7 @@ async def test_events_that_no_queue_gets_wait_in_order_and_others_flow(
     assert await numbers(queues, topic, 6) == [4, 5, 1, 2, 3, 6]
 
 
-async def test_events_that_a_full_queue_refuses_wait_until_it_has_room(
+async def test_events_nacked_by_a_full_queue_wait_for_room(
     rabbitmq: LocalRabbitmq, queues: Queues, topic: str
 ) -> None:
     limits = {"x-max-length": 3, "x-overflow": "reject-publish"}
@@ -118,7 +118,7 @@ async def test_events_that_a_full_queue_refuses_wait_until_it_has_room(
     assert numbers_of(await queues.read_to_end(topic, 10.0)) == list(range(20))
 
 
-async def test_a_second_leader_waits_until_the_first_one_s_connection_is_gone(
+async def test_second_leader_waits_for_the_first_connection_to_end(
     rabbitmq: LocalRabbitmq,
     queues: Queues,
     topic: str,
@@ -139,7 +139,7 @@ async def test_a_second_leader_waits_until_the_first_one_s_connection_is_gone(
     assert await numbers(queues, topic, 2) == [1, 2]
 
 
-async def test_a_replay_may_publish_beside_the_relay(
+async def test_replay_can_publish_alongside_the_relay(
     rabbitmq: LocalRabbitmq, queues: Queues, topic: str
 ) -> None:
     await queues.create(topic)
@@ -152,7 +152,7 @@ async def test_a_replay_may_publish_beside_the_relay(
     assert await numbers(queues, topic, 1) == [1]
 
 
-async def test_too_large_an_event_is_refused_after_those_before_it(
+async def test_oversized_event_is_rejected_after_earlier_ones(
     rabbitmq: LocalRabbitmq, queues: Queues, topic: str
 ) -> None:
     await queues.create(topic)
@@ -168,7 +168,7 @@ async def test_too_large_an_event_is_refused_after_those_before_it(
     assert await numbers(queues, topic, 1) == [1]
 
 
-async def test_an_event_over_the_broker_s_own_limit_is_named(
+async def test_event_over_the_broker_limit_is_named(
     private_rabbitmq: Callable[..., LocalRabbitmq], topic: str
 ) -> None:
     broker = await asyncio.to_thread(private_rabbitmq, {"max_message_size": "1000"})
@@ -185,7 +185,7 @@ async def test_an_event_over_the_broker_s_own_limit_is_named(
     assert refused.value.event_position.startswith("0000-0000000000000002")
 
 
-async def test_an_alarm_of_the_broker_is_shown_and_stops_the_clock(
+async def test_broker_alarm_is_reported_and_pauses_the_timeout(
     rabbitmq: LocalRabbitmq, queues: Queues, topic: str
 ) -> None:
     await queues.create(topic)
@@ -208,7 +208,7 @@ async def test_an_alarm_of_the_broker_is_shown_and_stops_the_clock(
     assert await numbers(queues, topic, 3) == [1, 2, 3]
 
 
-async def test_an_exchange_that_is_deleted_ends_the_session(
+async def test_deleted_exchange_ends_the_session(
     rabbitmq: LocalRabbitmq, queues: Queues, topic: str
 ) -> None:
     await queues.create(topic)
@@ -219,7 +219,7 @@ async def test_an_exchange_that_is_deleted_ends_the_session(
             await (await sink.publish(batch(1)))
 
 
-async def test_publish_waits_for_a_broker_that_is_behind(
+async def test_publish_waits_for_a_slow_broker(
     rabbitmq: LocalRabbitmq, queues: Queues, topic: str
 ) -> None:
     """Otherwise the relay's whole window would wait here, at twice its size."""

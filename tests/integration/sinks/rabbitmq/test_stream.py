@@ -1,4 +1,4 @@
-"""A stream has every event once, whatever is sent again."""
+"""A stream stores every event once, whatever is resent."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ async def streams(rabbitmq: LocalRabbitmq, topic: str) -> Streams:
     return Streams(rabbitmq.url)
 
 
-async def test_a_consumer_of_queues_sees_the_events_as_it_knows_them(
+async def test_amqp_consumer_sees_the_usual_message_format(
     rabbitmq: LocalRabbitmq, streams: Streams, topic: str
 ) -> None:
     given = [event(1), event(2, value=bytes(range(256)) * 1000), event(3, value=None)]
@@ -75,7 +75,7 @@ async def test_a_consumer_of_queues_sees_the_events_as_it_knows_them(
     assert properties.content_type == "application/json"
 
 
-async def test_what_is_sent_again_is_left_out(
+async def test_resent_events_are_deduplicated(
     rabbitmq: LocalRabbitmq, streams: Streams, topic: str
 ) -> None:
     sink = stream_to(rabbitmq.stream_url, topic)
@@ -89,7 +89,7 @@ async def test_what_is_sent_again_is_left_out(
     assert numbers_of(await streams.read(topic, 5)) == [1, 2, 3, 4, 5]
 
 
-async def test_two_relays_by_mistake_repeat_nothing(
+async def test_two_concurrent_relays_cause_no_duplicates(
     rabbitmq: LocalRabbitmq, streams: Streams, topic: str
 ) -> None:
     one = stream_to(rabbitmq.stream_url, topic)
@@ -105,10 +105,10 @@ async def test_two_relays_by_mistake_repeat_nothing(
     assert numbers_of(await streams.read(topic, 2000)) == list(range(2000))
 
 
-async def test_late_events_and_those_of_another_history_are_none_of_the_repeats(
+async def test_late_and_post_restore_events_are_not_deduplicated(
     rabbitmq: LocalRabbitmq, streams: Streams, topic: str
 ) -> None:
-    """A parked event has an old position; behind a restored backup new ones have."""
+    """A parked event has an old position, and so do new events after a restore."""
     sink = stream_to(rabbitmq.stream_url, topic)
     async with sink:
         await (await sink.publish(batch(5, 6)))
@@ -122,7 +122,7 @@ async def test_late_events_and_those_of_another_history_are_none_of_the_repeats(
     assert numbers_of(await streams.read(topic, 5)) == [5, 6, 1, 2, 3]
 
 
-async def test_a_missing_stream_is_named_and_made(
+async def test_missing_stream_is_reported_and_created(
     rabbitmq: LocalRabbitmq, topic: str
 ) -> None:
     sink = stream_to(rabbitmq.stream_url, topic)
@@ -138,7 +138,7 @@ async def test_a_missing_stream_is_named_and_made(
 
 
 @pytest.mark.usefixtures("streams")
-async def test_a_stream_that_is_deleted_ends_the_session(
+async def test_deleted_stream_ends_the_session(
     rabbitmq: LocalRabbitmq, topic: str
 ) -> None:
     async with stream_to(rabbitmq.stream_url, topic) as sink:
@@ -150,7 +150,7 @@ async def test_a_stream_that_is_deleted_ends_the_session(
             await publish_one_by_one(sink, range(2, 100_000))
 
 
-async def test_an_event_that_no_frame_has_room_for_is_refused_after_those_before_it(
+async def test_event_larger_than_a_frame_is_rejected_after_earlier_ones(
     rabbitmq: LocalRabbitmq, streams: Streams, topic: str
 ) -> None:
     given = [event(1), event(2, value=b"x" * (1 << 20)), event(3)]
@@ -163,10 +163,10 @@ async def test_an_event_that_no_frame_has_room_for_is_refused_after_those_before
     assert numbers_of(await streams.read(topic, 1)) == [1]
 
 
-async def test_what_an_event_with_too_many_headers_says_of_sizes_holds_for_others(
+async def test_size_limit_reported_for_large_headers_holds_for_others(
     rabbitmq: LocalRabbitmq, streams: Streams, topic: str
 ) -> None:
-    """By that size the relay refuses others unsent, and may skip them."""
+    """The relay uses that limit to reject other events unsent, and may skip them."""
     headers = [*event(1).headers, ("large", b"x" * (1 << 20))]
     sink = stream_to(rabbitmq.stream_url, topic)
 
@@ -181,7 +181,7 @@ async def test_what_an_event_with_too_many_headers_says_of_sizes_holds_for_other
     assert numbers_of(await streams.read(topic, 1)) == [2]
 
 
-async def test_a_port_without_streams_is_told_with_the_plugin(
+async def test_non_stream_port_error_names_the_plugin(
     rabbitmq: LocalRabbitmq, topic: str
 ) -> None:
     for url in ("amqp://127.0.0.1:1", rabbitmq.url):
@@ -197,7 +197,7 @@ async def test_a_port_without_streams_is_told_with_the_plugin(
         ("guest:guest", "/elsewhere", "virtual host elsewhere"),
     ],
 )
-async def test_a_refused_login_is_named_without_the_password(
+async def test_failed_login_is_reported_without_the_password(
     rabbitmq: LocalRabbitmq, topic: str, login: str, vhost: str, said: str
 ) -> None:
     url = rabbitmq.stream_url.replace("guest:guest", login) + vhost
@@ -208,10 +208,10 @@ async def test_a_refused_login_is_named_without_the_password(
     assert "wrong" not in f"{refused.value} {refused.value.hint}"
 
 
-async def test_an_alarm_on_disk_is_named_and_repeats_nothing(
+async def test_disk_alarm_is_reported_and_causes_no_duplicates(
     rabbitmq: LocalRabbitmq, streams: Streams, topic: str
 ) -> None:
-    """RabbitMQ does not tell a relay that publishes already; it refuses others."""
+    """RabbitMQ does not notify an existing publisher, but it rejects new ones."""
     sink = stream_to(rabbitmq.stream_url, topic, delivery_timeout_s=1)
     try:
         async with sink:

@@ -58,7 +58,7 @@ def made_of() -> Iterator[Callable[[Any], OwnSink]]:
     del sys.modules[module.__name__]
 
 
-async def test_a_sink_that_keeps_no_positions_gets_the_table_of_the_source(
+async def test_sink_without_position_store_gets_the_source_table(
     made_of: Callable[[Any], OwnSink],
 ) -> None:
     own = Smallest()
@@ -75,7 +75,7 @@ async def test_a_sink_that_keeps_no_positions_gets_the_table_of_the_source(
     assert sink.troubles == own.troubles
 
 
-async def test_a_sink_may_keep_positions_itself_and_both_are_checked(
+async def test_sink_and_its_own_position_store_are_both_checked(
     made_of: Callable[[Any], OwnSink],
 ) -> None:
     memory = MemorySink()
@@ -88,7 +88,7 @@ async def test_a_sink_may_keep_positions_itself_and_both_are_checked(
     assert {one.status for one in found} == {Status.OK}
 
 
-def test_a_sink_that_sends_later_is_told_whom_to_ask_before(
+def test_before_send_is_passed_to_a_buffering_sink(
     made_of: Callable[[Any], OwnSink],
 ) -> None:
     class Later(Smallest):
@@ -104,7 +104,7 @@ def test_a_sink_that_sends_later_is_told_whom_to_ask_before(
     assert later.before_send is held
 
 
-def test_what_a_topic_has_taken_is_known_where_the_sink_counts(
+def test_topic_counts_are_forwarded_if_the_sink_has_them(
     made_of: Callable[[Any], OwnSink],
 ) -> None:
     counts = MemorySink()

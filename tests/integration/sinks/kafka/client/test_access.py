@@ -1,4 +1,4 @@
-"""Getting in: every mechanism; who is kept out is told why, without a secret."""
+"""Every authentication mechanism works, and failures are explained without secrets."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ async def carries(sink: KafkaSink, topics: Topics, topic: str) -> None:
 
 
 @pytest.mark.parametrize("mechanism", MECHANISMS)
-async def test_a_password_lets_in(
+async def test_password_login_succeeds(
     kafka_security: KafkaSecurity, topics: Topics, topic: str, mechanism: str
 ) -> None:
     sink = KafkaSink(
@@ -77,7 +77,7 @@ async def test_a_password_lets_in(
 
 
 @pytest.mark.parametrize("mechanism", MECHANISMS)
-async def test_a_wrong_password_is_denied_and_told_nowhere(
+async def test_wrong_password_is_denied_and_never_shown(
     kafka_security: KafkaSecurity,
     mechanism: str,
     caplog: pytest.LogCaptureFixture,
@@ -105,7 +105,7 @@ async def test_a_wrong_password_is_denied_and_told_nowhere(
     assert base64.b64encode(WRONG.encode()).decode() not in said
 
 
-async def test_a_token_lets_in(
+async def test_token_login_succeeds(
     kafka_security: KafkaSecurity, topics: Topics, topic: str, token_provider: str
 ) -> None:
     sink = KafkaSink(
@@ -128,7 +128,7 @@ async def test_a_token_lets_in(
     ],
     ids=["no token", "expired"],  # several workers have to find the same tests
 )
-async def test_a_token_that_is_none_or_has_expired_is_denied(
+async def test_invalid_or_expired_token_is_denied(
     kafka_security: KafkaSecurity, token_provider: str, token: str, reason: str
 ) -> None:
     sys.modules["unsigned_tokens"].__dict__["provide"] = lambda: token
@@ -146,7 +146,7 @@ async def test_a_token_that_is_none_or_has_expired_is_denied(
     assert token not in str(denied.value)
 
 
-async def test_tls_lets_in_alone_and_with_a_password(
+async def test_tls_works_alone_and_with_a_password(
     kafka_security: KafkaSecurity, topics: Topics, topic: str
 ) -> None:
     tls = {"ssl_cafile": kafka_security.ca_file}
@@ -168,7 +168,7 @@ async def test_tls_lets_in_alone_and_with_a_password(
     await carries(sink, topics, f"{topic}.both")
 
 
-async def test_a_certificate_of_an_unknown_authority_is_denied(
+async def test_certificate_from_an_unknown_ca_is_denied(
     kafka_security: KafkaSecurity, tmp_path: Path
 ) -> None:
     stranger = make_certificate(tmp_path).ca_file
@@ -183,7 +183,7 @@ async def test_a_certificate_of_an_unknown_authority_is_denied(
 @pytest.mark.parametrize(
     ("listener", "protocol"), [("sasl", "PLAINTEXT"), ("tls", "PLAINTEXT")]
 )
-async def test_the_wrong_protocol_fails_in_time_and_names_the_address(
+async def test_wrong_protocol_fails_in_time_and_names_the_address(
     kafka_security: KafkaSecurity,
     listener: str,
     protocol: str,
@@ -200,7 +200,7 @@ async def test_the_wrong_protocol_fails_in_time_and_names_the_address(
     assert "CDC_KAFKA__SECURITY_PROTOCOL" in refused.value.hint
 
 
-async def test_tls_to_a_plain_listener_is_told_as_that(
+async def test_tls_to_a_plaintext_listener_is_diagnosed(
     kafka: Any, kafka_security: KafkaSecurity, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(KafkaClient, "start_limit_s", 3.0)

@@ -1,4 +1,4 @@
-"""Logins as managed services and private certificate authorities have them."""
+"""Authentication with managed services and private certificate authorities."""
 
 import ssl
 import struct

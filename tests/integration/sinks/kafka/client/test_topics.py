@@ -1,4 +1,4 @@
-"""A topic that is missing is waited for, told about, and never made unasked."""
+"""A missing topic is awaited and reported, and created only on request."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.kafka
 
 
-async def test_a_missing_topic_is_told_while_others_flow_and_delivered_when_made(
+async def test_missing_topic_waits_while_others_flow(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
     """D05."""
@@ -65,7 +65,7 @@ async def test_a_missing_topic_is_told_while_others_flow_and_delivered_when_made
     assert values(await topics.read(ordr, 4)) == [b"0", b"1", b"2", b"3"]
 
 
-async def test_events_that_are_held_outlive_the_delivery_time_limit(
+async def test_waiting_events_outlive_the_delivery_timeout(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
     sink = KafkaSink(options(kafka.bootstrap_servers, delivery_timeout_s=0.5))
@@ -79,9 +79,7 @@ async def test_events_that_are_held_outlive_the_delivery_time_limit(
             await delivery
 
 
-async def test_what_is_held_is_given_up_when_the_sink_is_left(
-    kafka: Any, topic: str
-) -> None:
+async def test_waiting_events_fail_when_the_sink_closes(kafka: Any, topic: str) -> None:
     sink = KafkaSink(options(kafka.bootstrap_servers))
 
     async with entered(sink):
@@ -92,10 +90,10 @@ async def test_what_is_held_is_given_up_when_the_sink_is_left(
     assert sink.troubles == []
 
 
-async def test_asking_for_a_topic_does_not_make_it(
+async def test_topic_lookup_does_not_create_the_topic(
     private_kafka: Callable[..., LocalKafka], topic: str
 ) -> None:
-    """A broker that makes whatever it is asked about is not asked that way."""
+    """Not even on a broker with ``auto.create.topics.enable``."""
     broker = private_kafka(properties={"auto.create.topics.enable": "true"})
 
     async with entered(KafkaSink(options(broker.bootstrap_servers))) as sink:
@@ -115,7 +113,7 @@ async def test_asking_for_a_topic_does_not_make_it(
         assert len(sink.troubles) == 1
 
 
-async def test_a_missing_topic_is_made_where_that_is_asked_for(
+async def test_missing_topic_is_created_on_request(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
     sink = KafkaSink(
@@ -131,7 +129,7 @@ async def test_a_missing_topic_is_made_where_that_is_asked_for(
     assert len((await topics._admin.describe_topics([topic]))[0]["partitions"]) == 3
 
 
-async def test_a_topic_that_cannot_be_made_is_told_with_the_brokers_reason(
+async def test_failed_topic_creation_reports_the_broker_reason(
     kafka: Any, topic: str
 ) -> None:
     sink = KafkaSink(
@@ -145,7 +143,7 @@ async def test_a_topic_that_cannot_be_made_is_told_with_the_brokers_reason(
         assert "eplication" in trouble
 
 
-async def test_a_topic_that_is_long_in_the_making_delays_no_others(
+async def test_slow_topic_creation_delays_no_other_topic(
     local_kafka: LocalKafka, kafka_proxy_port: int, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic)
@@ -162,14 +160,14 @@ async def test_a_topic_that_is_long_in_the_making_delays_no_others(
                 await (await sink.publish(batch(event(topic))))
 
 
-async def test_an_illegal_name_is_refused_without_asking_anybody(kafka: Any) -> None:
+async def test_illegal_topic_name_is_rejected_locally(kafka: Any) -> None:
     """D05."""
     async with entered(KafkaSink(options(kafka.bootstrap_servers))) as sink:
         with pytest.raises(RecordRefused, match="bad topic"):
             await sink.publish(batch(event("bad topic/!")))
 
 
-async def test_a_topic_that_is_deleted_and_made_again_gets_what_comes_later(
+async def test_recreated_topic_receives_later_events(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic)
@@ -193,10 +191,10 @@ async def test_a_topic_that_is_deleted_and_made_again_gets_what_comes_later(
     assert values(await topics.read(topic, 1)) == [b"1"]
 
 
-async def test_nothing_overtakes_what_was_sent_to_a_partition_that_is_gone(
+async def test_nothing_overtakes_a_batch_for_a_removed_partition(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """A topic that is made again with fewer partitions sends a key somewhere else."""
+    """Recreating a topic with fewer partitions moves keys to other partitions."""
     await topics.create(topic, partitions=6)
     key = next(key for key in (b"%d" % n for n in range(99)) if partition_of(key, 6))
     given = events(topic, 2, key=key)
@@ -214,10 +212,10 @@ async def test_nothing_overtakes_what_was_sent_to_a_partition_that_is_gone(
     assert values(await topics.read_to_end(topic)) == [b"0", b"1"]
 
 
-async def test_what_was_sent_to_a_partition_that_is_gone_does_not_wait_for_more(
+async def test_batch_for_a_removed_partition_fails_on_an_idle_topic(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """Nothing else comes for that topic, which would show that it has changed."""
+    """No later event for the topic reveals that it has changed."""
     await topics.create(topic, partitions=6)
     key = next(key for key in (b"%d" % n for n in range(99)) if partition_of(key, 6))
     sink = KafkaSink(options(kafka.bootstrap_servers))

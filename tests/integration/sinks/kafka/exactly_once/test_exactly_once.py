@@ -1,4 +1,4 @@
-"""Each event stands in the log once, whatever ends the producer that has sent it."""
+"""Each event is in the log exactly once, however its producer ended."""
 
 from __future__ import annotations
 
@@ -103,10 +103,10 @@ async def settings(kafka: Any, topic: str) -> KafkaSettings:
     return given
 
 
-async def test_what_an_earlier_start_got_in_is_left_out(
+async def test_events_from_an_earlier_run_are_not_resent(
     settings: KafkaSettings, topics: Topics, topic: str
 ) -> None:
-    """It died with everything acknowledged and nothing stored."""
+    """That run died with everything acknowledged but no position stored."""
     await topics.create(topic, partitions=3)
     keys = [b"a", b"b", b"c", b"d"]
     first = [event(topic, 100 + lsn, key=keys[lsn % 4]) for lsn in range(20)]
@@ -124,13 +124,13 @@ async def test_what_an_earlier_start_got_in_is_left_out(
     assert set(arrived) == sent
 
 
-async def test_without_a_library_for_what_the_broker_compresses_events_flow(
+async def test_events_flow_without_the_library_for_the_topic_codec(
     settings: KafkaSettings,
     topics: Topics,
     topic: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A topic may have a codec of its own; what was sent cannot be read back then."""
+    """A topic may have its own codec, which makes the read-back impossible."""
     await topics.create(topic, configs={"compression.type": "zstd"})
     async with Relay(settings).leading() as sink:
         await (await sink.publish(batch(event(topic, 100))))
@@ -151,10 +151,10 @@ async def test_without_a_library_for_what_the_broker_compresses_events_flow(
             pass
 
 
-async def test_an_earlier_start_that_wakes_up_is_refused(
+async def test_stale_producer_is_fenced(
     settings: KafkaSettings, topics: Topics, topic: str
 ) -> None:
-    """Also on a partition that it has never written to."""
+    """Even on a partition that it has never written to."""
     await topics.create(topic, partitions=2)
     keys = {0: b"a", 1: b"c"}  # by partition
 
@@ -169,7 +169,7 @@ async def test_an_earlier_start_that_wakes_up_is_refused(
     assert values(await topics.read_to_end(topic)) == [b"100", b"200"]
 
 
-async def test_the_earlier_start_learns_why(
+async def test_fenced_producer_reports_the_reason(
     settings: KafkaSettings, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic)
@@ -181,20 +181,21 @@ async def test_the_earlier_start_learns_why(
                 await (await sleeper.publish(batch(event(topic, 200))))
 
 
-def test_a_start_without_a_transaction_coordinator_publishes_before_it_ends() -> None:
-    """One broker cannot make the coordinator's topic with three replicas, the default.
+def test_run_without_a_coordinator_publishes_before_timing_out() -> None:
+    """A single broker cannot create the coordinator's topic with three replicas.
 
-    A relay that exits first would wait as long when it comes again, and publish never.
+    Three is the default. A relay that exited first would wait just as long after each
+    restart, and never publish.
     """
     startup_timeout_s = Settings.model_fields["startup_timeout_s"].default
 
     assert startup_timeout_s > PATIENCE_S + TAKE_OVER_LIMIT_S
 
 
-async def test_partitions_that_are_added_change_nothing(
+async def test_added_partitions_cause_no_duplicates(
     settings: KafkaSettings, topics: Topics, topic: str
 ) -> None:
-    """A key may go elsewhere when its event comes again."""
+    """A resent event's key may now map to another partition."""
     await topics.create(topic, partitions=1)
     events = [event(topic, lsn, key=b"%d" % lsn) for lsn in range(100, 130)]
 
@@ -211,10 +212,10 @@ async def test_partitions_that_are_added_change_nothing(
     assert {record.partition for record in arrived} == {0, 1, 2, 3}
 
 
-async def test_a_broker_that_does_not_know_all_partitions_yet_is_asked_again(
+async def test_incomplete_partition_metadata_is_fetched_again(
     settings: KafkaSettings, topics: Topics, topic: str
 ) -> None:
-    """What an earlier start sent to the others would not be read back."""
+    """Otherwise the earlier run's events in the other partitions would be missed."""
     await topics.create(topic, partitions=3)
     async with Relay(settings).leading() as sink:
         await (await sink.publish(batch(event(topic, 100))))
@@ -239,10 +240,10 @@ async def _grown(sink: KafkaSink, topic: str) -> bool:
     return len(client.cluster.partitions_for_topic(topic)) == 4
 
 
-async def test_another_topic_for_the_same_events_changes_nothing(
+async def test_changed_topic_template_causes_no_duplicates(
     settings: KafkaSettings, topics: Topics, topic: str
 ) -> None:
-    """``CDC_OUTBOX__TOPIC`` was changed before the next start."""
+    """``CDC_OUTBOX__TOPIC`` was changed before the next run."""
     await topics.create(topic)
     other = await topics.create(f"{topic}.other")
     before = event(topic, 100)
@@ -257,10 +258,10 @@ async def test_another_topic_for_the_same_events_changes_nothing(
     assert values(await topics.read_to_end(other)) == [b"200"]
 
 
-async def test_an_event_that_has_the_number_of_another_now_is_published(
+async def test_event_with_a_shifted_index_is_published(
     settings: KafkaSettings, topics: Topics, topic: str
 ) -> None:
-    """The rows before it are of a table that ``CDC_OUTBOX__TABLES`` has no more."""
+    """The rows before it belong to a table removed from ``CDC_OUTBOX__TABLES``."""
     await topics.create(topic)
     async with Relay(settings).leading() as sink:
         await (await sink.publish(batch(event(topic, 100, number=0))))
@@ -272,10 +273,10 @@ async def test_an_event_that_has_the_number_of_another_now_is_published(
     assert values(await topics.read_to_end(topic)) == [b"100", b"other"]
 
 
-async def test_a_topic_that_is_made_again_gets_what_is_published_from_then_on(
+async def test_recreated_topic_receives_later_events(
     settings: KafkaSettings, topics: Topics, topic: str
 ) -> None:
-    """Offsets of the old log say nothing of the new one."""
+    """The old log's offsets do not apply to the new one."""
     await topics.create(topic)
     relay = Relay(settings)
     async with relay.leading() as sink:
@@ -294,10 +295,10 @@ async def test_a_topic_that_is_made_again_gets_what_is_published_from_then_on(
     assert values(await topics.read_to_end(topic)) == [one.value for one in events]
 
 
-async def test_a_topic_may_be_made_again_with_fewer_partitions(
+async def test_topic_can_be_recreated_with_fewer_partitions(
     settings: KafkaSettings, topics: Topics, topic: str
 ) -> None:
-    """It is not taken for one of which a broker does not know all partitions yet."""
+    """The lower count must not be mistaken for incomplete metadata."""
     await topics.create(topic, partitions=2)
     async with Relay(settings).leading() as sink:
         await (await sink.publish(batch(event(topic, 100))))
@@ -337,14 +338,14 @@ async def test_only_the_end_of_the_log_is_read_back(
         assert found.offsets[0] >= 25
 
 
-async def test_a_log_that_takes_long_to_read_back_is_read_on_and_not_again(
+async def test_slow_read_back_resumes_instead_of_restarting(
     kafka_proxy: Proxy,
     settings: KafkaSettings,
     topics: Topics,
     topic: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Behind a topic that is missing for days, others get days of events."""
+    """While one topic is missing for days, the others collect days of events."""
     await topics.create(topic)
     before = [event(topic, lsn) for lsn in range(100, 160)]
     async with Relay(settings).leading() as sink:
@@ -365,10 +366,10 @@ async def test_a_log_that_takes_long_to_read_back_is_read_on_and_not_again(
     assert arrived == [*(one.value for one in before), b"200"]
 
 
-async def test_what_others_write_to_a_topic_is_read_back_once(
+async def test_foreign_records_are_read_back_only_once(
     settings: KafkaSettings, topics: Topics, topic: str
 ) -> None:
-    """It may be a thousand times as much as this relay's own events."""
+    """They may outnumber the relay's own events a thousand to one."""
     await topics.create(topic)
     relay = Relay(settings)
     async with relay.leading() as sink:
@@ -385,10 +386,10 @@ async def test_what_others_write_to_a_topic_is_read_back_once(
         assert found.offsets[0] > 20
 
 
-async def test_what_was_published_at_least_once_is_not_read_back(
+async def test_at_least_once_events_are_not_read_back(
     settings: KafkaSettings, topics: Topics, topic: str
 ) -> None:
-    """It would be all that was published in weeks."""
+    """That could mean reading weeks of events."""
     await topics.create(topic)
     async with Relay(settings).leading() as sink:
         await (await sink.publish(batch(event(topic, 100))))
@@ -403,13 +404,13 @@ async def test_what_was_published_at_least_once_is_not_read_back(
     assert values(await topics.read_to_end(topic)) == [b"100", b"200", b"300"]
 
 
-async def test_a_topic_is_stored_before_its_first_event_also_beside_another(
+async def test_topic_is_stored_before_first_event_despite_a_race(
     settings: KafkaSettings,
     topics: Topics,
     topic: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """One task stores a topic while another adds one, and is given up."""
+    """One task stores a topic while another adds one and is cancelled."""
     names = [await topics.create(f"{topic}.{name}") for name in ("first", "second")]
     async with Relay(settings).leading() as sink:
         await sink._session.sender.topics.find(names)
@@ -442,7 +443,7 @@ async def test_a_topic_is_stored_before_its_first_event_also_beside_another(
             assert {*names} == {*positions.offsets.topics}
 
 
-async def test_a_partition_that_cannot_be_read_holds_up_no_other_topic(
+async def test_unreadable_partition_delays_no_other_topic(
     local_kafka: SharedKafka, settings: KafkaSettings, topics: Topics, topic: str
 ) -> None:
     names = [await topics.create(f"{topic}.{name}") for name in "abcd"]
@@ -468,10 +469,10 @@ def cluster() -> Iterator[KafkaCluster]:
         yield running
 
 
-async def test_a_transaction_coordinator_may_move_to_another_broker(
+async def test_transaction_coordinator_can_move_to_another_broker(
     cluster: KafkaCluster, topic: str
 ) -> None:
-    """As it does whenever brokers are restarted, one after the other."""
+    """It does so in every rolling restart."""
     settings = options(cluster.bootstrap_servers, state_topic=f"{topic}.positions")
     await KafkaSink(settings).positions.make()
     async with Topics(cluster.bootstrap_servers, topic, replicas=3) as topics:
@@ -490,10 +491,10 @@ async def test_a_transaction_coordinator_may_move_to_another_broker(
                 await (await sink.publish(batch(event(second, 200))))
 
 
-async def test_a_topic_without_enough_replicas_holds_up_no_other_and_no_start(
+async def test_under_replicated_topic_delays_no_other_topic_or_start(
     cluster: KafkaCluster, topic: str
 ) -> None:
-    """Kafka would go on with a transaction until each partition has its marker."""
+    """Kafka completes a transaction only when every partition has its marker."""
     settings = options(
         cluster.bootstrap_servers,
         state_topic=f"{topic}.positions",
@@ -526,10 +527,10 @@ async def test_a_topic_without_enough_replicas_holds_up_no_other_and_no_start(
         assert values(await topics.read_to_end(short)) == [b"100", b"200"]
 
 
-async def test_events_wait_for_a_fence_that_is_not_written_while_others_flow(
+async def test_unfenced_topic_waits_while_others_flow(
     kafka_proxy: Proxy, settings: KafkaSettings, topics: Topics, topic: str
 ) -> None:
-    """The coordinator falls silent just when a topic is used for the first time."""
+    """The coordinator stops responding just when a topic is first used."""
     first = await topics.create(f"{topic}.first")
     second = await topics.create(f"{topic}.second")
     through = settings.model_copy(update={"bootstrap_servers": kafka_proxy.address})
@@ -549,13 +550,13 @@ async def test_events_wait_for_a_fence_that_is_not_written_while_others_flow(
     assert values(await topics.read_to_end(second)) == [b"200"]
 
 
-async def test_a_transaction_that_was_left_open_is_soon_ended(
+async def test_open_transaction_is_ended_promptly(
     settings: KafkaSettings,
     topics: Topics,
     topic: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The broker would end it after a minute, and lock this very producer out."""
+    """The broker would abort it after a minute, and so fence this very producer."""
     monkeypatch.setattr("cdc.sinks.kafka.exactly_once.takeover._SOON_S", 1.0)
     await topics.create(topic)
     gone = await topics.create(f"{topic}.gone")
@@ -588,7 +589,7 @@ def _cut_coordinator(sink: KafkaSink) -> None:
     sink._session.sender.once._fence._client = Client()  # type: ignore[assignment]
 
 
-async def test_a_topic_that_is_deleted_keeps_no_other_from_being_renewed(
+async def test_deleted_topic_does_not_block_producer_renewal(
     settings: KafkaSettings, topics: Topics, topic: str
 ) -> None:
     kept = await topics.create(f"{topic}.kept", configs={"retention.ms": "2000"})
@@ -612,10 +613,10 @@ async def _is_unknown(sink: KafkaSink, topic: str) -> bool:
     return not client.cluster.partitions_for_topic(topic)
 
 
-async def test_a_producer_is_renewed_before_a_broker_forgets_it(
+async def test_producer_is_renewed_before_the_broker_expires_it(
     settings: KafkaSettings, topics: Topics, topic: str
 ) -> None:
-    """Markers are written now and then, and events go on under the same numbers."""
+    """Markers are written periodically, and the sequence numbers continue."""
     await topics.create(topic, configs={"retention.ms": "2000"})
 
     async with Relay(settings).leading() as sink:

@@ -1,4 +1,4 @@
-"""What a topic holds already: every committed event of a time, and nothing else."""
+"""The reader lists exactly the committed events of a topic since a given time."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ async def read_back(kafka: Any) -> AsyncIterator[KafkaReader]:
         yield entered
 
 
-async def test_the_ids_of_every_partition_are_told_once(
+async def test_ids_of_every_partition_are_listed_once(
     kafka: Any, read_back: KafkaReader, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic, partitions=4)
@@ -69,7 +69,7 @@ async def test_the_ids_of_every_partition_are_told_once(
     assert sorted(await held(read_back, topic)) == sorted(wanted)
 
 
-async def test_records_without_an_id_are_nobodys_events(
+async def test_records_without_an_id_are_skipped(
     kafka: Any, read_back: KafkaReader, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic)
@@ -81,10 +81,10 @@ async def test_records_without_an_id_are_nobodys_events(
     assert await held(read_back, topic) == ["yes", "\ufffd"]
 
 
-async def test_an_aborted_transaction_has_held_nothing_and_markers_end_nothing(
+async def test_aborted_records_and_markers_are_skipped(
     kafka: Any, read_back: KafkaReader, topics: Topics, topic: str
 ) -> None:
-    """A marker is the last thing in the topic, and in one partition the only thing."""
+    """The topic ends with a marker, and one partition holds nothing else."""
     await topics.create(topic, partitions=2)
     async with producing(kafka.bootstrap_servers, transactional_id=topic) as producer:
         for event_id, is_kept in [("a", True), ("b", False), ("c", True), ("d", False)]:
@@ -104,10 +104,10 @@ async def test_an_aborted_transaction_has_held_nothing_and_markers_end_nothing(
     assert await held(read_back, topic, since_ms=1) == ["a", "c"]
 
 
-async def test_what_an_open_transaction_holds_back_is_not_waited_for(
+async def test_open_transaction_is_not_waited_for(
     kafka: Any, read_back: KafkaReader, topics: Topics, topic: str
 ) -> None:
-    """It is not committed; what comes of it a repeat makes good."""
+    """Its records are uncommitted; at worst, resending them causes a duplicate."""
     await topics.create(topic)
     async with producing(kafka.bootstrap_servers, transactional_id=topic) as producer:
         await producer.begin_transaction()
@@ -127,10 +127,10 @@ async def test_what_an_open_transaction_holds_back_is_not_waited_for(
     await eventually(has_both, 10.0, what="the committed record is seen")
 
 
-async def test_an_event_is_known_to_be_there_behind_the_open_transaction_of_others(
+async def test_event_after_a_foreign_open_transaction_is_found(
     kafka: Any, read_back: KafkaReader, topics: Topics, topic: str
 ) -> None:
-    """A relay that may have delivered it would deliver it twice."""
+    """Otherwise the relay would deliver it twice."""
     await topics.create(topic)
     async with producing(kafka.bootstrap_servers, transactional_id=topic) as others:
         await others.begin_transaction()
@@ -147,13 +147,13 @@ async def test_an_event_is_known_to_be_there_behind_the_open_transaction_of_othe
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
-async def test_no_record_of_a_time_or_later_is_left_out_however_times_are_mixed(
+async def test_unordered_timestamps_hide_no_record(
     kafka: Any, read_back: KafkaReader, topics: Topics, topic: str, seed: int
 ) -> None:
-    """Commit times are not in order: a long transaction's rows are sent late.
+    """Commit times are out of order, because a long transaction is sent late.
 
-    Segments and indexes as small as a broker lets them be, so that a time is looked up
-    in many of both.
+    Segments and indexes are as small as the broker allows, so that a timestamp lookup
+    spans many of both.
     """
     chance = random.Random(seed)  # noqa: S311 - which cases, not which secrets
     await topics.create(
@@ -189,7 +189,7 @@ async def test_no_record_of_a_time_or_later_is_left_out_however_times_are_mixed(
     assert await held(read_back, topic, since_ms=max(times.values()) + 1) == []
 
 
-async def test_what_retention_has_taken_is_not_waited_for_before_or_meanwhile(
+async def test_records_deleted_before_or_during_a_read_are_skipped(
     kafka: Any, read_back: KafkaReader, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic)
@@ -214,7 +214,7 @@ async def test_what_retention_has_taken_is_not_waited_for_before_or_meanwhile(
 
 
 @pytest.mark.parametrize("name", ["{topic}", "no such/topic", "t" * 300])
-async def test_a_topic_that_is_not_there_holds_nothing_and_is_not_made(
+async def test_missing_topic_is_empty_and_not_created(
     read_back: KafkaReader, topics: Topics, topic: str, name: str
 ) -> None:
     assert await held(read_back, name.format(topic=topic)) == []
@@ -222,7 +222,7 @@ async def test_a_topic_that_is_not_there_holds_nothing_and_is_not_made(
     assert await topics.names() == []
 
 
-async def test_an_empty_topic_holds_nothing(
+async def test_empty_topic_yields_nothing(
     read_back: KafkaReader, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic, partitions=3)
@@ -248,7 +248,7 @@ async def test_two_hundred_topics_are_read_over_the_same_connections(
     await eventually(lambda: not kafka_proxy.open_connections)
 
 
-async def test_fifty_megabytes_of_records_pass_through_a_few(
+async def test_fifty_megabytes_are_read_in_bounded_memory(
     kafka: Any, read_back: KafkaReader, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic, partitions=2)
@@ -272,7 +272,7 @@ async def test_fifty_megabytes_of_records_pass_through_a_few(
     assert peak < 16 << 20
 
 
-async def test_a_broker_that_falls_silent_while_it_is_read_is_given_up_in_time(
+async def test_read_from_a_silent_broker_times_out(
     kafka_proxy: Proxy, kafka: Any, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic)
@@ -293,7 +293,7 @@ async def test_a_broker_that_falls_silent_while_it_is_read_is_given_up_in_time(
         assert waited.seconds < 5
 
 
-async def test_a_connection_that_breaks_meanwhile_is_made_again(
+async def test_broken_connection_is_reopened_during_a_read(
     kafka_proxy: Proxy, kafka: Any, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic)
@@ -313,7 +313,7 @@ async def test_a_connection_that_breaks_meanwhile_is_made_again(
     assert seen == wanted
 
 
-async def test_nobody_there_is_told_with_the_address() -> None:
+async def test_unreachable_broker_error_names_the_address() -> None:
     with pytest.raises(SinkUnavailable, match=r"127\.0\.0\.1:1"):
         await KafkaReader(options("127.0.0.1:1")).__aenter__()
 

@@ -1,4 +1,4 @@
-"""The topic of parked events, which anybody may make and write to."""
+"""The topic of parked events, which other clients may create and write to."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.kafka
 
 
-async def test_events_are_not_parked_where_they_would_be_deleted(
+async def test_events_are_not_parked_in_a_topic_that_expires_them(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """A broker makes a topic when somebody looks for it, and deletes what is old."""
+    """A broker can auto-create the topic on a lookup, with default retention."""
     await topics.create(topic)
     place = KafkaParking(options(kafka.bootstrap_servers, parked_topic=topic))
 
@@ -36,7 +36,7 @@ async def test_events_are_not_parked_where_they_would_be_deleted(
     assert await place.make() == []
 
 
-async def test_what_others_have_written_there_keeps_no_relay_from_starting(
+async def test_foreign_records_do_not_prevent_a_start(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic)

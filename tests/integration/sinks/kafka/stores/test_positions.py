@@ -1,7 +1,7 @@
-"""Positions in a compacted topic: the last word of the highest term, whatever happens.
+"""Positions in a compacted topic: the last write of the highest term always wins.
 
-Records of a topic are looked at as a consumer sees them, compaction or not: what a read
-returns may not depend on whether the broker has cleaned already.
+The tests inspect records as a consumer sees them. The result of a read must not depend
+on whether the broker has compacted the topic yet.
 """
 
 from __future__ import annotations
@@ -52,13 +52,13 @@ async def store(
         yield entered
 
 
-async def test_nothing_is_known_of_a_relay_that_has_written_nothing(
+async def test_unknown_relay_has_no_position(
     store: KafkaPositions,
 ) -> None:
     assert await store.read("shop") is None
 
 
-async def test_the_last_document_of_a_name_is_read_and_of_no_other(
+async def test_read_returns_the_last_document_of_that_name(
     store: KafkaPositions,
 ) -> None:
     names = ["shop", "shop#2", "shop#0000000007", "#", "größe 😀", "a b/c"]
@@ -73,7 +73,7 @@ async def test_the_last_document_of_a_name_is_read_and_of_no_other(
     ]
 
 
-async def test_a_relay_that_wakes_up_late_moves_nothing(
+async def test_stale_relay_cannot_overwrite_the_position(
     kafka: Any, store: KafkaPositions, topic: str
 ) -> None:
     await store.write(StoredPosition("shop", 4, document(40)))
@@ -86,7 +86,7 @@ async def test_a_relay_that_wakes_up_late_moves_nothing(
         assert await store.read("shop") == StoredPosition("shop", 5, document(50))
 
 
-async def test_the_first_write_of_a_term_clears_the_older_ones_of_that_name_once(
+async def test_first_write_of_a_term_clears_older_terms_once(
     store: KafkaPositions, topics: Topics, topic: str
 ) -> None:
     for name, term in [("shop", 1), ("shop", 2), ("other", 1)]:
@@ -110,7 +110,7 @@ async def test_the_first_write_of_a_term_clears_the_older_ones_of_that_name_once
     assert await store.read("other") == StoredPosition("other", 1, document(1))
 
 
-async def test_a_term_that_was_written_late_is_cleared_by_the_next_start(
+async def test_late_write_of_an_old_term_is_cleared_by_the_next_run(
     kafka: Any, store: KafkaPositions, topics: Topics, topic: str
 ) -> None:
     await store.write(StoredPosition("shop", 5, document(5)))
@@ -126,7 +126,7 @@ async def test_a_term_that_was_written_late_is_cleared_by_the_next_start(
 async def test_older_terms_beyond_one_batch_are_cleared_by_later_writes(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """The document itself is never left out for them."""
+    """The tombstones never displace the position itself from the batch."""
     await topics.create(topic, configs=COMPACTED)
     name = "n" * 15_000
     async with positions_in(options(kafka.bootstrap_servers), topic) as store:
@@ -143,10 +143,10 @@ async def test_older_terms_beyond_one_batch_are_cleared_by_later_writes(
     assert sum(r.value is None for r in second) == 100
 
 
-async def test_a_missing_topic_is_named_with_the_command_that_makes_it(
+async def test_missing_topic_error_gives_the_create_command(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """Reading and writing make no topic: one made in passing would not be compacted."""
+    """Reads and writes create no topic: an auto-created one would not be compacted."""
     async with positions_in(options(kafka.bootstrap_servers), topic) as store:
         for asked in (
             store.read("shop"),
@@ -169,10 +169,10 @@ def position(end_lsn: int) -> StoredPosition:
     return StoredPosition("shop", 1, stored.document())
 
 
-async def test_a_topic_that_is_deleted_under_a_running_relay_is_made_again(
+async def test_topic_deleted_under_a_running_relay_is_recreated(
     store: KafkaPositions, topics: Topics, topic: str
 ) -> None:
-    """The relay knows what stood there, and needs no other start to write it."""
+    """The relay still knows its position, and rewrites it without a restart."""
     store.offsets.add_producer(7)
     for end_lsn in (1, 2):
         await store.write(position(end_lsn))
@@ -187,15 +187,15 @@ async def test_a_topic_that_is_deleted_under_a_running_relay_is_made_again(
     assert (await store.check())[0].status is Status.OK
 
 
-def test_a_topic_that_no_broker_would_make_is_a_wrong_setting() -> None:
+def test_illegal_topic_name_is_a_settings_error() -> None:
     with pytest.raises(ValueError, match="not a legal topic"):
         KafkaSettings(state_topic="no such/topic")
 
 
-async def test_a_position_is_kept_over_a_restart_of_the_broker_between_two_writes(
+async def test_store_survives_a_broker_restart_between_writes(
     private_kafka: Callable[..., LocalKafka],
 ) -> None:
-    """By the same store: nobody has to enter it again."""
+    """The store does not have to be entered again."""
     broker = private_kafka()
     given = options(broker.bootstrap_servers)
     async with positions_in(given, "positions") as store:
@@ -212,10 +212,10 @@ async def test_a_position_is_kept_over_a_restart_of_the_broker_between_two_write
         assert await store.read("shop") == StoredPosition("shop", 1, document(2))
 
 
-async def test_no_answer_in_time_is_an_unknown_outcome_and_the_next_write_goes_through(
+async def test_timed_out_write_is_uncertain_and_the_next_succeeds(
     kafka_proxy: Proxy, topics: Topics, topic: str
 ) -> None:
-    """A producer that has failed sends nothing more; a new one replaces it."""
+    """A failed producer sends nothing more, so a new one replaces it."""
     await topics.create(topic, configs=COMPACTED)
     given = options(kafka_proxy.address, delivery_timeout_s=1.0)
     async with positions_in(given, topic) as store:
@@ -235,7 +235,7 @@ async def test_no_answer_in_time_is_an_unknown_outcome_and_the_next_write_goes_t
         assert await store.read("shop") == StoredPosition("shop", 1, document(3))
 
 
-async def test_a_write_that_was_left_is_followed_by_one_of_another_producer(
+async def test_write_after_a_cancelled_write_succeeds(
     kafka_proxy: Proxy, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic, configs=COMPACTED)
@@ -256,10 +256,10 @@ async def test_a_write_that_was_left_is_followed_by_one_of_another_producer(
     assert writing.cancelled()
 
 
-async def test_a_write_that_was_left_leaves_no_failure_behind_that_nobody_sees(
+async def test_cancelled_write_leaves_no_unretrieved_exception(
     kafka_proxy: Proxy, topics: Topics, topic: str
 ) -> None:
-    """A relay that is told to stop leaves the write that is under way."""
+    """A stopping relay cancels the write that is in progress."""
     error_messages: list[dict[str, Any]] = []
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(lambda _loop, context: error_messages.append(context))
@@ -278,7 +278,7 @@ async def test_a_write_that_was_left_leaves_no_failure_behind_that_nobody_sees(
     assert error_messages == []
 
 
-async def test_reading_beside_a_silent_broker_ends_in_bounded_time(
+async def test_read_from_a_silent_broker_times_out(
     kafka_proxy: Proxy, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic, configs=COMPACTED)
@@ -293,17 +293,17 @@ async def test_reading_beside_a_silent_broker_ends_in_bounded_time(
         assert waited.seconds < 5
 
 
-async def test_nobody_there_is_told_with_the_address() -> None:
+async def test_unreachable_broker_error_names_the_address() -> None:
     store = positions_in(options("127.0.0.1:1"), "positions")
 
     with pytest.raises(SinkUnavailable, match=r"127\.0\.0\.1:1"):
         await store.__aenter__()
 
 
-async def test_a_position_that_was_not_committed_is_none(
+async def test_uncommitted_position_is_ignored(
     kafka: Any, store: KafkaPositions, topic: str
 ) -> None:
-    """Nor is an aborted tombstone the end of what was there."""
+    """Likewise, an aborted tombstone does not delete a position."""
     await store.write(StoredPosition("shop", 1, document(1)))
     async with transactional(kafka.bootstrap_servers, topic) as producer:
         await producer.begin_transaction()
@@ -314,10 +314,10 @@ async def test_a_position_that_was_not_committed_is_none(
     assert await store.read("shop") == StoredPosition("shop", 1, document(1))
 
 
-async def test_what_stands_behind_an_open_transaction_is_waited_for_not_overlooked(
+async def test_position_after_an_open_transaction_is_waited_for(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """An older position would be taken for the present one."""
+    """Otherwise an older position would be mistaken for the current one."""
     await topics.create(topic, configs=COMPACTED)
     given = options(kafka.bootstrap_servers, request_timeout_s=1.5)
     async with (
@@ -340,7 +340,7 @@ async def test_what_stands_behind_an_open_transaction_is_waited_for_not_overlook
 async def test_fifty_thousand_records_are_read_in_a_few_seconds(
     kafka: Any, store: KafkaPositions, topic: str
 ) -> None:
-    """More than a topic of many relays holds between two cleanings."""
+    """That is more than many relays write between two compactions."""
     value = document(0).ljust(600)
     async with AIOKafkaProducer(
         bootstrap_servers=kafka.bootstrap_servers, linger_ms=5

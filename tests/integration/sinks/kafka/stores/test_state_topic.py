@@ -1,4 +1,4 @@
-"""The topic of positions as a check and ``cdc init`` see it."""
+"""How ``cdc init`` creates the position topic, and how ``cdc check`` judges it."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ async def configs_of(servers: str, topic: str) -> dict[str, str]:
 
 
 @pytest.mark.usefixtures("topics")
-async def test_the_topic_is_made_compacted_with_one_partition_and_left_alone_then(
+async def test_topic_is_created_once_compacted_with_one_partition(
     kafka: Any, topic: str
 ) -> None:
     servers = kafka.bootstrap_servers
@@ -69,7 +69,7 @@ async def test_the_topic_is_made_compacted_with_one_partition_and_left_alone_the
     assert await store.make() == []
 
 
-async def test_positions_that_the_broker_compresses_are_told_with_the_library(
+async def test_compressed_topic_error_names_the_missing_library(
     kafka: Any, topics: Topics, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await topics.create(topic, configs={"compression.type": "zstd"})
@@ -82,7 +82,7 @@ async def test_positions_that_the_broker_compresses_are_told_with_the_library(
     assert missing.value.hint == "pip install 'walferry[compression]'"
 
 
-async def test_a_topic_can_be_written_and_read_as_soon_as_it_is_made(
+async def test_topic_is_usable_as_soon_as_it_is_created(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
     async with positions_in(options(kafka.bootstrap_servers), topic) as store:
@@ -92,7 +92,7 @@ async def test_a_topic_can_be_written_and_read_as_soon_as_it_is_made(
     assert await topics.names() == [topic]
 
 
-async def test_two_that_make_the_topic_at_once_make_one_and_neither_fails(
+async def test_concurrent_creations_both_succeed(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
     stores = [positions_in(options(kafka.bootstrap_servers), topic) for _ in range(3)]
@@ -103,10 +103,10 @@ async def test_two_that_make_the_topic_at_once_make_one_and_neither_fails(
     assert await topics.names() == [topic]
 
 
-async def test_a_topic_that_the_brokers_refuse_to_make_is_told_with_its_name(
+async def test_rejected_topic_creation_names_the_topic(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """To their metrics names that differ in a dot and an underscore are the same."""
+    """Names that differ only in dots and underscores collide in Kafka's metrics."""
     there = await topics.create(f"{topic}.a")
     store = positions_in(options(kafka.bootstrap_servers), f"{topic}_a")
 
@@ -116,7 +116,7 @@ async def test_a_topic_that_the_brokers_refuse_to_make_is_told_with_its_name(
     assert await topics.names() == [there]
 
 
-async def test_a_check_changes_nothing_that_is_kept(
+async def test_check_changes_no_stored_position(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic, configs={"cleanup.policy": "compact"})
@@ -132,7 +132,7 @@ async def test_a_check_changes_nothing_that_is_kept(
     assert [record.value for record in records] == [b"{}", None]
 
 
-async def test_a_missing_topic_is_a_failure_and_stays_missing(
+async def test_missing_topic_fails_the_check_and_stays_missing(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
     given = options(kafka.bootstrap_servers, create_topics=True)
@@ -146,7 +146,7 @@ async def test_a_missing_topic_is_a_failure_and_stays_missing(
 
 
 @pytest.mark.parametrize("policy", ["delete", "compact,delete"])
-async def test_a_topic_that_would_lose_positions_is_a_failure_with_the_cure(
+async def test_topic_that_would_lose_positions_fails_with_a_remedy(
     kafka: Any, topics: Topics, topic: str, policy: str
 ) -> None:
     await topics.create(topic, configs={"cleanup.policy": policy})
@@ -158,7 +158,7 @@ async def test_a_topic_that_would_lose_positions_is_a_failure_with_the_cure(
     assert f"--entity-name {topic} --add-config cleanup.policy=compact" in one.remedy
 
 
-async def test_a_topic_with_several_partitions_is_a_failure(
+async def test_topic_with_several_partitions_fails_the_check(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic, partitions=3, configs={"cleanup.policy": "compact"})
@@ -169,7 +169,7 @@ async def test_a_topic_with_several_partitions_is_a_failure(
     assert "3 partitions" in one.detail
 
 
-async def test_nobody_there_is_a_failure_that_names_the_address() -> None:
+async def test_unreachable_broker_failure_names_the_address() -> None:
     one = await found(positions_in(options("127.0.0.1:1"), "positions"))
 
     assert one.status is Status.FAILURE
@@ -178,7 +178,7 @@ async def test_nobody_there_is_a_failure_that_names_the_address() -> None:
 
 @pytest.mark.usefixtures("topics")
 @pytest.mark.parametrize("protocol", ["SASL_SSL", "SSL"])
-async def test_every_connection_uses_the_way_in_that_the_options_describe(
+async def test_every_connection_uses_the_configured_credentials(
     kafka_security: KafkaSecurity, topic: str, protocol: str
 ) -> None:
     given = options(
@@ -196,7 +196,7 @@ async def test_every_connection_uses_the_way_in_that_the_options_describe(
         assert await store.read("shop") == StoredPosition("shop", 1, b"{}")
 
 
-async def test_a_wrong_password_is_told_on_every_way_and_the_password_on_none(
+async def test_wrong_password_is_always_reported_and_never_shown(
     kafka_security: KafkaSecurity, topic: str
 ) -> None:
     wrong = "wr0ng-pass"
@@ -217,7 +217,7 @@ async def test_a_wrong_password_is_told_on_every_way_and_the_password_on_none(
     assert wrong not in one.detail + one.remedy
 
 
-async def test_each_right_that_is_missing_is_named_by_check_and_by_use(
+async def test_each_missing_acl_is_named_by_check_and_by_use(
     kafka: Any, kafka_security: KafkaSecurity, topics: Topics, topic: str
 ) -> None:
     admins = positions_in(options(kafka.bootstrap_servers), topic)

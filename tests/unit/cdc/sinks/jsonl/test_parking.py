@@ -26,7 +26,7 @@ async def all_of(place: FileParking, start: int = 0) -> list[tuple[str, bytes | 
     return [record async for piece in place.read(start) for record in piece.records]
 
 
-async def test_what_is_appended_is_read_in_order_by_whoever_comes(events: Path) -> None:
+async def test_appended_records_are_read_in_order(events: Path) -> None:
     records = [("a", b'{"n":1}'), ("a", None), ("b", b'{"n":2}')]
     async with FileParking(str(events)) as place:
         assert await all_of(place) == []
@@ -39,7 +39,7 @@ async def test_what_is_appended_is_read_in_order_by_whoever_comes(events: Path) 
         assert await all_of(place, piece.next) == records[2:]
 
 
-async def test_a_line_that_a_crash_has_cut_off_hides_no_later_one(events: Path) -> None:
+async def test_torn_line_hides_no_later_record(events: Path) -> None:
     place = FileParking(str(events))
     await place.append([("a", b"{}")])
     with events.with_name("events.jsonl.parked").open("ab") as file:
@@ -51,7 +51,7 @@ async def test_a_line_that_a_crash_has_cut_off_hides_no_later_one(events: Path) 
     assert await all_of(place) == [("a", b"{}"), ("c", b"{}")]
 
 
-async def test_those_who_write_at_once_mix_nothing(events: Path) -> None:
+async def test_concurrent_appends_do_not_interleave(events: Path) -> None:
     text = orjson.dumps({"x": "x" * 100_000})
     places = [FileParking(str(events)) for _ in range(4)]
 
@@ -62,7 +62,7 @@ async def test_those_who_write_at_once_mix_nothing(events: Path) -> None:
     assert sorted(await all_of(places[0])) == [(f"{n}", text) for n in range(4)]
 
 
-async def test_whoever_may_use_the_events_may_use_the_file(events: Path) -> None:
+async def test_file_inherits_permissions_of_the_events_file(events: Path) -> None:
     events.touch()
     events.chmod(0o664)
 
@@ -72,7 +72,7 @@ async def test_whoever_may_use_the_events_may_use_the_file(events: Path) -> None
     assert parked.stat().st_mode & 0o777 == 0o664
 
 
-async def test_a_relay_without_its_slot_writes_nothing(events: Path) -> None:
+async def test_nothing_is_appended_after_the_slot_is_lost(events: Path) -> None:
     place = FileParking(str(events))
 
     def gone() -> None:
@@ -85,7 +85,7 @@ async def test_a_relay_without_its_slot_writes_nothing(events: Path) -> None:
     assert await all_of(place) == []
 
 
-async def test_a_file_that_cannot_be_used_is_named_with_a_remedy(
+async def test_unusable_file_is_reported_with_a_remedy(
     events: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(SinkUnavailable, match=r"x\.parked.*written") as error:
@@ -115,9 +115,7 @@ async def test_large_documents_are_read_among_small_ones(events: Path) -> None:
 
 
 @pytest.mark.parametrize("missing", [2, 3, 4, 5, 1000])
-async def test_large_line_that_a_crash_has_cut_off_is_no_record(
-    events: Path, missing: int
-) -> None:
+async def test_torn_large_line_is_skipped(events: Path, missing: int) -> None:
     place, file = FileParking(str(events)), events.with_name("events.jsonl.parked")
     await place.append([("a", LARGE)])
     os.truncate(file, file.stat().st_size - missing)

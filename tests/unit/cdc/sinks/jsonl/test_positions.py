@@ -37,7 +37,7 @@ def kept(number: int, *, term: int = 1, name: str = "shop") -> StoredPosition:
     return StoredPosition(name, term, orjson.dumps({"number": number}))
 
 
-async def test_what_is_written_is_read_by_the_next_process(
+async def test_position_is_read_by_the_next_process(
     events: Path, sidecar: Path
 ) -> None:
     async with SidecarPositions(str(events)) as store:
@@ -56,14 +56,14 @@ async def test_what_is_written_is_read_by_the_next_process(
     }
 
 
-async def test_numbers_as_large_as_a_system_identifier_survive(events: Path) -> None:
+async def test_64_bit_numbers_survive_storage(events: Path) -> None:
     document = b'{"system_id":18446744073709551615}'
     async with SidecarPositions(str(events)) as store:
         await store.write(StoredPosition("shop", 1, document))
         assert await store.read("shop") == StoredPosition("shop", 1, document)
 
 
-async def test_an_older_term_moves_nothing(events: Path) -> None:
+async def test_older_term_cannot_overwrite_the_position(events: Path) -> None:
     async with SidecarPositions(str(events)) as store:
         await store.write(kept(50, term=5))
 
@@ -72,7 +72,7 @@ async def test_an_older_term_moves_nothing(events: Path) -> None:
         assert await store.read("shop") == kept(50, term=5)
 
 
-async def test_the_disk_has_the_file_and_its_name_before_a_write_returns(
+async def test_write_fsyncs_file_and_directory(
     events: Path, sidecar: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     synced: list[tuple[int, bool]] = []
@@ -92,7 +92,7 @@ async def test_the_disk_has_the_file_and_its_name_before_a_write_returns(
     ]
 
 
-async def test_a_write_that_fails_leaves_the_old_position_whole(
+async def test_failed_write_leaves_the_old_position_intact(
     events: Path, sidecar: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = SidecarPositions(str(events))
@@ -127,10 +127,10 @@ async def test_a_write_that_fails_leaves_the_old_position_whole(
         b"\xff",
     ],
 )
-async def test_a_file_that_holds_something_else_is_no_first_start(
+async def test_foreign_content_is_an_error(
     events: Path, sidecar: Path, content: bytes
 ) -> None:
-    """Neither read over nor written over."""
+    """The file is neither treated as empty nor overwritten."""
     sidecar.write_bytes(content)
     store = SidecarPositions(str(events))
 
@@ -147,7 +147,7 @@ async def test_a_file_that_holds_something_else_is_no_first_start(
 @pytest.mark.parametrize(
     ("error", "raised"), [(13, RequirementMissing), (5, SinkUnavailable)]
 )
-async def test_a_file_that_cannot_be_opened_is_no_first_start(
+async def test_unreadable_file_is_an_error(
     events: Path,
     sidecar: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -163,7 +163,7 @@ async def test_a_file_that_cannot_be_opened_is_no_first_start(
         await SidecarPositions(str(events)).read("shop")
 
 
-async def test_positions_are_as_private_as_the_events(
+async def test_file_inherits_permissions_of_the_events_file(
     events: Path, sidecar: Path
 ) -> None:
     events.chmod(0o640)
@@ -175,10 +175,10 @@ async def test_positions_are_as_private_as_the_events(
     assert sidecar.stat().st_mode & 0o777 == 0o600
 
 
-async def test_before_there_are_events_the_folder_tells_who_may_read(
+async def test_directory_sets_permissions_before_events_exist(
     events: Path, sidecar: Path
 ) -> None:
-    """So that what an administrator's `cdc init` writes does not lock the relay out."""
+    """A file written by an administrator's `cdc init` must not lock the relay out."""
     events.unlink(missing_ok=True)
     events.parent.chmod(0o775)
 
@@ -187,7 +187,7 @@ async def test_before_there_are_events_the_folder_tells_who_may_read(
     assert sidecar.stat().st_mode & 0o777 == 0o644
 
 
-async def test_check_tells_whether_positions_could_be_kept_and_writes_nothing(
+async def test_check_reports_writability_without_writing(
     events: Path, sidecar: Path, tmp_path: Path
 ) -> None:
     (good,) = await SidecarPositions(str(events)).check()
@@ -198,10 +198,10 @@ async def test_check_tells_whether_positions_could_be_kept_and_writes_nothing(
     assert await SidecarPositions(str(events)).make() == []
 
 
-async def test_a_write_that_was_given_up_never_replaces_a_later_one(
+async def test_abandoned_write_never_replaces_a_later_one(
     events: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A thread cannot be cancelled: leaving waits for it, and so does a write."""
+    """A thread cannot be cancelled, so both exit and the next write wait for it."""
     syncing, go_on = threading.Event(), threading.Event()
     sync = os.fsync
 
@@ -229,7 +229,7 @@ async def test_a_write_that_was_given_up_never_replaces_a_later_one(
     assert await store.read("shop") == kept(2)
 
 
-async def test_stdout_keeps_no_position_and_says_so() -> None:
+async def test_stdout_warns_that_it_stores_no_position() -> None:
     async with NoPositions() as store:
         await store.write(kept(1))
         assert await store.read("shop") is None

@@ -39,7 +39,7 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "events.jsonl"
 
 
-async def test_the_ids_of_one_topic_are_told_in_order(path: Path) -> None:
+async def test_ids_of_one_topic_are_listed_in_order(path: Path) -> None:
     await publish(path, event("ä\n1"), event("2", "other"), event("3"))
 
     assert await held(path) == ["ä\n1", "3"]
@@ -47,7 +47,7 @@ async def test_the_ids_of_one_topic_are_told_in_order(path: Path) -> None:
     assert await held(path, "nobody's") == []
 
 
-async def test_every_event_of_a_time_or_later_is_among_them(path: Path) -> None:
+async def test_ids_include_every_event_since_the_given_time(path: Path) -> None:
     times = [1000, 3000, 2000, 2999, 3001]
     await publish(path, *[event(str(ms), time_ms=ms) for ms in times])
 
@@ -55,23 +55,23 @@ async def test_every_event_of_a_time_or_later_is_among_them(path: Path) -> None:
     assert len(await held(path)) == len(times)
 
 
-async def test_a_file_that_is_not_there_holds_nothing(path: Path) -> None:
+async def test_missing_file_is_empty(path: Path) -> None:
     assert await held(path) == []
 
 
-async def test_a_file_that_cannot_be_read_is_not_an_empty_one(tmp_path: Path) -> None:
-    """What cannot be seen would be published again."""
+async def test_unreadable_file_is_an_error(tmp_path: Path) -> None:
+    """If it counted as empty, its events would be published again."""
     with pytest.raises(SinkUnavailable, match=str(tmp_path)):
         await held(tmp_path)
 
 
-async def test_a_pipe_holds_nothing_and_nobody_is_waited_for(path: Path) -> None:
+async def test_pipe_is_empty_and_does_not_block(path: Path) -> None:
     os.mkfifo(path)
 
     assert await held(path) == []
 
 
-async def test_a_torn_last_line_is_no_event(path: Path) -> None:
+async def test_torn_last_line_is_skipped(path: Path) -> None:
     await publish(path, event("1"))
     line: dict[str, Any] = orjson.loads(path.read_bytes())
     whole = orjson.dumps(line | {"id": "2"})
@@ -83,10 +83,10 @@ async def test_a_torn_last_line_is_no_event(path: Path) -> None:
         await publish(path)
 
 
-async def test_what_is_told_is_on_the_disk(
+async def test_file_is_synced_before_ids_are_reported(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody writes it again, and the writer may have died before it was."""
+    """Reported events are not resent, and the writer may have died before its fsync."""
     await publish(path, event("1"))
     synced: list[int] = []
     sync = os.fdatasync
@@ -103,10 +103,10 @@ async def test_what_is_told_is_on_the_disk(
             assert synced == [path.stat().st_ino]
 
 
-async def test_a_file_that_grows_meanwhile_is_read_to_where_it_ended(
+async def test_growing_file_is_read_to_its_initial_end(
     path: Path,
 ) -> None:
-    """Else a reader that is no faster than the writer would never come to an end."""
+    """Otherwise a reader that is no faster than the writer would never finish."""
     await publish(path, *[event("x" * 1000) for _ in range(3000)])
 
     pieces = 0
@@ -134,9 +134,7 @@ async def test_a_file_that_grows_meanwhile_is_read_to_where_it_ended(
         b'{"id":"x","topic":"orders","timestamp_ms":null}',
     ],
 )
-async def test_a_line_that_is_no_event_of_ours_is_passed_over(
-    path: Path, line: bytes
-) -> None:
+async def test_foreign_line_is_skipped(path: Path, line: bytes) -> None:
     await publish(path, event("1"))
     with path.open("ab") as file:
         file.write(line + b"\n")
@@ -145,7 +143,7 @@ async def test_a_line_that_is_no_event_of_ours_is_passed_over(
     assert await held(path) == ["1", "2"]
 
 
-async def test_a_file_of_any_size_is_read_in_little_memory(path: Path) -> None:
+async def test_large_file_is_read_in_bounded_memory(path: Path) -> None:
     line = orjson.dumps(
         {"id": "x" * 1000, "topic": "orders", "value": "v" * 6000, "timestamp_ms": 5}
     )

@@ -16,7 +16,7 @@ async def written(path, *events):
     return sink
 
 
-async def test_scan_keeps_duplicates_and_passes_over_damaged_lines(tmp_path):
+async def test_scan_keeps_duplicates_and_skips_damaged_lines(tmp_path):
     path = tmp_path / "events"
     path.write_text(
         'junk\n{"id": "0", "topic": "a", "timestamp_ms": 9, "headers": 1}\n'

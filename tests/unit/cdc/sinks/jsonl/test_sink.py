@@ -61,7 +61,7 @@ def as_stdout(descriptor: int) -> Iterator[None]:
         sys.stdout = before
 
 
-async def test_a_line_holds_everything_and_text_stays_text(path: Path) -> None:
+async def test_line_has_every_field_with_text_as_strings(path: Path) -> None:
     value = '{"a": "é\\u0000 😀"}'.encode()
     given = event(value, headers=[("id", b"id-1"), ("none", None), ("id", b"again")])
 
@@ -80,7 +80,7 @@ async def test_a_line_holds_everything_and_text_stays_text(path: Path) -> None:
     ]
 
 
-async def test_bytes_null_and_text_that_looks_like_bytes_stay_different(
+async def test_bytes_null_and_lookalike_text_stay_distinct(
     path: Path,
 ) -> None:
     raw = b"\xff\x00"
@@ -99,7 +99,7 @@ async def test_bytes_null_and_text_that_looks_like_bytes_stay_different(
     ]
 
 
-async def test_a_delivery_is_promised_only_after_the_disk_has_the_lines(
+async def test_delivery_completes_only_after_fsync(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     synced: list[bytes] = []
@@ -117,9 +117,7 @@ async def test_a_delivery_is_promised_only_after_the_disk_has_the_lines(
 
 
 @pytest.mark.parametrize("torn", [b"", b'{"id":"x', b"x" * 200_000])
-async def test_a_torn_last_line_is_cut_off_and_whole_ones_stay(
-    path: Path, torn: bytes
-) -> None:
+async def test_torn_last_line_is_truncated(path: Path, torn: bytes) -> None:
     path.write_bytes(b'{"id":"whole"}\n' + torn)
 
     async with JsonlSink(str(path)) as sink:
@@ -128,7 +126,7 @@ async def test_a_torn_last_line_is_cut_off_and_whole_ones_stay(
     assert [line["id"] for line in lines(path)] == ["whole", "id-1"]
 
 
-async def test_a_file_of_nothing_but_a_torn_line_begins_anew(path: Path) -> None:
+async def test_file_with_only_a_torn_line_is_emptied(path: Path) -> None:
     path.write_bytes(b"x" * 100_000)
 
     async with JsonlSink(str(path)):
@@ -136,10 +134,10 @@ async def test_a_file_of_nothing_but_a_torn_line_begins_anew(path: Path) -> None
 
 
 @pytest.mark.parametrize("is_rotated", [True, False])
-async def test_events_behind_a_file_that_is_gone_are_not_promised(
+async def test_write_to_a_removed_file_is_not_acknowledged(
     path: Path, *, is_rotated: bool
 ) -> None:
-    """Somebody has cleared up, or rotates logs; the next session makes a new file."""
+    """The file was deleted or rotated. The next session creates a new one."""
     sink = JsonlSink(str(path))
     async with sink:
         await (await sink.publish(batch(event(b"1"))))
@@ -157,8 +155,8 @@ async def test_events_behind_a_file_that_is_gone_are_not_promised(
     assert [line["value"] for line in lines(path)] == ["2"]
 
 
-async def test_a_second_writer_waits_outside(path: Path) -> None:
-    """It would cut off lines that the first is writing."""
+async def test_second_writer_is_locked_out(path: Path) -> None:
+    """It would truncate lines that the first is still writing."""
     async with JsonlSink(str(path)):
         with pytest.raises(SinkUnavailable, match="another process"):
             await JsonlSink(str(path)).__aenter__()
@@ -167,7 +165,7 @@ async def test_a_second_writer_waits_outside(path: Path) -> None:
         await (await sink.publish(batch(event())))
 
 
-async def test_a_disk_that_answers_late_does_not_keep_the_next_session_out(
+async def test_slow_disk_does_not_lock_out_the_next_session(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     has_answered, sync = threading.Event(), os.fdatasync
@@ -193,7 +191,7 @@ async def test_a_disk_that_answers_late_does_not_keep_the_next_session_out(
     assert [line["value"] for line in lines(path)] == ["1", "2"]
 
 
-async def test_a_full_disk_is_retried_and_keeps_no_torn_line() -> None:
+async def test_full_disk_is_retried_and_leaves_no_torn_line() -> None:
     sink = JsonlSink("/dev/full")
 
     async with sink:
@@ -201,12 +199,12 @@ async def test_a_full_disk_is_retried_and_keeps_no_torn_line() -> None:
             await sink.publish(batch(event()))
 
 
-async def test_a_path_that_cannot_be_is_named_by_its_setting(tmp_path: Path) -> None:
+async def test_invalid_path_error_names_the_setting(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match="CDC_JSONL__PATH"):
         await JsonlSink(str(tmp_path / "no" / "such.jsonl")).__aenter__()
 
 
-async def test_check_tells_whether_the_file_can_be_written(
+async def test_check_reports_whether_the_file_is_writable(
     path: Path, tmp_path: Path
 ) -> None:
     good, position = await JsonlSink(str(path)).check(["any topic"])
@@ -224,7 +222,7 @@ async def test_check_tells_whether_the_file_can_be_written(
     assert not path.exists()
 
 
-async def test_stdout_is_written_at_once_and_left_open() -> None:
+async def test_stdout_is_unbuffered_and_left_open() -> None:
     reading, writing = os.pipe()
     try:
         with as_stdout(writing):
@@ -237,7 +235,7 @@ async def test_stdout_is_written_at_once_and_left_open() -> None:
         os.close(writing)
 
 
-async def test_a_reader_that_is_gone_ends_the_run() -> None:
+async def test_closed_pipe_ends_the_run() -> None:
     reading, writing = os.pipe()
     os.close(reading)
     try:
@@ -250,8 +248,8 @@ async def test_a_reader_that_is_gone_ends_the_run() -> None:
     assert not closed.value.retryable
 
 
-async def test_a_reader_that_stalls_does_not_keep_us_from_leaving() -> None:
-    """What it has seen of a line is ended before the next line begins."""
+async def test_stalled_pipe_does_not_block_exit() -> None:
+    """A partial line is terminated before the next line begins."""
     reading, writing = os.pipe()
     try:
         with as_stdout(writing):
@@ -285,7 +283,7 @@ def _is_full(descriptor: int) -> bool:
     return not select.select([], [descriptor], [], 0)[1]
 
 
-async def test_a_cancelled_publish_is_finished_before_the_file_is_closed(
+async def test_cancelled_publish_finishes_before_the_file_closes(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A thread cannot be cancelled; the file must not be closed under it."""

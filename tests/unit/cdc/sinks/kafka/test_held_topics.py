@@ -16,7 +16,7 @@ def delivery() -> KafkaDelivery:
     return KafkaDelivery()
 
 
-async def test_events_leave_in_order_and_the_topic_with_the_last() -> None:
+async def test_events_are_released_in_order_and_then_their_topic() -> None:
     missing = HeldTopics("host:1")
     first, second = delivery(), delivery()
     missing.hold("t", events(1), first)
@@ -34,7 +34,7 @@ async def test_events_leave_in_order_and_the_topic_with_the_last() -> None:
     assert "t" not in missing
 
 
-async def test_what_waits_is_counted_in_one_line_a_topic() -> None:
+async def test_waiting_events_are_counted_in_one_line_per_topic() -> None:
     missing = HeldTopics("host:1")
     missing.hold("a", events(1), delivery())
     missing.hold("b", events(2), delivery())
@@ -53,7 +53,7 @@ async def test_what_waits_is_counted_in_one_line_a_topic() -> None:
     assert missing.lines({})[0].endswith("3 events wait")
 
 
-async def test_giving_up_fails_every_delivery_and_keeps_nothing() -> None:
+async def test_failure_fails_every_delivery_and_clears_the_queue() -> None:
     missing = HeldTopics("host:1")
     waiting = delivery()
     missing.hold("a", events(1), waiting)

@@ -24,7 +24,7 @@ TABLE = [
 
 
 @pytest.mark.parametrize(("key", "signed", "partitions"), TABLE)
-def test_hash_and_partition_are_those_of_the_java_client(
+def test_hash_and_partition_match_the_java_client(
     key: bytes, signed: int, partitions: tuple[int, ...]
 ) -> None:
     assert murmur2(key) == signed & 0xFFFFFFFF
@@ -32,7 +32,7 @@ def test_hash_and_partition_are_those_of_the_java_client(
 
 
 @given(st.binary(max_size=300))
-def test_any_bytes_hash_as_the_client_library_hashes_them(data: bytes) -> None:
+def test_hash_matches_aiokafka_for_any_bytes(data: bytes) -> None:
     assert murmur2(data) == python_murmur2(data) == reference(data)
 
 

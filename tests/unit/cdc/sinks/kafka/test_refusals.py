@@ -47,7 +47,7 @@ def sent(*, count: int = 8, size_bytes: int = 1000) -> RecordBatch:
         (ValueError("two\nlines"), SinkUncertain),
     ],
 )
-def test_errors_of_the_library_become_ours_in_one_line(
+def test_library_errors_are_translated_to_one_line(
     exc: Exception, error: type[CdcError]
 ) -> None:
     ours = named(exc, "here")
@@ -57,17 +57,17 @@ def test_errors_of_the_library_become_ours_in_one_line(
     assert "\n" not in str(ours)
 
 
-def test_a_failure_of_the_network_is_told_in_its_own_words() -> None:
+def test_network_error_keeps_its_own_text() -> None:
     assert str(named(ConnectionRefusedError(111, "refused"), "k:1")) == "k:1: refused"
 
 
-def test_an_error_of_ours_stays_what_it_is() -> None:
+def test_walferry_error_is_not_translated() -> None:
     error = SinkDenied("no")
 
     assert named(error, "elsewhere") is error
 
 
-def test_limits_learnt_only_fall_and_end_at_one_record() -> None:
+def test_learned_limits_only_shrink_down_to_one_record() -> None:
     learned = LearnedLimits()
     limits = []
     size = 1 << 18
@@ -90,7 +90,7 @@ def _refused(learned: LearnedLimits, size: int) -> None:
     "exc",
     [kafka_errors.MessageSizeTooLargeError(), kafka_errors.RecordListTooLargeError()],
 )
-def test_one_record_alone_is_refused_with_id_size_and_known_limit(
+def test_single_record_rejection_names_id_size_and_limit(
     exc: Exception,
 ) -> None:
     batch = sent(count=1)
@@ -112,7 +112,7 @@ def test_one_record_alone_is_refused_with_id_size_and_known_limit(
         (9_000_000, 9_000_000, []),
     ],
 )
-def test_only_limits_that_are_in_the_way_of_a_record_are_to_be_raised(
+def test_remedy_names_only_the_exceeded_limits(
     own_limit: int, topic_limit: int, raised: list[str]
 ) -> None:
     settings = KafkaSettings(
@@ -127,7 +127,7 @@ def test_only_limits_that_are_in_the_way_of_a_record_are_to_be_raised(
     assert (command in remedy) == (topic_limit < refusal.size_bytes)
 
 
-def test_refused_timestamps_are_told_apart_by_distance_ever_more_strictly() -> None:
+def test_rejected_timestamps_keep_tightening_the_clock_limit() -> None:
     learned = LearnedLimits()
     exc = kafka_errors.InvalidTimestampError()
     limits = [1000]

@@ -1,4 +1,4 @@
-"""Messages are made in C where they can be, and in Python everywhere."""
+"""Runs tests with the Python encoder, and with the C encoder if it is built."""
 
 from __future__ import annotations
 

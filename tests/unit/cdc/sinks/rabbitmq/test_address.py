@@ -1,4 +1,4 @@
-"""URLs of a RabbitMQ."""
+"""Parsing AMQP URLs."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from cdc.sinks.rabbitmq.address import parse_url
 
 
-def test_a_url_has_user_password_nodes_and_virtual_host() -> None:
+def test_url_gives_user_password_nodes_and_virtual_host() -> None:
     address = parse_url("amqps://shop%40x:p%2Fw%3A1@one,two:5673,[::1]:5/a%2Fb")
 
     assert address.hosts == (("one", 5671), ("two", 5673), ("::1", 5))
@@ -16,14 +16,14 @@ def test_a_url_has_user_password_nodes_and_virtual_host() -> None:
     assert address.shown == "one:5671,two:5673,::1:5"
 
 
-def test_what_a_url_leaves_out_is_what_rabbitmq_s_own_clients_take() -> None:
+def test_url_defaults_match_rabbitmq_clients() -> None:
     address = parse_url("amqp://localhost")
 
     assert address.hosts == (("localhost", 5672),)
     assert (address.user, address.password, address.vhost) == ("guest", "guest", "/")
 
 
-def test_a_password_may_be_empty_and_is_never_shown() -> None:
+def test_password_may_be_empty_and_is_never_shown() -> None:
     assert parse_url("amqp://user:@host").password == ""
     assert "secret" not in repr(parse_url("amqp://user:secret@host"))
 
@@ -40,7 +40,7 @@ def test_a_password_may_be_empty_and_is_never_shown() -> None:
         "amqp://u:secret@host:99999",
     ],
 )
-def test_a_url_that_cannot_be_read_is_refused_without_its_password(url: str) -> None:
+def test_invalid_url_error_omits_the_password(url: str) -> None:
     with pytest.raises(ValueError, match=r"must be amqp://user|is not host:port") as no:
         parse_url(url)
 

@@ -1,4 +1,4 @@
-"""One text for exchange and routing key, and back."""
+"""Encoding an exchange and a routing key as one route, and decoding it."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from cdc.sinks.rabbitmq.settings import RabbitmqSettings
         ("", "celery", "/celery", "", "queue 'celery'"),
     ],
 )
-def test_a_text_stands_for_exchange_and_routing_key(
+def test_route_encodes_exchange_and_routing_key(
     exchange: str, routing_key: str, text: str, named: str | None, words: str
 ) -> None:
     assert destination(exchange, routing_key, "outbox") == text
@@ -35,7 +35,7 @@ def test_a_text_stands_for_exchange_and_routing_key(
     assert described(text).endswith(words)
 
 
-def test_the_default_exchange_is_never_the_relay_s_own() -> None:
+def test_default_exchange_is_never_the_configured_one() -> None:
     assert destination("", "celery", "") == "/celery"
 
 
@@ -46,7 +46,7 @@ def topic_of(exchange: str, routing_key: str, value: str) -> str:
 
 
 @pytest.mark.parametrize("value", ["x", "a/b", "a%2Fb", "/", "größe: 'x'"])
-def test_no_value_moves_the_border_between_exchange_and_routing_key(value):
+def test_no_value_shifts_the_exchange_separator(value):
     topic = topic_of("e/{table}.{column}", "k/{table}.{column}", value)
 
     names = f"e/a/b.{value}", f"k/a/b.{value}"

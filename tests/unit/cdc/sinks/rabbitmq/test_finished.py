@@ -1,4 +1,4 @@
-"""Messages that rows hold, as pamqp reads them."""
+"""Prebuilt AMQP messages from rows, decoded with pamqp."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def frames(data: bytes) -> list[Any]:
     return found
 
 
-def test_a_message_is_published_as_the_row_has_it() -> None:
+def test_prebuilt_message_is_published_unchanged() -> None:
     made = encoder().encode(row('"{\\"a\\": \\"\\u00fc\\"}"', properties=PROPERTIES))
 
     publish, header, body = frames(made.frames)
@@ -92,7 +92,7 @@ def test_a_message_is_published_as_the_row_has_it() -> None:
         assert getattr(found, name) == PROPERTIES[name]
 
 
-def test_what_a_message_does_not_say_is_what_loses_nothing() -> None:
+def test_message_is_mandatory_and_persistent_by_default() -> None:
     made = encoder().encode(row(exchange="outbox"))
 
     publish, header, _ = frames(made.frames)
@@ -101,7 +101,7 @@ def test_what_a_message_does_not_say_is_what_loses_nothing() -> None:
     assert (header.properties.delivery_mode, header.properties.headers) == (2, None)
 
 
-def test_a_message_keeps_its_own_id_and_may_go_to_nobody() -> None:
+def test_message_may_set_its_id_and_be_non_mandatory() -> None:
     given = row(
         b64encode(b"\0\xff").decode().join('""'),
         exchange="celeryev",
@@ -119,7 +119,7 @@ def test_a_message_keeps_its_own_id_and_may_go_to_nobody() -> None:
     assert body.value == b"\0\xff"
 
 
-def test_other_events_stay_as_they_are_behind_it() -> None:
+def test_prebuilt_message_does_not_affect_ordinary_events() -> None:
     common = encoder()
     plain = row()._replace(headers=[("id", b"e1"), POSITION])
 
@@ -146,7 +146,7 @@ def test_other_events_stay_as_they_are_behind_it() -> None:
         ({"payload": '"?"', "body": "base64"}, "the payload is not in base64"),
     ],
 )
-def test_what_is_wrong_with_a_message_is_said(
+def test_invalid_message_error_names_the_problem(
     message: dict[str, Any], said: str
 ) -> None:
     with pytest.raises(RecordRefused, match=said) as refused:
@@ -171,28 +171,28 @@ def test_what_is_wrong_with_a_message_is_said(
         ("headers", {"a": {"b": 2**63}}, "a.b is a number of more than 64 bits"),
     ],
 )
-def test_what_would_end_the_connection_is_refused(
+def test_message_that_would_close_the_connection_is_rejected(
     name: str, value: Any, said: str
 ) -> None:
     with pytest.raises(RecordRefused, match=rf"properties\.{name}.*{said}"):
         encoder().encode(row(properties={name: value}))
 
 
-def test_a_header_that_is_no_object_is_refused() -> None:
+def test_non_object_header_is_rejected() -> None:
     for text in (None, b"text", b"[" * 100_000):
         given = row()._replace(headers=[("id", b"e1"), (FINISHED, text), POSITION])
         with pytest.raises(RecordRefused, match="is invalid"):
             encoder().encode(given)
 
 
-def test_its_size_has_the_limits_of_every_message() -> None:
+def test_size_limits_apply_to_prebuilt_messages() -> None:
     with pytest.raises(RecordTooLarge, match="1001 bytes, 1000 are"):
         encoder().encode(row('"' + "x" * 1001 + '"'))
     with pytest.raises(RecordRefused, match="its headers take"):
         encoder(frame_max=400).encode(row(properties={"headers": {"h": "x" * 400}}))
 
 
-def test_headers_have_the_types_that_celery_s_library_writes() -> None:
+def test_header_types_match_those_of_celery() -> None:
     headers = {"timelimit": [None, 30.5], "retries": 0, "stored": False, "lang": "py"}
 
     made = encoder().encode(row(properties={"headers": headers}))

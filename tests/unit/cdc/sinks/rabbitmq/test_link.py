@@ -10,8 +10,8 @@ from cdc.sinks.rabbitmq.connection import Connection
 from tests.waiting import eventually
 
 
-def test_what_is_written_while_the_connection_ends_goes_with_it() -> None:
-    """The reader notices a moment later, and that is what the relay hears of."""
+def test_write_to_a_closing_connection_is_discarded() -> None:
+    """The reader notices the loss a moment later and reports it to the relay."""
 
     async def write_at_the_end() -> None:
         async def take(

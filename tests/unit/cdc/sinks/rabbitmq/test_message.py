@@ -1,4 +1,4 @@
-"""Messages as pamqp reads them."""
+"""Encoded messages, decoded with pamqp."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def frames(event: Event, *, content_type: str = "text/x", frame_max: int = 400) 
     return publish, header, b"".join(one.value for one in bodies)
 
 
-def test_a_message_has_all_that_an_event_has() -> None:
+def test_message_carries_every_event_field() -> None:
     publish, header, body = frames(event())
 
     assert (publish.exchange, publish.routing_key) == ("outbox", "order.placed")
@@ -69,7 +69,7 @@ def test_a_message_has_all_that_an_event_has() -> None:
     assert body == b'{"a": 1}'
 
 
-def test_a_large_value_is_split_into_frames_that_the_broker_takes() -> None:
+def test_large_value_is_split_into_frames_within_the_limit() -> None:
     value = bytes(range(250)) * 4
 
     _, header, body = frames(event(value=value))
@@ -89,7 +89,7 @@ def test_null_differs_from_an_empty_value() -> None:
 
 
 @pytest.mark.parametrize("kind", [[], [("type", None)], [("type", b"t" * 256)]])
-def test_what_does_not_fit_into_a_property_is_a_header_only(kind: Any) -> None:
+def test_value_too_long_for_a_property_is_only_a_header(kind: Any) -> None:
     long = event(event_id="e" * 256, headers=[("id", b"e" * 256), *kind])
 
     _, header, _ = frames(long, content_type="", frame_max=4000)
@@ -101,13 +101,13 @@ def test_what_does_not_fit_into_a_property_is_a_header_only(kind: Any) -> None:
     assert properties.headers["id"] == "e" * 256
 
 
-def test_the_mark_of_a_message_is_its_id_in_rabbitmq() -> None:
+def test_mark_is_the_message_id() -> None:
     for event_id in ("e1", "e" * 255, "e" * 256):
         _, header, _ = frames(event(event_id=event_id), frame_max=1000)
         assert (header.properties.message_id or "") == mark_of(event_id)
 
 
-def test_what_is_kept_of_routing_keys_is_bounded(
+def test_routing_key_cache_is_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(message, "_MOST_KEPT", 1)
@@ -120,7 +120,7 @@ def test_what_is_kept_of_routing_keys_is_bounded(
     assert list(encoder._methods) == ["a"]
 
 
-def test_a_value_over_the_limit_is_refused_by_its_position() -> None:
+def test_oversized_value_is_rejected_with_its_position() -> None:
     with pytest.raises(RecordTooLarge, match="1001 bytes, 1000 are") as refused:
         frames(event(value=b"x" * 1001))
 
@@ -132,14 +132,16 @@ def test_a_value_over_the_limit_is_refused_by_its_position() -> None:
     ("header", "said"),
     [(("h", b"x" * 400), "headers take"), (("h" * 256, b""), "a name of 256 bytes")],
 )
-def test_headers_that_rabbitmq_cannot_take_are_refused(header: Any, said: str) -> None:
+def test_headers_that_rabbitmq_cannot_accept_are_rejected(
+    header: Any, said: str
+) -> None:
     with pytest.raises(RecordRefused, match=said) as refused:
         frames(event(headers=[("id", b"e1"), POSITION, header]))
 
     assert refused.value.event_position == POSITION[1].decode()
 
 
-def test_without_a_compiler_python_does_it_alone(
+def test_python_encoder_works_without_the_extension(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(sys.modules, "cdc.sinks.rabbitmq._frames", None)
@@ -166,7 +168,9 @@ _HEADERS = st.lists(
     ),
     content_type=st.sampled_from(["", "text/x"]),
 )
-def test_both_ways_make_the_same_frames(given_event: Event, content_type: str) -> None:
+def test_c_and_python_encoders_produce_the_same_frames(
+    given_event: Event, content_type: str
+) -> None:
     encoder = MessageEncoder("outbox", content_type, 700, 500)
 
     def outcome() -> Any:

@@ -1,4 +1,4 @@
-"""How a queue was made, as the broker's refusals tell it."""
+"""Inferring a queue's arguments from the broker's errors, and judging them."""
 
 from __future__ import annotations
 
@@ -49,13 +49,13 @@ REFUSAL = "PRECONDITION_FAILED - inequivalent arg '{}' for queue 'q' in vhost '/
         ("exclusive", "received 'false' but current is 'true'", None),
     ],
 )
-def test_a_refusal_names_one_difference(
+def test_broker_error_reveals_one_difference(
     name: str, text: str, corrected: QueueSettings | None
 ) -> None:
     assert QueueSettings().corrected(REFUSAL.format(name, text)) == corrected
 
 
-def test_a_refusal_may_say_that_there_is_no_such_argument() -> None:
+def test_broker_error_can_reveal_an_absent_argument() -> None:
     text = "received the value '10' of type 'signedint' but current is none"
     queue = QueueSettings(arguments={"x-max-length": 10})
 
@@ -64,7 +64,7 @@ def test_a_refusal_may_say_that_there_is_no_such_argument() -> None:
 
 
 @pytest.mark.parametrize("version", [3, 4])
-def test_the_queues_that_we_make_lose_nothing(version: int) -> None:
+def test_safe_arguments_lose_nothing(version: int) -> None:
     assert losses(QueueSettings(arguments=safe_arguments(version)), version) == []
 
 
@@ -91,11 +91,11 @@ def test_the_queues_that_we_make_lose_nothing(version: int) -> None:
         ),
     ],
 )
-def test_what_loses_events_is_said(queue: QueueSettings, text: str) -> None:
+def test_lossy_arguments_are_reported(queue: QueueSettings, text: str) -> None:
     assert losses(queue, 4) == [text]
 
 
-def test_what_is_kept_elsewhere_or_refused_is_no_loss() -> None:
+def test_dead_lettering_and_reject_publish_are_not_losses() -> None:
     kept = {"x-max-length": 5, "x-message-ttl": 5, "x-dead-letter-exchange": "dead"}
     refused = {"x-max-length-bytes": 5, "x-overflow": "reject-publish"}
 

@@ -1,4 +1,4 @@
-"""What a route may send, and when it is delivered."""
+"""When a route may send a message, and when the message counts as delivered."""
 
 from __future__ import annotations
 
@@ -38,9 +38,7 @@ def proven(*names: str) -> Routes:
     return routes
 
 
-def test_the_first_message_of_a_route_goes_alone_and_others_do_not_wait_for_it() -> (
-    None
-):
+def test_new_route_sends_one_message_without_blocking_others() -> None:
     routes = added("a1", "a2", "b1", "a3")
 
     first = routes.take(0.0)
@@ -51,7 +49,7 @@ def test_the_first_message_of_a_route_goes_alone_and_others_do_not_wait_for_it()
     assert marks(routes.take(0.0)) == ["a2", "a3", "a4"]
 
 
-def test_a_confirmation_may_cover_many() -> None:
+def test_one_confirm_can_cover_many_messages() -> None:
     routes = added("a1", "a2", "b2", "a3", routes=proven("a0", "b0"))
     sent = routes.take(0.0)
 
@@ -60,7 +58,7 @@ def test_a_confirmation_may_cover_many() -> None:
     assert list(routes.sent) == [sent[3].tag]
 
 
-def test_a_message_is_delivered_after_those_before_it() -> None:
+def test_message_is_delivered_after_its_predecessors() -> None:
     routes = added("a1", "a2", routes=proven("a0"))
     first, second = routes.take(0.0)
 
@@ -70,7 +68,7 @@ def test_a_message_is_delivered_after_those_before_it() -> None:
     assert marks(found) == ["a1", "a2"]
 
 
-def test_what_comes_back_is_sent_again_with_all_behind_it_and_others_go_on() -> None:
+def test_returned_message_is_resent_with_its_successors() -> None:
     routes = added("a1", "a2", "a3", "b1", routes=proven("a0", "b0"))
     sent = routes.take(0.0)
 
@@ -94,7 +92,7 @@ def test_what_comes_back_is_sent_again_with_all_behind_it_and_others_go_on() -> 
     assert marks(routes.take(0.2)) == ["a3", "a4"]
 
 
-def test_a_refusal_by_a_queue_is_taken_back_to_the_first_one_in_any_order() -> None:
+def test_nacks_in_any_order_resend_from_the_earliest() -> None:
     routes = added("a1", "a2", "a3", routes=proven("a0"))
     first, second, third = routes.take(0.0)
 
@@ -108,8 +106,8 @@ def test_a_refusal_by_a_queue_is_taken_back_to_the_first_one_in_any_order() -> N
     assert marks(routes.take(1.0)) == ["a2"]
 
 
-def test_a_queue_that_was_full_gets_one_at_a_time_for_a_while() -> None:
-    """Of many it would take some, and they would overtake those that it refuses."""
+def test_recently_full_queue_gets_one_message_at_a_time() -> None:
+    """Of several, it might accept later ones, which would overtake those it nacks."""
     routes = added("a1", "a2", "a3", routes=proven("a0"))
     sent = routes.take(0.0)
     routes.refused(sent[-1].tag, 0.0, multiple=True)
@@ -129,7 +127,7 @@ def test_a_queue_that_was_full_gets_one_at_a_time_for_a_while() -> None:
     assert marks(routes.take(30.0)) == ["a1.0", "a2.0"]
 
 
-def test_a_queue_that_has_taken_all_is_no_trouble_any_more() -> None:
+def test_trouble_clears_once_the_queue_accepts_everything() -> None:
     routes = added("a1")
     (sent,) = routes.take(0.0)
     routes.refused(sent.tag, 0.0, multiple=False)
@@ -145,7 +143,7 @@ def test_a_queue_that_has_taken_all_is_no_trouble_any_more() -> None:
     assert marks(added("a2", "a3", routes=routes).take(30.0)) == ["a2"]
 
 
-def test_a_route_is_tried_ever_less_often() -> None:
+def test_route_is_retried_with_backoff() -> None:
     routes, pauses = added("a1"), []
     for _ in range(7):
         (sent,) = routes.take(0.0)
@@ -156,7 +154,7 @@ def test_a_route_is_tried_ever_less_often() -> None:
     assert pauses == [0.2, 0.4, 0.8, 1.6, 3.2, 5.0, 5.0]
 
 
-def test_of_two_with_the_same_id_the_first_is_taken_for_what_comes_back() -> None:
+def test_return_of_a_duplicate_id_matches_the_first_message() -> None:
     routes = proven("a0")
     added("a1", "a1", routes=routes)
     sent = routes.take(0.0)
@@ -167,14 +165,14 @@ def test_of_two_with_the_same_id_the_first_is_taken_for_what_comes_back() -> Non
     assert routes.waiting("a") == 2
 
 
-def test_a_message_that_was_never_sent_is_no_return_of_ours() -> None:
+def test_return_of_an_unsent_message_is_ignored() -> None:
     routes = proven("a0")
 
     assert not routes.returned("a", "a0")
     assert not routes.returned("x", "a0")
 
 
-def test_messages_without_an_answer_are_bounded(
+def test_unconfirmed_messages_are_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(module, "MOST_SENT", 2)
@@ -187,7 +185,7 @@ def test_messages_without_an_answer_are_bounded(
     assert marks(routes.take(0.0)) == ["a3"]
 
 
-def test_a_full_window_is_filled_up_by_many_at_once(
+def test_full_window_is_refilled_in_bulk(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(module, "MOST_SENT", 8)
@@ -215,10 +213,10 @@ def test_routes_without_messages_are_forgotten(monkeypatch: pytest.MonkeyPatch) 
 
 
 @given(st.data())
-def test_every_message_arrives_and_the_last_time_each_arrives_is_in_order(
+def test_every_message_arrives_and_last_copies_are_in_order(
     data: Any,
 ) -> None:
-    """Whatever comes back or is refused: a consumer ends up with the right order."""
+    """Despite any returns and nacks, a consumer ends up with the right order."""
     routes, now = Routes(), 0.0
     arrived: list[str] = []
     delivered: list[Message] = []
@@ -247,7 +245,7 @@ def test_every_message_arrives_and_the_last_time_each_arrives_is_in_order(
         assert sorted(ours, key=last.__getitem__) == ours
 
 
-def test_messages_for_an_exchange_that_a_row_names_wait_until_it_is_found() -> None:
+def test_messages_wait_until_their_named_exchange_exists() -> None:
     routes = Routes()
     for route in ("x/a", "x/a", "x/b", "own"):
         routes.add([Message(route, "m", b"", None)])
@@ -267,7 +265,7 @@ def test_messages_for_an_exchange_that_a_row_names_wait_until_it_is_found() -> N
     assert [one.route for one in routes.take(0.0)] == ["x/a", "x/b", "x/c"]
 
 
-def test_what_is_not_mandatory_is_dropped_where_its_exchange_is_missing() -> None:
+def test_non_mandatory_message_to_missing_exchange_is_dropped() -> None:
     routes = Routes()
     for mark, is_mandatory in (("1", False), ("2", True), ("3", False)):
         routes.add([Message("x/a", mark, b"", None, is_mandatory=is_mandatory)])
@@ -284,7 +282,7 @@ def test_what_is_not_mandatory_is_dropped_where_its_exchange_is_missing() -> Non
     assert not routes.missing
 
 
-def test_an_exchange_may_be_found_before_its_messages_could_be_sent() -> None:
+def test_exchange_can_be_found_before_the_first_send() -> None:
     routes = Routes()
     for mark in "12":
         routes.add([Message("x/a", mark, b"", None)])
@@ -293,7 +291,7 @@ def test_an_exchange_may_be_found_before_its_messages_could_be_sent() -> None:
     assert marks(routes.take(0.0)) == ["1"]
 
 
-def test_a_queue_that_does_not_exist_is_named_as_one() -> None:
+def test_missing_queue_is_reported_as_a_queue() -> None:
     routes = Routes()
     routes.add([Message("/celery", "m", b"", None)])
     routes.found("")
@@ -314,7 +312,7 @@ def test_a_queue_that_does_not_exist_is_named_as_one() -> None:
         (f"{SEPARATOR}celery", "does not exist: its first consumer creates it"),
     ],
 )
-def test_what_is_returned_is_held_with_the_reason(route: str, reason: str) -> None:
+def test_returned_message_is_held_with_the_reason(route: str, reason: str) -> None:
     routes = Routes()
     routes.add([Message(route, "1", b"", None)])
     routes.take(0.0)
@@ -327,7 +325,7 @@ def test_what_is_returned_is_held_with_the_reason(route: str, reason: str) -> No
     assert routes.held[route].startswith(reason)
 
 
-def test_where_a_routing_key_was_refused_each_waits_until_it_may_be_used() -> None:
+def test_after_a_denial_each_routing_key_waits_for_its_check() -> None:
     routes = added("a1", "b1", "a2", routes=Routes(ask_for_each=True))
 
     assert routes.take(0.0) == []

@@ -73,7 +73,7 @@ def collect(batches: Iterator[RecordBatch], into: list[RecordBatch]) -> None:
         )
     )
 )
-def test_every_event_is_packed_once_in_the_order_of_its_key(
+def test_every_event_is_packed_once_in_key_order(
     pairs: list[tuple[bytes | None, bytes]],
 ) -> None:
     events = [event(key, value) for key, value in pairs]
@@ -91,7 +91,7 @@ def test_every_event_is_packed_once_in_the_order_of_its_key(
         assert batch.size_bytes <= LIMIT or batch.count == 1
 
 
-def test_a_large_record_is_refused_after_everything_before_it() -> None:
+def test_large_record_is_rejected_after_everything_before_it() -> None:
     events = [
         event(b"a", b"1"),
         event(b"b", b"2"),
@@ -130,7 +130,7 @@ def test_only_timestamps_beyond_the_limit_are_replaced() -> None:
     ]
 
 
-def test_a_broker_that_takes_no_commit_time_at_all_gets_none() -> None:
+def test_zero_clock_limit_replaces_every_timestamp() -> None:
     events = [event(b"a", b"1"), event(b"a", b"2", ms=NOW_MS - 1)]
 
     (batch,) = packing(events, clock_limit_ms=0)
@@ -138,9 +138,7 @@ def test_a_broker_that_takes_no_commit_time_at_all_gets_none() -> None:
     assert [ms for _, ms in taken(batch)] == [NOW_MS, NOW_MS]
 
 
-def test_an_event_too_old_for_the_broker_to_remember_has_the_time_of_publishing() -> (
-    None
-):
+def test_event_too_old_for_the_topic_gets_the_publish_time() -> None:
     times = [0, NOW_MS - 1000, NOW_MS - 999, NOW_MS + DAY_MS]
     events = [event(b"a", b"%d" % ms, ms=ms) for ms in times]
 
@@ -165,7 +163,7 @@ def test_topics_are_grouped_and_each_keeps_its_order() -> None:
     }
 
 
-def test_equal_names_are_one_topic_even_as_different_objects() -> None:
+def test_topics_are_grouped_by_equality_not_identity() -> None:
     names = ["topic", b"topic".decode()]
 
     groups = spread([event(b"k", b"1", topic=name) for name in names])

@@ -17,17 +17,17 @@ def record(
     return made
 
 
-def test_a_message_passes_once_and_again_after_half_a_minute() -> None:
+def test_repeated_message_is_logged_every_half_minute() -> None:
     assert is_logged(record("gone %s", at_s=0))
     assert not is_logged(record("gone %s", at_s=REPEAT_S - 1))
     assert is_logged(record("other %s", at_s=REPEAT_S - 1))
     assert is_logged(record("gone %s", at_s=REPEAT_S))
 
 
-def test_requests_are_not_logged_even_at_the_debug_level(
+def test_requests_are_not_logged_even_at_debug_level(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """They hold payloads, and passwords."""
+    """They contain payloads and passwords."""
     quieten()
     caplog.set_level(logging.DEBUG)
 

@@ -57,7 +57,7 @@ def provider() -> Iterator[Callable[[Any], Any]]:
     del sys.modules[module.__name__]
 
 
-def test_a_codec_whose_library_is_missing_names_the_extra(
+def test_missing_codec_library_names_the_extra(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(kafka_options._CODECS, "zstd", (4, lambda: False))
@@ -68,7 +68,7 @@ def test_a_codec_whose_library_is_missing_names_the_extra(
     assert "walferry[compression]" in wrong.value.hint
 
 
-def test_secrets_are_in_no_text_of_the_options() -> None:
+def test_options_never_print_secrets() -> None:
     given = options(
         sasl_username="relay",
         sasl_password=SecretStr(SECRET),
@@ -80,14 +80,14 @@ def test_secrets_are_in_no_text_of_the_options() -> None:
 
 
 @pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"])
-def test_a_password_mechanism_wants_a_user_and_a_password(mechanism: Any) -> None:
+def test_password_mechanism_requires_user_and_password(mechanism: Any) -> None:
     with pytest.raises(SettingsError, match=mechanism):
         client_arguments(
             options(security_protocol="SASL_SSL", sasl_mechanism=mechanism)
         )
 
 
-def test_a_missing_authority_is_named_with_its_setting_and_path(tmp_path: Path) -> None:
+def test_missing_ca_file_error_names_setting_and_path(tmp_path: Path) -> None:
     path = tmp_path / "no-such.pem"
 
     with pytest.raises(SettingsError, match="CDC_KAFKA__SSL__CAFILE") as wrong:
@@ -96,7 +96,7 @@ def test_a_missing_authority_is_named_with_its_setting_and_path(tmp_path: Path) 
     assert str(path) in str(wrong.value)
 
 
-def test_a_locked_key_is_an_error_and_not_a_question_at_the_terminal(
+def test_encrypted_key_fails_instead_of_prompting(
     tmp_path: Path,
 ) -> None:
     certificate = make_certificate(tmp_path)
@@ -129,7 +129,7 @@ def test_a_locked_key_is_an_error_and_not_a_question_at_the_terminal(
         ("localhost:9093,127.0.0.1,[::1]:9093", "SSL", False, False),
     ],
 )
-def test_unchecked_host_names_matter_with_tls_over_a_network(
+def test_unchecked_host_names_matter_only_for_remote_tls(
     servers: str,
     protocol: Any,
     checks: bool,  # noqa: FBT001 - a parameter of the test
@@ -143,7 +143,7 @@ def test_unchecked_host_names_matter_with_tls_over_a_network(
 
 
 @pytest.mark.parametrize("checks", [True, False])
-def test_the_certificate_is_always_verified_the_name_on_demand(
+def test_certificate_is_verified_even_without_host_name_check(
     tmp_path: Path,
     checks: bool,  # noqa: FBT001 - a parameter of the test
 ) -> None:
@@ -162,7 +162,7 @@ def test_the_certificate_is_always_verified_the_name_on_demand(
 @pytest.mark.parametrize(
     "name", ["", "json", "no_such_module:f", "json:no_such", "json:__doc__", ":f"]
 )
-def test_a_token_provider_that_cannot_be_used_is_a_settings_error(name: str) -> None:
+def test_unusable_token_provider_is_a_settings_error(name: str) -> None:
     with pytest.raises(SettingsError, match="TOKEN_PROVIDER"):
         client_arguments(
             options(
@@ -173,7 +173,7 @@ def test_a_token_provider_that_cannot_be_used_is_a_settings_error(name: str) -> 
         )
 
 
-async def test_a_plain_token_provider_does_not_stop_the_event_loop(
+async def test_sync_token_provider_does_not_block_the_event_loop(
     provider: Callable[[Any], Any],
 ) -> None:
     loop_goes_on = threading.Event()
@@ -184,7 +184,7 @@ async def test_a_plain_token_provider_does_not_stop_the_event_loop(
     assert given == "a"
 
 
-async def test_an_async_token_provider_is_awaited(
+async def test_async_token_provider_is_awaited(
     provider: Callable[[Any], Any],
 ) -> None:
     async def provide() -> str:
@@ -195,7 +195,7 @@ async def test_an_async_token_provider_is_awaited(
     assert await provider(lambda: provide()).token() == "token"  # noqa: PLW0108
 
 
-async def test_a_failing_token_provider_is_named_without_what_it_said(
+async def test_token_provider_error_omits_the_exception_text(
     provider: Callable[[Any], Any],
 ) -> None:
     def provide() -> str:

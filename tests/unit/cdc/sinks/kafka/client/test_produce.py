@@ -1,4 +1,4 @@
-"""Our Produce requests and responses are those of aiokafka."""
+"""Our Produce encoder and decoder agree with aiokafka's."""
 
 from io import BytesIO
 

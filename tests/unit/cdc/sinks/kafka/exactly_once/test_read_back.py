@@ -1,4 +1,4 @@
-"""What is found in a log is recognised, and nothing else is."""
+"""The read-back recognizes exactly the events that are in the log."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def event_with(*headers: tuple[str, bytes | None]) -> Event:
     st.sets(st.tuples(st.integers(1, 5), st.integers(0, 40))),
     st.tuples(st.integers(1, 5), st.integers(0, 40)),
 )
-def test_an_event_is_there_exactly_if_it_was_found(
+def test_event_counts_as_published_only_if_found(
     found: set[tuple[int, int]], asked: tuple[int, int]
 ) -> None:
     published = PublishedEvents()
@@ -39,8 +39,8 @@ def test_an_event_is_there_exactly_if_it_was_found(
     assert published.last == max(transactions, default=b"")
 
 
-def test_a_transaction_of_another_history_at_the_same_position_is_another_one() -> None:
-    """A promoted standby may commit something else where the old primary committed."""
+def test_same_position_in_another_history_is_a_new_event() -> None:
+    """A promoted standby may commit another transaction at the old primary's LSN."""
     published = PublishedEvents()
     published.add(event(7, 0))
 
@@ -48,7 +48,7 @@ def test_a_transaction_of_another_history_at_the_same_position_is_another_one() 
     assert not published.has(event(7, 0, epoch=1))
 
 
-def test_an_event_that_was_read_from_the_table_has_no_place_in_the_wal() -> None:
+def test_event_read_from_the_table_is_never_matched() -> None:
     published = PublishedEvents()
     replayed = event_with(("cdc.replay", b"run"))
     published.add(replayed)
@@ -57,8 +57,8 @@ def test_an_event_that_was_read_from_the_table_has_no_place_in_the_wal() -> None
     assert not published.has(replayed)
 
 
-def test_a_row_of_another_table_with_the_same_id_is_another_event() -> None:
-    """It has the other's number when only one of the tables was published before."""
+def test_same_id_in_another_table_is_a_new_event() -> None:
+    """It can have the other row's index if only one table was published before."""
     published = PublishedEvents()
     published.add(event(7, 0))
 
@@ -67,7 +67,7 @@ def test_a_row_of_another_table_with_the_same_id_is_another_event() -> None:
     assert not published.has(event(7, 0)._replace(value=b"other"))
 
 
-def test_an_event_with_a_uuid_is_the_same_whatever_is_made_of_its_row_now() -> None:
+def test_uuid_event_is_matched_despite_changed_content() -> None:
     """The settings may have changed since it was sent."""
     unique = ("id", b"0d5a1f5e-7c1c-4b0e-9d0c-3f1f0f0a7a11")
     sent = event(7, 0)
@@ -78,8 +78,8 @@ def test_an_event_with_a_uuid_is_the_same_whatever_is_made_of_its_row_now() -> N
     assert published.has(sent._replace(key=b"other", value=b"other"))
 
 
-def test_what_is_too_much_to_remember_is_sent_again_from_one_transaction_on() -> None:
-    """Not with gaps: an event would come behind later ones of its key."""
+def test_overflow_resends_everything_from_one_transaction_on() -> None:
+    """Resending only some events would put them after later ones of their key."""
     published = PublishedEvents(limit=3)
     for lsn in (1, 2, 5, 3, 4, 6):  # as two partitions may have them
         published.add(event(lsn, 0))
@@ -88,7 +88,7 @@ def test_what_is_too_much_to_remember_is_sent_again_from_one_transaction_on() ->
     assert there == [1, 2]
 
 
-def test_record_batches_are_told_apart_and_one_that_is_cut_off_is_left() -> None:
+def test_fetch_is_split_into_complete_batches() -> None:
     data = b""
     for producer_id in (3, 4):
         batch = RecordBatch("t", 0, limit_bytes=1000)
@@ -126,7 +126,7 @@ def test_event_replaced_by_compaction_is_not_resent() -> None:
     assert published.must_send(event(1, 2)._replace(topic="other"))
 
 
-def test_new_event_with_a_reused_position_is_not_taken_for_compacted() -> None:
+def test_new_event_at_reused_position_is_not_seen_as_compacted() -> None:
     published = after_removal(event(3, 0), is_compacted=True)
 
     assert published.must_send(event(2, 0, committed=b"2026-02-01T00:00:00.000000Z"))

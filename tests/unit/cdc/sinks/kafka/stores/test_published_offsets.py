@@ -1,4 +1,4 @@
-"""No offset passes an event that the next start may still have to read back."""
+"""Stored offsets never pass an event that the next run may have to read back."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ def at(lsn: int, epoch: int = 0) -> bytes:
         )
     )
 )
-def test_every_event_behind_the_stored_position_is_behind_the_stored_offsets(
+def test_events_after_the_position_are_after_the_offsets(
     steps: list[tuple[int, bool, bool]],
 ) -> None:
-    """Whatever the order of sending, acknowledging and storing."""
+    """For any interleaving of sends, acknowledgements and writes."""
     offsets = PublishedOffsets()
     offsets.add(TOPIC, "id", [0] * PARTITIONS)
     log: list[list[int]] = [[] for _ in range(PARTITIONS)]
@@ -52,8 +52,8 @@ def test_every_event_behind_the_stored_position_is_behind_the_stored_offsets(
             assert all(lsn < position for lsn in itertools.chain(*skipped))
 
 
-def test_offsets_wait_until_the_position_has_passed_what_was_read_back() -> None:
-    """With partitions added, an event still to come may stand before newer ones."""
+def test_offsets_wait_until_position_passes_the_read_back() -> None:
+    """After partitions are added, a pending event may precede newer ones in the log."""
     offsets = PublishedOffsets()
     offsets.add(TOPIC, "id", [5])
     offsets.sent = at(1000)  # was read back
@@ -66,13 +66,13 @@ def test_offsets_wait_until_the_position_has_passed_what_was_read_back() -> None
     assert offsets.known(TOPIC, "id") == [8]
 
 
-def test_a_topic_that_was_made_again_is_read_from_its_beginning() -> None:
+def test_recreated_topic_is_read_from_its_beginning() -> None:
     offsets = PublishedOffsets()
     offsets.add(TOPIC, "id", [5, 7])
     assert offsets.known(TOPIC, "another id") == [0, 0]
 
 
-def test_offsets_without_a_version_open_and_newer_ones_stop_the_relay() -> None:
+def test_unversioned_offsets_load_and_newer_ones_stop_the_relay() -> None:
     released = b'{"producer_ids":[7],"topics":{"t":["id",[5,6]]}}'
     assert parse(released).known("t", "id") == [5, 6]
 
@@ -80,7 +80,7 @@ def test_offsets_without_a_version_open_and_newer_ones_stop_the_relay() -> None:
         parse(b'{"version":2,"producers":[]}')
 
 
-def test_producers_are_remembered_latest_last() -> None:
+def test_producer_ids_are_kept_oldest_first() -> None:
     offsets = PublishedOffsets()
 
     assert not offsets.add_producer(1)
@@ -90,13 +90,13 @@ def test_producers_are_remembered_latest_last() -> None:
     assert parse(offsets.document()).producer_ids == [2, 1]
 
 
-def test_what_cannot_be_read_counts_as_nothing() -> None:
+def test_unparsable_offsets_count_as_empty() -> None:
     for document in (None, b"", b"[]", b"{}", b'{"topics":1,"producer_ids":[]}'):
         assert parse(document).topics == {}
         assert parse(document).producer_ids == []
 
 
-def test_a_cluster_whose_positions_are_lower_does_not_hold_offsets_back() -> None:
+def test_lower_lsn_in_a_new_epoch_does_not_hold_offsets_back() -> None:
     """`cdc adopt` has raised the epoch."""
     offsets = PublishedOffsets()
     offsets.add(TOPIC, "id", [5])

@@ -19,7 +19,7 @@ from cdc.sinks.rabbitmq.stream.frames import (
 )
 
 
-def test_a_question_has_a_number_and_other_frames_have_none() -> None:
+def test_only_requests_have_a_correlation_id() -> None:
     assert frame(Command.HEARTBEAT) == bytes.fromhex("00000004 0017 0001")
     asked = question(Command.OPEN, 7, text("/"))
     assert asked == bytes.fromhex("0000000b 0015 0001 00000007 0001 2f")
@@ -27,7 +27,7 @@ def test_a_question_has_a_number_and_other_frames_have_none() -> None:
     assert data(b"x") == bytes.fromhex("00000001 78")
 
 
-def test_frames_are_taken_whole_and_the_rest_stays() -> None:
+def test_partial_frame_stays_in_the_buffer() -> None:
     first, second = frame(Command.HEARTBEAT), frame(Command.CONFIRM, b"abc")
     buffer = bytearray(first + second + second[:-1])
 
@@ -38,7 +38,7 @@ def test_frames_are_taken_whole_and_the_rest_stays() -> None:
     assert list(whole_frames(buffer)) == []
 
 
-def test_messages_are_in_as_few_frames_as_have_room_for_them() -> None:
+def test_messages_are_packed_into_the_fewest_frames() -> None:
     messages = [(number, b"x" * 88) for number in range(5)]  # 100 bytes each
 
     sent = bytearray(publishing(3, messages, OVERHEAD + 200))

@@ -1,4 +1,4 @@
-"""Messages of a stream, and the numbers that tell repeats."""
+"""Stream messages, and the publishing ids that deduplicate them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def event(value: bytes | None = b"v", **changes: Any) -> Event:
     return whole._replace(**changes)
 
 
-def test_a_message_has_its_sections_in_order() -> None:
+def test_message_sections_are_in_order() -> None:
     found = encode(event(), "text")
 
     parts = found.split(b"\x00\x53")[1:]
@@ -36,7 +36,7 @@ def test_a_message_has_its_sections_in_order() -> None:
     assert parts[3] == b"\x75\xa0\x01v"
 
 
-def test_what_an_event_lacks_its_message_lacks_too() -> None:
+def test_absent_event_fields_are_omitted() -> None:
     found = encode(event(None, key=None, headers=[("id", b"1")]), "")
 
     assert b"cdc.key" not in found
@@ -44,12 +44,12 @@ def test_what_an_event_lacks_its_message_lacks_too() -> None:
     assert found.endswith(b"\x00\x53\x75\xa0\x00")
 
 
-def test_a_long_value_has_a_long_length() -> None:
+def test_long_value_uses_a_32_bit_length() -> None:
     assert encode(event(b"x" * 256), "").endswith(b"\xb0\x00\x00\x01\x00" + b"x" * 256)
 
 
 def test_publishing_ids_grow_with_the_position() -> None:
-    """Also where the many events of a transaction reach into the next one's numbers."""
+    """Even if a large transaction overflows into the numbers of the next LSN."""
     positions = [
         "0000-0000000000000028-00000000",
         "0000-0000000000000028-00000001",
@@ -72,7 +72,7 @@ def test_publishing_ids_grow_with_the_position() -> None:
         ("0000-0000020000000028-00000000", "0000-1"),
     ],
 )
-def test_another_epoch_or_part_of_the_wal_has_another_publisher(
+def test_each_epoch_and_wal_range_has_its_own_publisher(
     position: str, part: str
 ) -> None:
     found = publishing_id_of(position)
@@ -81,5 +81,5 @@ def test_another_epoch_or_part_of_the_wal_has_another_publisher(
     assert found.part == part
 
 
-def test_an_event_without_a_position_has_no_publishing_id() -> None:
+def test_event_without_position_has_no_publishing_id() -> None:
     assert publishing_id_of("") is None
