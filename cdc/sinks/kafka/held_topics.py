@@ -51,7 +51,7 @@ class HeldTopics:
     def __init__(self, servers: str) -> None:
         self._servers = servers
         self._queues: dict[str, deque[Held]] = {}
-        # Asked for with every batch, while there may be very many.
+        # Counted incrementally: read for every batch, and the backlog can be large.
         self._waiting: Counter[str] = Counter()
 
     def __contains__(self, topic: str) -> bool:

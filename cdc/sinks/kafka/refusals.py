@@ -148,14 +148,15 @@ class LearnedLimits:
             )
         known = batch.max_message_bytes
         limit_text = f"max.message.bytes is {known}" if known else "the broker's limit"
-        # What a compressed value takes nobody knows before it is compressed.
+        # A value's compressed size is unknown in advance, so there is no usable limit.
         limit_bytes = 0 if batch.is_compressed else known or batch.size_bytes
         position = getattr(exc, "event_position", "")
         return too_large(batch, limit_text, limit_bytes, position)
 
     def _bad_timestamp(self, batch: RecordBatch, now_ms: int) -> CdcError:
-        # Which record it was the answer does not say. Half the smaller distance covers
-        # the batch; whatever it leaves out is halved again, down to every record.
+        # The response does not name the record. Half the smaller distance from now
+        # should cover the batch; if not, it is halved again until every record is
+        # covered.
         distance = min(
             abs(now_ms - time_ms) for time_ms in (batch.first_ms, batch.last_ms)
         )

@@ -1,7 +1,7 @@
-/* The frames of an ordinary event, in one go.
+/* Encodes the AMQP frames of an ordinary event in one pass.
  *
- * _frames.pyi has the promise. What is made here is what MessageEncoder would make in
- * Python; whatever is out of the ordinary is left to it, with every error.
+ * See _frames.pyi for the interface. The output equals that of MessageEncoder in
+ * Python, which handles all unusual events and all errors.
  *
  * Source: AMQP 0-9-1, 2.3.5 and 4.2: frames, content headers, field tables.
  */
@@ -69,7 +69,7 @@ put_frame(char *to, enum frame kind, Py_ssize_t size)
     return put_number(put_number(put_number(to, kind, 1), CHANNEL, 2), size, 4);
 }
 
-/* Return how a header begins, borrowed; NULL without an error when it is not plain. */
+/* Return a header's prefix, borrowed; NULL without an error if it is not plain. */
 static PyObject *
 begin_of(PyObject *names, PyObject *header)
 {
@@ -79,7 +79,7 @@ begin_of(PyObject *names, PyObject *header)
     return PyDict_GetItemWithError(names, PyTuple_GET_ITEM(header, 0));
 }
 
-/* Return the size of the headers as AMQP has them; -1 when one is not plain. */
+/* Return the encoded size of the headers; -1 if one is not plain. */
 static Py_ssize_t
 table_size(PyObject *names, PyObject *headers, PyObject *key)
 {

@@ -64,7 +64,7 @@ class Broker:
         ports = STREAM_PORTS if settings.stream else PORTS
         self._address = parse_url(settings.url.get_secret_value(), ports)
         self.exchange = settings.own_exchange
-        # Once one exchange of a row was forbidden, each is tried in a transaction.
+        # After one row's exchange is denied, each exchange is tested in a transaction.
         self._refuses_exchanges = False
         self.refuses_routes = False
         self.virtual_host = self._address.vhost
@@ -90,7 +90,8 @@ class Broker:
             try:
                 text = await asyncio.to_thread(file.read_text, "utf-8")
             except (OSError, UnicodeDecodeError) as exc:
-                # Secrets are replaced while the relay runs, and it tries again then.
+                # The file may be in the middle of a secret rotation, so the relay
+                # retries.
                 raise SinkDenied(
                     f"CDC_RABBITMQ__PASSWORD_FILE: {file} cannot be read:"
                     f" {getattr(exc, 'strerror', None) or exc}",
@@ -141,7 +142,7 @@ class Broker:
                 )
             elif self._refuses_exchanges or not exchange.isascii():
                 await self.require_rights(connection, exchange)
-            elif exchange:  # the default one is always there
+            elif exchange:  # the default exchange always exists
                 declare = request(
                     commands.Exchange.Declare, exchange=exchange, passive=True
                 )
@@ -178,7 +179,8 @@ class Broker:
         try:
             await connection.ask(channel, commands.Tx.Rollback())
         except ChannelClosed as exc:
-            # Without a routing key, rights for one say nothing: rows have others.
+            # A topic permission error for the placeholder key says nothing about the
+            # rows' routing keys.
             if routing_key is not None or NO_TOPIC not in str(exc):
                 raise
         else:
@@ -223,7 +225,7 @@ class Broker:
             self.refuses_routes = True
             return SinkDenied(text, hint=self.grant_topics(exchange))
         if found and not self._is_own(found):
-            # Its messages wait from the next connection on, and others do not.
+            # On the next connection, only the messages for this exchange wait.
             if exc.code == DENIED:
                 self._refuses_exchanges = True
             return SinkUncertain(text)

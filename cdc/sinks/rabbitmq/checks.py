@@ -44,7 +44,7 @@ async def check_broker(broker: Broker) -> list[CheckResult]:
 
 async def _prove_rights(broker: Broker, connection: Connection) -> None:
     """Raise SinkDenied if a permission that the relay needs is missing."""
-    # Another name than the relay's, which may run.
+    # Not the relay's own queue, because the relay may be running.
     queue = queue_of(f"check-{secrets.token_hex(8)}")
     try:
         declare = commands.Queue.Declare(queue=queue, exclusive=True)

@@ -167,7 +167,7 @@ class Connection(Link):
             if end > len(data):
                 break
             if kind == _METHOD and data.startswith(_ACK, start + _HEADER.size):
-                # It comes for nearly every event, and pamqp takes longer for it.
+                # Decoded by hand: nearly every event gets an ack, and pamqp is slower.
                 tag, bits = _ACKED.unpack_from(data, start + _HEADER.size + len(_ACK))
                 found: Any = commands.Basic.Ack(tag, bool(bits & 1))
             else:

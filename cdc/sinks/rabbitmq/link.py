@@ -46,7 +46,7 @@ class Link:
         self._writer = writer
         self._where = where
         self._buffer = bytearray()
-        # Who waits, by what their answer is known by, and the names that it may have.
+        # Pending requests by correlation key: the future and the expected replies.
         self._answers: dict[int, tuple[asyncio.Future[Any], Sequence[str]]] = {}
         self._tasks = [asyncio.create_task(self._read(), name="rabbitmq-reader")]
         self._end: asyncio.Future[CdcError] = asyncio.get_running_loop().create_future()
@@ -230,7 +230,7 @@ def _unreachable(where: str, exc: Exception) -> CdcError:
         reason = "it does not speak TLS there"
         hint = "write amqp:// in CDC_RABBITMQ__URL, or use the TLS port, usually 5671"
     elif isinstance(exc, ssl.SSLError):
-        # An old server says no more than that the handshake has failed.
+        # An old server reports only that the handshake failed.
         reason = f"TLS: {(exc.reason or str(exc)).lower().replace('_', ' ')}"
         hint = "if it asks for a certificate: CDC_RABBITMQ__CERTFILE and __KEYFILE"
     return SinkUnavailable(

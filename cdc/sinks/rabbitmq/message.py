@@ -19,7 +19,7 @@ from cdc.sinks.rabbitmq.names import MAX_SHORT, check_routing_key
 
 try:
     from cdc.sinks.rabbitmq._frames import encode as encode_plain
-except ImportError:  # without a C compiler at hand, Python does it all
+except ImportError:  # the extension was not built; use the Python encoder
     encode_plain = None  # type: ignore[assignment]
 
 if TYPE_CHECKING:
@@ -96,8 +96,7 @@ class MessageEncoder:
         self._most = frame_max - FRAME_OVERHEAD
         self._limit = max_message_bytes
         self._most_plain = min(self._most, self._limit)
-        # What most events have in common: the frame for a routing key, and how a
-        # header begins.
+        # Caches of each routing key's method frame and each header's encoded prefix.
         self._methods: dict[str, tuple[str, bytes]] = {}
         self._names: dict[str, bytes] = {}
 
@@ -249,7 +248,7 @@ class MessageEncoder:
     def _name(self, name: str, event: Event) -> bytes:
         """Return the encoded name and type tag of a text header."""
         if name == FINISHED:
-            # Never kept: so each of them is noticed, and other events pay nothing.
+            # Never cached, so every prebuilt message gets here at no cost to others.
             raise _IsFinished
         encoded = name.encode()
         if len(encoded) > MAX_SHORT:
@@ -260,7 +259,7 @@ class MessageEncoder:
                 event_position=reference_of(event.headers),
             )
         begin = _short(encoded) + _TEXT
-        # The compiled encoder writes every name that is kept with a text value.
+        # CC and BCC are not cached: the C encoder writes cached names as text headers.
         return begin if name in COPIES else _kept(self._names, name, begin)
 
 

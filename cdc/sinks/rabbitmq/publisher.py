@@ -92,9 +92,9 @@ class Publisher:
         self._return: commands.Basic.Return | None = None
         self._ticker: asyncio.Task[None] | None = None
         self._looking: dict[str, asyncio.Task[None]] = {}
-        # A connection has few channels.
+        # A connection has a limited number of channels.
         self._one_at_a_time = asyncio.Lock()
-        # Stands still while the broker has an alarm.
+        # Paused while the broker has a resource alarm.
         self._clock_s = 0.0
         self._progress = asyncio.Event()
         self.suspects: list[Message] = []
@@ -161,7 +161,7 @@ class Publisher:
         else:
             delivery.done.set_result(None)
         self._send()
-        # Looking through all that waits takes long where much does.
+        # Scanning a large backlog is slow, so do it only if something can be dropped.
         if self._routes.missing and not all(map(_IS_MANDATORY, messages)):
             self._delivered(self._routes.drop())
         return delivery, refused
@@ -341,7 +341,7 @@ class Publisher:
             await asyncio.sleep(TICK_S)
             now = clock()
             if not self._connection.blocked:
-                # Frozen for longer, this process could not read any answer.
+                # Time during which this process was frozen does not count as waiting.
                 self._clock_s += min(now - last, 1.0)
             last = now
             oldest = next(iter(self._routes.sent.values()), None)

@@ -149,8 +149,8 @@ class Routes:
         """Return the messages to send now, in order."""
         taken: list[Message] = []
         if len(self.sent) > MOST_SENT - MOST_SENT // 4:
-            # A full window is filled up by many at once: single messages cost the
-            # broker several times as much.
+            # Refill a full window in bulk: single messages cost the broker several
+            # times as much.
             return taken
         queue, routes, sent = self._queue, self._routes, self.sent
         backlog, stale_before = self._backlog, self._stale_before
@@ -317,7 +317,8 @@ class Routes:
             for key, route in self._routes.items()
             if route.sent or self.waiting(key) or key in self.held or key in queued
         }
-        # Where most have messages, looking at all for each new one would take long.
+        # Raise the threshold, or mostly busy routes would be rescanned for each new
+        # one.
         self._most_routes = max(MOST_ROUTES, 2 * len(self._routes))
         self._found.clear()
 

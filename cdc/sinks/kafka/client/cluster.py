@@ -118,7 +118,7 @@ class KafkaClient:
         try:
             self._prepare()
         except SettingsError as exc:
-            # They were right when the settings were read: a file is being replaced.
+            # The settings were valid at startup, so a file is being replaced.
             raise SinkDenied(str(exc), hint=exc.hint) from exc
         try:
             async with asyncio.timeout(self.start_limit_s):
@@ -255,8 +255,8 @@ class KafkaClient:
         try:
             async with asyncio.timeout(_CREATE_LIMIT_S):
                 controller = await self._controller()
-                # On a connection of its own: a broker handles what comes over one in
-                # turn, and events would wait for as long as this takes.
+                # Use a separate connection. A broker handles one connection's requests
+                # in order, so a fetch would delay events.
                 answer = await self.connections.send(
                     controller, request, group=ConnectionGroup.COORDINATION
                 )
@@ -426,7 +426,7 @@ class KafkaClient:
         )
         code, high_watermark, stable_end, *rest = _only(answer)
         if for_code(code) is OffsetOutOfRangeError:
-            # Retention has been here meanwhile.
+            # Retention may have deleted these records meanwhile.
             beginning = await self.offset(topic, partition, BEGINNING)
             if beginning > position:
                 return [], beginning
@@ -435,8 +435,8 @@ class KafkaClient:
             if batches := list(batches_in(rest[-1] or b"")):
                 return batches, batches[-1].next_offset
             raise _Stuck(_why_stuck(position, high_watermark, high_watermark))
-        # The aborted transactions are the last but one until version 11 of the answer,
-        # which has the preferred replica in between.
+        # The aborted transactions are the second to last field, until response version
+        # 11 adds the preferred replica after them.
         aborted = rest[1] if answer.API_VERSION >= _WITH_REPLICA else rest[-2]
         if not aborted and (simple := unaborted_records(rest[-1] or b"", position)):
             return simple

@@ -82,7 +82,7 @@ class Producer(KafkaClient):
         self._queues: dict[TopicPartition, deque[RecordBatch]] = {}
         self._answers: dict[RecordBatch, Answered] = {}
         self._next_sequence: defaultdict[TopicPartition, int] = defaultdict(int)
-        # Partitions with a batch on its way, or about to be sent again.
+        # Partitions with a batch in flight or awaiting a retry.
         self._muted: set[TopicPartition] = set()
         self._busy: set[int] = set()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -230,7 +230,7 @@ class Producer(KafkaClient):
     def _fail(self, batches: Iterable[RecordBatch], error: Exception) -> None:
         for batch in batches:
             if answered := self._answers.pop(batch, None):
-                # Not from here: whoever learns of a failure fails further batches.
+                # Deferred to avoid reentry: the callback fails further batches.
                 asyncio.get_running_loop().call_soon(answered, batch, error)
 
     def _dispatch_soon(self) -> None:
@@ -334,7 +334,7 @@ class Producer(KafkaClient):
             return
         if log_end is not None:
             if offset < log_end:
-                # The broker may have dropped it as a duplicate of an earlier start's.
+                # The broker may have dropped it as a duplicate from an earlier run.
                 seen = f"acknowledged at offset {offset}, before the end at {log_end}"
                 self._judge(batch, AppendUnproven(f"{batch.where}: a batch was {seen}"))
                 return
@@ -382,7 +382,7 @@ def _resolve(
     future: asyncio.Future[int], _batch: RecordBatch, answer: int | Exception
 ) -> None:
     if future.done():
-        return  # whoever waited has left
+        return  # the caller was cancelled
     if isinstance(answer, Exception):
         future.set_exception(answer)
     else:
@@ -395,7 +395,7 @@ def _may_pass(error: Exception, tries: int) -> bool:
         return tries < _CORRUPT_TRIES
     if getattr(error, "errno", 0) in THROTTLED:
         return True
-    # An unexpected error of the server is no outcome.
+    # An unexpected server error leaves the outcome unknown, so retry.
     is_unknown = isinstance(error, kafka_errors.UnknownError | OSError)
     return is_unknown or getattr(error, "retriable", False)
 

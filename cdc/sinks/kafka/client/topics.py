@@ -48,7 +48,7 @@ _PRODUCER_EXPIRATION_MS: Final = 86_400_000
 _AS_ADMIN: Final = "have a cluster administrator run that command"
 _WITHOUT_PARTITIONS: Final = (
     UnknownTopicOrPartitionError,
-    # It is being made at this moment.
+    # The topic is still being created.
     LeaderNotAvailableError,
 )
 
@@ -105,7 +105,7 @@ class TopicDirectory:
         self._settings = client.settings
         self._topics: dict[str, Topic] = {}
         self._ids: dict[str, str] = {}
-        self._absent: set[str] = set()  # a broker has said so
+        self._absent: set[str] = set()  # confirmed missing by a broker
         self._unanswered_since: float | None = None
         self._producer_expiration_ms: int | None = None
         self.reasons: dict[str, str] = {}
@@ -187,7 +187,7 @@ class TopicDirectory:
                 raise
             self.reasons |= dict.fromkeys(names, f"cannot be looked up ({exc})")
         except SinkDenied as exc:
-            # A new session would be denied the same, and send again all that flows.
+            # A new session would be denied too, and would resend other topics' events.
             self.reasons |= dict.fromkeys(names, f"cannot be created ({exc})")
         else:
             self._unanswered_since = None
@@ -223,7 +223,7 @@ class TopicDirectory:
             if error is UnknownTopicOrPartitionError:
                 self._absent.add(name)
             if error in _WITHOUT_PARTITIONS and self._settings.create_topics:
-                # Why it cannot be made, if it cannot, is known after the next try.
+                # The next attempt to create it reveals whether and why that fails.
                 continue
             self._ids[name] = id_of(topic)
             is_usable = self._judge(name, error, topic)
@@ -336,7 +336,7 @@ class TopicDirectory:
         try:
             brokers = await self._configs(lambda node: [(kind, str(node), [key])])
         except SinkUnavailable:
-            # Not every service that speaks Kafka knows the question.
+            # Not every Kafka-compatible service supports this request.
             return _PRODUCER_EXPIRATION_MS
         values = [int(configs[key]) for configs in brokers.values() if key in configs]
         return min(values, default=_PRODUCER_EXPIRATION_MS)

@@ -123,7 +123,8 @@ class ReadBack:
                 )
             except (KafkaError, OSError):
                 return False
-            # All of them, or one that fails for good would hide those behind it.
+            # Process every partition, or one that keeps failing would hide the later
+            # ones.
             taken = [
                 await self._take(TopicPartition(topic, partition), code, data, unread)
                 for topic, partitions in answer.topics

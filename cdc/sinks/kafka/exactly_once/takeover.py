@@ -90,7 +90,7 @@ class ExactlyOnce:
         self._is_forgetful = False
         self._covered: dict[str, int] = {}
         self._min_in_sync: dict[str, int] = {}
-        # Where to go on with what took too long to read.
+        # Where to resume a read-back that ran out of time.
         self._unread: dict[TopicPartition, int] = {}
         self._not_stored: set[str] = set()
         self._touch_after_s = self._touch_at = math.inf
@@ -121,7 +121,8 @@ class ExactlyOnce:
             settings = self._producer.settings
             raise without_transactional_id(settings, fence.transactional_id) from exc
         except (KafkaError, NotImplementedError) as exc:
-            # What may pass has been tried again: this cluster has no transactions.
+            # Transient errors were already retried, so this cluster has no
+            # transactions.
             raise SinkDenied(
                 f"the cluster gives no producer id for a transactional id: {exc!r}",
                 hint="CDC_KAFKA__DELIVERY=at_least_once, if it does not support"
@@ -201,7 +202,7 @@ class ExactlyOnce:
         stored = self.offsets.topics.get(topic.name)
         is_same = stored and topic.topic_id and stored.topic_id == topic.topic_id
         if stored and is_same and len(stored.offsets) > topic.partitions:
-            # Partitions never become fewer: this broker has yet to hear of some.
+            # A partition count never decreases, so this broker's metadata is stale.
             self.reasons[topic.name] = "is not fenced yet: partitions are missing"
             return False
         for partition in range(topic.partitions):
@@ -222,8 +223,8 @@ class ExactlyOnce:
             return f"partition {place.partition} is not known"
         if known.leader < 0:
             return f"partition {place.partition} has no leader"
-        # A topic with fewer replicas than it asks for is content with all of them. Of
-        # one whose settings are hidden: two of three, as is usual.
+        # Kafka caps min.insync.replicas at the number of replicas. If the setting
+        # cannot be read, assume the usual two of three.
         replicas = len(known.replicas)
         wanted = min(self._min_in_sync[place.topic] or (replicas + 1) // 2, replicas)
         if len(known.isr) < wanted:
@@ -239,7 +240,7 @@ class ExactlyOnce:
         stored offset therefore has no event of this relay, and starts at its end.
         """
         ids = {topic.name: topic.topic_id for topic in topics if topic.name in wanted}
-        # One that was made again may have fewer partitions.
+        # A recreated topic may have fewer partitions.
         known = {
             name: self.offsets.known(name, ids[name])[:partitions]
             for name, partitions in wanted.items()
@@ -255,7 +256,7 @@ class ExactlyOnce:
         for name, offsets in known.items():
             self.offsets.add(name, ids[name], offsets)
         self._not_stored |= {place.topic for place in new}
-        # Another task may add a topic while these are written, or give up in between.
+        # During this write, another task may add a topic or be cancelled.
         if written := set(self._not_stored):
             await self._positions.write_offsets(self.offsets)
             self._not_stored -= written
@@ -290,11 +291,12 @@ class ExactlyOnce:
         self._producer.log_ends |= reading.ends | reading.unread_ends
         for place, end in reading.ends.items():
             self._unread[place] = end - 1  # only the marker, if the topic is retried
-            # Others may write a lot to a topic that we seldom use.
+            # Skip this range next time: others may write a lot to a topic we rarely
+            # use.
             self.offsets.acknowledged(place.topic, place.partition, end)
         settings = self._producer.settings
         for place in reading.deleted:
-            # Retention of an idle topic does that, too.
+            # Not an error: retention does the same to an idle topic.
             _log.info("records_deleted", topic=place.topic, partition=place.partition)
         if settings.require_exactly_once:
             if reading.compressed:
@@ -333,7 +335,7 @@ class ExactlyOnce:
         """Return the events that no earlier start has delivered."""
         published = self._published
         if published and self.offsets.position > published.last:
-            published.clear()  # none that was read back can come any more
+            published.clear()  # the position has passed all that was read back
         if not published:
             return events
         return [one for one in events if published.must_send(one, topic.partitions)]

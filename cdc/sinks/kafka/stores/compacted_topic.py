@@ -29,13 +29,12 @@ if TYPE_CHECKING:
 PARTITION: Final = 0
 CONFIGS: Final = {
     CLEANUP: "compact",
-    # A start reads all of it, so what has been replaced is to go soon: a segment that
-    # is being written is not cleaned, and half a topic may be waste by default.
+    # Each start reads the whole topic, so compact it early. Kafka never cleans the
+    # active segment, and by default tolerates a topic that is half stale.
     "segment.bytes": str(16 * 1024 * 1024),
     "segment.ms": str(60 * 60 * 1000),
     "min.cleanable.dirty.ratio": "0.1",
-    # Brokers may compress whatever topic says nothing of it, and we may lack the
-    # library to read that.
+    # Otherwise the broker's default codec applies, whose library we may lack.
     "compression.type": "producer",
 }
 

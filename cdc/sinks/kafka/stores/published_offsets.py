@@ -79,7 +79,7 @@ class PublishedOffsets:
         stored = self.topics.get(topic)
         if stored is None:
             return []
-        # What was published to the topic's new log may have begun with its beginning.
+        # Events in a recreated topic may start at offset 0.
         is_same = stored.topic_id == topic_id
         return list(stored.offsets) if is_same else [0] * len(stored.offsets)
 

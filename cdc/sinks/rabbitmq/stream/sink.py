@@ -81,7 +81,7 @@ class StreamSink(BrokerSink):
         self._broken: CdcError | None = None
         self._publishers: dict[str, int] = {}
         self._last_number = 0
-        # By publisher and publishing id: what waits for the broker, the oldest first.
+        # Unconfirmed messages by publisher and publishing id, oldest first.
         self._sent: dict[tuple[int, int], tuple[BatchDelivery, float, str]] = {}
         self._clock_s = 0.0
         self._arrived: Counter[str] = Counter()
@@ -119,7 +119,7 @@ class StreamSink(BrokerSink):
         if self._broken is not None:
             raise self._broken
         delivery, refused = BatchDelivery(), None
-        # What goes to one publisher in one write: nearly always the whole batch.
+        # One write for each run with the same publisher; usually the whole batch.
         runs: list[tuple[int, list[tuple[int, bytes]]]] = []
         for event in batch.events:
             try:
@@ -137,7 +137,7 @@ class StreamSink(BrokerSink):
         if not delivery.open:
             delivery.done.set_result(None)
         if refused is not None:
-            # What arrives does not have to come again.
+            # Let the earlier events arrive, so that they are not resent.
             await asyncio.wait([delivery.done], timeout=ANSWER_GRACE_S)
             raise refused
         return delivery.done
@@ -257,7 +257,7 @@ class StreamSink(BrokerSink):
         if exc.code == Code.DENIED:
             return SinkDenied(f"{text}: {exc}", hint=self._broker.grant())
         if exc.code == Code.PRECONDITION_FAILED:
-            # Of a publisher whose name is short enough it is said for this alone.
+            # Our publisher names are short enough, so only an alarm gives this code.
             return SinkUnavailable(
                 f"{text} blocks publishers: the broker has an alarm", hint=_ALARMS
             )
@@ -349,7 +349,7 @@ class StreamSink(BrokerSink):
         while self._broken is None:
             await asyncio.sleep(TICK_S)
             now = clock()
-            # Frozen for longer, this process could not read any answer.
+            # Time during which this process was frozen does not count as waiting.
             self._clock_s += min(now - last, 2 * TICK_S)
             last = now
             count(self.taken, self._arrived)
