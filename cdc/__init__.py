@@ -1,1 +1,4 @@
-"""Committed outbox rows, from the Postgres write-ahead log to a broker."""
+"""The walferry relay: publishes committed outbox rows from Postgres to a broker.
+
+Start at ``cli.run`` for the process, or at ``relay`` for the data path.
+"""

@@ -1,4 +1,4 @@
-"""What a check found: one line each, with the statement that mends it."""
+"""The result of a check: a status, a one-line detail and a remedy."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 
 class Status(enum.StrEnum):
-    """How a requirement stands."""
+    """Whether a requirement is met."""
 
     OK = "ok"
     WARNING = "warning"
@@ -16,13 +16,13 @@ class Status(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
-    """One requirement, tested.
+    """The result of checking one requirement.
 
     Attributes:
-        name: stable and short, for machines: ``postgres.wal_level``.
-        status: whether it is met.
-        detail: what was found, one line, no secret.
-        remedy: the statement, setting or command that mends it; empty when ok.
+        name: a stable, machine-readable name, such as ``postgres.wal_level``.
+        status: whether the requirement is met.
+        detail: one line on what was found, without secrets.
+        remedy: the statement, setting or command that fixes it; empty if ok.
 
     """
 
@@ -33,15 +33,14 @@ class CheckResult:
 
 
 def ok(name: str, detail: str) -> CheckResult:
-    """Return a requirement that is met."""
     return CheckResult(name, Status.OK, detail)
 
 
 def warning(name: str, detail: str, remedy: str) -> CheckResult:
-    """Return something that works now and may hurt later."""
+    """Report something that works now but may cause trouble later."""
     return CheckResult(name, Status.WARNING, detail, remedy)
 
 
 def failure(name: str, detail: str, remedy: str) -> CheckResult:
-    """Return a requirement that is not met; the relay does not start."""
+    """Report an unmet requirement, which prevents the relay from starting."""
     return CheckResult(name, Status.FAILURE, detail, remedy)

@@ -1,8 +1,8 @@
-"""What can end a session of the relay, and what is done about it.
+"""The errors that can end a relay session, and how each is handled.
 
-Every class knows its fate (``retryable``, ``exit_code``), a short ``kind`` for metrics
-and logs, and the operator's next step (``hint``). Messages are one line, name what is
-wrong and where, and never hold a payload or a secret.
+Each class declares its handling (``retryable``, ``exit_code``), a short ``kind`` for
+metrics and logs, and the operator's next step (``hint``). A message is one line that
+says what is wrong and where, and never contains a payload or a secret.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ if TYPE_CHECKING:
 
 
 class ExitCode(enum.IntEnum):
-    """Exit codes of ``cdc run``; scripts of users read them.
+    """The commands' exit codes, on which users' scripts depend.
 
     Attributes:
-        meaning: for ``--help`` and the documentation.
+        meaning: the text for ``--help`` and the documentation.
 
     """
 
     meaning: str
 
     def __new__(cls, value: int, meaning: str = "") -> Self:
-        """Make a member of a number and its meaning."""
+        """Create a member from its code and meaning."""
         member = int.__new__(cls, value)
         member._value_ = value
         member.meaning = meaning
@@ -60,11 +60,10 @@ class CdcError(Exception):
     """Something the relay cannot go on with.
 
     Attributes:
-        section: of docs/runbook.md, which says more than the hint.
-        commit_lsn: where the transaction commits that it is about; None where it is
-            about none, or that is not known.
-        event_position: ``cdc.position`` of the one event that it is about; empty where
-            it is about none, or that is not known.
+        section: the anchor in docs/runbook.md that elaborates on the hint.
+        commit_lsn: the commit LSN of the affected transaction, if there is a known one.
+        event_position: the ``cdc.position`` of the affected event; empty unless a
+            single, known event is affected.
 
     """
 
@@ -163,7 +162,7 @@ class RecordRefused(CdcError):
     """The broker permanently rejects this record.
 
     Attributes:
-        others: refusals of later events that were found together with this one.
+        others: rejections of later events that were detected at the same time.
 
     """
 
@@ -177,9 +176,9 @@ class RecordTooLarge(RecordRefused):
     """The broker will never take a record of this size.
 
     Attributes:
-        topic: it is for.
-        limit_bytes: no value of this size is taken there; 0 where that is not known.
-        size_bytes: of the record.
+        topic: the record's topic.
+        limit_bytes: the topic rejects every value of this size; 0 if unknown.
+        size_bytes: the record's size.
 
     """
 
@@ -292,10 +291,10 @@ class SinkDenied(CdcError):
 
 
 def disposition(exc: BaseException, *, has_streamed: bool) -> Disposition:
-    """Tell what to do about the error that ended a session.
+    """Decide how to handle the error that ended a session.
 
-    Credentials that are refused or cannot be read are a mistake at the first start, and
-    a rotation in progress once this process has streamed.
+    Rejected or unreadable credentials are a configuration error at startup. Once this
+    process has streamed, they are assumed to be a rotation in progress.
     """
     match exc:
         case (
@@ -321,7 +320,7 @@ _SLOT_EXIT_CODES: tuple[tuple[type[slot_errors.SlotError], ExitCode], ...] = (
 
 
 def exit_code(exc: BaseException, *, has_streamed: bool) -> ExitCode:
-    """Tell the exit code of a run that this error ends (design: the fault table)."""
+    """Return the exit code for the error that ended a run."""
     if isinstance(exc, CdcError):
         return exc.exit_code
     if isinstance(exc, slot_errors.SlotMissing) and has_streamed:

@@ -1,7 +1,7 @@
-"""The relay's metrics: every name, label and help text, and nothing else.
+"""Defines the relay's metrics, with their labels and help texts.
 
-Numbers are kept per batch, never per event, so that counting costs nothing; gauges that
-depend on the time of day are computed when somebody looks.
+Counters are updated per batch rather than per event, to keep them cheap. Gauges that
+depend on the current time are computed on each scrape.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ class Halt(NamedTuple):
 
 
 class RelayMetrics:
-    """What a relay counts, on a registry of its own.
+    """A relay's metrics, in their own registry.
 
     Attributes:
-        registry: hand it to the endpoint.
-        window: of the session that streams; None while none does.
+        registry: the registry that the HTTP endpoint serves.
+        window: the streaming session's in-flight window; None between sessions.
         halt: set from a failure until the relay streams or stands by again.
         oldest_unread_at_s: the commit time of the first event that waits in the slot.
 
@@ -87,7 +87,7 @@ class RelayMetrics:
             "walferry_confirmed_lsn_bytes",
             "Confirmed WAL position, in bytes",
         )
-        # Computed when somebody looks.
+        # Computed on each scrape.
         for name, meaning, value in (
             (
                 "walferry_in_flight_events",
@@ -169,7 +169,7 @@ class RelayMetrics:
         self.state(State.STARTING)
 
     def state(self, current: State) -> None:
-        """Show a state."""
+        """Record the relay's current state."""
         for state in State:
             self._state.labels(state=state.value).set(float(state is current))
         is_leader = current in (State.STREAMING, State.DRAINING)
@@ -183,23 +183,21 @@ class RelayMetrics:
             self.halt = Halt(current, since_s)
 
     def acknowledged(self, batch: SentBatch, *, now_s: float) -> None:
-        """Take note that a batch is acknowledged."""
         self._left_since_s = None
         self.events.inc(batch.events - batch.refused)
         self.transactions.inc(batch.transactions)
         self.last_ack.set(now_s)
-        # The server's clock may be ahead of ours; less than nothing is nothing.
+        # Clamp at zero, since the server's clock may be ahead of ours.
         self.commit_to_ack.observe(max(0.0, now_s - batch.committed_at_s))
 
     def confirmed(self, position: Lsn) -> None:
-        """Show the confirmed position."""
         self.confirmed_lsn = position
         self._confirmed.set(float(position))
 
     def show_outage(self, outage: Outage | None) -> None:
-        """Show the last time without a slot; None when there is nothing to show."""
+        """Report the last period without a slot; None clears it."""
         self.outage = outage
-        # A short one is one, too.
+        # Report at least 1 ms, since 0 means no outage.
         lasted_ms = 0 if outage is None else max(1, outage.until_ms - outage.since_ms)
         self._outage.set(lasted_ms / _MS)
 
@@ -215,7 +213,6 @@ class RelayMetrics:
         self._backlog_s = 0.0 if math.isnan(age_s) else age_s
 
     def show_parked(self, events: int) -> None:
-        """Show how many events are parked."""
         self.parked_events = events
         self._parked.set(events)
 
@@ -235,20 +232,20 @@ class RelayMetrics:
         return max(ages_s)
 
     def leave_window(self) -> None:
-        """Take note that a session has ended, with what is in its window."""
+        """Drop an ended session's window, but remember its oldest unacked commit."""
         if self._left_since_s is None and self.window and self.window.oldest:
             self._left_since_s = self.window.oldest.committed_at_s
         self.window = None
 
     def unanswered_s(self) -> float:
-        """Tell how long the sink has had a batch without an answer, 0 if it has none.
+        """Return how long ago the oldest unacknowledged batch was sent; 0 if none.
 
-        Not the age of a commit: in a catch-up every commit is old.
+        The commit's age would not do, because every commit is old during a catch-up.
         """
         oldest = self.window and self.window.oldest
         return time.monotonic() - oldest.sent_at if oldest else 0.0
 
     def window_full_s(self) -> float:
-        """Tell for how long the window has been full, 0 while there is room."""
+        """Return how long the window has been full; 0 while there is room."""
         since = self.window and self.window.full_since
         return time.monotonic() - since if since else 0.0

@@ -9,25 +9,25 @@ class State(enum.StrEnum):
     """What the relay is doing."""
 
     STARTING = "starting"
-    """Connecting, checking what a run needs."""
+    """Connecting and checking requirements."""
     WAITING = "waiting"
-    """Another process uses the slot or the relay's lock; it is left alone."""
+    """Waiting for another process to release the slot or the relay's lock."""
     STANDBY = "standby"
-    """Another relay of the name streams; this one takes over when it ends. Ready."""
+    """Waiting to take over from the leader with the same name. Counts as ready."""
     STREAMING = "streaming"
-    """Rows flow, or would if there were any. Ready while the sink answers."""
+    """Publishing rows as they commit. Counts as ready while the sink responds."""
     RETRYING = "retrying"
-    """A session ended with an error that may pass; pausing before the next."""
+    """Backing off after a session ended with a transient error."""
     STUCK = "stuck"
-    """The server fails at the same position again and again."""
+    """The server fails repeatedly at the same position."""
     DRAINING = "draining"
-    """Told to stop; waiting for acknowledgements."""
+    """Shutting down; waiting for outstanding acknowledgements."""
     RESNAPSHOT = "resnapshot"
-    """Publishing rows from the table, and making a new slot."""
+    """Creating a new slot and publishing rows from the table."""
     SLOT_LOST = "slot_lost"
-    """The slot is gone or of no use; an operator has to decide."""
+    """The slot is missing or invalidated; an operator has to decide."""
     POSITION_MISMATCH = "position_mismatch"
-    """Slot or server is not as it was left; an operator has to decide."""
+    """The slot or server contradicts the stored position; an operator must decide."""
     PARKED = "parked"
     """An operator has to decide about something else."""
     STOPPED = "stopped"
@@ -36,8 +36,11 @@ class State(enum.StrEnum):
 OPERATOR: frozenset[State] = frozenset(
     {State.SLOT_LOST, State.POSITION_MISMATCH, State.PARKED}
 )
-"""Somebody has to decide. With an endpoint the relay stays in here, alive, so that the
-metrics can be read, and looks now and then whether the decision has been made."""
+"""The states that need an operator's decision.
+
+A relay with an HTTP endpoint stays alive in them, so that its metrics can be scraped,
+and periodically checks whether the problem is resolved.
+"""
 
 TRANSITIONS: dict[State, frozenset[State]] = {
     State.STARTING: OPERATOR
@@ -77,7 +80,7 @@ TRANSITIONS: dict[State, frozenset[State]] = {
 
 
 def transition(current: State, target: State) -> State:
-    """Return the target; raise ValueError for a move that the table does not have."""
+    """Return the target state; raise ValueError if the transition is not allowed."""
     if target is not current and target not in TRANSITIONS[current]:
         raise ValueError(f"no way from {current} to {target}")
     return target

@@ -1,7 +1,7 @@
-"""Types of settings that check their text.
+"""Validated types for settings.
 
-A check raises ValueError with a message that fits behind the setting's name, and never
-quotes a value that could be a secret.
+A validator raises ValueError with a message that reads well after the setting's name,
+and never quotes a value that could be a secret.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ _HEADERS: Final = (
 
 
 def column_names(text: str) -> tuple[str, ...]:
-    """Return the alternatives of a column setting; empty text is none."""
+    """Parse the alternative names of a column setting; empty text gives none."""
     try:
         rows = list(csv.reader([text], skipinitialspace=True, strict=True))
     except csv.Error:
@@ -107,7 +107,7 @@ def _template(text: str) -> None:
 def check_topic_template(text: str) -> None:
     """Raise ValueError unless a template can give a name that Kafka accepts."""
     template = Template.parse(text)
-    # What stands between the columns has to be legal by itself.
+    # The literal text between placeholders must be legal by itself.
     wrong = check_topic(
         template.literals if template.is_constant else "x" + template.literals
     )
@@ -122,7 +122,7 @@ def _topic_name(text: str) -> None:
 
 
 def _listen(text: str) -> None:
-    # The endpoint brings the metrics library along: only who listens needs it.
+    # Imported lazily, because the endpoint pulls in the metrics library.
     from slots.endpoint import parse_listen  # noqa: PLC0415
     from slots.errors import BadListenAddress  # noqa: PLC0415
 
@@ -135,7 +135,7 @@ def _listen(text: str) -> None:
 
 
 def _json_object(value: Any) -> Any:
-    """Read JSON, as the environment has it; a table of a TOML file is one already."""
+    """Accept JSON text from the environment, or an already parsed TOML table."""
     if isinstance(value, str):
         try:
             value = orjson.loads(value)
@@ -179,14 +179,14 @@ def checked(check: Callable[[Any], object]) -> AfterValidator:
 
 
 def _with_unit(parse: Callable[[str], float], wanted: str) -> BeforeValidator:
-    """Return a validator that reads ``7d``; a plain number is in the name's unit."""
+    """Return a validator for values like ``7d``; a bare number passes through."""
 
     def read(value: Any) -> Any:
         if not isinstance(value, str) or not _HAS_UNIT.fullmatch(value):
             return value
         try:
             return parse(value)
-        except ValueError:  # its text quotes the value
+        except ValueError:  # its message would quote the value
             raise ValueError(f"must be {wanted}") from None
 
     return BeforeValidator(read)
@@ -239,7 +239,7 @@ def _alternatives(annotation: Any) -> Iterator[Any]:
 LIST: Final = BeforeValidator(_joined)
 
 UNSET: Final = BeforeValidator(_unset)
-"""Takes empty text for no value, as ``${NAME:-}`` in a compose file gives it."""
+"""Treats empty text as unset, as produced by ``${NAME:-}`` in a compose file."""
 
 _TIME: Final = _with_unit(
     parse_seconds, "a number of seconds, or a time like 90s, 5min or 7d"
@@ -304,7 +304,7 @@ class Group(BaseModel):
     @field_validator("*", mode="before")
     @classmethod
     def _as_typed(cls, value: Any, field: ValidationInfo) -> Any:
-        """Accept choices in any case; never take a boolean for 1 or 0."""
+        """Accept choices case-insensitively, and reject booleans as numbers."""
         accepted = list(
             _alternatives(cls.model_fields[field.field_name or ""].annotation)
         )

@@ -1,4 +1,4 @@
-"""Makes the parts of a relay from the settings."""
+"""Builds a relay's components from the settings."""
 
 from __future__ import annotations
 
@@ -35,19 +35,19 @@ def relay_name(settings: Settings) -> str:
 
 
 def target_of(settings: Settings) -> Target:
-    """Return the source server and how to get in."""
+    """Return the source's connection parameters."""
     return Target(
         dsn=settings.postgres.dsn,
         password_file=settings.postgres.password_file,
         password_command=settings.postgres.password_command,
-        # Postgres cuts it at 63 bytes.
+        # Postgres truncates this to 63 bytes.
         application_name=f"walferry {relay_name(settings)}",
         may_be_pooled=_plugin(settings) == NO_PLUGIN,
     )
 
 
 def mapping_of(settings: Settings) -> EventMapping:
-    """Return how rows become events."""
+    """Return the mapping from rows to events."""
     columns = settings.outbox.columns
     return EventMapping(
         columns=Columns(
@@ -71,7 +71,7 @@ def _templates(texts: dict[str, str]) -> tuple[tuple[str, Template], ...]:
 
 
 def relay_of(settings: Settings) -> RelayConfig:
-    """Return who the relay is, and where its rows come from."""
+    """Return the relay's configuration, including its source."""
     mapping = mapping_of(settings)
     return RelayConfig(
         name=relay_name(settings),
@@ -121,7 +121,7 @@ def _column_settings(settings: Settings, mapping: EventMapping) -> dict[str, str
 
 
 def retention_of(settings: Settings, keep_s: float) -> Retention:
-    """Return which rows are kept: those of so many seconds, and what else is set."""
+    """Return the configured retention policy, keeping rows for ``keep_s`` seconds."""
     return Retention(
         keep_s=keep_s,
         age_column=settings.retention.age_column,
@@ -142,7 +142,7 @@ def constant_topics(settings: Settings) -> list[str]:
 
 
 def sink_of(settings: Settings) -> Sink:
-    """Return where events and positions go; raise SettingsError if that fails."""
+    """Build the configured sink; raise SettingsError if it cannot be loaded."""
     schemas = [table.schema for table in parse_tables(settings.outbox.tables)]
     kind = sink_kinds().get(settings.sink)
     if kind is None:
@@ -177,17 +177,18 @@ def _plugin(settings: Settings) -> str:
 
 
 def _database(settings: Settings) -> str:
-    """Return the database's name as libpq will find it, before connecting.
+    """Return the database name that libpq will use, without connecting.
 
-    Several hosts have one database name, so that it is known whichever answers.
+    All hosts of a DSN share one database name, so it does not matter which responds.
     """
     try:
         parts = parse(settings.postgres.dsn)
     except BadConnectionSettings:
         return "unknown"
-    # Stored positions go by this name, so it must never change. Libpq's own answer may
-    # be another where two services are named, the server's behind a pooler.
+    # Stored positions are keyed by this name, so this logic must never change. It may
+    # differ from libpq's result if two services are named, and from the server's behind
+    # a pooler.
     known = defaults(parts) | {name: value for name, value in parts.items() if value}
-    # Libpq's own order: the database's name, else the role's.
+    # Like libpq, fall back from the database name to the user name.
     name = str(known.get("dbname") or known.get("user") or "postgres")
     return "unknown" if is_whole_dsn(name) else name

@@ -1,6 +1,6 @@
-"""Outbox rows become events: which column is what, and what a record carries.
+"""Maps outbox rows to events. Start at ``mapping``, then read ``row``.
 
-Payloads pass through as the bytes Postgres printed; they are never parsed.
+By default, a payload passes through as the bytes that Postgres printed, unparsed.
 """
 
 import importlib

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
 DEFAULT_TOPIC: Final = "outbox.event.{aggregatetype}"
-"""Here the column mapped as aggregate type wins over one named ``aggregatetype``."""
+"""In this template, the mapped aggregate type overrides a column ``aggregatetype``."""
 
 AUTO: Final = ("auto",)
 """As the headers role: use a JSON column named ``headers`` if the table has one."""
@@ -25,8 +25,8 @@ _HEADERS: Final = Column("headers", ColumnType.JSON)
 class Columns:
     """The outbox table's columns by role.
 
-    Each role lists the names it may have, first match first: while a renamed column's
-    old name is still in the WAL, both are given. An empty role is not used.
+    Each role lists alternative names, and the first that exists is used. This covers a
+    renamed column whose old name is still in the WAL. An empty role is unused.
     """
 
     id: tuple[str, ...] = ("id",)
@@ -55,17 +55,17 @@ class Encoding:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ColumnMapping:
-    """What the user wrote about rows and records.
+    """The configured mapping from rows to records.
 
     Attributes:
         columns: the columns by role.
-        topic: template of the topic.
-        record_headers: further headers, name and template, in order.
-        epoch: first part of ``cdc.position``.
-        no_finished: why a row with a finished message for RabbitMQ cannot be published;
-            empty where it can.
-        encoding: of keys, values and times.
-        envelope: members that wrap the payload, name and template, in order.
+        topic: the topic template.
+        record_headers: extra headers as (name, template), in order.
+        epoch: the first part of ``cdc.position``.
+        no_finished: why the sink rejects prebuilt AMQP messages; empty if it accepts
+            them.
+        encoding: the formats of keys, values and times.
+        envelope: extra envelope members as (name, template), in order.
 
     """
 
@@ -149,6 +149,6 @@ class ColumnMapping:
 
     @property
     def topic_role(self) -> tuple[str, ...] | None:
-        """Return the role that the topic's braces name; None: they name columns."""
+        """The columns that the default topic refers to; None for a custom topic."""
         is_default = self.topic.text == DEFAULT_TOPIC
         return self.columns.aggregate_type if is_default else None

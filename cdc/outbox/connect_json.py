@@ -32,7 +32,7 @@ _LOGICAL_NAMES: Final = {
     ColumnType.UUID: "io.debezium.data.Uuid",
     ColumnType.JSON: "io.debezium.data.Json",
 }
-# An escaped backslash is matched so that a `u` after it is not taken for an escape.
+# Match escaped backslashes too, so that a following `u` is not read as an escape.
 _JACKSON_ESCAPES: Final = re.compile(rb"\\\\|\\u00..|[\xf0-\xf4]...", re.DOTALL)
 _INT32: Final = range(-(2**31), 2**31)
 _MAX_PADDING: Final = 100

@@ -39,7 +39,7 @@ class Binding(RowMapper):
     """Deprecated: use ``RowMapper``."""
 
     def stamp(self, transaction: Begin) -> Stamp:
-        """Return what all events of a transaction carry."""
+        """Return the values shared by all events of a transaction."""
         return Stamp.of(transaction, self._epoch)
 
     def event(self, values: Sequence[Value], stamp: Stamp, ordinal: int) -> Event:  # type: ignore[override]

@@ -1,4 +1,4 @@
-"""What a sink takes: an event, and a batch of them with the position it leads to."""
+"""Events and event batches: the input of a sink."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ if TYPE_CHECKING:
 
 
 LAST: Final = ("cdc.last", b"1")
-"""The header that only the last event of a transaction has."""
+"""The header that marks the last event of a transaction."""
 
 
 class Event(NamedTuple):
-    """One record to be.
+    """A record to publish.
 
-    A named tuple and not a dataclass because one is made for every row, and a frozen
-    dataclass costs three times as much.
+    One is created per row, so this is a named tuple: a frozen dataclass costs three
+    times as much.
 
-    ``partition_key`` is what the partition is chosen by: the key, unless a column is
-    mapped for it; with a partition column it is the partition's number. ``size_bytes``
-    is not less than the record it becomes: what it counts for in flight and against
-    the limits of a broker.
+    ``partition_key`` selects the partition. It is the key, the value of a mapped
+    partition key column, or an explicit partition number. ``size_bytes`` is an upper
+    bound on the record's size, used for the in-flight window and the broker's size
+    limits.
     """
 
     event_id: str
@@ -61,17 +61,17 @@ class _DetectedHeaders(Event):
 
 @cache
 def with_detected_headers(first: int) -> type[Event]:
-    """Return the type of events whose detected headers start at index ``first``.
+    """Return the event subclass whose detected headers start at index ``first``.
 
-    The type carries this because custom sinks rely on the fields of an event.
+    The index is stored on the class because custom sinks rely on the tuple's fields.
     """
     return type("Event", (_DetectedHeaders,), {"__slots__": (), "first": first})
 
 
 def without_detected_headers(event: Event) -> Event | None:
-    """Return an event without the headers of a detected column; None if it has none.
+    """Strip the headers of an auto-detected column; return None if there are none.
 
-    Nobody configured them, so they must never be the reason for a rejection.
+    The user did not configure these headers, so they must never cause a rejection.
     """
     if not isinstance(event, _DetectedHeaders):
         return None
@@ -89,27 +89,28 @@ def reference_of(headers: Iterable[tuple[str, bytes | None]]) -> str:
 
 
 def mark_last(event: Event) -> None:
-    """Give a transaction's last event its header, before the commit time."""
+    """Insert the ``cdc.last`` header before ``cdc.committed``."""
     event.headers.insert(-1, LAST)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EventBatch:
-    """Events in order, and the position they lead to.
+    """Ordered events, and the position that is reached once they are acknowledged.
 
     Attributes:
-        events: in commit order, then statement order; a sink is never given none.
-        size_bytes: what the batch counts for against the window in flight.
-        end_lsn: end of the last transaction that ends inside this batch; None when none
-            does, because one transaction goes on in the next batch.
-        position: every event that commits before it is in here or came earlier; None
-            where that is not known.
-        last_transaction: the one that ``end_lsn`` is the end of.
-        transactions: how many end in here.
-        committed_at_us: when the first event's transaction committed, or what stands
-            for it; microseconds since 1970.
-        has_refused: some events are not to be delivered (:mod:`cdc.parking.log`).
-        is_late: parked events that are delivered after all, behind later ones.
+        events: in commit order, then statement order. A sink never gets an empty list.
+        size_bytes: the batch's share of the in-flight window.
+        end_lsn: the end of the last transaction that ends in this batch; None if its
+            only transaction continues in the next batch.
+        position: every event committed before this LSN is in this batch or an earlier
+            one; None if unknown.
+        last_transaction: the transaction that ends at ``end_lsn``.
+        transactions: the number of transactions that end in this batch.
+        committed_at_us: the first event's commit time, or an approximation of it, in
+            Unix microseconds.
+        has_refused: some events are rejected and must not be delivered
+            (:mod:`cdc.parking.log`).
+        is_late: the events were parked, and are now delivered after later ones.
 
     """
 
@@ -125,12 +126,12 @@ class EventBatch:
 
     @property
     def refused(self) -> int:
-        """How many are not to be delivered."""
+        """The number of rejected events."""
         return sum(not one.topic for one in self.events) if self.has_refused else 0
 
 
 def batch_of(events: list[Event]) -> EventBatch:
-    """Make a batch that leads to no position; refused events come alone."""
+    """Build a batch without a position; the events must be all rejected, or none."""
     size_bytes = sum([event.size_bytes for event in events])
     has_refused = bool(events) and not events[0].topic
     return EventBatch(events=events, size_bytes=size_bytes, has_refused=has_refused)

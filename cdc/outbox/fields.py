@@ -77,7 +77,7 @@ class HeaderTemplate(NamedTuple):
     parts: tuple[bytes | Field, ...]
 
     def render(self, values: Sequence[Value]) -> bytes | None:
-        """Fill in a row: a lone column keeps its NULL, otherwise NULL is empty text."""
+        """Render the header: a lone NULL column stays NULL; otherwise NULL is empty."""
         texts: list[bytes | None] = [
             part if isinstance(part, bytes) else part.read(values)
             for part in self.parts
@@ -97,7 +97,6 @@ class Binder:
         self._places = {column.name: at for at, column in enumerate(columns)}
 
     def fields(self) -> Fields:
-        """Return the field of each role."""
         roles, encoding = self._mapping.columns, self._mapping.encoding
         return Fields(
             id=Field(self._place(roles.id)),
@@ -113,7 +112,6 @@ class Binder:
         )
 
     def topic(self) -> RowTemplate:
-        """Return the topic's template."""
         template = self._mapping.topic
         return RowTemplate(
             self._of_table(template),

@@ -1,8 +1,8 @@
-"""The headers column: a JSON object becomes header pairs, exactly.
+"""Converts the JSON object in the headers column to header pairs, losslessly.
 
-Strings become their text, null a null header, and everything else its JSON text just as
-it stands in the column: a number keeps its digits, an object its spacing. That is why
-values are cut out of the text instead of being dumped again.
+A string becomes its text, and null a null header. Any other value keeps its JSON source
+text, including a number's digits and an object's spacing, so values are sliced out of
+the column rather than re-serialized.
 """
 
 from __future__ import annotations
@@ -14,9 +14,11 @@ from typing import Final
 import orjson
 
 FINISHED: Final = "amqp.message"
-"""The header of a row that holds a finished message for RabbitMQ, such as a task of
-Celery. Rows of ``walferry`` have it as their aggregate type, too: it is read where
-headers are not."""
+"""The header that marks a row as a prebuilt AMQP message, such as a Celery task.
+
+The ``walferry`` package also writes it as the aggregate type, so that such a row is
+recognized even if the headers column is not mapped.
+"""
 
 _RESERVED: Final = ("id", "type")
 _RESERVED_PREFIX: Final = "cdc."
@@ -36,7 +38,7 @@ def header_pairs(column: bytes) -> list[tuple[str, bytes | None]]:
     """
     try:
         members = orjson.loads(column)
-        # The usual case: only strings. A repeated name would add quotes.
+        # Fast path: all values are strings. A duplicate name would add quotes.
         if members and column.count(b'"') == _QUOTES_PER_PAIR * len(members):
             return [(name, value.encode()) for name, value in members.items()]
     except (ValueError, TypeError, AttributeError):
@@ -97,14 +99,14 @@ def _members(text: str, offset: int) -> tuple[list[tuple[str, bytes | None]], in
 def _header_value(value: object, source: str) -> bytes | None:
     if value is None:
         return None
-    # A number is a str here as well (parse_int=str), and its source is its text.
+    # Numbers are also parsed to str (parse_int=str), so check for the opening quote.
     if isinstance(value, str) and source[0] == '"' and _is_text(value):
         return value.encode()
     return source.encode()
 
 
 def _is_text(value: str) -> bool:
-    """Tell whether it has a UTF-8 form: a lone surrogate, legal in JSON, has none."""
+    """Return whether the text encodes to UTF-8; JSON allows lone surrogates."""
     return value.isascii() or _SURROGATE.search(value) is None
 
 
@@ -115,5 +117,5 @@ def _skip_blank(text: str, offset: int) -> int:
 
 
 def is_reserved(name: str) -> bool:
-    """Tell whether a header's name is ours, so that no row may set it."""
+    """Return whether walferry reserves a header name, so that no row may set it."""
     return name in _RESERVED or name.startswith(_RESERVED_PREFIX)

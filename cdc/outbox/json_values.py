@@ -29,14 +29,14 @@ def dumps(document: object) -> bytes:
 
 
 def dump_chunks(document: object) -> Iterator[bytes]:
-    """Serialize a document in chunks, with any bytes as :func:`as_json` has them."""
+    """Serialize a document in chunks, encoding bytes like :func:`as_json`."""
     large: list[bytes] = []
 
     def convert(value: bytes) -> Any:
         if len(value) <= _CHUNK_BYTES:
             return as_json(value)
         large.append(value)
-        return orjson.Fragment(b"\0")  # never in JSON text
+        return orjson.Fragment(b"\0")  # NUL never occurs in JSON text
 
     first, *rest = orjson.dumps(document, default=convert).split(b"\0")
     yield first
@@ -64,7 +64,7 @@ def _large_value(value: bytes) -> Iterator[bytes]:
 
 
 def as_json(value: Value | int) -> Any:
-    """Return bytes as JSON has them: text, or base64 in an object."""
+    """Encode a value for JSON: UTF-8 as a string, other bytes as a base64 object."""
     if value is None or isinstance(value, int):
         return value
     if value is UNCHANGED:
@@ -76,7 +76,7 @@ def as_json(value: Value | int) -> Any:
 
 
 def from_json(value: Any) -> Any:
-    """Return what :func:`as_json` was given."""
+    """Reverse :func:`as_json`."""
     if isinstance(value, str):
         return value.encode()
     if isinstance(value, dict):

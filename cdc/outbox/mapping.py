@@ -1,4 +1,4 @@
-"""Which tables are outboxes, and which column is what, as the user wrote it."""
+"""Parses the list of outbox tables, and binds the column mapping to a table."""
 
 from __future__ import annotations
 
@@ -36,21 +36,20 @@ class EventMapping(ColumnMapping):
     """A column mapping that can be bound to the layout of a table."""
 
     def bind(self, relation: Relation, table: TableName) -> RowMapper:
-        """Find the mapped columns in the layout of a table, or of a partition of it.
+        """Find the mapped columns in the layout of a table or one of its partitions.
 
-        Raises ColumnMissing when one is not there.
+        Raises ColumnMissing if one is absent.
         """
         return RowMapper(self, relation, table)
 
 
 def parse_tables(text: str) -> tuple[TableName, ...]:
-    """Read a comma-separated list of ``schema.table``.
+    """Parse a comma-separated list of ``schema.table``.
 
-    Either half may stand in double quotes (``public."Out,box"``, a quote inside is
-    doubled). Unlike in SQL, a name without quotes keeps its case: what is written is
-    what is meant.
+    Either part may be double-quoted (``public."Out,box"``), with inner quotes doubled.
+    Unlike in SQL, an unquoted name keeps its case.
 
-    Raises ValueError, saying what is wrong and where.
+    Raises ValueError with the problem and its position.
     """
     tables: list[TableName] = []
     offset = 0

@@ -1,4 +1,4 @@
-"""How a row of a given layout becomes an event, and what it says of its transaction."""
+"""Converts rows of one table layout to events, with their transaction's headers."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from slots.lsn import Lsn
 
 try:
     from cdc.outbox._rows import Plan
-except ImportError:  # without a C compiler at hand, Python does it all
+except ImportError:  # built without a C compiler: use the Python mapper only
     Plan = None  # type: ignore[assignment, misc]
 
 if TYPE_CHECKING:
@@ -38,31 +38,32 @@ if TYPE_CHECKING:
     from cdc.wal.changes import Relation, Value
 
 IS_COMPILED: Final = Plan is not None
-"""Whether plain rows go through the compiled core, _rows.c."""
+"""Whether the compiled core, _rows.c, is available for plain rows."""
 
 MAX_COLUMNS: Final = 256
-"""Of a table whose rows the compiled core takes."""
+"""The widest table that the compiled core handles."""
 
 _EVENT_OVERHEAD_BYTES: Final = 240
-"""What a record holds beside what the row brings: the batch header (61 bytes), its own
-varints, and the names and values of the headers that are ours (at most 150 bytes)."""
+"""A record's size beyond the row's data: the batch header (61 bytes), the record's
+varints, and walferry's own headers (at most 150 bytes).
+"""
 
 _new: Final = tuple.__new__
-"""Creates a named tuple from its values in order, in half the time."""
+"""Builds a named tuple from positional values twice as fast as its constructor."""
 
 OurHeaders = Iterable[tuple[str, bytes | None]]
-"""The headers of an event that say where it is from."""
+"""The ``cdc.*`` headers that record an event's origin."""
 
 
 class RowMapper:
-    """Turns rows of one layout into events.
+    """Converts rows of one layout to events.
 
     Attributes:
-        columns: of the layout.
-        anomalies: counts what was tolerated in rows: ``reserved_header``,
+        columns: the layout's columns.
+        anomalies: counts of tolerated defects in rows: ``reserved_header``,
             ``invalid_headers`` and ``no_key``.
-        plain: makes the same events of rows that need no care, many in one call; None
-            where no row of this layout is such, or nothing is compiled.
+        plain: the compiled fast path, which builds identical events for ordinary rows,
+            many per call. None if it is not compiled or cannot handle this layout.
 
     """
 
@@ -97,16 +98,16 @@ class RowMapper:
 
     @property
     def forged_headers(self) -> int:
-        """Header pairs left out because their names are ours."""
+        """The number of headers dropped because their names are reserved."""
         return self.anomalies["reserved_header"]
 
     @property
     def keyless(self) -> int:
-        """Events without a key, which have no order among themselves."""
+        """The number of events without a key, which have no ordering guarantee."""
         return self.anomalies["no_key"]
 
     def _plan(self, relation: Relation) -> Plan | None:
-        """Return the compiled core for this layout, None where it would take no row."""
+        """Return the compiled mapper for this layout; None if it cannot handle it."""
         topic = self._topic
         places = tuple(map(Field, topic.places))
         parts = [part for template in self._templates for part in template.parts]
@@ -119,7 +120,7 @@ class RowMapper:
             Plan is None
             or len(self.columns) > MAX_COLUMNS
             or not (places or topic.constant)
-            # wal2json's hex is not the text that the value is.
+            # wal2json prints bytea differently from Postgres' text format.
             or (relation.json_prefixes and ColumnType.BYTEA in as_text)
         ):
             return None
@@ -136,7 +137,7 @@ class RowMapper:
         )
 
     def transaction_headers(self, transaction: Begin) -> TransactionHeaders:
-        """Make what all events of a transaction carry, whatever table they are of."""
+        """Build the headers shared by a transaction's events, across all tables."""
         return TransactionHeaders(
             transaction,
             transaction_prefix(self._epoch, transaction.commit_lsn),
@@ -148,12 +149,12 @@ class RowMapper:
     def event(
         self, values: Sequence[Value], headers: TransactionHeaders, ordinal: int
     ) -> Event:
-        """Make the event of the transaction's outbox row number ``ordinal``, from 0.
+        """Build the event for a transaction's outbox row number ``ordinal``, from 0.
 
-        Whether it is the last one is not known yet; :func:`mark_last` adds that later.
-        Raises MappingError when the row cannot be an event.
+        Whether it is the last row is not known yet; :func:`mark_last` adds that later.
+        Raises MappingError if the row cannot be mapped.
         """
-        # As in TransactionHeaders.of(), which would cost a call for each event.
+        # TransactionHeaders.of(), inlined to save a call per event.
         _, prefix, xid, committed, timestamp_ms = headers
         ours = (position_header(prefix, ordinal), xid, committed)
         try:
@@ -166,20 +167,19 @@ class RowMapper:
             ) from exc
 
     def replayed(self, values: Sequence[Value], *, run_id: str, now_ms: int) -> Event:
-        """Make the event of a row that was read from the table.
+        """Build the event for a row that was read from the table.
 
-        It has the id, the type and the headers that it has or would have had from the
-        WAL. Where it stood there is not known: in place of position and transaction it
-        carries ``cdc.replay``.
+        Its id, type and headers are the same as from the WAL. Its WAL position is
+        unknown, so ``cdc.replay`` replaces the position and transaction headers.
 
         Args:
-            values: in the layout's order, as the WAL would print them.
+            values: in layout order, in the text format of the WAL stream.
             run_id: the value of ``cdc.replay``, at most 80 bytes.
-            now_ms: milliseconds since 1970; by the time of its commit a topic's
-                retention could delete it before anybody reads it.
+            now_ms: the record's timestamp, in Unix milliseconds. With the original
+                commit time, topic retention could delete it before it is read.
 
-        Raises MappingError when the row cannot be an event.
-
+        Raises:
+            MappingError: the row cannot be mapped.
         """
         ours = (("cdc.replay", run_id.encode()),)
         try:
@@ -193,14 +193,14 @@ class RowMapper:
     def restored(
         self, values: Sequence[Value], ours: OurHeaders, *, now_ms: int
     ) -> Event:
-        """Make the event of a row that could not be one, with the headers it had then.
+        """Map a previously rejected row again, with its original ``cdc.*`` headers.
 
-        Raises MappingError when it still cannot.
+        Raises MappingError if it still cannot be mapped.
         """
         return self._event(values, ours, now_ms)
 
     def id_and_key(self, values: Sequence[Value]) -> tuple[str, bytes | None]:
-        """Return what can be told of a row that cannot be an event; empty for no id."""
+        """Return the id and key of an unmappable row; a missing id is empty."""
         event_id, key, *_ = self._pick((*values, None))
         with suppress(MappingError):
             key = self._fields.key.read(values)
@@ -222,7 +222,7 @@ class RowMapper:
         try:
             size = len(event_id) + len(type_name) + len(key) + len(value)
         except TypeError:
-            # A value that is NULL or was not sent has no length.
+            # len() fails for a NULL or unsent value.
             size = self._length(event_id, key, type_name, value)
         if partition is None:
             # NULL must not scatter the events of one key over all partitions.
@@ -262,9 +262,9 @@ class RowMapper:
         return picked
 
     def _length(self, event_id: Value, key: Value, *others: Value) -> int:
-        """Return how long a row's values are together, where one of them has no length.
+        """Return the total size of values of which at least one is NULL or unsent.
 
-        Raises MappingError when an event cannot be without it.
+        Raises MappingError if the missing value is required.
         """
         if not isinstance(event_id, bytes):
             raise MappingError(
@@ -277,14 +277,14 @@ class RowMapper:
         return sum(len(sent(value) or b"") for value in (event_id, key, *others))
 
     def _named(self, values: Sequence[Value]) -> str:
-        """Name a row for a message."""
+        """Describe a row for an error message."""
         value = self._pick((*values, None))[0]
         if not isinstance(value, bytes):
             return f"a row of {self.table}"
         return f"event {value.decode(errors='replace')} of {self.table}"
 
     def _row_headers(self, column: bytes) -> list[tuple[str, bytes | None]]:
-        """Return the headers of the headers column."""
+        """Parse the headers column, dropping reserved names."""
         try:
             pairs = header_pairs(column)
         except ValueError as exc:
@@ -301,9 +301,9 @@ class RowMapper:
 
 
 class TransactionHeaders(NamedTuple):
-    """What all events of a transaction carry.
+    """The headers shared by all events of a transaction.
 
-    ``position`` is the beginning of their ``cdc.position``: the ordinal is missing.
+    ``position`` is the prefix of their ``cdc.position``, without the ordinal.
     """
 
     transaction: Begin
@@ -313,5 +313,5 @@ class TransactionHeaders(NamedTuple):
     timestamp_ms: int
 
     def of(self, ordinal: int) -> list[tuple[str, bytes | None]]:
-        """Return those of the transaction's outbox row number ``ordinal``, from 0."""
+        """Return the headers for the outbox row number ``ordinal``, from 0."""
         return [position_header(self.position, ordinal), self.xid, self.committed]

@@ -19,14 +19,14 @@ _BIGINT_DIGITS: Final = 19
 
 
 def time_text(time_us: int) -> bytes:
-    """Return a time as ``2026-01-31T12:00:00.123456Z``: texts compare as times do."""
+    """Format a time as ``2026-01-31T12:00:00.123456Z``, which sorts chronologically."""
     seconds, us = divmod(time_us, _US_PER_S)
     return b"%b.%06dZ" % (_second_text(seconds), us)
 
 
 @lru_cache(maxsize=16)
 def _second_text(seconds: int) -> bytes:
-    """Return date and time of day; many transactions commit in the same second."""
+    """Format a whole second; cached because many transactions share one."""
     moment = _UNIX_EPOCH + timedelta(seconds=seconds)
     return moment.isoformat()[:_UP_TO_SECONDS].encode()
 

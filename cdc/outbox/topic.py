@@ -1,7 +1,4 @@
-"""How the name of an event's topic is made: a template, filled in from the row.
-
-Further headers of a record are made by the same templates.
-"""
+"""Templates that are rendered from a row, for topic names and extra headers."""
 
 from __future__ import annotations
 
@@ -28,8 +25,10 @@ _CHARACTERS: Final = re.compile(r"[a-zA-Z0-9._-]+")
 _MAX_REMEMBERED: Final = 4096
 
 SEPARATOR: Final = "/"
-"""Ends the prefix of a topic that has one: RabbitMQ's exchange. It is escaped within
-the prefix, so no value of a row can move it."""
+"""Ends a topic's prefix, such as RabbitMQ's exchange.
+
+It is escaped within the prefix, so that a row's values cannot move the boundary.
+"""
 
 TABLE_FIELDS: Final = frozenset({"schema", "table"})
 """Names that stand for the table itself and not for one of its columns."""
@@ -64,13 +63,13 @@ def escaped(prefix: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Template:
-    """Text with columns in it: ``orders.{tenant}``.
+    """Text with column placeholders: ``orders.{tenant}``.
 
     Attributes:
         text: as the user wrote it.
-        parts: literal text and field names in turn, as (literal, field or None).
-        rule: the sink's naming rule, if this is the template of a topic.
-        prefix_parts: how many parts stand before the separator.
+        parts: pairs of literal text and the following field name, or None.
+        rule: the sink's naming rule, for a topic template.
+        prefix_parts: the number of parts before the separator.
 
     """
 
@@ -81,10 +80,10 @@ class Template:
 
     @classmethod
     def parse(cls, text: str, rule: NameRule = check_topic) -> Template:
-        """Read ``literal{column}``; braces that are meant are doubled.
+        """Parse ``literal{column}``; literal braces are doubled.
 
-        Raises ValueError for a brace without its partner, for ``{}`` and for anything
-        beside a name inside the braces.
+        Raises ValueError for an unmatched brace, for ``{}``, and for a format spec or
+        conversion inside the braces.
         """
         try:
             parsed = list(string.Formatter().parse(text))
@@ -108,7 +107,7 @@ class Template:
         )
 
     def of_table(self, table: TableName) -> Template:
-        """Fill in the table's own name; columns are left."""
+        """Substitute ``{schema}`` and ``{table}``, leaving the column placeholders."""
         own = {"schema": table.schema, "table": table.name}
         parts = list(self.parts)
         for at, (literal, name) in enumerate(self.parts):
@@ -119,7 +118,7 @@ class Template:
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """The columns it needs, in order, each once."""
+        """The distinct columns that it references, in order."""
         names = [name for _, name in self.parts if name and name not in TABLE_FIELDS]
         return tuple(dict.fromkeys(names))
 
@@ -130,12 +129,12 @@ class Template:
 
     @property
     def is_constant(self) -> bool:
-        """Whether it needs no row and no table."""
+        """Whether it has no placeholders."""
         return all(name is None for _, name in self.parts)
 
     @property
     def literals(self) -> str:
-        """Its literal text alone, joined."""
+        """Its text without the placeholders."""
         return "".join(literal for literal, _ in self.parts)
 
 
@@ -147,19 +146,19 @@ def constant_topics(template: Template, tables: Iterable[TableName]) -> list[str
 
 
 class RowTemplate:
-    """A template that is filled in from the rows of one layout.
+    """A topic template bound to one table layout.
 
     Args:
-        template: of the table.
-        place: returns where in the row a column is.
-        no_finished: why a finished message is no event here; empty where it is.
+        template: with the table's name already substituted.
+        place: returns a column's index in the row.
+        no_finished: why the sink rejects prebuilt messages; empty if it accepts them.
 
     Attributes:
-        constant: the text, where no column is in it and it is a legal topic.
-        places: of the columns in it, in order.
-        place: of the only one; -1 where there are none or several.
-        topics: made and checked already, by the value of that column, or a tuple of
-            all.
+        constant: the topic, if it is legal and references no column.
+        places: the indexes of the referenced columns, in order.
+        place: the index of the only such column; -1 for none or several.
+        topics: a cache of validated topics, keyed by that column's value, or by the
+            tuple of values if there are several.
 
     """
 
@@ -180,11 +179,11 @@ class RowTemplate:
         self.topics: dict[object, str] = {}
 
     def topic(self, values: Sequence[Value]) -> str:
-        """Return the topic of a row; raise MappingError when it is not a legal one."""
+        """Return a row's topic; raise MappingError if the name is illegal."""
         if self.constant is not None:
             return self.constant
         row = tuple([values[place] for place in self.places])
-        # The row mapper looks a single column up by itself.
+        # RowMapper reads this cache directly, keyed by the single column's value.
         key = row if self.place < 0 else row[0]
         topic = self.topics.get(key)
         if topic is None:
@@ -211,7 +210,7 @@ class RowTemplate:
 
 
 def sent(value: Value) -> bytes | None:
-    """Return a value; raise MappingError when an insert came without it."""
+    """Return a value; raise MappingError if the stream omitted it from an insert."""
     if value is UNCHANGED:
         raise MappingError("an inserted row is missing one of its values")
     return value

@@ -1,4 +1,7 @@
-"""Settings: environment over ``.env`` over ``cdc.toml`` over defaults."""
+"""The relay's settings. ``models`` defines them, and ``loading`` reads them.
+
+In order of precedence: the environment, ``.env``, ``cdc.toml``, the defaults.
+"""
 
 from cdc.setting_types import column_names
 from cdc.settings.loading import load_settings

@@ -1,6 +1,7 @@
-"""Messages for wrong settings: the name and what it may be, never the value.
+"""Error messages for invalid settings.
 
-A value that does not fit may be a secret that got into the wrong place.
+They give the name and the allowed values, but never the actual value, which may be a
+misplaced secret.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ _WORDS: Final[Mapping[str, str]] = {
 
 
 def no_such_setting(name: str, where: str) -> str:
-    """Say that there is no such setting, and which one is most like it."""
+    """Report an unknown setting, and suggest the closest name."""
     if inside := [one for one in all_names() if one.startswith(f"{name.upper()}__")]:
         return f"{name} ({where}): no such setting; it is the group of {inside[0]}"
     near = difflib.get_close_matches(name.upper(), all_names(), n=1, cutoff=0.6)
@@ -47,7 +48,7 @@ def no_such_setting(name: str, where: str) -> str:
 
 
 def wrong_value(error: Mapping[str, Any]) -> str:
-    """Say in one line what one of ``ValidationError.errors()`` is."""
+    """Format an entry of ``ValidationError.errors()`` as one line."""
     name = setting_name(error["loc"])
     kind, facts = error["type"], error.get("ctx", {})
     if kind == "literal_error":

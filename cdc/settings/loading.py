@@ -35,8 +35,8 @@ DSN: Final = "CDC_POSTGRES__DSN"
 _ENVIRONMENT: Final = "environment"
 _REFERENCE: Final = re.compile(r"\$\{[A-Z_][A-Z0-9_]*\}")
 _CURLY_QUOTED: Final = re.compile("[\u2018\u201c\u201e].*[\u2019\u201c\u201d]")
-# What Kubernetes puts into every container for a service whose name begins with cdc.
-# Two underscores in a row are ours.
+# Kubernetes injects these variables for any service whose name starts with cdc. A name
+# with a double underscore is always treated as a setting.
 _KUBERNETES: Final = re.compile(
     r"(?!.*__).*(_SERVICE_HOST|_SERVICE_PORT(_.*)?|_PORT|_PORT_\d+_(TCP|UDP|SCTP)(_.*)?)"
 )
@@ -66,7 +66,7 @@ def load_settings() -> Settings:
 
 
 def read_given(*, must_exist: bool = True) -> Given:
-    """Read the TOML file, over it ``.env``, and over that the environment.
+    """Merge the TOML file, ``.env`` and the environment; later sources win.
 
     ``must_exist`` applies to a file that ``--config`` names.
     """
@@ -172,7 +172,7 @@ def _warnings(
 
 
 class _Variables(EnvSettingsSource):
-    """Turns variables, from wherever they come, into nested values."""
+    """Nests flat variables from any source, as pydantic does for the environment."""
 
     def __init__(self, variables: Mapping[str, str]) -> None:
         self._variables = variables

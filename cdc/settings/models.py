@@ -272,7 +272,6 @@ class AlarmSettings(Group):
         return text
 
     def limits(self) -> Limits:
-        """Return the limits."""
         return Limits.of({name: getattr(self, name) for name in LIMIT_NAMES})
 
 
@@ -420,7 +419,7 @@ class Settings(BaseSettings, _SinkGroups):
         file_secret_settings: PydanticBaseSettingsSource,
     ) -> tuple[PydanticBaseSettingsSource, ...]:
         """Use only what is passed in: cdc.settings.loading reads the sources."""
-        # The library's own source for .env takes every line of it for a setting.
+        # pydantic's dotenv source would treat every line of .env as a setting.
         del settings_cls, env_settings, dotenv_settings, file_secret_settings
         return (init_settings,)
 

@@ -1,4 +1,4 @@
-"""The settings in force as ``cdc config`` shows them, secrets masked."""
+"""The effective settings as ``cdc config`` shows them, with secrets masked."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ _SHORTEST_SECRET: Final = 4
 
 
 def effective(settings: Settings) -> dict[str, Any]:
-    """Return name > value of every setting; secrets are masked.
+    """Return every setting by variable name, with secrets masked.
 
-    Of a DSN everything but its secrets stays visible, of the password command the
-    program's name. What cannot be read is masked whole.
+    The non-secret parts of a DSN and the program name of the password command stay
+    visible. A value that cannot be parsed is masked entirely.
     """
     return {
         setting_name(path): masking.shown(value.get_secret_value())
@@ -106,7 +106,7 @@ def _dsn(dsn: str) -> str:
 
 
 def _command(command: str) -> str:
-    """Name the program; what is none may be a password that got into this place."""
+    """Show only the program; mask anything else, as it may be a misplaced password."""
     try:
         program, *arguments = shlex.split(command)
     except ValueError:

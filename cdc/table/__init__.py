@@ -1,1 +1,4 @@
-"""The outbox table: its catalog entries, requirements, and snapshots of its rows."""
+"""The outbox table: its catalog entries, requirements, and snapshots of its rows.
+
+Start at ``catalog.tables``.
+"""

@@ -1,1 +1,1 @@
-"""What is asked of Postgres' catalogs, and the SQL that is run or recommended."""
+"""Catalog queries, and the SQL that walferry runs or suggests. Start at ``tables``."""

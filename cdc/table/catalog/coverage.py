@@ -27,13 +27,13 @@ async def cover(
     *,
     is_quiet: bool = False,
 ) -> Position:
-    """Return a position with the transaction from which each table is published.
+    """Record in the position the transaction from which each table is published.
 
     Args:
         connection: to the source database.
-        position: as stored.
-        tables: all that the source already captures, with their oids.
-        time_column: tells when a row was written.
+        position: the stored position.
+        tables: the tables that the source already captures, with their oids.
+        time_column: the column with a row's creation time.
         is_quiet: the source captures the rows of every transaction that is still open.
 
     """

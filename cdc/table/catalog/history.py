@@ -1,7 +1,7 @@
-"""Which history a server is on, and what its publication is made of.
+"""Reads the server's timeline history and the catalog state of its publication.
 
-What a stored position is compared with; see :mod:`cdc.position`. Any role that may
-replicate may ask all of it.
+A stored position is validated against these; see :mod:`cdc.position`. The REPLICATION
+attribute is the only privilege needed.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ if TYPE_CHECKING:
 
 _SCHEMAS_SINCE: Final = 150000
 
-# A row that is changed, or made again, has another xmin or another oid. A publication
-# FOR ALL TABLES lists the tables that it leaves out (Postgres 19).
+# Updating or recreating a catalog row changes its xmin or oid. For a FOR ALL TABLES
+# publication, pg_publication_rel lists the excluded tables (Postgres 19).
 _TABLES: Final = f"""
 WITH published AS (
     SELECT p.oid, p.xmin, p.pubname, p.puballtables
@@ -53,7 +53,7 @@ named AS MATERIALIZED (
       FROM {NAMED_TABLES}),
 configured AS (SELECT * FROM named WHERE oid IS NOT NULL)
 """  # noqa: S608 - made of constants
-# A partition is listed by itself or by a parent.
+# A partition is listed either directly or through an ancestor.
 _LISTED: Final = """
 SELECT 'publication ' || p.pubname, p.oid::text || ':' || p.xmin::text
   FROM published p
@@ -73,7 +73,7 @@ SELECT 'table ' || w.shown, r.version
         ORDER BY r.prrelid <> w.oid, r.oid LIMIT 1) r
 UNION ALL
 """
-# The filter is compared as it is stored: to print it, the server locks the table.
+# Compare the row filter in its stored form, since deparsing it locks the table.
 _SINCE_15: Final = """
 SELECT %(row_filter)s || w.shown, pg_catalog.md5(w.entry ->> 'prqual')
   FROM configured w WHERE w.entry ->> 'prqual' IS NOT NULL
@@ -86,7 +86,7 @@ SELECT 'schema ' || w.schema, s.version
           AND pnpubid = (SELECT oid FROM published) OFFSET 0) AS s
 UNION ALL
 """
-# A table that is missing may have been renamed, and be written to under its new name.
+# A missing table may have been renamed, and still receive rows under its new name.
 _NAMES: Final = """
 SELECT %(name)s || w.oid, (
        SELECT t.xmin::text || ' ' || t.typowner || ' ' || w.shown
@@ -96,10 +96,10 @@ UNION ALL
 SELECT w.shown, NULL FROM named w WHERE w.oid IS NULL
 UNION ALL
 """
-# A table that a publication lists by name cannot be made unlogged. For any other its
-# storage tells: SET UNLOGGED and SET LOGGED make a new TOAST table, which VACUUM FULL,
-# CLUSTER and TRUNCATE do not. ALTER TYPE does, so the columns are part of the name.
-# pg_repack does, too: where it is installed nothing is known.
+# A table that a publication lists by name cannot be set UNLOGGED. For other tables,
+# watch the TOAST table: SET UNLOGGED and SET LOGGED replace it, while VACUUM FULL,
+# CLUSTER and TRUNCATE do not. ALTER TYPE also replaces it, so the key includes the
+# column types. So does pg_repack, so this check is skipped where that is installed.
 _STORAGE: Final = """
 SELECT %(storage)s || w.shown || ' ' || (
        SELECT pg_catalog.md5(pg_catalog.string_agg(
@@ -132,8 +132,8 @@ SELECT catalog_xmin::text::int8 FROM pg_catalog.pg_replication_slots
  WHERE slot_name = %s
 """
 
-# A writer's lock lasts as long as its transaction. VACUUM, ANALYZE and the like take
-# weaker ones, or such that no writer can have beside them.
+# A writer holds RowExclusiveLock until its transaction ends. VACUUM, ANALYZE and the
+# like take other lock modes.
 _WRITERS: Final = """
 WITH RECURSIVE parts(oid) AS (
     SELECT %(table)s::oid
@@ -148,8 +148,8 @@ SELECT EXISTS (
                           WHERE datname = pg_catalog.current_database()))
 """
 
-# The snapshot is taken before the insert position is read, and after the statement's
-# timestamp: what each of them promises holds in this order only.
+# The order matters: first the statement timestamp, then the snapshot, then the insert
+# LSN. The sample's guarantees hold only in this order.
 _SAMPLE: Final = """
 SELECT pg_catalog.pg_snapshot_xmin(s)::text, pg_catalog.pg_snapshot_xmax(s)::text,
        CASE WHEN NOT pg_catalog.pg_is_in_recovery()
@@ -165,9 +165,9 @@ async def read_server_state(
     config: SourceConfig,
     known: Position | None = None,
 ) -> ServerState:
-    """Return what a stored position is compared with.
+    """Read the state against which a stored position is validated.
 
-    The replication connection does not stream yet.
+    The replication connection must not be streaming yet.
     """
     ((system_id, timeline, position, database),) = await replication.rows(
         "IDENTIFY_SYSTEM"
@@ -190,19 +190,19 @@ async def read_server_state(
 
 
 async def server_started(connection: Connection) -> int:
-    """Return when the server process started, microseconds since 1970."""
+    """Return the postmaster's start time, in Unix microseconds."""
     ((_is_standby, started_us),) = await connection.rows(_SERVER)
     return int(started_us)
 
 
 async def _switches(replication: Connection, timeline: int) -> dict[int, Lsn]:
-    """Return where each earlier timeline was left."""
+    """Return the LSN at which each earlier timeline ended."""
     if timeline == 1:
         return {}
     query = sql.SQL("TIMELINE_HISTORY {}").format(timeline)
     async with replication.within(None):
         result = (await replication.execute(query)).pgresult
-    # A file as it is, whatever type the server gives it: the driver must not read it.
+    # Read the file's raw bytes, so that psycopg does not decode them by declared type.
     content = b"" if result is None else result.get_value(0, 1) or b""
     lines = (line.split() for line in content.decode(errors="replace").splitlines())
     return {
@@ -213,7 +213,7 @@ async def _switches(replication: Connection, timeline: int) -> dict[int, Lsn]:
 
 
 async def read_publication(connection: Connection, config: SourceConfig) -> Publication:
-    """Return what carries the configured tables now."""
+    """Read the catalog entries through which the configured tables are published."""
     query = _TABLES + _NAMES + _STORAGE
     if config.uses_publication:
         is_new = connection.info.server_version >= _SCHEMAS_SINCE
@@ -246,7 +246,7 @@ async def read_publication(connection: Connection, config: SourceConfig) -> Publ
 
 
 async def sample(connection: Connection) -> TransactionSample | None:
-    """Return the transactions of this moment; None on a standby."""
+    """Sample the current snapshot and WAL position; None on a standby."""
     ((xmin, xmax, lsn, at_ms),) = await connection.rows(_SAMPLE)
     if lsn is None:
         return None
@@ -254,31 +254,31 @@ async def sample(connection: Connection) -> TransactionSample | None:
 
 
 async def next_transaction(connection: Connection) -> int:
-    """Return a full transaction id that nobody has had yet, nor any above it."""
+    """Return the current snapshot's xmax, as a 64-bit transaction id."""
     ((xid,),) = await connection.rows(_NEXT_TRANSACTION)
     return int(xid)
 
 
 async def oldest_catalog(connection: Connection, slot: str) -> int | None:
-    """Return the first transaction whose catalog changes a slot may still decode with.
+    """Return the slot's 32-bit ``catalog_xmin``; None for a lost slot.
 
-    Where it begins, older ones had committed. It has 32 bits; None for a lost slot.
+    All older transactions had ended before the point at which the slot starts decoding.
     """
     row = await connection.row(_CATALOG_XMIN, [slot])
     return None if row is None else row[0]
 
 
 async def is_written_to(connection: Connection, table: int) -> bool:
-    """Tell whether an open transaction may have rows for a table, or for a partition.
+    """Return whether an open transaction may have written to a table or partition.
 
-    Rows from before its publication had the table will not be in the stream.
+    Rows written before the table joined the publication will not be streamed.
     """
     ((is_written,),) = await connection.rows(_WRITERS, {"table": table})
     return bool(is_written)
 
 
 async def is_empty(connection: Connection, table: TableName) -> bool:
-    """Tell whether a table is known to have no rows."""
+    """Return whether a table is known to be empty; False if it cannot be read."""
     query = sql.SQL("SELECT NOT EXISTS (SELECT FROM {})").format(
         sql.Identifier(table.schema, table.name)
     )
@@ -286,7 +286,7 @@ async def is_empty(connection: Connection, table: TableName) -> bool:
 
 
 async def has_rows(connection: Connection, table: TableName) -> bool:
-    """Tell whether a table is known to have rows."""
+    """Return whether a table is known to have rows; False if it cannot be read."""
     query = sql.SQL("SELECT EXISTS (SELECT FROM {})").format(
         sql.Identifier(table.schema, table.name)
     )
@@ -296,9 +296,9 @@ async def has_rows(connection: Connection, table: TableName) -> bool:
 async def latest_of(
     connection: Connection, table: TableName, column: str
 ) -> Latest | None:
-    """Return the latest time that a table's rows name; None when unknown."""
-    # There is isfinite() for what is a time, and for nothing else. The inner query can
-    # take the newest row from an index.
+    """Return the maximum of a time column; None if unknown."""
+    # isfinite() makes the query fail for most types that are not times. The subquery
+    # lets max() use an index.
     query = sql.SQL(
         "SELECT {latest} FROM (SELECT pg_catalog.max({column}) AS {column} FROM {table}"
         " WHERE pg_catalog.isfinite({column}) AND {column} < '9999-12-31') AS newest"
@@ -312,12 +312,12 @@ async def latest_of(
 
 
 async def _look_at_rows(connection: Connection, query: sql.Composed) -> Any:
-    """Return the one value that is asked for; None when it cannot be had soon."""
+    """Run a single-value query; return None if it is denied or times out."""
     try:
         async with statement_limit(connection, _ROWS_LIMIT_S):
             ((value,),) = await connection.rows(query)
     except ServerRefused:
-        # The relay's role need not read the table, others may lock it, and behind many
-        # rows that were deleted it takes long to find any.
+        # The relay's role may lack SELECT, the table may be locked, or the scan may
+        # have to skip many dead rows.
         return None
     return value

@@ -1,4 +1,4 @@
-"""Reads what :func:`cdc.position.identity.compare` needs; any role may."""
+"""Reads the input of :func:`cdc.position.identity.compare`; needs no privilege."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tables that hold an outbox's rows: itself, or its partitions."""
+"""Lists the relations that store an outbox's rows: the table or its partitions."""
 
 from __future__ import annotations
 
@@ -13,12 +13,11 @@ from cdc.table.catalog.xid_sql import full_xid
 if TYPE_CHECKING:
     from slots.postgres import Connection
 
-# A bound is a time only where the parent is partitioned by a single column of such a
-# type: of a partition that is divided further the leaves have bounds of their own.
-#
-# ATTACH updates every row of pg_attribute but those of the system columns, whereas
-# CREATE TABLE ... PARTITION OF writes them all in one command. A rewrite gives a table
-# another file, and its rows a new xmin.
+# The upper bound counts only if the direct parent is range-partitioned on a single time
+# column; the leaves of a subpartitioned partition have their own bounds. ATTACH
+# PARTITION updates the pg_attribute rows of user columns only, whereas CREATE TABLE ...
+# PARTITION OF writes them and those of the system columns in one command. A rewrite
+# gives a table a new relfilenode, and its rows a new xmin.
 _PARTITIONS: Final = sql.SQL("""
 SELECT (SELECT nspname::text FROM pg_catalog.pg_namespace WHERE oid = c.relnamespace)
            AS schema,
@@ -63,19 +62,19 @@ SELECT (SELECT nspname::text FROM pg_catalog.pg_namespace WHERE oid = c.relnames
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Partition:
-    """A partition, or a table that has none; and what our role may do with it.
+    """A leaf partition or unpartitioned table, and the current role's privileges on it.
 
     Attributes:
-        root: the oid of the table that it is a partition of, or its own.
-        attached: the transaction that made it a partition, or one above it; 0 for any
-            other table. Rows of older ones may come from before.
+        root: the oid of the partitioned table, or its own.
+        attached: the transaction that attached it or an ancestor; 0 if it is not a
+            partition. Rows of older transactions may predate the attachment.
         is_changed: it existed before it was attached, and has been updated or
-            rewritten, so ``xmin`` no longer tells which rows it brought along.
-        upper: its upper bound as text, where it is a partition by time; None for one
-            without an end (DEFAULT, MAXVALUE) and for any other table.
-        row_estimate: of the server's statistics.
-        may_lock: single rows.
-        role: ours.
+            rewritten, so ``xmin`` no longer identifies the pre-existing rows.
+        upper: the upper bound of a time range partition, as text; None for DEFAULT,
+            MAXVALUE and any other table.
+        row_estimate: from the planner's statistics.
+        may_lock: the role may lock individual rows.
+        role: the current role.
 
     """
 
@@ -93,10 +92,9 @@ class Partition:
 
     @property
     def table_name(self) -> TableName:
-        """The name with its schema."""
         return TableName(self.schema, self.name)
 
 
 async def read_partitions(connection: Connection, table: int) -> list[Partition]:
-    """Return what holds the rows of a table, by its oid; the oldest bound first."""
+    """Return a table's leaf partitions, or the table itself, oldest bound first."""
     return await connection.records(Partition, _PARTITIONS, {"root": table})

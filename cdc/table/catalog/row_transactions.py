@@ -1,9 +1,9 @@
 """SQL for the transaction that wrote a row, and for rows that a relay may have missed.
 
-A row shows the lower 32 bits of its transaction's id. A visible one is older than the
-reading snapshot's xmax, so the full id is the highest number at or below xmax that ends
-in those bits. A row frozen more than four billion transactions ago comes out too high:
-it is looked at again, never left out.
+``xmin`` holds the low 32 bits of the transaction id. A visible row is older than the
+snapshot's xmax, so its full id is the highest number up to xmax that ends in those
+bits. For a row frozen over four billion transactions ago the result is too high, so the
+row may be selected again, but is never omitted.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from cdc.table.catalog.tables import Table
 
 COMMIT_TIME: Final = sql.SQL("pg_catalog.pg_xact_commit_timestamp(xmin)")
-"""Of the row's transaction, where ``track_commit_timestamp`` is on and was then."""
+"""A row's commit time; needs ``track_commit_timestamp`` both now and at commit."""
 
 
 ROW_XID: Final = full_xid(sql.SQL("xmin"))
@@ -45,7 +45,7 @@ AND (txid = '0' OR {txid} > {xid}
 
 
 def has_txid(table: Table) -> bool:
-    """Tell whether a table records the transaction that inserted each row."""
+    """Return whether a table has the ``txid`` column."""
     return "txid" in table.columns and table.columns["txid"].type == "xid8"
 
 
@@ -55,12 +55,13 @@ def is_in_a_gap(
     """Return the condition for a row in a range that the relay may have missed.
 
     Retention keeps such rows, and ``cdc replay --unproven`` publishes them. An UPDATE
-    gives a row a new ``xmin``; it stays in its gap by ``txid``, or else by its time.
+    gives a row a new ``xmin``, so its gap is identified by ``txid``, or else by its
+    time.
 
     Args:
-        gaps: of the table or partition that holds the row.
-        time_column: tells when the row was written.
-        with_txid: the table has that column.
+        gaps: the gaps of the table or partition that stores the row.
+        time_column: the column with the row's creation time.
+        with_txid: the table has a ``txid`` column.
 
     """
     is_in = _is_in_by_txid if with_txid else _is_in
@@ -113,9 +114,9 @@ def _is_in_by_txid(gap: Gap, time_column: str | None) -> sql.Composable:
 
 
 def latest_time(time_column: str | None) -> sql.Composable:
-    """Return the aggregate for the latest time that rows tell, as text.
+    """Return the aggregate for the maximum of a time column, as text.
 
-    A row of a time that never comes does not count: it never gets old, either.
+    Far-future values such as ``infinity`` are ignored, since those rows never expire.
     """
     if time_column is None:
         return sql.SQL("NULL::text")

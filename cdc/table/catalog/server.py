@@ -1,7 +1,7 @@
-"""What a server is: its settings, its limits, and who streams from a slot.
+"""Reads the server's settings and limits, and identifies a slot's walsender.
 
-One query, which asks for nothing that a role with LOGIN alone may not see. What such a
-role cannot see comes back as None and is unknown, never wrong.
+LOGIN is the only privilege needed. A value that the role may not see is returned as
+None, meaning unknown.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ SELECT (SELECT active_pid FROM pg_catalog.pg_replication_slots
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerInfo:
-    """What :func:`read_server` reads; None where our role may not look."""
+    """The result of :func:`read_server`; None for values hidden from the role."""
 
     version: int
     version_text: str
@@ -85,22 +85,21 @@ class ServerInfo:
 
 
 class Walsender(NamedTuple):
-    """A server process, told apart from those of the same pid after a restart."""
+    """A walsender process; the server's start time disambiguates reused pids."""
 
     pid: int
     server_started_at: str
 
 
 async def read_server(connection: Connection) -> ServerInfo:
-    """Ask the server what it is."""
     (server,) = await connection.records(ServerInfo, _SERVER)
     return server
 
 
 async def own_walsender(replication: Connection) -> Walsender:
-    """Return the process behind a replication connection that does not stream yet.
+    """Return the walsender of a replication connection that is not streaming yet.
 
-    It is asked, because a pooler invents the pid that a client is told at the start.
+    The pid is queried because a pooler reports a fake one at connection startup.
     """
     (row,) = await replication.rows(_OWN_WALSENDER)
     return Walsender(*row)
@@ -109,14 +108,13 @@ async def own_walsender(replication: Connection) -> Walsender:
 async def has_walsender(
     connection: Connection, slot: str, walsender: Walsender
 ) -> bool | None:
-    """Tell whether a process still streams from a slot; None where nobody can tell.
+    """Return whether a walsender still holds a slot; None if unknown.
 
-    A stream that has died behind a proxy looks like one on which nothing happens; the
-    server knows better.
+    Behind a proxy, a dead stream looks like an idle one, so the server is asked.
     """
     ((pid, server_started_at, is_standby),) = await connection.rows(
         _WALSENDER_OF, [slot]
     )
     if is_standby and server_started_at != walsender.server_started_at:
-        return None  # another host of the DSN has answered, which knows nothing of it
+        return None  # another host of the DSN answered, which cannot know
     return Walsender(pid, server_started_at) == walsender

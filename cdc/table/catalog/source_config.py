@@ -1,4 +1,4 @@
-"""What a run asks of Postgres, and what it learns there at the start."""
+"""The source's configuration, and the facts that a session reads at startup."""
 
 from __future__ import annotations
 
@@ -14,25 +14,25 @@ if TYPE_CHECKING:
 PGOUTPUT: Final = "pgoutput"
 WAL2JSON: Final = "wal2json"
 NO_PLUGIN: Final = "polling"
-"""In place of the output plugin, for a relay without a slot."""
+"""Stands in for the output plugin when the relay polls."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SourceConfig:
-    """What a run asks of Postgres.
+    """The Postgres objects that a relay reads.
 
     Attributes:
-        slot: name of the replication slot.
+        slot: the name of the replication slot.
         plugin: ``pgoutput`` or ``wal2json``; the latter needs no publication.
-        publication: name of the publication.
+        publication: the name of the publication.
         tables: the outbox tables, at least one.
-        required_columns: groups of names; of each group every table must deliver at
-            least one. A group has several while a renamed column's old name is still
-            in the WAL.
-        column_settings: by required column, the setting that names it.
-        time_column: tells when a row was written, where a table has it. It does not
-            change when the row does.
-        time_zone: of that column, if its type has none; empty if unknown.
+        required_columns: groups of alternative names; every table must provide one
+            of each group. A group has several while a renamed column's old name is
+            still in the WAL.
+        column_settings: the setting that names each required column.
+        time_column: the column with a row's creation time, if a table has it. It must
+            never be updated.
+        time_zone: that column's zone if its type has none; empty if unknown.
 
     """
 
@@ -53,15 +53,15 @@ class SourceConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SourceInfo:
-    """What the source looked like when a session started.
+    """The state of the source when a session started.
 
     Attributes:
-        slot: the slot's row.
-        tables: the oid of each outbox table; of the root where it is partitioned.
-        partitioned: the tables whose rows live in partitions.
-        base_types: by the oid of each domain, that of its base type.
-        wal_sender_timeout_s: after that long without a status the server hangs up; 0
-            for never.
+        slot: the slot's row in ``pg_replication_slots``.
+        tables: the oid of each outbox table, or of its root if it is partitioned.
+        partitioned: the tables that are partitioned.
+        base_types: maps each domain's oid to its base type's oid.
+        wal_sender_timeout_s: the server disconnects after this long without a status
+            update; 0 disables the timeout.
 
     """
 

@@ -1,4 +1,4 @@
-"""The SQL that makes or mends what a run needs, to be run or to be recommended."""
+"""Builds the setup and repair statements that walferry runs or suggests."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ if TYPE_CHECKING:
 
 _OUTBOX: Final = resources.files("walferry").joinpath("outbox.sql")
 _COPIED_CHARACTERS: Final = 63 - len("_copy")
-"""Of a slot's name, which has 63 at most."""
+"""Leaves room for the suffix within the 63 characters of a slot name."""
 
 _DEFAULT_PLUGINS: Final = ("pgoutput", "test_decoding")
 """The server's own default of ``output_plugin_libraries``."""
 
 
 def statement(template: LiteralString, *parts: object) -> str:
-    """Put a part in the place of each ``{}``.
+    """Substitute a part for each ``{}``.
 
-    Tables and ``sql.Identifier`` are quoted as names, any text as a value.
+    Tables and ``sql.Identifier`` are quoted as identifiers, and strings as literals.
     """
     return sql.SQL(template).format(*map(_quotable, parts)).as_string(None)
 
@@ -66,13 +66,13 @@ def _create_schema(schema: str) -> str:
 
 
 def fits_default_columns(config: SourceConfig) -> bool:
-    """Tell whether the default outbox table has every mapped column."""
+    """Return whether the default outbox table has every mapped column."""
     columns = set(re.findall(r"^    (\w+) ", _OUTBOX.read_text("utf-8"), re.MULTILINE))
     return all(not columns.isdisjoint(group) for group in config.required_columns)
 
 
 def create_table(table: TableName) -> str:
-    """Return the statement for an outbox table of the default columns."""
+    """Return the statement that creates an outbox table with the default columns."""
     return _OUTBOX.read_text("utf-8").strip().format(table=statement("{}", table))
 
 
@@ -99,7 +99,7 @@ def add_to_publication(
 def publish_all_columns(
     publication: str, table: TableName, row_filter: str | None
 ) -> str:
-    """Return the statements that take a column list away, at once for the WAL."""
+    """Return a transaction that removes a table's column list atomically."""
     drop = statement(
         "ALTER PUBLICATION {} DROP TABLE {};", sql.Identifier(publication), table
     )
@@ -140,9 +140,10 @@ def create_slot(slot: str, plugin: str, *, if_missing: bool = False) -> str:
 
 
 def copy_slot_back(slot: str) -> str:
-    """Return the statements that make a slot again at its place, without two_phase.
+    """Return the statements that recreate a slot without ``two_phase``.
 
-    A copy never has it. The position stays, and so does what is prepared.
+    A copied slot never has that option. Its position and prepared transactions are
+    preserved.
     """
     copy = f"{slot[:_COPIED_CHARACTERS]}_copy"
     return " ".join(
@@ -156,14 +157,14 @@ def copy_slot_back(slot: str) -> str:
 
 
 def grant_replication(role: str, *, has_rds_role: bool) -> str:
-    """Return the statement that lets a role stream, in the server's own way."""
+    """Return the statement that grants replication; RDS uses a role for this."""
     if has_rds_role:
         return f"GRANT rds_replication TO {identifier(role)};"
     return f"ALTER ROLE {identifier(role)} REPLICATION;"
 
 
 def ensure_replication(role: str) -> str:
-    """Return a statement that lets a role replicate on any server, unless it can."""
+    """Return an idempotent statement that grants replication, on RDS or elsewhere."""
     name = sql_literal(role)
     body = f"""BEGIN
     IF pg_catalog.to_regrole('rds_replication') IS NOT NULL THEN
@@ -200,5 +201,5 @@ def set_for_server(setting: str, value: str) -> str:
 
 
 def identifier(name: str) -> str:
-    """Return a name as SQL has to have it."""
+    """Quote a name as a SQL identifier."""
     return statement("{}", sql.Identifier(name))

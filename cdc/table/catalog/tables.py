@@ -1,11 +1,11 @@
-"""The outbox tables: what they are, and what their publication sends of them.
+"""Reads the outbox tables' definitions, and what their publication sends of them.
 
-One query, because it is asked at every status interval of a run: whatever breaks the
-coverage of a table while the relay streams shows in the next answer.
+A single query does this, because it runs at every status interval to detect changes
+that stop a table from being published.
 
-Only catalogs are read. ``pg_publication_tables``, ``pg_partition_tree()`` and
-``pg_get_expr()`` say the same and lock the user's tables for it: beside a migration
-they wait, and can take part in a deadlock that ends it.
+It reads only catalogs. ``pg_publication_tables``, ``pg_partition_tree()`` and
+``pg_get_expr()`` would lock the user's tables, so they could wait for a migration, or
+deadlock with it and abort it.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ TIME_TYPES: Final = {
 _SINCE_15: Final = 150000
 _SINCE_18: Final = 180000
 
-# Rows, not joins on c: a table that does not exist still has its row. A publication
-# names a table itself, by an ancestor or by a schema; one FOR ALL TABLES names its
-# exceptions (Postgres 19).
+# Outer joins keep a row for a table that does not exist. A publication includes a table
+# directly, through an ancestor or through a schema; a FOR ALL TABLES publication lists
+# its exceptions instead (Postgres 19).
 _TABLES: Final = """
 SELECT w.schema, w.name,
        c.oid::int8 AS oid,
@@ -138,15 +138,15 @@ SELECT w.schema, w.name,
 """
 
 
-# A list of columns overrules the option for generated ones, which are never sent before
-# Postgres 18; there are lists from 15 on. What a server does not have is NULL.
+# A column list (Postgres 15) overrides the option for generated columns, which are
+# never sent before Postgres 18. Catalog columns that a version lacks read as NULL.
 _IS_PUBLISHED: Final = """NOT published.is_published OR CASE
            WHEN sent.columns <> 'null'
            THEN sent.columns @> pg_catalog.to_jsonb(a.attnum)
            ELSE a.attgenerated IN ('', sent.generated) END"""
 _NO_SCHEMAS: Final = "(SELECT 0::oid AS pnpubid, 0::oid AS pnnspid)"
 _SCHEMAS: Final = "pg_catalog.pg_publication_namespace"
-# A schema's tables are sent whole, whatever else is said of one of them.
+# A row filter has no effect if the table's schema is published too.
 _ROW_FILTER: Final = """CASE WHEN published.is_published AND l.prqual IS NOT NULL
            AND NOT EXISTS (SELECT FROM pg_catalog.pg_publication_namespace s
                             WHERE s.pnpubid = p.oid AND s.pnnspid = c.relnamespace)
@@ -194,9 +194,9 @@ class Column(NamedTuple):
 
     Attributes:
         generated: empty, ``s`` (stored) or ``v`` (virtual).
-        type: its name; for a domain, that of the type below it, which is what its
-            values look like.
-        is_published: the publication sends it, or would if it sent the table.
+        type: the type's name; for a domain, the base type, which determines the text
+            format of its values.
+        is_published: the publication sends it, or would if it included the table.
 
     """
 
@@ -206,7 +206,7 @@ class Column(NamedTuple):
     is_published: bool
 
     def is_streamed(self, config: SourceConfig) -> bool:
-        """Tell whether the plugin sends it."""
+        """Return whether the output plugin sends this column."""
         if self.generated == "v":
             return False
         return self.is_published or not config.uses_publication
@@ -214,21 +214,21 @@ class Column(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Table:
-    """A configured table as the catalog has it, and what the publication sends of it.
+    """A configured table's catalog entry, and what the publication sends of it.
 
     Attributes:
-        oid: None when there is no such table; most else is empty then.
+        oid: None if the table does not exist; most other fields are then empty.
         kind: ``pg_class.relkind``.
-        root: schema and name of the topmost ancestor, when it is a partition.
-        children: schema and name of tables that inherit from it, and are no partitions.
+        root: the schema and name of the topmost ancestor, if it is a partition.
+        children: the schema and name of each inheritance child, excluding partitions.
         leaves_outside_wal: partitions that are unlogged, temporary or foreign.
-        column_rows: what :attr:`columns` are made of.
-        identity: replica identity; ``n`` when an UPDATE has nothing to go by.
+        column_rows: the raw data for :attr:`columns`.
+        identity: the replica identity; also ``n`` for DEFAULT without a primary key.
         all_tables: the publication is FOR ALL TABLES.
-        is_listed: named by the publication, itself or by its schema.
-        is_published: rows come under this table's name.
-        row_filter: of the publication, as SQL; None when every row is streamed, or
-            when it was not asked for.
+        is_listed: the publication includes it directly or through its schema.
+        is_published: rows are streamed under this table's name.
+        row_filter: the publication's row filter as SQL; None if there is none, or if
+            it was not requested.
 
     """
 
@@ -253,12 +253,10 @@ class Table:
 
     @property
     def table_name(self) -> TableName:
-        """The name, as the settings have it."""
         return TableName(self.schema, self.name)
 
     @property
     def is_partitioned(self) -> bool:
-        """Whether its rows live in partitions."""
         return self.kind == "p"
 
     @property
@@ -282,9 +280,9 @@ async def read_tables(
     *,
     row_filters: bool = False,
 ) -> list[Table]:
-    """Read tables, in the order given, existing or not.
+    """Return an entry for each name, in order, even if the table does not exist.
 
-    Row filters only when asked for: to print one, the server locks its table.
+    Row filters are optional because deparsing one locks its table.
     """
     version = connection.info.server_version
     has_lists = version >= _SINCE_15
@@ -303,7 +301,7 @@ async def read_tables(
 async def read_candidates(
     connection: Connection, tables: Iterable[Table]
 ) -> list[TableName]:
-    """Read the names that may have been meant; none when no table is missing."""
+    """Return all table names, to suggest one for a missing table; else nothing."""
     if all(table.oid is not None for table in tables):
         return []
     return await read_table_names(connection)
@@ -312,10 +310,10 @@ async def read_candidates(
 async def partition_root(
     connection: Connection, schema: str, name: str
 ) -> tuple[TableName, int] | None:
-    """Return the table that a relation's rows belong to now, with its oid.
+    """Return the name and oid of the table that a relation's rows now belong to.
 
-    That is the topmost ancestor of a partition, and the relation itself otherwise;
-    None when there is no such relation (any more).
+    That is the root for a partition, and otherwise the relation itself. Returns None if
+    the relation no longer exists.
     """
     row = await connection.row(_PARTITION_ROOT, [schema, name])
     return None if row is None else (TableName(row[0], row[1]), row[2])
@@ -324,10 +322,10 @@ async def partition_root(
 async def may_have_left(
     connection: Connection, schema: str, name: str, xid: int
 ) -> bool:
-    """Tell whether a table may have been a partition when a transaction wrote to it.
+    """Return whether a table may have been a partition when ``xid`` wrote to it.
 
-    Attaching and detaching change every column's row in the catalog; GRANT, TRUNCATE,
-    VACUUM and most of ALTER TABLE do not.
+    ATTACH and DETACH update every column's row in ``pg_attribute``; GRANT, TRUNCATE,
+    VACUUM and most forms of ALTER TABLE do not.
     """
     named = {"schema": schema, "name": name, "xid": xid}
     row = await connection.row(_COLUMNS_CHANGED, named)
@@ -341,10 +339,10 @@ async def require_rights(
     columns: Sequence[str] = (),
     privileges: Sequence[str] = (),
 ) -> None:
-    """Return when our role may use all rows of tables, which are given by their oids.
+    """Check that the current role can access all rows of the tables with these oids.
 
-    It has to be able to read the columns, and to have the privileges (``DELETE``) on
-    each whole table. Raises PermissionDenied; the hint is the statement that lets us.
+    It needs SELECT on ``columns``, and ``privileges`` (such as ``DELETE``) on each
+    table. Raises PermissionDenied, with the statement that grants access as its hint.
     """
     asked = {
         "tables": list(tables),
@@ -379,6 +377,6 @@ async def require_rights(
 
 
 def grant(table: TableName, role: str, *privileges: str) -> str:
-    """Return the statement that gives a role rights on a table; SELECT by itself."""
+    """Return the statement that grants privileges on a table; SELECT by default."""
     rights = ", ".join(privileges or ["SELECT"])
     return f"GRANT {rights} " + statement("ON {} TO {}", table, sql.Identifier(role))

@@ -34,7 +34,7 @@ SELECT EXISTS (SELECT FROM pg_catalog.pg_timezone_names
                 WHERE pg_catalog.lower(name) = pg_catalog.lower(%s)
                   AND name ~ '/|^(UTC|GMT)$')
 """
-# Our own session is in UTC. initdb gives the server's zone to log_timezone, too.
+# Our session uses UTC, so infer the server's zone from log_timezone, which initdb sets.
 _DEFAULTS: Final = """
 SELECT (SELECT pg_catalog.pg_get_expr(d.adbin, d.adrelid)
           FROM pg_catalog.pg_attrdef d

@@ -9,14 +9,16 @@ from psycopg import sql
 SNAPSHOT_XMAX: Final = sql.SQL(
     "(SELECT pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::int8)"
 )
-"""Of the snapshot that the statement reads with. One read before would put rows near an
-epoch's end on the wrong side."""
+"""The xmax of the statement's own snapshot.
+
+An xmax read earlier could assign rows near a wraparound to the wrong epoch.
+"""
 
 
 def full_xid(
     xmin: sql.Composable, xmax: sql.Composable = SNAPSHOT_XMAX
 ) -> sql.Composed:
-    """Return the expression for the 64 bits of a transaction id that has 32."""
+    """Return the expression that widens a 32-bit transaction id to 64 bits."""
     return sql.SQL("({xmax} - (({xmax} - {xmin}::text::int8) & 4294967295))").format(
         xmin=xmin, xmax=xmax
     )

@@ -1,1 +1,1 @@
-"""What a run needs from Postgres: tested, demanded at the start, made."""
+"""Checks and creates what every source needs in Postgres. Start at ``check``."""

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 CONNECT_TIMEOUT_S: Final = 5.0
 
 _LIMIT_S: Final = 20.0
-"""For everything together; a server that answers at all needs a tenth of a second."""
+"""The timeout for all checks together; a healthy server needs about 0.1 s."""
 
 _PER_TABLE_S: Final = 0.05
 
@@ -79,7 +79,7 @@ def _tls(connection: Connection) -> CheckResult:
         connection.info.hostaddr or connection.info.host,
         sslmode=(sslmode or b"prefer").decode(),
         is_encrypted=pgconn.ssl_in_use,
-        # Kerberos proves both sides to each other.
+        # Kerberos provides mutual authentication.
         is_known=pgconn.used_gssapi,
     )
 
@@ -87,7 +87,7 @@ def _tls(connection: Connection) -> CheckResult:
 def judge_tls(
     host: str, *, sslmode: str, is_encrypted: bool, is_known: bool = False
 ) -> CheckResult:
-    """Judge a connection: over a network only verify-full knows who answers."""
+    """Check TLS: over a network, only verify-full authenticates the server."""
     name = "postgres.tls"
     if is_loopback(host):
         return ok(name, "the connection does not leave this machine")

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 _STATEMENT_LIMIT_S: Final = 30.0
 _LOCK_LIMIT_S: Final = 10.0
-"""For DDL: longer than that is somebody's open transaction, not a busy moment."""
+"""The lock timeout for DDL. A longer wait indicates a long-running transaction."""
 
 
 async def table_steps(
@@ -102,7 +102,7 @@ async def refuse_unfit_tables(catalog: Catalog, config: SourceConfig) -> None:
     refuse_failures(table_requirements(views, config))
     existing = await read_candidates(catalog.connection, catalog.tables)
     for table in catalog.missing:
-        # One that differs in case alone is probably a typo.
+        # A name that differs only in case is probably a typo.
         twin = next((other for other in existing if is_twin(table, other)), None)
         if twin is not None:
             raise RequirementMissing(

@@ -55,7 +55,7 @@ class Plan(NamedTuple):
     Attributes:
         tables: create the outbox tables, and add ``txid`` and ``seq``.
         objects: create the publication or the poll table.
-        start: fix the point from which events are published.
+        start: set the point from which events are published.
         access: grant the relay's role its privileges.
         sink: create the sink's tables.
 
@@ -69,7 +69,6 @@ class Plan(NamedTuple):
 
     @property
     def steps(self) -> list[Step]:
-        """All steps."""
         return [step for part in self for step in part]
 
 

@@ -118,7 +118,7 @@ def candidates(role: str, types: Mapping[str, str]) -> list[str]:
 
 
 def looks_like_outbox(table: str, types: Mapping[str, str]) -> bool:
-    """Tell whether a table is probably an application's outbox."""
+    """Return whether a table is probably an application's outbox."""
     if not candidates("payload", types) or re.search("inbox|^walferry", letters(table)):
         return False
     return "outbox" in letters(table) or all(

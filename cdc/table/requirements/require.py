@@ -1,6 +1,6 @@
-"""What a session demands at its start, and while it runs: no row may be missed.
+"""Enforces the requirements without which a session could miss rows.
 
-The same judgements as ``cdc check``, but the first failure ends it.
+These are the checks of ``cdc check``, but the first failure raises an error.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ async def base_types(connection: Connection) -> dict[int, int]:
 
 
 def refuse_failures(results: Iterable[CheckResult]) -> None:
-    """Raise RequirementMissing for the first failure, remedy and all."""
+    """Raise RequirementMissing for the first failure, with its remedy as the hint."""
     for result in results:
         if result.status is Status.FAILURE:
             raise RequirementMissing(result.detail, hint=result.remedy)

@@ -1,4 +1,4 @@
-"""Judgements of the server and of the slot's row; no query here."""
+"""Checks the server's version, encoding and clock, without running queries."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 _OLDEST: Final = 140000
 
 _CLOCKS_APART_S: Final = 60
-"""Kafka refuses timestamps an hour ahead; a minute apart is already a fault."""
+"""Kafka rejects timestamps an hour ahead, but a minute of skew is already a fault."""
 
 
 def common_requirements(server: ServerInfo) -> Iterator[CheckResult]:

@@ -53,7 +53,7 @@ def table_requirements(
 
 
 def is_table(table: Table) -> bool:
-    """Tell whether a configured name exists, and is not a view or the like."""
+    """Return whether a configured name exists and is not a view or foreign table."""
     return table.oid is not None and table.kind not in _OTHER_KINDS
 
 
@@ -106,8 +106,8 @@ def _missing_column(
 def near_match(name: str, existing: Iterable[str]) -> str | None:
     """Return the existing name that was probably meant, or None.
 
-    Differences in case count least, then those in signs that are no letters or digits;
-    spelling mistakes are forgiven.
+    Prefers a name that differs only in case, then one that differs in punctuation, then
+    one with a similar spelling.
     """
     names = sorted(existing)
     for other in names:
@@ -121,8 +121,8 @@ def near_match(name: str, existing: Iterable[str]) -> str | None:
 def near_table(name: TableName, existing: Collection[TableName]) -> TableName | None:
     """Return the existing table that was probably meant, or None.
 
-    That is one whose schema and name differ in case at most, or one of the same name
-    in another schema, or one of a similar name in the same schema.
+    Prefers a qualified name that differs only in case, then the same name in another
+    schema, then a similar name in the same schema.
     """
     tables = sorted(existing, key=lambda table: (not is_twin(name, table), table))
     for table in tables:
@@ -134,7 +134,7 @@ def near_table(name: TableName, existing: Collection[TableName]) -> TableName | 
 
 
 def is_twin(name: TableName, other: TableName) -> bool:
-    """Tell whether two names differ in nothing but case."""
+    """Return whether two names are equal, ignoring case."""
     return (name.schema.casefold(), name.name.casefold()) == (
         other.schema.casefold(),
         other.name.casefold(),

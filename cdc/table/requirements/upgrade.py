@@ -36,7 +36,7 @@ async def pending_upgrade(
 
 
 async def is_upgraded(connection: Connection, config: SourceConfig) -> bool:
-    """Tell whether the tables are known to need no upgrade."""
+    """Return whether the tables are known to need no upgrade."""
     try:
         return not await pending_upgrade(connection, config)
     except (RequirementMissing, SlotError):

@@ -1,4 +1,4 @@
-"""Which rows are meant: bounds, and how a user writes one."""
+"""The bounds that select rows, and the parsing of ``--since`` and ``--until``."""
 
 from __future__ import annotations
 
@@ -39,16 +39,13 @@ Place: TypeAlias = datetime | Lsn | EventId
 
 @dataclass(frozen=True, slots=True)
 class Since:
-    """One end of a range of rows: a time, a position in the WAL, or an event.
-
-    ``value`` has a zone when it is a time.
-    """
+    """One end of a range of rows: a timezone-aware time, an LSN, or an event id."""
 
     value: Place
 
     @property
     def at_ms(self) -> int | None:
-        """Milliseconds since 1970 of a time, rounded down; None for all else."""
+        """The time in Unix milliseconds, rounded down; None if this is not a time."""
         if not isinstance(self.value, datetime):
             return None
         return (self.value - _EPOCH) // timedelta(milliseconds=1)
@@ -65,21 +62,20 @@ class Since:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bounds:
-    """Rows of a table; without any bound, all of them.
+    """A filter on outbox rows; the default selects all of them.
 
     Attributes:
-        horizon: only rows whose inserting transaction is this one or a later one; a
-            full transaction id, as ``xid8`` has it.
-        since: rows from this time on, or this event and what comes behind it. A
-            position in the WAL is for the caller to turn into a horizon.
-        until: rows up to and with this time, or this event.
-        key: only rows of this key, as Postgres writes it.
-        gaps: only rows whose inserting transaction is in a gap of their table, or of
-            their partition, by its oid.
+        horizon: only rows written by this transaction or a later one; a 64-bit id.
+        since: only rows from this time or event on. The caller must convert an LSN to
+            a horizon.
+        until: only rows up to and including this time or event.
+        key: only rows with this key, in Postgres' text format.
+        gaps: only rows whose inserting transaction is in a gap, keyed by the oid of
+            their table or partition.
         position: rows that this relay has not polled count as being in a gap.
         skipped: ids of rows that count as being in a gap.
-        ids: only rows with these ids; an empty one stands for NULL.
-        polled: only rows whose ``txid`` this ``pg_snapshot`` shows.
+        ids: only rows with these ids; an empty string stands for NULL.
+        polled: only rows whose ``txid`` is visible in this ``pg_snapshot``.
         any_zone: if the zone of a time column is unknown, allow for every zone, not
             just for UTC and the server's defaults.
 
@@ -103,13 +99,13 @@ class Bounds:
 
 
 def parse_since(text: str) -> Since:
-    """Read what a user gives as ``--since`` or ``--until``.
+    """Parse the argument of ``--since`` or ``--until``.
 
-    A time is ISO 8601 and without a zone in UTC; two hexadecimal halves are an LSN;
-    anything else is an event's id.
+    A time is ISO 8601, in UTC unless it has a zone. Two hexadecimal numbers around a
+    slash are an LSN. Anything else is an event id.
 
     Raises:
-        SettingsError: it is none of them.
+        SettingsError: the argument is empty or malformed.
 
     """
     given = text.strip()
@@ -128,7 +124,7 @@ def parse_since(text: str) -> Since:
 
 
 def is_date(text: str) -> bool:
-    """Tell whether a bound is a day without a time, which means its start."""
+    """Return whether a bound is a bare date, which means the start of that day."""
     return re.fullmatch(r"\d{4}-\d\d-\d\d", text.strip()) is not None
 
 

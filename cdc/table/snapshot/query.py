@@ -1,7 +1,7 @@
-"""The SQL that selects an outbox's rows and puts them in order.
+"""Builds the SQL that selects and sorts an outbox's rows.
 
-A row that does not say whether it lies inside a bound counts as inside: that repeats an
-event, and never loses one.
+A row that cannot be compared with a bound is selected, which may duplicate an event but
+never loses one.
 """
 
 from __future__ import annotations
@@ -61,16 +61,16 @@ class OutboxTable:
     """A table to be read.
 
     Attributes:
-        name: as it is configured.
-        relation: its layout, as far as the mapping needs it.
-        is_partitioned: its rows are in its partitions. Those of tables that only
-            inherit from it are none of its own.
-        row_filter: of the publication, as SQL; None when every row is streamed.
-        id_column: what an event's id is in; None when none is mapped.
-        key_column: what its key is in; likewise.
-        time_column: tells when a row was made; None when it is not there, or no time.
-        zones: that its values may be in.
-        types: of all columns, by name.
+        name: the configured name.
+        relation: the columns that the mapping needs.
+        is_partitioned: its partitions are read too. Inheritance children never are.
+        row_filter: the publication's row filter as SQL; None if there is none.
+        id_column: the column with the event id; None if unmapped.
+        key_column: the column with the key; None if unmapped.
+        time_column: the column with a row's creation time; None if it is missing or
+            does not have a time type.
+        zones: the time zones that its values may be in.
+        types: the type of every column, by name.
 
     """
 
@@ -93,18 +93,18 @@ def outbox_table(
     traits: Traits | None = None,
     zones: Zones | None = None,
 ) -> OutboxTable:
-    """Return what has to be read of a table.
+    """Determine which columns of a table to read.
 
     Raises:
-        RequirementMissing: it is missing, or is none.
-        ColumnMissing: a mapped column is.
+        RequirementMissing: the relation is missing or is not a table.
+        ColumnMissing: a mapped column is missing.
 
     """
     name = table.table_name
     if table.kind not in ("r", "p"):
         what = "does not exist" if table.oid is None else "is not a table"
         raise RequirementMissing(f"{name} {what}", hint="correct CDC_OUTBOX__TABLES")
-    # Only what comes in the stream is the event's.
+    # Use only streamed columns, so that the events match those from the WAL.
     streamed = [one.name for one in table.columns.values() if one.is_streamed(config)]
 
     def mapped(group: tuple[str, ...]) -> str:
@@ -139,12 +139,12 @@ def outbox_table(
 
 @dataclass(frozen=True, slots=True)
 class EventPlace:
-    """Where the row of an event stands in the order.
+    """The place of an event's row in the sort order.
 
     Attributes:
-        table: where it was found.
-        rank: the values of the order's expressions, as text; the last two tell its
-            place in that table.
+        table: the table in which it was found.
+        rank: the values of the sort keys, as text. The last two are its physical
+            location in that table.
 
     """
 
@@ -154,15 +154,15 @@ class EventPlace:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Selection:
-    """Rows of one snapshot.
+    """The selected rows of one snapshot.
 
     Attributes:
-        tables: that hold them.
-        bounds: of the rows.
-        time_column: the name that was asked for, whether a table has it or not.
+        tables: the tables to read.
+        bounds: the filter on their rows.
+        time_column: the configured name, whether or not a table has that column.
         tracks_commits: whether ``track_commit_timestamp`` is on.
-        since: where the event is that the rows begin with; None for another bound.
-        until: where the event is that they end with; likewise.
+        since: the place of the first event; None unless the lower bound is an event.
+        until: the place of the last event; None unless the upper bound is an event.
 
     """
 
@@ -182,11 +182,11 @@ def selected_rows(table: OutboxTable, selection: Selection) -> sql.Composed:
 
 
 def survey_query(table: OutboxTable, selection: Selection) -> sql.Composed:
-    """Return the query for what has to be known before rows are published.
+    """Return the query that summarizes the selected rows before they are published.
 
-    That is their number, how many have no sequence number, a Unix time before which
-    none of them was written (0 if a row has no time), and their lowest ``txid``. The
-    last two are NULL without rows.
+    It returns their count, the count without a sequence number, a lower bound on their
+    creation times (Unix time; 0 if a row has no time), and their lowest ``txid``. The
+    last two are NULL if there are no rows.
     """
     written: sql.Composable = sql.SQL("NULL::timestamptz")
     if table.time_column in table.traits.readable:
@@ -210,8 +210,8 @@ def rows_query(
 ) -> sql.Composed:
     """Return the query for the selected rows, in order.
 
-    The columns are those of the table's relation, then the row's transaction. They are
-    not cast, so that each comes as its type prints it, which is what the stream sends.
+    It returns the relation's columns, then the row's transaction id. Columns are not
+    cast, so that their text is the same as in the replication stream.
     """
     traits = table.traits
     order = publishing_order(
@@ -231,10 +231,10 @@ def rows_query(
 
 
 def left_out_query(table: OutboxTable, selection: Selection) -> sql.Composed:
-    """Return the query for what tells the rows outside the bounds.
+    """Return the query that summarizes the rows outside the bounds.
 
-    That is one more than their highest transaction id, 0 without any, and their latest
-    time. Rows that the publication leaves out are not asked about.
+    It returns their highest transaction id plus one (0 if there are none) and their
+    latest time. Rows excluded by the publication's row filter are ignored.
     """
     outside = sql.SQL("({}) IS NOT TRUE").format(_all([*_bounds(table, selection)]))
     return sql.SQL(
@@ -250,10 +250,10 @@ def left_out_query(table: OutboxTable, selection: Selection) -> sql.Composed:
 def ages_query(
     table: OutboxTable, selection: Selection, *, horizon: int, limit_ms: int
 ) -> sql.Composed:
-    """Return the query for how many rows below a horizon were written after a time.
+    """Return the query that counts rows below a horizon written after ``limit_ms``.
 
-    The second number is of rows that do not tell. Only what names a moment counts: a
-    time without a zone may be any in that day.
+    A second count gives the rows whose time is unknown. That includes values without a
+    time zone, which may be off by up to a day.
     """
     times: list[sql.Composable] = [sql.SQL("NULL::timestamptz")]
     if selection.tracks_commits:
@@ -296,7 +296,7 @@ def event_query(
 
 def _source(table: OutboxTable) -> sql.Composed:
     name = sql.Identifier(table.name.schema, table.name.name)
-    # A child of a plain table is another relation in the stream.
+    # The stream treats an inheritance child as a separate table.
     return sql.SQL("{}" if table.is_partitioned else "ONLY {}").format(name)
 
 
@@ -310,7 +310,7 @@ def _all(conditions: Iterable[sql.Composable]) -> sql.Composed:
 
 def _published(table: OutboxTable) -> Iterator[sql.Composable]:
     if table.row_filter is not None:
-        # Printed by the server, for a session with our search_path.
+        # The server deparsed this filter under our search_path.
         yield sql.SQL(f"({table.row_filter})")
 
 

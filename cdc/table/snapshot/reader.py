@@ -1,4 +1,4 @@
-"""One snapshot of the database, and the outbox rows in it as events."""
+"""Opens a database snapshot, and reads its outbox rows as events."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 _NS_PER_MS: Final = 1_000_000
 _ANSWER_LIMIT_S: Final = 40.0
-"""For what reads no table; the rest may take an hour."""
+"""The timeout for statements that scan no table. Scans may take an hour."""
 
 _NO_SNAPSHOT: Final = (
     pg_errors.InvalidParameterValue.sqlstate,
@@ -69,13 +69,13 @@ class Piece(list[Event]):
 
 
 class Survey(NamedTuple):
-    """What is known of some rows before they are read.
+    """A summary of the selected rows, computed before they are read.
 
     Attributes:
-        oldest_ms: none was inserted earlier; Unix time, 0 if unknown.
-        disorder: why their order is only approximate; empty if it is not.
-        ambiguities: time columns that bound them, and whose zone is unknown.
-        first_xid: none has a lower ``txid``; 0 if unknown.
+        oldest_ms: a lower bound on their insert times; Unix time, 0 if unknown.
+        disorder: why their order is only approximate; empty if it is exact.
+        ambiguities: a message for each bounding time column whose zone is unknown.
+        first_xid: a lower bound on their ``txid``; 0 if unknown.
 
     """
 
@@ -87,19 +87,19 @@ class Survey(NamedTuple):
 
 
 class Snapshot:
-    """The outbox at one moment, for as long as the transaction is open.
+    """A consistent view of the outbox, valid while its transaction is open.
 
-    Its connection can be used by nobody else meanwhile. Each method raises
+    It needs exclusive use of the connection. Every method may raise:
 
-    - RequirementMissing, ColumnMissing: a table or a mapped column is missing, or a
-      table does not tell the time that bounds its rows;
-    - SettingsError: a bound names an event that is not there, or is not one;
-    - SlotError: we may not read a table; the hint is the statement that lets us.
+    - RequirementMissing, ColumnMissing: a table or mapped column is missing, or a time
+      bound is given for a table that records no times.
+    - SettingsError: a bound is invalid, or names an event that does not exist.
+    - SlotError: the role may not read a table; the hint grants access.
 
     Attributes:
-        xmin: every transaction below it had ended; full ids, as ``xid8`` has them.
-        xmax: none from it on had.
-        at_ms: when that was by the server's clock, milliseconds since 1970.
+        xmin: every transaction below this 64-bit id had ended.
+        xmax: no transaction from this id on had ended.
+        at_ms: the snapshot's time by the server's clock, in Unix milliseconds.
 
     """
 
@@ -149,7 +149,7 @@ class Snapshot:
     async def left_out(
         self, config: SourceConfig, mapping: EventMapping, bounds: Bounds
     ) -> dict[int, LeftOut]:
-        """Return what tells the rows outside the bounds, for each table by its oid."""
+        """Summarize the rows outside the bounds, by table oid."""
         left_out = {}
         selection = await self.select(config, mapping, bounds)
         for table in selection.tables:
@@ -245,7 +245,7 @@ class Snapshot:
     async def _place(
         self, tables: list[OutboxTable], end: Since | None
     ) -> EventPlace | None:
-        """Find an event that bounds the rows; None where it is a time that does."""
+        """Locate the event that a bound names; None for any other kind of bound."""
         if end is None or not isinstance(end.value, EventId):
             return None
         for table in tables:
@@ -262,7 +262,7 @@ class Snapshot:
         query = event_query(table, event, tracks_commits=self._tracks_commits)
         if query is None:
             return None
-        # What is no id of this table's type fails, and would end the snapshot.
+        # An id that is invalid for the column's type would abort the transaction.
         await self._connection.run("SAVEPOINT event", limit_s=_ANSWER_LIMIT_S)
         try:
             return await self._connection.row(query)
@@ -282,7 +282,7 @@ class Snapshot:
 
     @contextmanager
     def _explained(self, table: OutboxTable, key: str | None) -> Iterator[None]:
-        """Add to the server's errors what is to be done."""
+        """Add a remedy to the server's errors."""
         try:
             yield
         except PermissionDenied as exc:
@@ -301,11 +301,11 @@ class Snapshot:
 async def open_snapshot(
     connection: Connection, name: str | None
 ) -> AsyncIterator[Snapshot]:
-    """Open a snapshot for reading, in a transaction that ends with the context.
+    """Open a read-only snapshot, whose transaction ends with the context.
 
-    A connection whose rows were not read to their end is closed instead. The name is
-    that of an exported snapshot, None is for one of now. Raises ServerRefused when
-    there is no such snapshot any more.
+    ``name`` identifies an exported snapshot; None takes a new one. If a query is still
+    running on exit, the connection is closed. Raises ServerRefused if the exported
+    snapshot no longer exists.
     """
     async with statement_limit(connection, SCAN_LIMIT_S):
         try:
@@ -314,7 +314,7 @@ async def open_snapshot(
             if connection.pgconn.transaction_status == pq.TransactionStatus.ACTIVE:
                 await connection.close()
             elif not connection.closed:
-                # Nothing was written: that it cannot be ended is no failure of ours.
+                # The transaction is read-only, so a failed rollback is harmless.
                 with suppress(SlotError):
                     await connection.run("ROLLBACK", limit_s=_ANSWER_LIMIT_S)
 
@@ -358,5 +358,5 @@ def _piece_of(rows: list[Values], mapper: RowMapper, run_id: str) -> Piece:
 
 
 def _is_of_data(exc: ServerRefused) -> bool:
-    """Tell whether a literal was wrong for its column (class 22, data exception)."""
+    """Return whether a literal was invalid for its column (SQLSTATE class 22)."""
     return (exc.sqlstate or "").startswith("22")

@@ -1,10 +1,10 @@
 """Reads the rows of a query as raw bytes, in pieces of bounded size.
 
-A server-side cursor alone bounds memory in rows, and one row may be a megabyte: a FETCH
-of a thousand would take a gigabyte inside libpq. So rows are read in libpq's single-row
-mode, and those not taken yet wait in the socket and at the server.
+A server-side cursor limits only the number of rows, so a FETCH of a thousand 1 MB rows
+would buffer a gigabyte in libpq. In single-row mode, unread rows wait in the socket and
+on the server instead.
 
-Values are the text that the server prints; psycopg would parse it.
+Values stay in the server's text format, bypassing psycopg's parsing.
 """
 
 from __future__ import annotations
@@ -34,8 +34,9 @@ One large FETCH would be materialized first, and share one statement timeout."""
 
 _MOST_ROWS: Final = 10_000
 _READS_AT_ONCE: Final = 3
-"""As many as empty what OpenSSL keeps back of a record, which the socket does not
-tell."""
+"""Enough reads to drain a TLS record from OpenSSL's buffer, which polling the socket
+would not detect.
+"""
 
 Values = tuple[bytes | None, ...]
 
@@ -43,15 +44,15 @@ Values = tuple[bytes | None, ...]
 async def pieces(
     connection: Connection, query: bytes, *, piece_bytes: int = PIECE_BYTES
 ) -> AsyncGenerator[list[Values], None]:
-    """Yield a query's rows, in order, in lists of ``piece_bytes`` or one row more.
+    """Yield a query's rows in order, in lists of at most ``piece_bytes`` plus one row.
 
-    The connection is inside a transaction. Nothing else may use it until the end, and
-    it is of no more use when this is left before.
+    The connection must be in a transaction, and not be used for anything else
+    meanwhile. It is unusable if the generator is closed early.
     """
     await connection.run(b"DECLARE %b NO SCROLL CURSOR FOR %b" % (_CURSOR, query))
     pgconn, fetch = connection.pgconn, b"FETCH FORWARD %d FROM %b;"
-    # The first rows come alone. A consumer may need long to prepare for them, and no
-    # statement is running meanwhile.
+    # Start with a single FETCH, so that no statement is left running while the consumer
+    # prepares for the first rows, which may take long.
     fetches = 1
     while True:
         with translated():

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from slots.postgres import Connection
 
 KEPT_BYTES: Final = 1000
-"""Of each value of a sampled row."""
+"""Each value of a sampled row is truncated to this length."""
 
 _MAX_BYTES: Final = 16 << 20
 _DECLARE: Final = "DECLARE walferry_sample NO SCROLL CURSOR FOR {} LIMIT {}"
