@@ -1,4 +1,4 @@
-"""Lets ``python -m cdc.cli`` be the command."""
+"""The entry point for ``python -m cdc.cli``."""
 
 from cdc.cli.command import main
 

@@ -1,4 +1,4 @@
-"""Has glibc return the memory of large events to the operating system."""
+"""Makes glibc return the memory of large events to the operating system."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from typing import Final
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 _MMAP_BYTES: Final = 4 << 20
-"""Above the buffers of an ordinary batch, which are faster on the heap."""
+"""Larger than an ordinary batch's buffers, which are faster on the heap."""
 
 
 def return_large_blocks() -> None:
-    """Fix the size from which malloc maps a block, and unmaps it when it is freed.
+    """Pin malloc's mmap threshold, so that large blocks are unmapped when freed.
 
-    By default that size grows to the largest freed block, up to 32 MiB. Copies of an
-    event then stay resident after they are freed, and a growing buffer is copied.
+    By default the threshold grows to the largest freed block, up to 32 MiB. Copies of
+    an event then stay resident after they are freed, and a growing buffer is copied.
     """
     with suppress(ImportError, OSError, AttributeError):  # another C library
         import ctypes

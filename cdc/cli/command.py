@@ -1,7 +1,7 @@
-"""The ``cdc`` command.
+"""Assembles the ``cdc`` command, and turns errors into messages and exit codes.
 
-Whatever is heavy is imported inside a command: ``cdc --help`` has to be quick. An error
-is one line on stderr that names the remedy, and an exit code.
+Commands import heavy modules lazily, to keep ``cdc --help`` fast. An error is printed
+as one line on stderr, with its remedy.
 """
 
 from __future__ import annotations
@@ -40,14 +40,14 @@ app.add_typer(destroy.commands)
 
 def main() -> None:
     """Run the command; the only place where an error becomes an exit code."""
-    # A sink or a token provider of the user's own lies where the command is run.
+    # Allow importing a custom sink or token provider from the working directory.
     sys.path.append("")
     sys.excepthook = print_exception
     open_streams()
     buffer_stdout()
     given = sys.argv[1:]
     try:
-        # Typer itself would quote a wrong argument, and that may be a DSN.
+        # In standalone mode, Typer would echo an invalid argument, which may be a DSN.
         code = app(args=given or ["--help"], standalone_mode=False)
     except typer.Abort:
         sys.stderr.write("cdc: aborted\n")
@@ -73,7 +73,7 @@ def _lines(exc: Exception) -> list[str]:
     if isinstance(exc, CdcError | SlotError):
         hint = f"; {exc.hint}" if exc.hint else ""
         return [f"{line}{hint}" for line in str(exc).split("\n")]
-    # Its text stays away: nobody has looked whether it holds a secret.
+    # Omit the message of an unexpected exception, since it may contain a secret.
     where = traceback.extract_tb(exc.__traceback__)[-1]
     line = (
         f"internal error: {type(exc).__name__} at {where.filename}:{where.lineno};"

@@ -176,7 +176,7 @@ def _print_sql(
         statements += run_to_end(upgrade_script(settings))
     else:
         statements += run_to_end(script(settings, upgrade=upgrade))
-    # Escaping would change the names in it, so only a terminal gets that.
+    # Escaping would alter identifiers in the SQL, so do it only on a terminal.
     for line in "\n".join(statements).split("\n"):
         typer.echo(printable(line) if sys.stdout.isatty() else line, color=True)
 
@@ -191,7 +191,7 @@ def _save(
     from slots.postgres import address
 
     if not (upgrade or new):
-        sink_of(settings)  # a mistake in the settings comes before any connection
+        sink_of(settings)  # report invalid settings before connecting
     plan = run_to_end(read_plan(settings, upgrade=upgrade))
     alters = upgrade or any(step.alters for step in plan.tables)
     what = (
@@ -226,8 +226,8 @@ def _show(plan: Plan, settings: Settings, *, upgrade: bool, asks: bool) -> None:
             "new columns change the result of SELECT *, which breaks prepared"
             " statements and INSERT ... SELECT * that use it"
         )
-    # The server decides about a single obstacle: a managed service may grant more than
-    # its catalog shows. An upgrade needs only ownership.
+    # With a single obstacle, try anyway: a managed service may allow more than its
+    # catalog shows. An upgrade needs only ownership.
     obstacles = [one for step in plan.steps for one in step.obstacles]
     if len(obstacles) > 1 and not upgrade:
         arguments = [one for one in sys.argv[1:] if one not in {"--yes", "-y"}]

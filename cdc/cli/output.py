@@ -1,4 +1,4 @@
-"""How a command prints its answer."""
+"""Output helpers for commands: JSON, check results and progress bars."""
 
 from __future__ import annotations
 

@@ -157,7 +157,7 @@ def _print(found: list[dict[str, Any]]) -> None:
 
 
 def _advise(refused: list[str]) -> None:
-    """Say what can be done about events that wait for no other one."""
+    """Print the next steps for parked events that no earlier event blocks."""
     if refused:
         echo(
             "once they can be delivered: cdc parked retry --all",

@@ -77,7 +77,7 @@ def adopt(
     if lsn is None:
         ask(f"{relay}: Continue on this server?", yes=yes)
     else:
-        # The relay's message has this command with the position: it works as printed.
+        # The relay's error suggests this command without --yes, so do not require it.
         ask(f"{relay}: Skip the events before {lsn}?", yes=yes)
     set_up_logs_of(settings, only_errors=True)
     for line in run_to_end(source_of(settings).adopt(sink_of(settings).positions, lsn)):

@@ -1,6 +1,6 @@
-"""What the commands share: options, settings, log, event loop.
+"""What the commands share: options, settings, logging, prompts and the event loop.
 
-Whatever is heavy is imported inside, here too: ``cdc --help`` has to be quick.
+Heavy modules are imported lazily, to keep ``cdc --help`` fast.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ DryRun: TypeAlias = Annotated[
 ]
 
 _CYCLE_THRESHOLDS: Final = (20_000, 20, 50)
-"""Some 3,000 rows are made between two looks; Python's own is 700, less than 100."""
+"""Collect about every 3,000 rows; Python's default of 700 allows fewer than 100."""
 
 
 def print_warning(text: str) -> None:
@@ -37,7 +37,7 @@ def print_warning(text: str) -> None:
 
 
 def settings_in_force(warn: Callable[[str], None] = print_warning) -> Settings:
-    """Read all settings, and report what is probably a mistake."""
+    """Load the settings, and warn about probable mistakes."""
     from cdc.settings.loading import read_given, validated
 
     given = read_given()
@@ -47,7 +47,7 @@ def settings_in_force(warn: Callable[[str], None] = print_warning) -> Settings:
 
 
 def set_up_logs_of(settings: Settings, *, only_errors: bool = False) -> None:
-    """Set up the log; only errors for commands whose answer is on stdout."""
+    """Configure logging; ``only_errors`` suits commands that print a result."""
     from cdc.app.logs import set_up_logs
     from cdc.wiring import relay_name
 
@@ -56,11 +56,11 @@ def set_up_logs_of(settings: Settings, *, only_errors: bool = False) -> None:
 
 
 def look_for_cycles_rarely() -> None:
-    """Have Python's cycle collector leave alone what lives as long as the process.
+    """Freeze long-lived objects, and run the garbage collector less often.
 
-    Of what a row becomes nothing is in a cycle, yet looking through it, and through all
-    modules again and again, took a sixth of the CPU of a catch-up. For a process that
-    is one relay, and no other.
+    Events contain no reference cycles, yet repeatedly scanning them and all modules
+    took a sixth of the CPU time of a catch-up. This affects the whole process, so call
+    it only in one that runs nothing but a relay.
     """
     import gc
 
@@ -69,7 +69,7 @@ def look_for_cycles_rarely() -> None:
 
 
 def parse_time(text: str, option: str) -> float:
-    """Return the seconds of an option; raise SettingsError, which names it."""
+    """Parse a duration as seconds; raise a SettingsError that names the option."""
     from slots.state.limits import parse_seconds
 
     try:
@@ -79,27 +79,27 @@ def parse_time(text: str, option: str) -> float:
 
 
 def run_to_end(coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """Run a command's work in a loop of its own."""
+    """Run a coroutine in a new event loop, using uvloop if it is installed."""
     import asyncio
 
     try:
         import uvloop
-    except ImportError:  # there is none for this platform
+    except ImportError:  # not available on this platform
         return asyncio.run(coroutine)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         return runner.run(coroutine)
 
 
 def ask(question: str, *, yes: bool) -> None:
-    """Ask on a terminal; elsewhere the command itself is the answer."""
+    """Ask for confirmation on a terminal; without a terminal, proceed."""
     if not yes and sys.stdin.isatty():
         typer.confirm(printable(question), abort=True)
 
 
 def confirm(question: str, *, yes: bool) -> None:
-    """Ask before something that cannot be taken back.
+    """Require confirmation for an irreversible action.
 
-    Without a terminal only --yes will do. Raises SettingsError, which has the command.
+    Without a terminal or --yes, raises a SettingsError that gives the command to run.
     """
     if not yes and not sys.stdin.isatty():
         command = shell_command("cdc", *sys.argv[1:], "--yes")

@@ -1,7 +1,7 @@
 """``cdc demo``: a service, the relay and a consumer, on temporary servers.
 
-The relay is the one of ``cdc run``. At the end, what the consumer received is compared
-with what the service committed, and the sink is audited.
+It uses the same relay as ``cdc run``. At the end, it compares the received events with
+the committed ones, and audits the sink. Start at :func:`run_demo`.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ SELECT pg_catalog.pg_wal_lsn_diff(pg_catalog.pg_current_wal_lsn(), confirmed_flu
 
 
 def run_demo(sink: str, source: str = "slot") -> int:
-    """Run it; return 0 when every committed event arrived intact, 1 otherwise.
+    """Run the demo; return 0 if every committed event arrived intact, else 1.
 
     Raises:
         SettingsError: the sink or the source is unknown.
@@ -122,11 +122,11 @@ class _Demo:
     async def _watch(
         self, connection: psycopg.AsyncConnection, relay: asyncio.Task[ExitCode]
     ) -> None:
-        """Show the progress until all arrived, the relay ended or nothing moves."""
+        """Show progress until all events arrive, the relay exits or progress stalls."""
         clock = asyncio.get_running_loop().time
         moved_at, before = clock(), (-1, -1)
         while not relay.done() and not self._is_complete():
-            # A slow machine may take as long as it needs.
+            # Time out only on a stall, so that a slow machine can finish.
             now = len(self._written.committed), len(self._received.counts)
             if now != before:
                 moved_at, before = clock(), now

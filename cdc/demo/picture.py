@@ -18,7 +18,7 @@ _WIDTH = 40
 
 
 class Picture:
-    """Redrawn in place on a terminal, otherwise a line for each tenth."""
+    """Progress, redrawn in place on a terminal and otherwise printed every 10%."""
 
     def __init__(self, console: Console | None = None) -> None:
         self._console = console or Console()
@@ -52,7 +52,7 @@ class Picture:
         lag_bytes: int | None,
         latest: Sequence[str],
     ) -> None:
-        """Draw the present state; there is no lag without a slot."""
+        """Draw the current state; ``lag_bytes`` is None without a slot."""
         if self._console.is_terminal:
             table = Table.grid(padding=(0, 2))
             table.add_row("committed", _bar(committed, total), f"{committed:,}")

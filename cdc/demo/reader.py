@@ -10,12 +10,12 @@ _SHOWN: Final = 5
 
 @dataclass(slots=True)
 class Received:
-    """What the consumer has seen.
+    """What the consumer has received.
 
     Attributes:
-        counts: how often each event id came.
-        headers: of each event, by id.
-        latest: the last few, for the picture: key, type, position.
+        counts: the number of deliveries of each event id.
+        headers: each event's headers, by id.
+        latest: the key, type and position of the last few events, for display.
 
     """
 
@@ -24,7 +24,6 @@ class Received:
     latest: list[str] = field(default_factory=list)
 
     def add(self, headers: dict[str, str], key: str) -> None:
-        """Take note of a record."""
         event_id = headers["id"]
         self.counts[event_id] = self.counts.get(event_id, 0) + 1
         self.headers[event_id] = headers

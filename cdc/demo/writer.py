@@ -19,7 +19,7 @@ _EVERY_ROLLBACK: Final = 10
 _EVERY_SAVEPOINT: Final = 7
 _ORDERS_PER_TRANSACTION: Final = 3
 _PAUSE_S: Final = 0.004
-"""Between two small transactions: slow enough to be watched."""
+"""The pause between small transactions, so that the user can follow the progress."""
 
 BUSINESS_TABLE: Final = """
 CREATE TABLE public.orders (
@@ -31,7 +31,7 @@ _LINES: Final = [
     {"sku": f"SKU-{n:05}", "name": "Crème brûlée", "quantity": n, "cents": 450}
     for n in range(1, 13)
 ]
-"""With these a payload has about 1 KB."""
+"""Order lines that bring a payload to about 1 KB."""
 
 _MANY_EVENTS: Final = """
 INSERT INTO public.outbox (aggregatetype, aggregateid, type, payload, headers)
@@ -61,7 +61,7 @@ class Written:
 
 
 async def write(dsn: str, written: Written) -> None:
-    """Commit, roll back and use savepoints, and once write a very large transaction."""
+    """Write small transactions, some with rollbacks or savepoints, and a large one."""
     async with await psycopg.AsyncConnection.connect(dsn) as connection:
         for number in range(SMALL_TRANSACTIONS):
             await _small(connection, number, written)

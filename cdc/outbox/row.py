@@ -180,6 +180,7 @@ class RowMapper:
 
         Raises:
             MappingError: the row cannot be mapped.
+
         """
         ours = (("cdc.replay", run_id.encode()),)
         try:

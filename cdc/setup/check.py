@@ -70,7 +70,7 @@ async def _check_rows(
     except SlotError as exc:
         return [warning("outbox.sample", f"no rows were checked: {exc}", "try again")]
     topics = rows.pending_topics()[:_MAX_TOPICS]
-    # A custom sink is promised constant topics only.
+    # The contract promises a custom sink that only constant topics are checked.
     if (
         with_topics
         and topics

@@ -49,7 +49,7 @@ async def probable_outboxes(settings: Settings) -> list[TableName]:
 
 
 async def find_table(settings: Settings, text: str) -> Table:
-    """Return the table that a name means; schema and case may be left to us."""
+    """Resolve a table name, in which the schema is optional and case may differ."""
     wanted = _parsed(text)
     async with await connect(target_of(settings)) as connection:
         name = _resolved(wanted, text, await read_table_names(connection))
@@ -108,8 +108,8 @@ def settings_for(
 ) -> dict[str, Any]:
     """Return the settings that map a table, by variable name.
 
-    Settings named in ``given`` keep their values. ``ask`` picks one of a setting's
-    possible values; for all that it leaves open, one SettingsError is raised.
+    Settings in ``given`` keep their values. ``ask`` picks one of a setting's possible
+    values, or returns None; all unanswered questions are raised as one SettingsError.
     """
     names, current = dict(_SETTINGS), by_name(settings)
     sink = sink_kinds().get(settings.sink)
@@ -189,7 +189,7 @@ def _roles(
 
 
 def _value(role: str, column: str) -> str:
-    """Return a column as its role's setting spells it."""
+    """Format a column name as the value of its role's setting."""
     if role == "topic":
         return f"{{{column}}}"
     if role != "age" and re.search('[",]', column):

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 async def make_source(settings: Settings, queues: Sequence[str] = ()) -> list[str]:
-    """Create what the sink and the source lack; return a line for each thing."""
+    """Create the objects that the sink and source lack; return a line for each."""
     config, sink = relay_of(settings), sink_of(settings)
     positions = sink.positions
     has_queues = with_queues(sink) if queues else None

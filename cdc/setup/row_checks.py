@@ -36,9 +36,10 @@ class RowChecks:
     """Checks column types, sampled rows and the privileges to read and delete rows.
 
     Args:
-        settings: of the relay.
-        position: None if it has never run; then every row shows what is to come.
-        max_event_bytes: the sink's limit.
+        settings: the relay's settings.
+        position: None if the relay has never run, in which case every row counts as
+            representative of future ones.
+        max_event_bytes: the sink's size limit.
 
     Attributes:
         rows: the sample, once :meth:`run` has returned.
@@ -150,9 +151,10 @@ class RowChecks:
         return row.problem
 
     def _is_ahead(self, row: SampledRow) -> bool:
-        """Tell whether the relay has yet to stop at a bad row.
+        """Return whether a bad row is still ahead of the relay and will stop it.
 
-        To get past one it has to be restarted, and a start samples the transactions.
+        Getting past a bad row takes a restart, and every start records a transaction
+        sample, so a row newer than all samples has not been passed.
         """
         position = self._position
         if position is None:

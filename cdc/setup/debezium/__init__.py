@@ -1,4 +1,7 @@
-"""Translates the configuration of a Debezium outbox connector into settings."""
+"""Translates the configuration of a Debezium outbox connector into settings.
+
+Start at ``translation``.
+"""
 
 from cdc.setup.debezium.catalog import read_catalog
 from cdc.setup.debezium.converters import ConverterUnknown

@@ -95,7 +95,7 @@ def _require(
 
 
 def _set_schema(report: Report, side: str, schemas: set[str]) -> None:
-    """Nullability and default are part of each record, and the WAL has neither."""
+    """Set a Connect schema, since the WAL has no column nullability or defaults."""
     option, setting = f"{side} schema", f"CDC_RECORD__{side.upper()}_SCHEMA"
     if len(schemas) > 1:
         report.reject(option, "it differs between the tables: use a relay for each")

@@ -1,6 +1,6 @@
-"""Reads a connector's or a worker's options from the files that people keep them in.
+"""Reads a connector's or a worker's options from their common file formats.
 
-Errors never quote a file: it may contain passwords.
+Errors never quote a file, since it may contain passwords.
 """
 
 from __future__ import annotations

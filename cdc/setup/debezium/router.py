@@ -53,13 +53,13 @@ _KNOWN: Final = (
 
 @dataclass(slots=True)
 class Router:
-    """The router of a connector.
+    """A connector's EventRouter transformation.
 
     Attributes:
-        prefix: of its options.
-        columns: by role, as the settings name it.
-        headers: column by header name.
-        envelope: column by the name of the envelope's member.
+        prefix: the prefix of its options.
+        columns: the column for each role, keyed as in walferry's settings.
+        headers: the column for each header name.
+        envelope: the column for each envelope member.
 
     """
 
@@ -228,7 +228,7 @@ def _requires_placed_columns(report: Report, router: Router) -> bool:
         report.omit(option, "the import checks the table's columns")
     if new not in report.options:
         return report.flag(old, default=True)
-    # walferry 0.2 took a boolean under the new name.
+    # walferry 0.2 accepted a boolean under the new name.
     value = report.get(new, "error").lower()
     if value in ("true", "false"):
         return value == "true"
@@ -272,6 +272,6 @@ def _field(report: Report, option: str, column: str) -> str:
 
 
 def quoted_column(column: str) -> str:
-    """Return a column's name as a column setting spells it."""
+    """Quote a column name for use in a column setting, if needed."""
     escaped = column.replace('"', '""')
     return f'"{escaped}"' if re.search('[",]', column) else column

@@ -1,4 +1,4 @@
-"""How a connector reaches Postgres and Kafka. Secrets are never carried over."""
+"""Translates a connector's Postgres and Kafka connections, except for secrets."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _PRODUCER: Final = {
     "compression.type": ("COMPRESSION", "none|gzip|lz4|snappy|zstd"),
     "max.request.size": ("MAX_REQUEST_BYTES", "[1-9][0-9]{0,9}"),
 }
-"""Each with the values that the setting accepts."""
+"""Maps each producer option to its setting and a pattern of the accepted values."""
 
 _HARMLESS: Final = {
     "partitioner.class": r"|org\.apache\.kafka\.[\w.]+\.DefaultPartitioner",

@@ -128,7 +128,7 @@ def _is_routed(report: Report, router: Router, table: Table) -> bool:
 
 
 def _is_housekeeping(report: Report, table: Table) -> bool:
-    """Tell whether it is Debezium's own heartbeat or signal table."""
+    """Return whether a table is Debezium's own heartbeat or signal table."""
     query = report.options.get("heartbeat.action.query", "")
     written = rf'(?i)\b(?:into|update)\s+(?:\S+\.)?"?{re.escape(table.name.name)}\b'
     signals = items(report.options.get("signal.data.collection", ""))

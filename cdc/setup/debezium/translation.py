@@ -1,4 +1,4 @@
-"""Translates a whole connector, and judges the options that have no setting."""
+"""Translates a whole connector, and classifies the options that have no setting."""
 
 from __future__ import annotations
 
@@ -159,11 +159,11 @@ def translate(
     """Return the settings that publish the same records as a connector.
 
     Args:
-        connector_text: a file that contains its options.
-        worker_text: the properties of its worker.
-        key_converter: the worker's, if neither file names one.
-        value_converter: likewise.
-        tables: the database's. Without them the result is only good for connecting.
+        connector_text: the contents of a file with the connector's options.
+        worker_text: the contents of its worker's properties file.
+        key_converter: the worker's key converter, if neither file names one.
+        value_converter: the same for values.
+        tables: the database's tables. Without them, the result only serves to connect.
         plain_headers: accept plain-text headers where the connector encodes them.
 
     Raises ConverterUnknown, Unsupported, or SettingsError for another kind of file.

@@ -14,10 +14,11 @@ if TYPE_CHECKING:
     from slots.postgres import Connection
 
 # The upper bound counts only if the direct parent is range-partitioned on a single time
-# column; the leaves of a subpartitioned partition have their own bounds. ATTACH
-# PARTITION updates the pg_attribute rows of user columns only, whereas CREATE TABLE ...
-# PARTITION OF writes them and those of the system columns in one command. A rewrite
-# gives a table a new relfilenode, and its rows a new xmin.
+# column; the leaves of a subpartitioned partition have their own bounds.
+#
+# ATTACH PARTITION updates the pg_attribute rows of user columns only, whereas CREATE
+# TABLE ... PARTITION OF writes them and those of the system columns in one command.
+# A rewrite gives a table a new relfilenode, and its rows a new xmin.
 _PARTITIONS: Final = sql.SQL("""
 SELECT (SELECT nspname::text FROM pg_catalog.pg_namespace WHERE oid = c.relnamespace)
            AS schema,
