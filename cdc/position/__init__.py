@@ -1,8 +1,8 @@
-"""How far a relay is, on which history, and whether a server is still as it was left.
+"""A relay's position: its progress, its WAL history, and how both are verified.
 
-Pure. ``record`` is what is stored; ``horizon`` and ``gaps`` tell which rows may be
-unpublished; ``verification`` compares the record with a server, and
-``publication_changes`` with what carries the tables; ``resume`` goes on from it.
+Pure. Start at ``record``, which defines what is stored. ``horizon`` and ``gaps``
+determine which rows may be unpublished. ``verification`` compares the position with a
+server, and ``publication_changes`` with the publication. ``resume`` continues from it.
 """
 
 from cdc.position.gaps import (

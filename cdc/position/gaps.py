@@ -23,25 +23,25 @@ if TYPE_CHECKING:
     from cdc.position.record import Copies, Position
 
 NO_END: Final = (1 << 63) - 1
-"""Above every transaction id: the end of a gap that lasts."""
+"""The end of a gap that is still open; above every transaction id."""
 
 MAX_GAPS: Final = 8
-"""A record is written often: beyond that, the latest of a table become one."""
+"""Keeps the position small: beyond this many, a table's newest gaps are merged."""
 
 _GAPS_IN_ALL: Final = 3000
 """Many tables get fewer gaps each, so that the position fits in a Kafka record."""
 
 
 UNCHANGED: Final = Latest("", "")
-"""Of rows that are taken to be as they were written: only their ids count."""
+"""Marks rows assumed never to have been updated, so that their xids suffice."""
 
 
 class LeftOut(NamedTuple):
-    """Rows that may never have been published, as they lie in a table at one moment.
+    """The rows of a table that may never have been published, at one moment.
 
     Attributes:
-        end: no row of them is of this transaction or a later one; 0 for none.
-        latest: None where no column tells a time.
+        end: all their xids are below this; 0 if there are no such rows.
+        latest: their newest timestamp; None without a time column.
 
     """
 
@@ -59,10 +59,10 @@ def gaps_of(
     """Return the gaps of a table, or of one of its partitions.
 
     Args:
-        position: as stored.
+        position: the stored position.
         table: the oid of the table; for a partition, that of its root.
         attached: the transaction that attached the partition.
-        is_changed: rows that the partition brought along may have a new ``xmin``.
+        is_changed: rows that predate the attachment may have a new ``xmin``.
 
     """
     covered = position.coverage.by_table.get(table)
@@ -76,7 +76,7 @@ def gaps_of(
 
 
 def copies_of(position: Position) -> Copies | None:
-    """Return what identifies rows with a copied ``txid``, if it is of this history."""
+    """Return the limits that identify rows with a copied ``txid``, if still valid."""
     copies = position.coverage.copies
     return copies if copies and copies.epoch in position.own_epochs else None
 
@@ -98,18 +98,18 @@ def covering(
     next_xid: int,
     latest: Mapping[int, Latest] = NOTHING_TOLD,
 ) -> Position:
-    """Return the position of a relay that publishes the rows of these tables from now.
+    """Return a position that covers exactly these tables from now on.
 
-    What is known of other tables is forgotten: their rows pass by unpublished.
+    Coverage of other tables is dropped, since their new rows go unpublished.
 
     Args:
-        position: as stored.
-        tables: all that the relay covers.
-        whole: those of which every row is published, by the stream or from the table.
-            That is so for one that had no rows at a moment when the slot existed and
-            the publication had it.
-        next_xid: no transaction had this id or a higher one at such a moment.
-        latest: of the rows there were; for tables whose coverage begins.
+        position: the stored position.
+        tables: all tables that the relay publishes.
+        whole: the tables whose rows are all published, by the stream or a snapshot.
+            That includes a table that was empty at a moment when the slot existed
+            and the publication contained it.
+        next_xid: the next unassigned xid at that moment.
+        latest: the newest timestamp of the existing rows, for newly covered tables.
 
     """
     left_out = {
@@ -130,13 +130,13 @@ def looked_through(
     """Return the position after the rows in all gaps were published from a snapshot.
 
     Args:
-        position: as stored, with these tables.
-        tables: that were read.
-        written: those that somebody was writing to when the snapshot was taken. It does
-            not show such rows, and where they are older than the table's coverage the
-            stream does not have them, either: they stay in their gap.
-        xmin: of the snapshot.
-        next_xid: no transaction had this id or a higher one then.
+        position: the stored position, which covers these tables.
+        tables: the tables that were read.
+        written: the tables with open writes when the snapshot was taken. Those rows
+            are invisible to it, and missing from the stream too if they predate the
+            table's coverage, so they stay in their gap.
+        xmin: the snapshot's xmin.
+        next_xid: the next unassigned xid at that time.
 
     """
     proven = covering(position, tables, whole=tables, next_xid=next_xid)
@@ -162,9 +162,9 @@ def looked_through(
 
 
 def interrupted(position: Position) -> Position:
-    """Return the position behind a part of the stream that was given up.
+    """Return the position after a part of the stream was skipped.
 
-    Nothing above the horizon is proven any more, until a session begins.
+    Everything above the horizon is unproven until the next session begins.
     """
     given_up = Gap(position.coverage.horizon or 0, NO_END)
     most = _most_gaps(position)
@@ -202,9 +202,9 @@ def unproven_between(
 def republished(
     position: Position, left_out: Mapping[int, LeftOut], *, next_xid: int
 ) -> Position:
-    """Return the position after rows were published from the tables themselves.
+    """Return the position after rows were published directly from the tables.
 
-    For each table, ``left_out`` has the rows that were not looked at.
+    ``left_out`` gives each table's rows that were not scanned.
     """
     covered = _covered(interrupted(position), left_out, next_xid)
     return position.with_coverage(covered=covered)

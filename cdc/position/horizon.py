@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from slots.lsn import Lsn
 
 MAX_SAMPLES: Final = 24
-"""A record is written often, so the list is short: fine near its end, coarse before."""
+"""Keeps the position small. Older samples are thinned out, recent ones kept."""
 
 
 def sampled(position: Position, sample: TransactionSample) -> Position:
@@ -49,8 +49,8 @@ def acknowledged(position: Position, end_lsn: Lsn) -> Position:
 def horizon_at(position: Position, lsn: Lsn) -> int | None:
     """Return a horizon for everything that committed at ``lsn`` or later.
 
-    None when no sample is old enough. Of the stored horizon nothing is known but that
-    it belongs to the stored position.
+    None if no sample is old enough. The stored horizon applies only from the stored
+    position on.
     """
     known = [sample.xmin for sample in position.coverage.samples if sample.lsn <= lsn]
     if lsn >= position.end_lsn and position.coverage.horizon is not None:
@@ -72,7 +72,7 @@ def read_back_from_ms(position: Position, horizon: int) -> int:
 def ended_by_ms(position: Position, horizon: int) -> int:
     """Return a time by which every transaction below ``horizon`` had ended.
 
-    Milliseconds since 1970, by the server's clock where a sample tells it.
+    In Unix milliseconds, by the server's clock if a sample provides it.
     """
     times = [
         sample.at_ms for sample in position.coverage.samples if sample.xmin >= horizon

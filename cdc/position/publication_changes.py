@@ -1,8 +1,8 @@
-"""Whether a publication may have left rows out since it was last looked at.
+"""Detects whether a publication may have omitted rows since it was last checked.
 
-Rows committed while a table is outside of its publication never arrive, no server says
-so, and its keepalives move on. But whatever is taken out and put back, or changed and
-changed back, has another version in the catalog.
+Rows committed while a table is outside its publication never arrive. The server gives
+no notice, and its keepalives keep advancing. However, any catalog entry that is removed
+and added again, or changed and changed back, gets a new row version.
 """
 
 from __future__ import annotations
@@ -19,19 +19,20 @@ if TYPE_CHECKING:
     from slots.lsn import Lsn
 
 ITSELF: Final = "publication "
-"""Begins the name of the part that is the publication itself."""
+"""The name prefix of the part for the publication itself."""
 
 STORAGE: Final = "storage of "
-"""Begins the name of a part that is a table's storage; columns follow the table's name.
+"""The name prefix of the part for a table's storage; its name and columns follow.
 
-SET UNLOGGED and SET LOGGED rewrite it, and rows committed in between are in no WAL.
+SET UNLOGGED and SET LOGGED rewrite the table, and rows committed in between are never
+in the WAL.
 """
 
 ROW_FILTER: Final = "row filter of "
-"""Begins the name of a part that is a table's row filter."""
+"""The name prefix of the part for a table's row filter."""
 
 NAME: Final = "name of "
-"""Begins the name of a part that is a table's name; the table's oid follows.
+"""The name prefix of the part for a table's name; the table's oid follows.
 
 wal2json selects rows by the name that their table had when they were written. The
 version is ``XMIN OWNER NAME``, of the table's row type: only a rename, SET SCHEMA, a
@@ -41,13 +42,13 @@ new owner and privileges on the type update that, so a reverted rename shows too
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Publication:
-    """What carries the wanted tables at one moment.
+    """The catalog state that determines which outbox rows are streamed.
 
     Attributes:
-        parts: the version of each part that is there: the publication itself, what
-            lists tables in it, and the storage of tables.
-        tables: for each wanted table, the names of the parts that can list it.
-        outside: wanted tables whose rows do not arrive now.
+        parts: the version of each existing part: the publication itself, its
+            entries for tables, and each table's storage.
+        tables: for each configured table, the parts that can include it.
+        outside: the configured tables that are not being published.
 
     """
 
@@ -59,13 +60,13 @@ class Publication:
 def changed_parts(
     before: Mapping[str, str], now: Publication, *, horizon: int | None = None
 ) -> list[str]:
-    """Return what may have left rows out.
+    """Return the parts whose changes may have omitted rows.
 
     Args:
-        before: the parts as they were last time.
-        now: the parts as they are.
-        horizon: every older transaction had committed by then. What one of them has
-            made is no change since, and may take the place of anything else.
+        before: the parts at the last check.
+        now: the current parts.
+        horizon: all older transactions had committed by the last check. A part that
+            one of them created is no change, and may stand in for another part.
 
     """
 
@@ -107,9 +108,9 @@ def renamed_tables(before: Mapping[str, str], now: Publication) -> list[str]:
 
 
 def changed_since(now: Publication, xid: int) -> list[str]:
-    """Return what a transaction from ``xid`` on has made, and may have left rows out.
+    """Return the parts changed from ``xid`` on, which may have omitted rows.
 
-    Nothing is known of the parts as they were before.
+    For use when no earlier fingerprint is known.
     """
     before = {
         part: "" if _xmin_of(version) else version
@@ -119,12 +120,12 @@ def changed_since(now: Publication, xid: int) -> list[str]:
 
 
 def _xmin_of(version: str) -> str:
-    """Return the transaction that made a part; empty where the version is none."""
+    """Return the xid that created a part; empty if its version contains none."""
     return version.partition(":")[2]
 
 
 def _is_older(version: str, horizon: int | None) -> bool:
-    """Tell whether a part was made by a transaction below the horizon."""
+    """Return whether a part was created by a transaction below the horizon."""
     xmin = _xmin_of(version)
     return bool(xmin) and horizon is not None and xids.precedes(int(xmin), horizon)
 
@@ -132,14 +133,14 @@ def _is_older(version: str, horizon: int | None) -> bool:
 def remembered(before: Mapping[str, str], now: Publication) -> Mapping[str, str]:
     """Return the parts to compare with next time.
 
-    While a table is outside, those from before stay: once it is put back, rows from in
-    between are missing.
+    While a table is outside the publication, the old parts are kept, so that its return
+    is detected as a gap.
     """
     return {**before, **now.parts} if now.outside else now.parts
 
 
 def has_same_filters(before: Mapping[str, str], now: Publication) -> bool:
-    """Tell whether of each table that was there the same rows are sent."""
+    """Return whether every previously known table has the same row filter."""
     return all(
         before.get(ROW_FILTER + table) == now.parts.get(ROW_FILTER + table)
         for table in now.tables
@@ -148,7 +149,7 @@ def has_same_filters(before: Mapping[str, str], now: Publication) -> bool:
 
 
 def whole_until(position: Position) -> Lsn:
-    """Return up to where every row is known to have been in the stream."""
+    """Return the LSN up to which the stream is known to have been complete."""
     return (
         position.coverage.samples[-1].lsn
         if position.coverage.samples

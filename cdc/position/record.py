@@ -1,4 +1,4 @@
-"""What a relay stores between runs: how far it is, and on which history.
+"""What a relay stores between runs: its progress, and the WAL history it is on.
 
 The record is one flat JSON object in a Kafka topic, a file or a table; the groups of
 ``Position`` exist only in Python. Fields are added but never renamed, so that a newer
@@ -24,23 +24,23 @@ POLLING_VERSION: Final = 2
 """For a polling relay, whose numbers an older release would mistake for LSNs."""
 
 _OLD_NAMES: Final = {"last_transaction": "anchor"}
-"""Fields that are stored under the name they had first."""
+"""Renamed fields, which are still stored under their original name."""
 
 _SNAPSHOT: Final = re.compile(r"[0-9]+:[0-9]+:([0-9]+(,[0-9]+)*)?")
 
 
 class LastTransaction(NamedTuple):
-    """The last transaction that had events and is acknowledged.
+    """The last acknowledged transaction that had events.
 
-    On our history, and only there, a transaction with this xid ends exactly here.
+    It identifies the WAL history: on no other does this xid end at this LSN.
     """
 
     end_lsn: Lsn
     xid: int
     committed_at_us: int
-    """Microseconds since 1970: tells the transaction from a namesake."""
+    """Unix microseconds; distinguishes it from another history's use of the xid."""
     event_id: str = ""
-    """Of its last event: while the table has that row, it proves the history."""
+    """The id of its last event. While that row exists, it proves the history."""
 
 
 class PollId(NamedTuple):
@@ -51,10 +51,10 @@ class PollId(NamedTuple):
 
 
 class TransactionSample(NamedTuple):
-    """What the server said of its transactions at one moment, in one statement.
+    """The server's snapshot bounds and WAL insert position, read in one statement.
 
-    Every transaction below ``xmin`` has committed below ``lsn`` (the insert position);
-    none at or above ``xmax`` had begun at ``at_ms`` (milliseconds since 1970).
+    Every transaction below ``xmin`` committed before ``lsn``. None at or above ``xmax``
+    had begun at ``at_ms`` (Unix milliseconds).
     """
 
     xmin: int
@@ -64,22 +64,21 @@ class TransactionSample(NamedTuple):
 
 
 class Overlap(NamedTuple):
-    """Transactions that the stream brings although a resnapshot has published them.
+    """Transactions that the new slot streams although a resnapshot published them.
 
-    They are those that commit before ``until`` and that the snapshot shows; its text is
-    Postgres' own, ``xmin:xmax:xip,xip``. Only ids of whole transactions may be asked
-    about: a snapshot does not list those of savepoints.
+    They commit before ``until`` and are visible in ``snapshot``, which uses Postgres'
+    notation ``xmin:xmax:xip,xip``. Only top-level xids can be tested, because a
+    snapshot does not list subtransactions.
     """
 
     snapshot: str
     until: Lsn
 
     def shows(self, xid: int) -> bool:
-        """Tell whether the snapshot shows a committed transaction.
+        """Return whether a committed transaction is visible in the snapshot.
 
-        Args:
-            xid: 32 bits, as the stream has it; less than two billion transactions away.
-
+        ``xid`` has 32 bits, as in the stream, and must be within two billion
+        transactions of the snapshot.
         """
         xmin, xmax, running = self.snapshot.split(":")
         if not xids.precedes(xid, int(xmax)):
@@ -89,17 +88,17 @@ class Overlap(NamedTuple):
 
 
 class Latest(NamedTuple):
-    """The latest time that any row of a gap tells, as Postgres prints it, in UTC."""
+    """The newest timestamp among a gap's rows, as Postgres prints it in UTC."""
 
     column: str
     time: str
 
 
 class Gap(NamedTuple):
-    """Rows of transactions, by full id, from ``first`` up to and without ``end``.
+    """The rows whose full xid is at least ``first`` and below ``end``.
 
-    Rows of later ones may have been in it and been changed, unless they tell a later
-    time than ``latest``; None where no column tells one.
+    An UPDATE gives a row a new xid, so a row with a higher xid is outside the gap only
+    if it is newer than ``latest``. That is None without a time column.
     """
 
     first: int
@@ -112,9 +111,9 @@ class Covered(NamedTuple):
 
     Attributes:
         table: its oid.
-        since: a partition that this transaction or a later one has attached brought
-            rows along that were never the table's own.
-        gaps: in order, apart from each other.
+        since: a partition attached by this transaction or a later one may contain
+            rows that were never streamed as this table's.
+        gaps: sorted and disjoint.
 
     """
 
@@ -216,15 +215,16 @@ def _utc(at_ms: int) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Unfinished:
-    """A resnapshot under way.
+    """A resnapshot in progress.
 
     Attributes:
-        run_id: stands in the ``cdc.replay`` header of what it publishes.
-        bounds: as the operator gave them, to go on with the same after a crash.
-        began_at_ms: nothing was published under this run before.
-        slot_at: where the slot begins that it has made; 0 while it has made none. A
-            slot that stands there is ours to drop and make again.
-        had_other_bounds: an earlier attempt had, so the run id is on other rows, too.
+        run_id: the value in the ``cdc.replay`` header of its events.
+        bounds: the operator's bounds, for resuming after a crash.
+        began_at_ms: this run published nothing before that time.
+        slot_at: the start LSN of the slot that it created; 0 until then. A slot
+            still at that LSN may be dropped and recreated without confirmation.
+        had_other_bounds: an earlier attempt used different bounds, so the run id is
+            on other rows too.
 
     """
 
@@ -249,7 +249,7 @@ class PastResnapshot(NamedTuple):
 
 
 class FailedTransaction(NamedTuple):
-    """A transaction that a session has stopped at, and that can be given up."""
+    """A transaction at which a session stopped, and which an operator may skip."""
 
     commit_lsn: Lsn
     is_decodable: bool
@@ -292,9 +292,9 @@ class LostTopic(NamedTuple):
 
 
 class Outage(NamedTuple):
-    """A time without a slot: rows inserted and deleted again in it were not published.
+    """A period without a slot; rows inserted and deleted within it were lost.
 
-    Rows that stayed in the table were. Times are milliseconds since 1970.
+    Rows that stayed in the table were published. Times are in Unix milliseconds.
     """
 
     since_lsn: Lsn | None
@@ -538,11 +538,11 @@ class Position:
 
 
 def parse(document: bytes) -> Position:
-    """Read a record.
+    """Parse a stored position.
 
     Raises:
-        ValueError: it is none, or of a version that this relay does not know. What it
-            says is never guessed at: a wrong position is worse than none.
+        ValueError: it is malformed, or has an unknown version. Nothing is guessed,
+            because a wrong position is worse than none.
 
     """
     try:
@@ -587,7 +587,7 @@ def _members(record: Any) -> dict[str, Any]:
 
 
 def _plain(value: Any) -> Any:
-    """Return a field's value as JSON has it."""
+    """Convert a field's value to its JSON form."""
     if isinstance(value, Lsn):
         return str(value)
     if isinstance(value, tuple):
@@ -612,9 +612,9 @@ def _object(kind: Any, found: dict[str, Any]) -> Any:
 
 
 def _value(kind: Any, found: Any) -> Any:
-    """Return a value of a field's type; raise TypeError for any other.
+    """Convert a JSON value to a field's type; raise TypeError if it does not fit.
 
-    Nothing is converted: neither a text into a number nor a truth value.
+    There is no coercion: neither a string nor a boolean passes as a number.
     """
     parts = get_args(kind)
     if type(None) in parts:

@@ -50,10 +50,10 @@ def first_position(
 def resumed(
     position: Position, server: ServerState, *, slot: str, plugin: str
 ) -> Position:
-    """Return a stored position as it goes on here, under the next term.
+    """Return a stored position adapted to this server, under the next term.
 
-    Across a promotion it goes back to where the timelines part: samples from behind
-    that point are of transactions that the new primary has never had.
+    After a promotion it is rewound to the timeline switch: later samples describe
+    transactions that the new primary never had.
     """
     end_lsn = history_end(position, server)
     horizon, samples = position.coverage.horizon, position.coverage.samples
@@ -62,11 +62,12 @@ def resumed(
         switch = server.switches.get(position.identity.timeline)
         samples = tuple(one for one in samples if switch is None or one.lsn <= switch)
         horizon = horizon_at(position.with_coverage(samples=samples), end_lsn)
-        # Where those commit that were to be left out, others may commit now.
+        # After the switch, other transactions may reuse the LSNs to be skipped.
         if switch is not None:
             skipped = tuple(one for one in skipped if one < switch)
             overlap = overlap and overlap._replace(until=min(overlap.until, switch))
-    # What another filter has left out lies below the horizon, and in no gap.
+    # Rows excluded by an earlier row filter are below the horizon but in no gap, so a
+    # changed filter invalidates the coverage.
     is_sent_as_before = has_same_filters(
         position.identity.fingerprint, server.publication
     )
@@ -128,19 +129,19 @@ def after_lossy_failover(position: Position, server: ServerState) -> Position:
 class ResumeFilter:
     """Skips transactions that an earlier session published, and verifies the last one.
 
-    Behind a resnapshot that overlaps with the stream, transactions that its snapshot
-    shows are dropped; so is, anywhere, one that an operator has given up.
+    It also drops transactions that an overlapping resnapshot has published, and those
+    that an operator has skipped.
 
     Args:
-        position: as stored.
+        position: the stored position.
         start: the slot's own position, where the stream begins.
-        end_lsn: how far our history goes: the stored position, or the point at which
-            the server's timeline left it.
-        has_new_tables: some tables were not asked for until now. Their rows may lie
-            where our history had none, and are published.
+        end_lsn: the end of our history: the stored position, or the point at which
+            the server's timeline diverged from it.
+        has_new_tables: tables were added to the configuration. Their rows may appear
+            where our history had no events, and are published.
 
     Attributes:
-        is_open: everything that comes now is new.
+        is_open: everything from now on is new.
 
     """
 
@@ -167,9 +168,9 @@ class ResumeFilter:
         self._open(start)
 
     def begin(self, transaction: Begin) -> None:
-        """Take note of a transaction.
+        """Record the start of a transaction.
 
-        Raises SourceMismatch when the last one acknowledged has not come before.
+        Raises SourceMismatch if the last acknowledged one should have preceded it.
         """
         self._transaction = transaction
         self.passed(transaction.commit_lsn)
@@ -180,9 +181,9 @@ class ResumeFilter:
         return None if epoch == self._position.epoch else epoch
 
     def is_already_published(self) -> bool:
-        """Tell whether an outbox row of the open transaction is a repeat.
+        """Return whether an outbox row of the open transaction is a duplicate.
 
-        Raises SourceMismatch for one where our history had none.
+        Raises SourceMismatch for a row where our history had no events.
         """
         if self.is_open:
             return False
@@ -206,9 +207,9 @@ class ResumeFilter:
         )
 
     def commit(self, commit: Commit) -> None:
-        """Take note of the open transaction's end; it may be the last one acknowledged.
+        """Record the open transaction's commit; it may be the last acknowledged one.
 
-        With or without rows of ours: its table may not be asked for any more.
+        It need not have outbox rows: its table may no longer be configured.
         """
         last_transaction, begun = self._last_transaction, self._transaction
         if (

@@ -29,29 +29,31 @@ if TYPE_CHECKING:
     from slots.state import Slot
 
 WAL_REMOVED = "wal_removed"
-"""The server's word for a slot that has passed max_slot_wal_keep_size (17 and later
-tell it; before that there is no other reason on a primary)."""
+"""The invalidation reason for a slot that exceeded max_slot_wal_keep_size.
+
+Postgres 17 and later report it; before that, a primary has no other reason.
+"""
 
 _MB = 1 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerState:
-    """What the server says of itself when a session starts.
+    """The state of the server at the start of a session.
 
     Attributes:
-        system_id: of the cluster.
-        timeline: the one it writes on.
-        switches: for each earlier timeline of its history, where it was left.
-        wal_position: the end of its WAL.
-        database: the one connected to.
-        slot: None when there is none.
-        publication: what carries the outbox tables now.
+        system_id: the cluster's system identifier.
+        timeline: the current timeline.
+        switches: the switch point of each ancestor timeline.
+        wal_position: the end of the WAL.
+        database: the connected database.
+        slot: None if it does not exist.
+        publication: the current state of the publication.
         catalog: the identity of the database and its outbox tables.
-        is_standby: it may be promoted any moment.
-        started_us: when the server process started, microseconds since 1970.
-        published: after a failover, where the newest event in the sink committed; the
-            stored position may not include it yet. None if that is unknown.
+        is_standby: the server is in recovery, and may be promoted at any moment.
+        started_us: the postmaster's start time, in Unix microseconds.
+        published: after a failover, where the newest event in the sink committed;
+            the stored position may not include it yet. None if that is unknown.
 
     """
 
@@ -75,7 +77,7 @@ class ServerState:
 
     @property
     def slot_at(self) -> Lsn | None:
-        """Where a stream of the slot would begin; None when there can be none."""
+        """Where the slot's stream would begin; None if the slot is missing or lost."""
         slot = self.slot
         return None if slot is None or slot.is_lost else slot.confirmed_flush_lsn
 
@@ -107,20 +109,20 @@ SAME_HISTORY = frozenset(
         MismatchCause.UNFINISHED,
     }
 )
-"""Causes that say nothing against the history: the stored horizon still holds."""
+"""Causes that leave the WAL history, and thus the stored horizon, valid."""
 
 
 class SourceMismatch(OperatorNeeded):
     """The slot or the server is not as this relay left it.
 
     Attributes:
-        cause: one word.
-        reason: the server's own word for it, such as ``wal_removed``; often empty.
-        position: what was stored.
-        goes_on_at: where streaming would go on if the gap were accepted; None where
-            there is no slot to go on with.
-        wal_bytes: written behind the stored position so far, as far as is known.
-        choices: the commands to choose from, each with what it does.
+        cause: the kind of mismatch.
+        reason: the server's invalidation reason, such as ``wal_removed``, or empty.
+        position: the stored position.
+        goes_on_at: where streaming would resume if the gap were accepted; None
+            without a usable slot.
+        wal_bytes: the WAL written since the stored position, if known.
+        choices: the recovery commands, each with its effect.
 
     """
 
@@ -145,10 +147,10 @@ class SourceMismatch(OperatorNeeded):
         super().__init__(message, hint="; or ".join(self.choices))
 
     def at(self, position: Position) -> Self:
-        """Return the same error for a position that has moved on since it was made.
+        """Return the same error for a position that has since advanced.
 
-        What was in flight has been acknowledged meanwhile, and the slot has followed:
-        the command that names a position has to name the last one.
+        Events in flight were acknowledged after the error was raised, and the slot
+        followed. The suggested commands must name the final LSN.
         """
         return type(self)(
             str(self),
@@ -209,9 +211,9 @@ class SlotGone(SourceMismatch):
 
 
 def verify(position: Position, server: ServerState) -> None:
-    """Raise SourceMismatch unless a session may start here, SlotGone without its slot.
+    """Raise SourceMismatch unless a session may start; SlotGone for a lost slot.
 
-    What only the stream can prove is left to :class:`cdc.position.ResumeFilter`.
+    Checks that need the stream are left to :class:`cdc.position.ResumeFilter`.
     """
     found = verify_database(position, server)
     if position.recovery.doubt:
@@ -222,7 +224,7 @@ def verify(position: Position, server: ServerState) -> None:
         raise _mismatch(position, server, MismatchCause.UNFINISHED, cut_off)
     _verify_slot(position, server)
     if server.timeline != position.identity.timeline:
-        # Behind the switch, transaction ids were given out a second time.
+        # The new timeline reuses the xids assigned after the switch.
         position = position.with_coverage(horizon=None)
     try:
         verify_publication(position, server.publication, goes_on_at=server.slot_at)
@@ -267,10 +269,10 @@ def verify_publication(
 
 
 def waits_for_promotion(position: Position, server: ServerState) -> str:
-    """Return why this standby cannot be judged yet; empty for a server that can.
+    """Return why this standby cannot be verified yet; empty if the server can be.
 
-    A failover may lead here before it is over. A standby with a slot of its own, which
-    has all that the relay has had, can be streamed from.
+    A connection may reach a standby in the middle of a failover. A standby with its own
+    slot, and WAL up to the relay's position, can be streamed from.
     """
     if not server.is_standby or server.system_id != position.identity.system_id:
         return ""
@@ -284,10 +286,10 @@ def waits_for_promotion(position: Position, server: ServerState) -> str:
 
 
 def on_own_timeline(position: Position, server: ServerState) -> Position:
-    """Return a position as on the server's timeline, if this very process has sent it.
+    """Move a position to the server's timeline, if the same postmaster streamed it.
 
-    A standby may be promoted while a relay streams from a slot of its own: all that it
-    has sent, before and since, is its history.
+    A standby may be promoted while a relay streams from its slot. Everything that it
+    has sent, before and after, belongs to its history.
     """
     if (
         server.started_us == 0
@@ -298,10 +300,10 @@ def on_own_timeline(position: Position, server: ServerState) -> Position:
 
 
 def history_end(position: Position, server: ServerState) -> Lsn:
-    """Return how far the stored history goes on this server.
+    """Return the end of the stored history on this server.
 
-    That is the stored position, or the point at which the server's timeline left ours:
-    WAL lost behind it had no events in it, or the last transaction would not be there.
+    That is the stored position, or the timeline switch if that is earlier. WAL lost
+    after the switch held no events, or the last transaction would be missing too.
     """
     return min(
         position.end_lsn,
@@ -377,7 +379,7 @@ def _verify_slot(position: Position, server: ServerState) -> None:
         reason, advice = slot.invalidation_reason, ""
         why = f" ({reason})" if reason else ""
         if reason in (None, WAL_REMOVED):
-            # Half as much again as was written since would have been enough.
+            # Suggest 1.5 times the WAL written since.
             enough_mb = wal_bytes * 3 // 2 // _MB + 1
             advice = f"; raise max_slot_wal_keep_size to at least {enough_mb}MB"
         raise SlotGone(

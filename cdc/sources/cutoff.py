@@ -53,7 +53,7 @@ class CutoffFilter(ResumeFilter):
             self._unseen.add(transaction.xid)
 
     def is_already_published(self) -> bool:
-        """Tell whether to leave out a row: a duplicate, or one that polling takes."""
+        """Return whether to omit a row: a duplicate, or one that polling will read."""
         if self.is_reached or super().is_already_published():
             return True
         self.last_commit = self._commit_lsn

@@ -159,10 +159,10 @@ class Destroy:
                 connection, self._polling, teardown
             )
         except PermissionDenied:
-            # The poll table of another relay is none of this role's business.
+            # This role needs no access to another relay's poll table.
             if position.polling.poll if position else not self._reads_slot:
                 raise
-        # The settings of a polling relay still name a slot, which is somebody else's.
+        # A polling relay's settings still name a slot, which is not its own.
         if (
             position.polling.poll is None
             if position

@@ -35,7 +35,7 @@ class Draining(Attempt):
 
     @property
     def position(self) -> Position | None:
-        """What it has stored last; None before it has started."""
+        """The last stored position; None before the session has started."""
         return None if self._relay is None else self._relay.position
 
     async def _run_beside(

@@ -139,7 +139,7 @@ async def _hand_over_to_slot(
 
 
 def _succeeding(old: Position, new: Position) -> Position:
-    """Return a new source's first position, with all that is not source-specific."""
+    """Return the new source's first position, keeping source-independent state."""
     return replace(
         new,
         term=old.term + 1,
@@ -155,7 +155,7 @@ def _succeeding(old: Position, new: Position) -> Position:
 
 
 class _Present:
-    """The cutoff after all that has committed when the session gets the lock."""
+    """A cutoff after everything committed by the time the session gets the lock."""
 
     filter: CutoffFilter
     _cut: Overlap
@@ -200,7 +200,7 @@ class _SlotDrain(Draining, Session):
 
 
 async def _cut(connection: Connection) -> Overlap:
-    """Return a snapshot, and an LSN before which all that it shows has committed."""
+    """Return a snapshot, and an LSN past the commit of every transaction it sees."""
     ((snapshot, lsn),) = await connection.rows(_CUT)
     # A commit record takes the stream of an idle server past that LSN.
     await connection.run("SELECT pg_current_xact_id()")

@@ -1,1 +1,1 @@
-"""The source without a replication slot: it polls the outbox tables."""
+"""Reads the outbox by polling, without a replication slot. Start at ``session``."""

@@ -237,7 +237,7 @@ class PollTable:
         await self.connection.run(query)
 
     async def other_relays(self, outbox: Outbox) -> list[str]:
-        """Return the names under which these outbox tables are polled besides."""
+        """Return the names of other relays that poll any of these tables."""
         query = self._query(
             "SELECT DISTINCT name FROM {table} WHERE name <> {name}"
             " AND tables ?| {tables} ORDER BY 1",

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class PollingProbe:
-    """The :class:`~cdc.sources.slot.probe.SourceProbe` of polling."""
+    """The :class:`~cdc.relay.source_probe.SourceProbe` of polling."""
 
     config: RelayConfig
 
@@ -51,7 +51,7 @@ class PollingProbe:
         self, positions: PositionStore, *, stored_only: bool = False
     ) -> Position | None:
         """Return the stored position, once its poll proves the server's history."""
-        del stored_only  # it is never raised
+        del stored_only  # polling always returns the stored horizon
         async with inspect(self.config, positions) as state:
             if state.stored is None:
                 return None

@@ -98,7 +98,7 @@ class PollingSetup:
         return ok(name, f"{relay} is at event number {stored.end_lsn:d}")
 
     async def init(self, positions: PositionStore) -> list[str]:
-        """Create what is missing, and record the moment from which events count."""
+        """Create what is missing, and record the point from which rows are polled."""
         config = self._config
         async with open_connection(config) as connection, positions:
             stored = await stored_position(positions, config.name)

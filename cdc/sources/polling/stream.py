@@ -45,14 +45,14 @@ _PROBE: Final = "SELECT EXISTS ({}), pg_snapshot_xmin(pg_current_snapshot()) >= 
 
 
 class PollStream:
-    """See :class:`cdc.relay.source.FrameStream`; :meth:`run` has to be running.
+    """A :class:`cdc.relay.source.FrameStream`, fed by :meth:`run` in another task.
 
     Args:
-        lease: of the leader.
+        lease: the leader's lease.
         start: events below this number are acknowledged and stored.
         newest: the last poll in the table.
-        statistics: is told of every poll.
-        interval_s: between two polls; None reads only those that are recorded.
+        statistics: notified of every poll.
+        interval_s: the time between polls; None reads only the recorded polls.
 
     """
 
@@ -186,7 +186,7 @@ class PollStream:
         return poll
 
     async def _poll(self) -> Poll | None:
-        """Record a poll if there is news; while idle, a read-only probe goes first."""
+        """Record a poll if there are new rows; while idle, probe read-only first."""
         state, last, settles = self._state, self.newest, self._must_store
         if self._probe and not settles:
             ((has_rows, have_ended),) = await state.connection.script(self._probe)

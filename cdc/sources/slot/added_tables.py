@@ -1,8 +1,8 @@
 """Records the tables that ``cdc init`` adds to a relay which has already run.
 
-A running relay passes their rows until it is restarted with the new setting. Only the
-leader may write the position, so the moment from which those rows count is stored under
-a second name, as a position that covers just these tables.
+A running relay ignores their rows until it is restarted with the new setting. Only the
+leader may write the position, so the point from which those rows are due is stored
+under a second name, as a position that covers just these tables.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def additions_name(relay: str) -> str:
 
 
 async def read_additions(positions: PositionStore, position: Position) -> Position:
-    """Return the additions that the relay has yet to take over; there may be none."""
+    """Return the added tables that the relay has not picked up yet, if any."""
     name = additions_name(position.name)
     if stored := await positions.read(name):
         added = parse_stored(stored)
@@ -59,7 +59,7 @@ async def read_additions(positions: PositionStore, position: Position) -> Positi
 async def record_additions(
     config: RelayConfig, positions: PositionStore, position: Position
 ) -> list[str]:
-    """Have the next start publish what new tables get from now on; say so."""
+    """Record new tables for the next start to backfill; return a line for each."""
     async with await connect(config.target) as connection:
         tables = await require_tables(connection, config.source)
         new = new_tables(position, {one.table_name: one.oid or 0 for one in tables})

@@ -1,6 +1,7 @@
-"""Takes the server as it is, or gives up what lies in a gap, at an operator's word.
+"""``cdc adopt`` for a relay with a slot: accept another server, or skip a gap.
 
-Either is one command that has to be typed each time; no setting does it.
+Both can lose events, so an operator has to run the command each time; no setting
+automates it.
 """
 
 from __future__ import annotations
@@ -31,22 +32,23 @@ _SLOT_TIMEOUT_S: Final = 60.0
 async def adopt(
     config: RelayConfig, positions: PositionStore, *, accept_gap: Lsn | None
 ) -> list[str]:
-    """Make the stored position agree with the server; say what was done.
+    """Make the stored position agree with the server; return what was done.
 
     Args:
-        config: of the relay.
-        positions: entered and left here.
-        accept_gap: None takes another cluster or history as it is, and raises the
-            epoch. On the same history it is the position that the relay's message
-            names: where streaming goes on, or where it left off when the slot is gone
-            and has to be made again. The place of a transaction that the relay has
-            stopped at gives up that one. Any other position ahead of the slot gives up
-            what commits before it.
+        config: the relay's configuration.
+        positions: the position store, which this function opens and closes.
+        accept_gap: None accepts another cluster or WAL history, and starts a new
+            epoch. On the same history, pass the LSN from the relay's error message:
+            where streaming resumes or, if the slot must be recreated, where it
+            stopped. The LSN of a transaction at which the relay failed skips only
+            that transaction. Any other LSN ahead of the slot skips everything that
+            commits before it.
 
     Raises:
-        OperatorNeeded: it is not what the situation asks for; the hint has the command.
-        RequirementMissing: nothing is stored, or there is no slot to go on with.
-        SlotBusy: a relay of this name runs.
+        OperatorNeeded: the request does not fit the situation; the hint has the
+            right command.
+        RequirementMissing: no position is stored, or there is no usable slot.
+        SlotBusy: a relay with this name is running.
 
     """
     async with lead(config, positions) as lease:
@@ -64,8 +66,8 @@ async def adopt(
                     " to adopt",
                     hint="`cdc run` begins where its slot is",
                 )
-            # What is committed while a table is outside of its publication cannot be
-            # adopted.
+            # Refuse while a table is missing from the publication: its new rows would
+            # be lost as well.
             await require_tables(lease.connection, config.source)
             found = await _mismatch(lease, known)
             if accept_gap is None:
@@ -77,9 +79,10 @@ async def adopt(
 
 
 async def _mismatch(lease: Lease, known: Position) -> SourceMismatch | None:
-    """Return what is wrong: a slot that is not ours may be on a server that is not.
+    """Return how the server disagrees with the stored position, if it does.
 
-    A restored backup that has been written on looks like one whose slot was dropped.
+    A restored backup that has since been written to looks like a server whose slot was
+    dropped, so a slot mismatch also triggers a check of the WAL history.
     """
     try:
         verify(known, lease.server)
@@ -99,7 +102,7 @@ async def _mismatch(lease: Lease, known: Position) -> SourceMismatch | None:
 def _other_server(
     lease: Lease, known: Position, found: SourceMismatch | None
 ) -> tuple[Position, list[str]]:
-    """Begin a new epoch on a history that is not the one stored."""
+    """Start a new epoch on a server whose WAL history differs from the stored one."""
     if found is None:
         raise OperatorNeeded(
             f"server and stored position agree ({known.end_lsn}): nothing to adopt",
@@ -123,7 +126,7 @@ def _other_server(
 
 
 def _has_shared_history(lease: Lease, known: Position, found: SourceMismatch) -> bool:
-    """Tell whether this is a promoted standby whose slot has all that is unsent."""
+    """Return whether this is a promoted standby whose slot has all unsent events."""
     server = lease.server
     return (
         found.cause is MismatchCause.TIMELINE
@@ -134,7 +137,7 @@ def _has_shared_history(lease: Lease, known: Position, found: SourceMismatch) ->
 
 
 def _new_epoch(lease: Lease, *, term: int, epoch: int) -> Position:
-    """Return the position of a relay that takes this server as it is."""
+    """Return a position that starts a new epoch at this server's slot."""
     source, slot = lease.config.source, lease.server.slot
     if slot is None or slot.is_lost:
         raise RequirementMissing(
@@ -158,7 +161,7 @@ def _begun(position: Position) -> list[str]:
 async def _gap(
     lease: Lease, known: Position, found: SourceMismatch | None, lsn: Lsn
 ) -> tuple[Position, list[str]]:
-    """Go on behind a gap on the same history."""
+    """Resume after a gap in the same WAL history."""
     if found is not None and not found.is_same_history:
         raise found
     if found is None:
@@ -167,10 +170,10 @@ async def _gap(
         if named is not None:
             return named
         lsn = _behind(known.recovery.failed, lsn)
-    # Asked before anything is changed: it may fail.
+    # This can fail, so it runs before anything is changed.
     position, doubt = await check_history(lease, known)
     if doubt:
-        # Nobody can tell whether it is our history: its horizon is not to be used.
+        # The history cannot be verified, so its horizon cannot be trusted.
         position = lease.resumed(known.with_coverage(horizon=None, samples=()))
     begins, how = await _move_slot(lease, known, lsn)
     position = replace(position, end_lsn=begins).with_recovery(
@@ -180,7 +183,7 @@ async def _gap(
 
 
 def _given_up(known: Position, found: SourceMismatch | None, begins: Lsn) -> list[str]:
-    """Say what will not be published."""
+    """Describe the events that will not be published."""
     lines = []
     if found is not None and found.cause is MismatchCause.PUBLICATION:
         lines = [
@@ -193,7 +196,10 @@ def _given_up(known: Position, found: SourceMismatch | None, begins: Lsn) -> lis
 
 
 def _named(position: Position, lsn: Lsn) -> tuple[Position, list[str]] | None:
-    """Accept what the relay has named, if a position is of that; the slot stays."""
+    """Accept the outage or failed transaction that ``lsn`` identifies, if any.
+
+    The slot is not moved.
+    """
     outage = position.recovery.outage
     if outage is not None and lsn == outage.until_lsn:
         return position.with_recovery(outage=None), [f"accepted: {outage.text}"]
@@ -209,30 +215,30 @@ def _named(position: Position, lsn: Lsn) -> tuple[Position, list[str]] | None:
 
 
 def _commit_named(position: Position, lsn: Lsn) -> Lsn | None:
-    """Return where the one transaction commits that a position is of, if it is of one.
+    """Return the commit LSN of the single transaction that ``lsn`` identifies.
 
-    The relay may have named another one since: a command that it has printed gives up
-    what it was printed for, however late and however often it is typed.
+    The relay may have failed at another transaction since. A printed command must still
+    skip only the one it was printed for, however late or often it is run.
     """
     failed = position.recovery.failed
     if failed is not None and _behind(failed, lsn) == failed.commit_lsn + 1:
         return failed.commit_lsn if failed.is_decodable else None
     if lsn in position.recovery.skipped:
         return lsn
-    # Records begin at even positions: one byte further is only where we have named the
-    # transaction that commits there.
+    # WAL records are aligned, so an odd LSN can only come from our own message, which
+    # prints the commit LSN plus one.
     is_ours = lsn % 2 == 1 and lsn > position.end_lsn
     return Lsn(lsn - 1) if is_ours else None
 
 
 def _behind(failed: FailedTransaction | None, lsn: Lsn) -> Lsn:
-    """Return a position behind the transaction that it names, or as it is."""
+    """Return the LSN just past the failed commit if ``lsn`` names it, else ``lsn``."""
     is_its_place = failed is not None and lsn == failed.commit_lsn
     return Lsn(lsn + 1) if is_its_place else lsn
 
 
 async def _move_slot(lease: Lease, known: Position, lsn: Lsn) -> tuple[Lsn, str]:
-    """Make a new slot, or advance the one there is; return where it begins, and how."""
+    """Recreate or advance the slot; return its new LSN and a line for the report."""
     source, server, connection = lease.config.source, lease.server, lease.connection
     await lease.confirm()
     if server.slot_at is None:

@@ -1,4 +1,4 @@
-"""When a resnapshot is made without being asked for; what a resnapshot reports."""
+"""Decides when a resnapshot runs automatically, and formats a resnapshot's report."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ _WITHHELD: Final = {
 
 
 def automatic_request(settings: Settings, exc: Exception) -> ResnapshotRequest | None:
-    """Return the resnapshot that answers what ended a session, if the settings do.
+    """Return the resnapshot that recovers from a failure, if the settings allow one.
 
-    Only a lost slot is answered, and each cause once: a slot that is lost again for the
-    same reason needs somebody to raise a limit, not another round. An operator's own
-    command starts the count again. A slot that was moved, or is read by somebody else,
-    is not lost; on another history nothing is done automatically.
+    A lost slot is recovered once per cause: if it is lost again for the same reason, an
+    operator has to raise a limit. A manual resnapshot resets that count. A slot that
+    was advanced or has another consumer does not count as lost, and nothing is
+    automatic on a different WAL history.
     """
     if isinstance(exc, FirstStart):
         return ResnapshotRequest(bounds={FIRST: ""}, is_automatic=True)
@@ -43,7 +43,7 @@ def automatic_request(settings: Settings, exc: Exception) -> ResnapshotRequest |
     if not isinstance(exc, SlotGone) or not exc.is_same_history:
         return None
     answers = f"{exc.cause}:{exc.reason}"
-    # Without a reason, which older servers do not give, it may be any of those.
+    # Older servers give no invalidation reason; an empty one matches any.
     is_answered = any(
         one.startswith(answers) for one in exc.position.recovery.recovered
     )
@@ -53,20 +53,20 @@ def automatic_request(settings: Settings, exc: Exception) -> ResnapshotRequest |
 
 
 def _rest_of(settings: Settings, position: Position) -> ResnapshotRequest | None:
-    """Return what goes on with a resnapshot that was cut off."""
+    """Return the request that resumes an interrupted resnapshot, if allowed."""
     begun = position.recovery.unfinished
     is_first = begun is not None and FIRST in begun.bounds
     if settings.on_slot_loss != "resnapshot" and not (
         is_first and settings.snapshot == "outbox"
     ):
         return None
-    # What it answers has been counted when it began.
+    # Its cause was recorded when it began.
     answers = "".join(position.recovery.recovered[-1:])
     return ResnapshotRequest(bounds={}, is_automatic=True, answers=answers)
 
 
 def report_lines(report: Report) -> list[str]:
-    """Return what was done, and what could not be."""
+    """Format a resnapshot's report for the terminal."""
     progress, plan = report.progress, report.plan
     rate = progress.rows / max(report.seconds, 1e-9)
     published = "would be published" if report.begins_at is None else "published"
@@ -86,7 +86,7 @@ def report_lines(report: Report) -> list[str]:
 
 
 def withheld_lines(progress: Progress) -> list[str]:
-    """Say which rows were not published, and how far the order of the others holds."""
+    """Describe the unpublished rows, and any doubt about the order of the others."""
     lines = [
         f"{counted(rows, 'row is', 'rows are')} {_WITHHELD[why]}"
         for why, rows in progress.withheld.items()

@@ -1,4 +1,4 @@
-"""Publishes the rows that a table got between ``cdc init`` and the relay's restart."""
+"""Publishes rows written to an added table between ``cdc init`` and the restart."""
 
 from __future__ import annotations
 
@@ -41,7 +41,8 @@ _log = structlog.get_logger("cdc.recovery")
 class Backfill:
     """Runs before a session streams, so that each key stays in order.
 
-    Where it cannot, the rows remain unproven and the session warns of them.
+    If the backfill is not possible, the rows remain unproven and the session logs a
+    warning.
     """
 
     def __init__(

@@ -1,7 +1,7 @@
-"""Which rows a slot has yet to deliver.
+"""Finds the rows that a slot has yet to deliver.
 
-The table cannot tell: an old row that was updated has a new transaction id, too. So the
-slot is decoded without being advanced.
+The table alone cannot show this, because an UPDATE gives an old row a new xid. The slot
+is therefore decoded without being advanced.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""The checks of logical replication that need a server.
+"""Checks of logical replication that need a server connection.
 
-Privileges are tried, never computed from catalogs: managed servers grant replication by
-roles and patches of their own, and a role that the server accepts must pass here.
+Privileges are tested by using them, not derived from the catalogs: managed services
+grant replication through their own roles and patches, and any role that the server
+accepts must pass.
 """
 
 from __future__ import annotations
@@ -52,16 +53,15 @@ if TYPE_CHECKING:
 PUBLICATION_AGE: Final = "publication.age"
 
 _TRIAL_TIMEOUT_S: Final = 2.0
-"""A slot is made only when older write transactions have ended; the plugin is loaded
-before that wait."""
+"""Slot creation waits for open write transactions, but loads the plugin first."""
 
-# Its version's age: whoever made or changed it last.
+# The age of the transaction that created or last altered the publication.
 _PUBLICATION_AGE: Final = """
 SELECT pg_catalog.age(xmin) FROM pg_catalog.pg_publication WHERE pubname = %s
 """
 
-# Without a limit it would go on to the end of the WAL where nothing is published, and
-# wait for standbys where the slot is a failover slot.
+# Without a timeout, the peek would decode to the end of the WAL if nothing is
+# published, and would wait for standbys on a failover slot.
 _PEEK_LIMIT: Final = "SET LOCAL statement_timeout = '3s'"
 
 _PEEK: Final = """
@@ -75,10 +75,10 @@ _OBJECT_NOT_IN_STATE: Final = "55000"
 async def check_replication(
     target: Target, config: SourceConfig, connection: Connection, server: ServerInfo
 ) -> AsyncIterator[CheckResult]:
-    """Check server, privilege, slot and publication.
+    """Check the server, the replication privilege, the slot and the publication.
 
-    Nothing is consumed from the slot. A temporary slot that proves that the plugin
-    loads is dropped at once.
+    Nothing is consumed from the slot. A temporary slot is created and dropped to prove
+    that the plugin loads.
     """
     results = [_pooler(connection, server), *decoding_requirements(server, config)]
     results.append(await _replication_right(target, server))
@@ -106,7 +106,7 @@ async def check_replication(
     ):
         yield result
 
-    # On a standby a slot waits for a record of the primary.
+    # On a standby, slot creation waits for a WAL record from the primary.
     if may_decode and is_free and not server.is_standby:
         yield await _plugin_loads(connection, config)
         if slot is not None and config.uses_publication and not slot.is_lost:
@@ -114,7 +114,7 @@ async def check_replication(
 
 
 def _standbys(reading: Reading, slot: Slot) -> CheckResult:
-    """Tell whether the server waits for a standby that is not there."""
+    """Warn if the slot is waiting for an unavailable standby."""
     name = "slot.standbys"
     if absent := absent_standbys(reading, slot):
         text, remedy = waits_for_standbys(reading, absent)
@@ -123,9 +123,9 @@ def _standbys(reading: Reading, slot: Slot) -> CheckResult:
 
 
 def _pooler(connection: Connection, server: ServerInfo) -> CheckResult:
-    """Tell whether something between us and the server answers in its place.
+    """Warn if the connection goes through a pooler or proxy.
 
-    A pooler invents the process id that it tells its clients at the start.
+    A pooler reports a made-up backend pid at connection startup.
     """
     name, info = "postgres.direct", connection.info
     if info.backend_pid == server.backend_pid:
@@ -139,7 +139,7 @@ def _pooler(connection: Connection, server: ServerInfo) -> CheckResult:
 
 
 async def _replication_right(target: Target, server: ServerInfo) -> CheckResult:
-    """Open a replication connection and ask who is there: the proof of the right."""
+    """Test the replication privilege by opening a replication connection."""
     name = "postgres.replication"
     try:
         async with await connect(
@@ -153,15 +153,15 @@ async def _replication_right(target: Target, server: ServerInfo) -> CheckResult:
         if exc.hint and not isinstance(exc, PermissionDenied):
             detail = f"no replication connection for role {server.role}: {exc}"
             return failure(name, detail, exc.hint)
-        # An ordinary connection of the same role has just been let in; whatever words
-        # the server finds for it (they are translated), it is the right that lacks.
+        # The same role has just opened an ordinary connection, so the privilege must be
+        # missing. The error text is localized and cannot be matched.
         detail = f"role {server.role} may not replicate: {exc}"
         return failure(name, detail, replication_grant(server))
     return ok(name, f"role {server.role} may replicate")
 
 
 def replication_grant(server: ServerInfo) -> str:
-    """Return the statement that gives our role the right to replicate."""
+    """Return the statement that grants our role the replication privilege."""
     return (
         grant_replication(server.role, has_rds_role=server.has_rds_role)
         + " (managed servers: GRANT rds_replication on Amazon RDS and Aurora,"
@@ -170,7 +170,7 @@ def replication_grant(server: ServerInfo) -> str:
 
 
 async def _plugin_loads(connection: Connection, config: SourceConfig) -> CheckResult:
-    """Have the server load the plugin, for a temporary slot that is dropped at once."""
+    """Test that the plugin loads by creating and dropping a temporary slot."""
     detail = f"the server loads {config.plugin}"
     trial = f"cdc_check_{secrets.token_hex(6)}"
     try:
@@ -190,7 +190,7 @@ async def _plugin_loads(connection: Connection, config: SourceConfig) -> CheckRe
 
 
 def plugin_refused(exc: SlotError, plugin: str, server_version: int) -> CheckResult:
-    """Say why a slot of this plugin could not be made."""
+    """Explain why a slot with this plugin could not be created."""
     name = "plugin.loads"
     if exc.sqlstate == pg_errors.UndefinedFile.sqlstate:
         major = server_version // 10_000
@@ -212,11 +212,11 @@ def plugin_refused(exc: SlotError, plugin: str, server_version: int) -> CheckRes
 async def _publication_age(
     connection: Connection, config: SourceConfig, slot: Slot
 ) -> CheckResult:
-    """Tell whether the publication existed at the slot's next change.
+    """Check that the publication existed at the time of the slot's next change.
 
-    A change is decoded with the catalogs of its own time. One from before the
-    publication ends the stream, or from Postgres 18 on is left out with a warning.
-    Nothing is consumed.
+    Each change is decoded with the catalog of its own time. A change that predates the
+    publication ends the stream or, from Postgres 18 on, is skipped with a warning.
+    Nothing is consumed from the slot.
     """
     name = PUBLICATION_AGE
     publication = f"publication {config.publication}"
@@ -236,7 +236,7 @@ async def _publication_age(
         async with connection.within(None), connection.transaction():
             await connection.execute(_PEEK_LIMIT)
             await connection.execute(_PEEK, [slot.name, identifier(config.publication)])
-    except SlotMissing:  # what 42704 is taken for: here it is the publication
+    except SlotMissing:  # SQLSTATE 42704, here for the publication
         warned.append(_OBJECT_NOT_IN_STATE)
     except (QueryInterrupted, SlotBusy, PermissionDenied):
         return ok(name, f"could not check whether {publication} is older than the slot")

@@ -1,7 +1,8 @@
-"""Whether a resnapshot has seen every row that was inserted while there was no slot.
+"""Determines whether a resnapshot saw every row inserted while there was no slot.
 
-A row that was deleted meanwhile leaves a hole in ``seq``, and shows in the server's
-statistics. Either can rule it out; if neither does, the operator is warned.
+A row that was deleted in the meantime leaves a hole in ``seq`` and shows in the
+server's statistics. Either source can rule out a deletion; if neither does, the
+operator is warned.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ if TYPE_CHECKING:
     from cdc.table.snapshot.reader import Snapshot
     from slots.postgres import Connection
 
-# From the last row that is known to be published to the last number given out. Without
-# a privilege on the sequence, that is NULL.
+# Checks the range from the last row known to be published to the sequence's last value,
+# which is NULL without a privilege on the sequence.
 _IS_CONTIGUOUS: Final = sql.SQL("""
 WITH ends AS (
     SELECT (SELECT COALESCE(pg_catalog.max(seq), 0) FROM {table}
@@ -34,7 +35,7 @@ WITH ends AS (
 SELECT high - low = (SELECT pg_catalog.count(DISTINCT seq) FROM {table} WHERE seq > low)
   FROM ends
 """)
-# TRUNCATE gives a table another file; a crash resets all statistics.
+# TRUNCATE changes the relfilenode; a crash resets all statistics.
 _NEVER_DELETED: Final = """
 SELECT pg_catalog.current_setting('track_counts')::bool AND c.relfilenode = c.oid
        AND pg_catalog.pg_stat_get_tuples_deleted(c.oid) = 0
@@ -56,7 +57,7 @@ SELECT GREATEST(0, extract(epoch FROM
 
 
 class Doubt(NamedTuple):
-    """A table whose rows do not prove that none is missing, and how many it has."""
+    """A table whose ``seq`` does not rule out deleted rows, with its row count."""
 
     oid: int
     rows: int
@@ -65,7 +66,7 @@ class Doubt(NamedTuple):
 async def tables_in_doubt(
     connection: Connection, snapshot: Snapshot, config: RelayConfig, position: Position
 ) -> list[Doubt]:
-    """Examine the tables, in the snapshot that was published from."""
+    """Return the tables that may have lost rows, as of the resnapshot's snapshot."""
     selection = await snapshot.select(config.source, config.mapping, Bounds())
     # Transactions below this had ended before any unpublished one drew a number.
     ended = (

@@ -24,10 +24,10 @@ _FAILED: Final = -2
 def python_drain(
     pgconn: Any, frames: list[Frame], room: int
 ) -> tuple[int, bytes | int]:
-    """Append WAL messages until ``room`` bytes are used up or something else comes.
+    """Append WAL messages until ``room`` bytes are used or another frame arrives.
 
-    Returns the remaining room, and why it stopped: a frame of another kind,
-    ``COPY_ENDED``, or 0 for no more data or no more room.
+    Returns the remaining room and the reason for stopping: the other frame,
+    ``COPY_ENDED``, or 0 if the data or the room ran out.
     """
     take, keep = pgconn.get_copy_data, frames.append
     while room > 0:

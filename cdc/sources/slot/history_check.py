@@ -1,7 +1,7 @@
-"""Detects a restored or foreign server where no stream can tell.
+"""Detects a restored or unrelated server when there is no stream to verify.
 
-A volume that was put back and written on passes every comparison of positions. Its new
-rows may lie below the stored horizon, where nobody would look for them.
+A restored volume that has since been written to passes every LSN comparison. Its new
+rows may have xids below the stored horizon, where no recovery would look for them.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ PROVES_ITSELF: Final = (
     "start the relay: it verifies the WAL history from the stream, and reports any"
     " mismatch"
 )
-"""The remedy where a slot is there, and only the history is not certain."""
+"""The remedy when the slot exists and only the WAL history is in doubt."""
 
 _MS: Final = 1000
 
 _MARGIN_MS: Final = 500
-"""A sample's time is read just before its transactions are: one may end in between."""
+"""A sample's clock is read just before its snapshot; a commit can fall in between."""
 
 _TRANSACTION: Final = """
 SELECT pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::int8,
@@ -43,11 +43,11 @@ SELECT pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::int8
 
 
 async def check_history(state: RelayState, known: Position) -> tuple[Position, str]:
-    """Find out whether a stored position is of this server's history.
+    """Check that a stored position belongs to this server's WAL history.
 
     Returns:
-        The position as it goes on here, with a horizon that holds, and an empty text;
-        or the position, and why its horizon cannot be used.
+        The resumed position, with a valid horizon, and an empty string; or the
+        position and the reason why its horizon cannot be trusted.
 
     """
     try:
@@ -55,8 +55,8 @@ async def check_history(state: RelayState, known: Position) -> tuple[Position, s
     except SourceMismatch as exc:
         if not exc.is_same_history:
             return known, str(exc)
-    # What goes on here, not what is stored: behind the point at which a promoted
-    # standby left our timeline, transaction ids are given out a second time.
+    # Check the resumed position, not the stored one: a promoted standby reuses the xids
+    # that the old primary assigned after the timeline switch.
     position = state.resumed(known)
     mismatch = await find_mismatch(state.connection, position)
     if mismatch:
@@ -71,8 +71,8 @@ async def check_history(state: RelayState, known: Position) -> tuple[Position, s
 async def missing_proof(state: RelayState, known: Position) -> str:
     """Return why the server may lack published events; empty if it provably has them.
 
-    :func:`check_history` looks for evidence against the history, which a restored
-    backup need not show. Acting without an operator takes evidence for it.
+    :func:`check_history` looks for evidence of divergence, which a restored backup need
+    not show. Recovering without an operator requires positive proof.
     """
     last, server = known.last_transaction, state.server
     if (
@@ -94,10 +94,10 @@ async def missing_proof(state: RelayState, known: Position) -> str:
 
 
 async def find_mismatch(connection: Connection, position: Position) -> str:
-    """Return why this cannot be the history of a position; empty when it can.
+    """Return evidence that the server's history has diverged; empty if there is none.
 
-    Asked of the server's own memory: transaction ids only grow, and a commit has one
-    time, which is remembered for as long as its rows are not frozen.
+    Relies on two facts: xids only grow, and a transaction has one commit timestamp,
+    which the server keeps until its rows are frozen.
     """
     ((next_xid, tracks),) = await connection.rows(_TRANSACTION)
     highest = max(
@@ -131,7 +131,7 @@ async def _other_commit(connection: Connection, last: LastTransaction) -> str:
             raise
         return f"it does not know transaction {last.xid}, the last one delivered"
     if at_us in (None, last.committed_at_us):
-        return ""  # None: too old to be remembered
+        return ""  # None: the timestamp is no longer kept
     return (
         f"transaction {last.xid}, the last one delivered, is a different transaction on"
         " this server"
@@ -141,19 +141,19 @@ async def _other_commit(connection: Connection, last: LastTransaction) -> str:
 async def check_horizon(
     connection: Connection, position: Position, config: RelayConfig, *, started_us: int
 ) -> tuple[Position, str]:
-    """Find out whether the horizon of a position holds on this server.
+    """Check that the xid horizon of a resumed position is valid on this server.
 
-    Any of these proves it: the server process is the one that the position was last
-    confirmed on; the row of the last event is there, for the horizon of that moment;
-    every row below the horizon is older than the horizon.
+    Any of these is proof: the server has not restarted since the position was last
+    confirmed; the last event's row exists, which proves the horizon as of that event;
+    or every row below the horizon is older than the horizon.
 
-    Takes the position as it goes on here, and returns what :func:`check_history` does.
+    Returns the same pair as :func:`check_history`.
     """
     horizon, last = position.coverage.horizon, position.last_transaction
     if horizon is None or started_us == position.identity.server_started_us:
         return position, ""
     if last is not None and await _last_row_exists(connection, last, config):
-        # The histories part behind that event, if they do.
+        # If the histories diverge, they do so after that event.
         samples = tuple(
             one for one in position.coverage.samples if one.lsn <= last.end_lsn
         )
@@ -162,7 +162,7 @@ async def check_horizon(
     ended_ms, started_ms = ended_by_ms(position, horizon), started_us // _MS
     limit_ms = ended_ms + _MARGIN_MS
     if started_ms >= ended_ms:
-        # What this process has written is later than all of them.
+        # Rows written since the server started are newer than all those transactions.
         limit_ms = min(limit_ms, started_ms)
     async with open_snapshot(connection, None) as snapshot:
         younger, undated = await snapshot.ages(
@@ -191,7 +191,8 @@ async def _last_row_exists(
         return False
     source = config.source
     tables = await read_tables(connection, source.tables, source.publication)
-    # A row inside a savepoint has a later id than its transaction, not an earlier one.
+    # A row inserted in a subtransaction has a higher xid than its parent, never a
+    # lower.
     query = sql.SQL(
         "SELECT EXISTS (SELECT FROM {table} WHERE {id} = {value}"
         " AND (xmin::text::int8 - {xid}) & {mask} < {half})"
@@ -215,5 +216,5 @@ async def _last_row_exists(
                         return True
             except ServerRefused as exc:
                 if not (exc.sqlstate or "").startswith("22"):
-                    raise  # and not an id of another table's type
+                    raise  # class 22 only means that the id has another type
     return False

@@ -1,6 +1,6 @@
 """Creates the publication and the slot; never drops anything.
 
-The one thing changed in place is a publication that lacks a configured table.
+An existing publication is altered only to add a configured table that it lacks.
 """
 
 from __future__ import annotations

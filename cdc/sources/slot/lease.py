@@ -82,13 +82,13 @@ _log = structlog.get_logger("cdc.relay")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RelayState:
-    """What is stored of a relay, and the server that it belongs to.
+    """A relay's stored position, and the current state of its server.
 
     Attributes:
-        connection: an ordinary one.
-        replication: a replication connection that does not stream yet.
-        sample: of the server's transactions, taken before the look at the publication,
-            like every sample; None on a standby.
+        connection: an ordinary connection.
+        replication: a replication connection that is not streaming yet.
+        sample: the server's running transactions; None on a standby. Like every
+            sample, it is taken before the publication is read.
 
     """
 
@@ -122,19 +122,19 @@ class RelayState:
         return position and on_own_timeline(position, self.server)
 
     def first_position(self) -> Position:
-        """Return the position of a relay that has none: where its slot is."""
+        """Return the position for a first start, which is the slot's own."""
         source = self.config.source
         return first_position(
             self.config.name, self.server, slot=source.slot, plugin=source.plugin
         )
 
     def resumed(self, position: Position) -> Position:
-        """Return a stored position as it goes on here, under the next term."""
+        """Return a stored position adapted to this server, under the next term."""
         source = self.config.source
         return resumed(position, self.server, slot=source.slot, plugin=source.plugin)
 
     async def write(self, position: Position) -> Position:
-        """Store a position as of now; return it as stored."""
+        """Timestamp and store a position; return it as stored."""
         return await store_position(self.positions, position)
 
     async def cover(
@@ -151,10 +151,11 @@ class RelayState:
         )
 
     async def left_out(self, tables: Mapping[TableName, int]) -> str:
-        """Say which rows a first start finds in no stream; empty for none.
+        """Describe the rows that a first start may miss; empty if there are none.
 
-        A slot sends what the publication had when a row was written. Behind the
-        slot's beginning nobody has compared it yet, unless `cdc init` made both.
+        A slot sends a row only if it was in the publication when it was written. Unless
+        `cdc init` created both, nothing has monitored the publication since the slot
+        was created.
         """
         first, slot = self.first_position(), self.config.source.slot
         if self._prepared(first) is not first:
@@ -178,7 +179,7 @@ class RelayState:
         )
 
     def _prepared(self, first: Position) -> Position:
-        """Take over what was noted when the slot was made, if all is still as then."""
+        """Reuse the coverage recorded at slot creation, if nothing has changed."""
         if self.stored is None:
             return first
         prepared = parse_stored(self.stored)
@@ -200,7 +201,7 @@ class RelayState:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lease(RelayState, LeaderLease):
-    """A relay's place: nobody else of its name streams or stores a position."""
+    """Leadership: no other relay with this name streams or stores a position."""
 
     keeping: asyncio.Task[None]
     """Keeps the lock's connection alive."""
@@ -215,25 +216,25 @@ class Lease(RelayState, LeaderLease):
 
     @property
     def history(self) -> str:
-        """The name of the time in which no two events have the same position."""
+        """Identifies the period within which event positions are unique."""
         return history_of(self.server, self.config.source.tables)
 
     async def hand_over(self) -> Connection:
-        """Return the connection with the lock for a stream, which keeps it from now."""
-        async with self.replication.lock:  # between two questions, not in one
+        """Stop the keepalive and hand the lock's connection to the stream."""
+        async with self.replication.lock:  # do not cancel a query in flight
             self.keeping.cancel()
         return self.replication
 
     def next_position(self) -> Position | None:
-        """Return the position to begin with, None when there is neither one nor a slot.
+        """Return the starting position; None without a position or a usable slot.
 
         It is not stored yet: see :meth:`begin`.
 
         Raises:
-            SourceMismatch: the server is not as the relay left it.
-            SlotBusy: somebody else streams from the slot, and moves it.
-            FirstStart: nothing is stored, and the slot is to be made with a snapshot.
-            RequirementMissing: likewise, and somebody has made a slot already.
+            SourceMismatch: the server disagrees with the stored position.
+            SlotBusy: another consumer is streaming from the slot and advancing it.
+            FirstStart: no position is stored, and the slot needs a first snapshot.
+            RequirementMissing: likewise, but the slot already exists.
 
         """
         known, server = self.position(), self.server
@@ -254,11 +255,11 @@ class Lease(RelayState, LeaderLease):
 
     @property
     def start(self) -> Lsn:
-        """Where the slot stood when the lead was taken: the stream begins there."""
+        """The slot's LSN when the lock was acquired, where the stream begins."""
         return self.server.slot_at or ZERO
 
     def resume_filter(self, tables: Collection[int]) -> ResumeFilter | None:
-        """Return what judges the stream until it is new; None where all of it is."""
+        """Return the filter for redelivered transactions; None if none is needed."""
         known = self.position()
         if known is None:
             return None
@@ -277,18 +278,18 @@ class Lease(RelayState, LeaderLease):
         except SourceMismatch as exc:
             slot = self.server.slot
             if exc.cause is MismatchCause.MOVED and slot is not None and slot.active:
-                # Its consumer is at work: nothing can be judged before it has ended.
+                # The slot cannot be verified while its consumer is advancing it.
                 raise slot_in_use(slot) from exc
             raise
 
     async def begin(
         self, position: Position, tables: Mapping[TableName, int]
     ) -> Position:
-        """Store the position of a term whose stream has started; return it.
+        """Store the new term's position once its stream has started; return it.
 
-        Until then the slot, and its position, may be another consumer's.
+        Until then, the slot and its position may belong to another consumer.
 
-        Raises SlotBusy when somebody else has moved the slot since the lead was taken.
+        Raises SlotBusy if the slot has moved since the lock was acquired.
         """
         slot = await get_slot(self.connection, position.identity.slot)
         at = None if slot is None else slot.confirmed_flush_lsn
@@ -302,8 +303,9 @@ class Lease(RelayState, LeaderLease):
         warn_of_earlier_rows(position, new_tables(self.position(), tables))
         if self.position() is None and (left_out := await self.left_out(tables)):
             _log.warning("rows_not_in_stream", reason=left_out, remedy=REMEDY)
-        # That a new server process is on our history is proven by the stream,
-        # which lets no write happen on another one: it is stored with the next.
+        # After a server restart, only the stream can prove the WAL history, and it
+        # blocks further writes on a mismatch. So the new start time is left to the next
+        # write.
         proven_us = (self.position() or position).identity.server_started_us
         stored = await self.write(position.with_identity(server_started_us=proven_us))
         return stored.with_identity(
@@ -312,7 +314,7 @@ class Lease(RelayState, LeaderLease):
 
 
 def slot_in_use(slot: Slot) -> SlotBusy:
-    """Return the error for a slot that somebody else streams from."""
+    """Return the error for a slot that has another consumer."""
     return SlotBusy(
         f"slot {slot.name} is in use by {describe_consumer(slot)}",
         hint="this relay takes over once it is free; to run both, set"
@@ -326,7 +328,7 @@ def _first_start(slot: str, *, is_there: bool) -> FirstStart | RequirementMissin
     return RequirementMissing(
         f"slot {slot} exists, but this relay has no stored position: rows from before"
         " the slot would be missing, and only a new slot comes with a snapshot",
-        # Dropped, it would take along what it holds and the table has not any more.
+        # Dropping the slot would lose events whose rows are already deleted.
         hint="start with CDC_SNAPSHOT=never, which resumes at the slot; then, for"
         " the rows from before it: cdc replay --since 1970-01-01 --yes",
     )
@@ -353,13 +355,14 @@ def _readable(stored: StoredPosition | None) -> Position | None:
     try:
         return begun_position(stored)
     except UnreadablePosition:
-        return None  # reported by whoever uses the position
+        return None  # reported when the position is used
 
 
 async def prepare(state: RelayState) -> None:
-    """Note, for the first start, what a slot that has just been made will carry.
+    """Record the table coverage of a new slot, for the relay's first start.
 
-    Without it nothing would tell rows that are written until then from older ones.
+    Otherwise rows written before that start could not be distinguished from rows that
+    predate the slot.
     """
     tables = (await require(state.connection, state.config.source)).tables
     first = state.first_position()
@@ -371,7 +374,7 @@ async def prepare(state: RelayState) -> None:
 async def inspect(
     config: RelayConfig, positions: PositionStore
 ) -> AsyncIterator[RelayState]:
-    """Read the state of a relay, which may run meanwhile."""
+    """Read a relay's state without taking its lock; it may be running."""
     async with _connections(config.target) as (connection, replication), positions:
         yield await _read(RelayState, config, positions, connection, replication)
 
@@ -380,13 +383,13 @@ async def inspect(
 async def lead(
     config: RelayConfig, positions: PositionStore, *, wait_s: float = LOCK_WAIT_S
 ) -> AsyncIterator[Lease]:
-    """Take a relay's place for a command; end the block when the lock is lost.
+    """Acquire a relay's lock for a command; abort the block if the lock is lost.
 
-    The positions are entered and left here. ``wait_s`` is how long the lock is tried.
+    Opens and closes the position store. Waits up to ``wait_s`` for the lock.
 
     Raises:
-        SlotBusy: a relay of this name runs; the message says where.
-        ServerUnavailable: the connection with the lock broke, or stays silent.
+        SlotBusy: a relay with this name is running; the message says where.
+        ServerUnavailable: the lock's connection broke or timed out.
 
     """
     async with _connections(config.target) as (connection, replication):
@@ -414,17 +417,16 @@ async def lead_in_turn(
     positions: PositionStore,
     on_state: Callable[[State, str], None],
 ) -> AsyncIterator[Lease]:
-    """Take a relay's place once no other leads; end the block when the lock is lost.
-
-    What the positions live in is made where it is missing.
+    """Wait as a standby for a relay's lock; abort the block if the lock is lost.
 
     Args:
-        config: of the relay.
-        positions: entered and left here.
-        on_state: told for whom it waits, and when that is over.
+        config: the relay's configuration.
+        positions: the position store, which this function opens and closes. Its
+            topic or table is created if missing.
+        on_state: called with the current leader, and again when the wait ends.
 
     Raises:
-        ServerUnavailable: a connection broke, or stays silent, also while it waits.
+        ServerUnavailable: a connection broke or timed out, even during the wait.
 
     """
     async with _connections(config.target) as (connection, replication):
@@ -454,7 +456,7 @@ async def _leading(
     connection: Connection,
     replication: Connection,
 ) -> AsyncIterator[Lease]:
-    """Read the state of a relay whose lock is ours, and keep the lock."""
+    """Read the relay's state under its lock, and keep the lock's connection alive."""
     async with kept_alive(replication) as keeping, positions:
         kind = partial(Lease, keeping=keeping)
         yield await _read(kind, config, positions, connection, replication)
@@ -465,7 +467,7 @@ async def _connections(target: Target) -> AsyncIterator[tuple[Connection, Connec
     """Open an ordinary and a replication connection."""
     async with AsyncExitStack() as stack:
         connection = await connect(target)
-        # Left as a context manager it would commit, which a stream does not know.
+        # Its context manager would send COMMIT, which fails while streaming.
         stack.push_async_callback(connection.close)
         replication = await connect(target, replication=True)
         stack.push_async_callback(replication.close)
@@ -499,9 +501,9 @@ async def _read(
 async def _published(
     positions: PositionStore, stored: StoredPosition | None, server: ServerState
 ) -> Lsn | None:
-    """After a failover, return where the newest event in the sink committed.
+    """After a failover, return the commit LSN of the newest event in the sink.
 
-    A relay that died with the primary has published more than its position says.
+    A relay that died with the primary may have published beyond its stored position.
     """
     known = _readable(stored)
     if known is None or known.identity.timeline not in server.switches:
@@ -514,8 +516,8 @@ async def _published(
 
 
 def history_of(server: ServerState, tables: Sequence[TableName]) -> str:
-    """Return a name for the time in which no two events have the same position."""
-    # A restored disk has the same system identifier and timeline. With another table,
-    # the events of a transaction are counted in another way.
+    """Return an identifier for the period within which event positions are unique."""
+    # A restored disk keeps its system identifier and timeline, hence the start time. A
+    # different set of tables changes how a transaction's events are numbered.
     start = f"{server.system_id}.{server.timeline}.{server.started_us}"
     return " ".join([start, *sorted(map(str, tables))])

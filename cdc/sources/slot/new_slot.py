@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 _TOO_LARGE: Final = "40001"
 _NO_SLOT_FREE: Final = "53400"
 
-# Whatever the transaction's snapshot shows has committed below the position.
+# Every transaction visible in the snapshot has committed before this LSN.
 _SHOWN: Final = """
 SELECT pg_catalog.pg_current_snapshot()::text,
        pg_catalog.pg_current_wal_insert_lsn()::text
@@ -34,9 +34,9 @@ SELECT pg_catalog.pg_current_snapshot()::text,
 
 
 async def wait_for_transactions(lease: Lease, *, timeout_s: float) -> None:
-    """Wait for whom a new slot has to wait for, while the old one is still there.
+    """Wait out transactions that would block a new slot, before dropping the old one.
 
-    Raises SlotNotReady when the time was up; the hint names the transactions.
+    Raises SlotNotReady on timeout; the hint lists the transactions.
     """
     source, connection = lease.config.source, lease.connection
     trial = f"cdc_trial_{secrets.token_hex(4)}"
@@ -58,7 +58,7 @@ async def wait_for_transactions(lease: Lease, *, timeout_s: float) -> None:
             hint=f"{blockers}; end them, then try again",
         ) from exc
     except ServerRefused as exc:
-        # Then the old one has the only place.
+        # The old slot may occupy the last free place; skip the trial then.
         if exc.sqlstate != _NO_SLOT_FREE:
             raise
 
@@ -66,15 +66,14 @@ async def wait_for_transactions(lease: Lease, *, timeout_s: float) -> None:
 async def create_new_slot(
     exporter: Connection, lease: Lease, *, timeout_s: float
 ) -> tuple[Lsn, str | None]:
-    """Make a slot; return where it begins, and the snapshot that its stream continues.
+    """Create a slot; return its consistent point and its exported snapshot's name.
 
-    A server with very many transactions and savepoints open at once cannot export one
-    (40001, "initial slot snapshot too large"). Then any snapshot taken behind the
-    slot's beginning will do: see :func:`overlap_of`.
+    A server with very many open transactions and subtransactions cannot export a
+    snapshot (40001, "initial slot snapshot too large"). The name is then None, and any
+    snapshot taken after the consistent point will do: see :func:`overlap_of`.
 
-    The exporter is a replication connection that rests until the snapshot is imported.
-
-    Raises SlotNotReady when the time was up; the hint names whom it waited for.
+    ``exporter`` is a replication connection that must stay idle until the snapshot is
+    imported. Raises SlotNotReady on timeout; the hint lists the blockers.
     """
     source, connection = lease.config.source, lease.connection
     options: dict[str, Any] = {
@@ -93,9 +92,9 @@ async def create_new_slot(
 
 
 async def overlap_of(connection: Connection) -> Overlap:
-    """Return what the open snapshot shows of the stream's beginning.
+    """Return the overlap between the open snapshot and the start of the stream.
 
-    The stream brings that once more, and it is dropped there.
+    The stream repeats those transactions, and the relay drops them.
     """
     ((shown, until),) = await connection.rows(_SHOWN)
     return Overlap(shown, Lsn.parse(until))

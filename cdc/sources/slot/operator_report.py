@@ -1,4 +1,4 @@
-"""What an operator is shown: one screen, from what happened to the commands."""
+"""Formats the report that an operator sees when the relay stops on a mismatch."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ _TIME: Final = "%Y-%m-%d %H:%M:%S UTC"
 
 
 def screen(found: SourceMismatch, *, now_ms: int) -> list[str]:
-    """Return one screen: what happened, since when, what may be missing, what to do.
+    """Return the report: what happened, when, what may be missing, and what to do.
 
-    The rate of WAL since then goes by ``now_ms``, milliseconds since 1970.
+    ``now_ms`` is the current Unix time, used to compute the WAL rate.
     """
     lines = [f"walferry stopped: {found}", ""]
     lines += [f"  {name:14}  {fact}" for name, fact in facts(found, now_ms).items()]

@@ -1,4 +1,4 @@
-"""Makes a slot usable that Patroni, or a person, created before its publication.
+"""Repairs a slot that Patroni or an operator created before its publication.
 
 pgoutput decodes each change with the catalog of its time, and fails on a change from
 before the publication existed. Such a slot is advanced to where a new one would begin.

@@ -1,4 +1,4 @@
-"""What the diagnostics need to know about a source, and the answers for a slot."""
+"""Read-only queries about a relay with a slot, for status, audit, trace and prune."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from cdc.table.catalog.tables import Column, Table
 
 _GENERATED_SINCE: Final = 180000
-"""From here on a publication can carry stored generated columns."""
+"""The first version in which a publication can include stored generated columns."""
 
 _EXCEPTIONS_SINCE: Final = 190000
 
@@ -173,7 +173,7 @@ def _children(table: Table, config: SourceConfig) -> Iterator[CheckResult]:
         return
     shown, remedy = ", ".join(map(str, unnamed[:_SHOWN])), "PARTITION BY"
     if len(unnamed) > _SHOWN:
-        # TimescaleDB makes one for each piece of a table.
+        # TimescaleDB creates a child table for every chunk.
         shown = f"{shown} and {counted(len(unnamed) - _SHOWN, 'other')}"
     else:
         named = shell_command(",".join(map(str, (*config.tables, *unnamed))))
@@ -251,7 +251,7 @@ def _not_streamed(
         "publication.columns",
         f"{detail} is generated, and publication {publication} does not send generated"
         " columns",
-        # A column list overrules the option: it has to go as well.
+        # A column list overrides the option, so it must be removed as well.
         publish
         if all(each.is_published for each in ordinary)
         else f"{drop_list} {publish}",

@@ -1,7 +1,7 @@
-"""Polls the publication while the relay runs: the stream has to carry every row.
+"""Polls the publication while the relay runs, to detect rows missing from the stream.
 
-Postgres 15 and later say nothing when a table leaves the publication, and no version
-says so when it comes back: rows committed in between never arrive.
+Postgres 15 and later send no notice when a table leaves the publication, and no version
+sends one when it returns. Rows committed in between never arrive.
 """
 
 from __future__ import annotations
@@ -30,13 +30,14 @@ if TYPE_CHECKING:
     from slots.postgres import Connection, Target
 
 _SAMPLE_S: Final = 2.0
-"""Between two samples of the server's transactions, or the status interval where that
-is less: rows of so long are looked at again after a loss."""
+"""Time between transaction samples, unless the status interval is shorter. After a slot
+loss, rows from about this long before it are examined again.
+"""
 
 _ANSWER_LIMIT_S: Final = 5.0
 
 _LOOKS: Final = 2
-"""A walsender that is missing twice in a row has gone."""
+"""The walsender counts as gone once this many consecutive polls miss it."""
 
 _log = structlog.get_logger("cdc.relay")
 
@@ -44,8 +45,8 @@ _log = structlog.get_logger("cdc.relay")
 class PublicationMonitor:
     """Compares the publication with the stored position.
 
-    ``info`` is the source as it was when the session started. Tables and columns are
-    looked at every ``interval_s``, or a little later.
+    ``info`` describes the source at the start of the session. Tables and columns are
+    checked about every ``interval_s``.
     """
 
     def __init__(
@@ -69,9 +70,9 @@ class PublicationMonitor:
     async def check(
         self, connection: Connection, only: TableName | None = None
     ) -> Publication:
-        """Return what carries the tables now, or only one of them.
+        """Read and verify the publication, for all tables or ``only`` one.
 
-        Raises SourceMismatch when rows may have been left out since the last sample.
+        Raises SourceMismatch if rows may have been omitted since the last sample.
         """
         source = replace(self._source, tables=(only,)) if only else self._source
         now = await read_publication(connection, source)
@@ -80,13 +81,13 @@ class PublicationMonitor:
         return now
 
     async def poll(self, stream: ReplicationStream, walsender: Walsender) -> None:
-        """Check until cancelled, and sample the server's transactions.
+        """Check the publication and sample transactions until cancelled.
 
-        A check that cannot be made proves nothing: it is logged once, and made again.
-        The stream learns when the server is gone, or has ended it.
+        A check that cannot run proves nothing, so it is logged once and retried. The
+        stream is notified if the server is unreachable or the walsender has exited.
 
-        Raises RequirementMissing when rows or columns do not arrive any more, and
-        OperatorNeeded when some may have been left out.
+        Raises RequirementMissing if rows or columns are no longer published, and
+        OperatorNeeded if some may have been omitted.
         """
         logged, answered_at = "", time.monotonic()
         try:
@@ -132,18 +133,18 @@ class PublicationMonitor:
             self._looked_at = time.monotonic()
 
     async def _sample(self, connection: Connection) -> None:
-        # Sampled first: a horizon is made only of moments before which, as is seen
-        # after them, every row was to come.
+        # Sample first: a sample may become a horizon only if a later check shows that
+        # the publication was still complete.
         taken = await sample(connection)
         now = await self.check(connection)
         if now.outside:
-            # It raises, with the statement that mends it.
+            # Raises, with the statement that fixes the publication.
             await still_covered(connection, self._source, self._info)
         elif taken is not None:
             self._checkpointer.add_sample(taken, now.parts)
 
 
 def _is_answer(exc: SlotError) -> bool:
-    """Tell whether the server has said no, and not that it stops, or nothing at all."""
+    """Return whether the error came from a server that is up and not shutting down."""
     is_stopping = (exc.sqlstate or "").startswith("57P")
     return exc.sqlstate is not None and not is_stopping

@@ -1,8 +1,8 @@
-"""Which relation of the WAL belongs to which outbox table.
+"""Maps the relations in the WAL to outbox tables.
 
-pgoutput names tables by oid, and through the root of a partitioned table; wal2json
-names the leaf, so that every new name is looked up once. What cannot be looked up any
-more and could have been ours stops the relay: skipping it would be a loss.
+pgoutput identifies a table by oid, and a partition by its root. wal2json names the leaf
+partition, so each new name is looked up in the catalog. If a relation no longer exists
+and may have been an outbox partition, the relay stops rather than lose its rows.
 """
 
 from __future__ import annotations
@@ -35,16 +35,15 @@ _DETACHED: Final = (
 
 
 class RelationCache:
-    """Finds the mapper of a relation, and remembers it.
+    """Finds and caches the row mapper for each relation.
 
     Args:
         mapping: how rows become events.
         facts: the tables' oids at the start of the session.
-        connection: an ordinary one, for names that are not in the facts.
-        covered: awaited before the rows of a table that pgoutput describes again;
-            raises when the publication is not as it was. A table that was taken out of
-            it and put back is described again, and nothing else says that rows are
-            missing. It gets the one table to check, or None for all.
+        connection: an ordinary connection, for catalog lookups.
+        covered: verifies the publication for one table, or for all if given None.
+            Awaited whenever pgoutput describes a table again, which is the only sign
+            that it may have left the publication and returned.
 
     """
 
@@ -65,19 +64,19 @@ class RelationCache:
         self._newest: dict[int | TableName, Relation] = {}
         self._lookalikes: list[Relation] = []
         self.mappers: dict[Relation, RowMapper | None] = {}
-        """What is known already, one layout for each oid (pgoutput) or name (wal2json);
-        the relay looks here before it asks."""
+        """The cache, with one layout per oid (pgoutput) or name (wal2json). The relay
+        reads it directly, and calls :meth:`find` on a miss."""
 
     async def find(self, relation: Relation, xid: int = 0) -> RowMapper | None:
-        """Return the mapper of a relation, None when it is not an outbox table.
+        """Return a relation's mapper, or None if it is not an outbox table.
 
-        The transaction that wrote the row is ``xid``.
+        ``xid`` is the transaction that wrote the row.
 
         Raises:
-            ColumnMissing: a mapped column is not in the layout.
-            RequirementMissing: the relation is gone and may have been ours.
-            SlotError: the catalog could not be asked.
-            SourceMismatch: the publication is not as it was.
+            ColumnMissing: the relation lacks a mapped column.
+            RequirementMissing: the relation is gone and may have been a partition.
+            SlotError: the catalog query failed.
+            SourceMismatch: the publication has changed.
 
         """
         before = self._newest.get(_key(relation))
@@ -85,7 +84,7 @@ class RelationCache:
         if before is not None and _layout(before) == _layout(relation):
             known = self.mappers[before]
             if relation.oid is None:
-                # Only the decoder has forgotten it: the table may be gone by now.
+                # Only the decoder evicted it. Skip the lookup: the table may be gone.
                 return self._remember(relation, known)
         table = await self._table_of(relation, xid)
         if table is None:
@@ -122,7 +121,7 @@ class RelationCache:
     def _remember(
         self, relation: Relation, mapper: RowMapper | None
     ) -> RowMapper | None:
-        """Keep what was found, in place of what the same table had before."""
+        """Cache a mapper, replacing the table's previous layout."""
         if relation.oid is None and mapper is None and self._could_be_ours(relation):
             self._lookalikes.append(relation)
         key = _key(relation)
@@ -130,7 +129,7 @@ class RelationCache:
         if before is not None:
             del self.mappers[before]
         if len(self.mappers) >= _MAX_REMEMBERED:
-            # Ours stay, the newest at least: a dropped partition cannot be asked again.
+            # Keep the newest outbox entries: a dropped partition cannot be looked up.
             ours = [known for known in self.mappers.items() if known[1]]
             self.mappers = dict(ours[-_MAX_REMEMBERED // 2 :])
             self._newest = {_key(known): known for known in self.mappers}
@@ -139,7 +138,7 @@ class RelationCache:
         return mapper
 
     def is_outbox(self, relation: Relation | None) -> bool:
-        """Tell whether it is an outbox table, by what is known without asking."""
+        """Return whether a relation is a configured table, without a catalog query."""
         return relation is not None and self._configured(relation) is not None
 
     def _configured(self, relation: Relation) -> TableName | None:

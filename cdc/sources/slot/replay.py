@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 async def replay_unproven(run: RowPublisher) -> Progress:
-    """Take the place of a relay with a slot, publish, and store what is proven now."""
+    """Publish unproven rows under the relay's lock, and store the new coverage."""
     async with lead(run.config, run.sink.positions) as lease:
         connection, position = lease.connection, await _verified(lease)
         info = await require(connection, run.config.source)

@@ -22,13 +22,12 @@ if TYPE_CHECKING:
 
 
 async def require(connection: Connection, config: SourceConfig) -> SourceInfo:
-    """Return what the source is, when a session may start on it.
+    """Verify that a session can start, and describe the source.
 
-    Reads catalogs that any role may read. The right to replicate is not asked for
-    here: the replication connection itself is the proof.
+    Reads only catalogs that any role may read. The replication privilege is not checked
+    here; opening the replication connection tests it.
 
-    Raises SlotMissing, SlotLost, or RequirementMissing, for the first thing that is
-    wrong.
+    Raises SlotMissing, SlotLost or RequirementMissing for the first problem found.
     """
     server = await read_server(connection)
     refuse_failures(requirements(server, config))
@@ -56,10 +55,10 @@ async def require(connection: Connection, config: SourceConfig) -> SourceInfo:
 async def still_covered(
     connection: Connection, config: SourceConfig, info: SourceInfo
 ) -> None:
-    """Return when every configured row and column still arrives; one query.
+    """Verify, in one query, that all configured rows and columns are still published.
 
-    Raises RequirementMissing, or OperatorNeeded when a table is not the one the session
-    started with: rows written before the publication had it may never arrive.
+    Raises RequirementMissing, or OperatorNeeded if a table was recreated during the
+    session: rows written before it joined the publication may never arrive.
     """
     for table in await require_tables(connection, config):
         if table.oid != info.tables[table.table_name]:
@@ -71,15 +70,15 @@ async def still_covered(
 
 
 async def require_tables(connection: Connection, config: SourceConfig) -> list[Table]:
-    """Return the tables when every row that is committed from now on arrives.
+    """Return the tables, after verifying that all their new rows will be streamed.
 
-    Raises RequirementMissing with the statement that mends it.
+    Raises RequirementMissing with the statement that fixes the problem.
     """
     version = connection.info.server_version
     tables = await read_tables(connection, config.tables, config.publication)
     results = coverage(tables, config, version)
     if any(result.status is Status.FAILURE for result in results):
-        # Said again with similar names and the row filters, which a remedy repeats.
+        # Check again with what the remedies need: similar names and row filters.
         tables = await read_tables(
             connection, config.tables, config.publication, row_filters=True
         )

@@ -1,11 +1,10 @@
-"""Makes a new slot, and publishes the rows that the lost one may have missed.
+"""Creates a new slot, and publishes the rows that the lost one may have missed.
 
-The new slot comes with an exported snapshot: rows committed before its consistent point
-are read from the table, the stream has the rest, without a gap and without an overlap.
-What is published carries ``cdc.replay``, and only what the sink does not hold already.
-
-That a resnapshot is under way is stored before the first step, so that after a crash it
-is gone through again, and the slot it had made is known for its own.
+The new slot exports a snapshot. Rows committed before its consistent point are read
+from the table and later ones from the stream, with no gap or overlap. Only rows that
+the sink lacks are published, with a ``cdc.replay`` header. The position records the
+resnapshot before the first step, so after a crash it is repeated and recognizes the
+slot that it created.
 """
 
 from __future__ import annotations
@@ -70,17 +69,16 @@ _log = structlog.get_logger("cdc.recovery")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ResnapshotRequest:
-    """What is asked for.
+    """The options of a resnapshot.
 
     Attributes:
-        bounds: ``since``: a time, an id or an LSN; or ``all``; empty for the stored
-            horizon.
+        bounds: ``since`` (a time, an id or an LSN) or ``all``; empty to use the
+            stored horizon.
         may_drop: the old slot may be dropped.
-        dry_run: only count.
-        slot_timeout_s: how long the new slot may wait for open transactions.
-        is_automatic: nobody was asked: of slots that are there, only a lost one may be
-            dropped.
-        answers: the cause of slot loss that is answered automatically.
+        dry_run: only count the rows.
+        slot_timeout_s: how long slot creation may wait for open transactions.
+        is_automatic: no operator is involved, so only a lost slot may be dropped.
+        answers: the cause of the slot loss that an automatic run recovers from.
 
     """
 
@@ -94,14 +92,14 @@ class ResnapshotRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
-    """What a resnapshot did.
+    """The result of a resnapshot.
 
     Attributes:
-        progress: rows and bytes.
-        plan: what it went by.
+        progress: row and byte counts.
+        plan: the plan that it followed.
         begins_at: where the new slot begins; None for a dry run.
-        seconds: how long the publishing took.
-        outage: the time without a slot; None if no deleted row can be missing.
+        seconds: how long publishing took.
+        outage: the period without a slot; None if no deleted row can be missing.
 
     """
 
@@ -112,7 +110,7 @@ class Report:
     outage: Outage | None = None
 
     def facts(self) -> dict[str, object]:
-        """Return it for machines."""
+        """Return the report's fields for JSON output."""
         return {
             "looked_at": self.progress.rows,
             **self.progress.facts(),
@@ -124,9 +122,9 @@ class Report:
 
 
 class Resnapshot:
-    """One resnapshot, from the lock to the stored position.
+    """One resnapshot, from acquiring the lock to storing the position.
 
-    The sink is entered and left here.
+    It opens and closes the sink itself.
     """
 
     def __init__(
@@ -142,13 +140,13 @@ class Resnapshot:
         self._on_progress = on_progress
 
     async def run(self) -> Report:
-        """Make it; one that is cancelled is gone through again next time.
+        """Run the resnapshot. If it is interrupted, the next run repeats it.
 
         Raises:
-            SlotBusy: a relay of this name runs, or somebody streams from the slot.
-            OperatorNeeded: it needs a word that was not given; the hint says which.
-            SlotNotReady: open transactions hold the new slot up; the hint lists them.
-            SourceMismatch: slot or publication did not last while rows were published.
+            SlotBusy: a relay with this name is running, or the slot is in use.
+            OperatorNeeded: a confirmation or bound is missing; the hint says which.
+            SlotNotReady: open transactions block the new slot; the hint lists them.
+            SourceMismatch: the slot or the publication changed during publishing.
 
         """
         async with AsyncExitStack() as stack:
@@ -173,8 +171,8 @@ class Resnapshot:
 
     async def _lead(self, stack: AsyncExitStack) -> Lease:
         is_automatic = self._request.is_automatic
-        # Another relay that has the lock may be answering the same loss: once it is
-        # done, there is nothing to answer any more.
+        # Do not wait: the lock's holder may be recovering from the same loss, which
+        # would leave nothing to do.
         wait_s = 0.0 if is_automatic else LOCK_WAIT_S
         try:
             return await stack.enter_async_context(
@@ -192,7 +190,7 @@ class Resnapshot:
             )
         except SourceMismatch as exc:
             if self._request.is_automatic:
-                # Found out once: an operator is asked from now on.
+                # Store the doubt, so that later starts ask for an operator too.
                 known = exc.position
                 await lease.write(
                     replace(known, term=known.term + 1).with_recovery(doubt=str(exc))
@@ -202,7 +200,8 @@ class Resnapshot:
     async def _replace_slot(
         self, run: RowPublisher, plan: Plan, lease: Lease
     ) -> Report:
-        # Before anything is stored: an unfinished resnapshot may drop the slot unasked.
+        # Check before storing anything: an unfinished resnapshot may drop the slot
+        # without confirmation.
         slot = await self._wait_until_unused(plan, lease)
         is_whole = slot is not None and not slot.is_lost
         if is_whole and plan.position.recovery.unfinished is None:
@@ -217,7 +216,7 @@ class Resnapshot:
             begins_at, name = await create_new_slot(
                 exporter, lease, timeout_s=self._slot_timeout_s(position)
             )
-            # From now on an attempt that goes on with this one knows it for its own.
+            # Lets a resumed attempt recognize the slot as its own.
             begun = replace(begun, slot_at=begins_at)
             await lease.write(position.with_recovery(unfinished=begun))
             async with open_snapshot(lease.connection, name) as snapshot:
@@ -256,8 +255,8 @@ class Resnapshot:
         )
         await lease.confirm()
         position = await lease.write(run.annotate(position))
-        # While rows were published the new slot may have been lost, or a table taken
-        # out of its publication: then the stream does not have what follows.
+        # During publishing, the new slot may have been lost or a table removed from the
+        # publication. The stream would then miss later rows.
         async with lease.connection.within(_ANSWER_LIMIT_S):
             verify(
                 position,
@@ -270,11 +269,11 @@ class Resnapshot:
         return replace(report, begins_at=begins_at, outage=outage)
 
     def _slot_timeout_s(self, position: Position) -> float:
-        """Return how long the new slot may wait for open transactions.
+        """Return how long slot creation may wait for open transactions.
 
-        Nobody looks on at an automatic one: it says whom it waits for, and tries again
-        for as long as all attempts before it together, or it would never succeed where
-        transactions are always longer.
+        An automatic resnapshot logs its blockers and retries, waiting as long as all
+        earlier attempts together. With a fixed timeout it would never succeed on a
+        server whose transactions are always longer.
         """
         limit_s = self._request.slot_timeout_s
         begun = position.recovery.unfinished
@@ -284,7 +283,7 @@ class Resnapshot:
         return min(max(limit_s, since_s), _LONGEST_WAIT_S)
 
     def _begun(self, plan: Plan, run_id: str) -> tuple[Position, Unfinished]:
-        """Return the position of a resnapshot under way, and what it says of that."""
+        """Return the position with this resnapshot marked unfinished, and that mark."""
         known, request = plan.position, self._request
         begun = known.recovery.unfinished or Unfinished(
             run_id=run_id,
@@ -300,18 +299,18 @@ class Resnapshot:
         position = known.with_recovery(
             unfinished=begun,
             outage=outage,
-            # An operator's command starts the count of automatic ones again.
+            # A manual resnapshot resets the record of automatic ones.
             recovered=tuple(filter(None, answered)) if request.is_automatic else (),
         )
         return position, begun
 
     async def _wait_until_unused(self, plan: Plan, lease: Lease) -> Slot | None:
-        """Return the slot that is to be dropped, once nobody streams from it.
+        """Return the slot to be dropped, once it is inactive.
 
-        What a killed attempt was making is in use until the server notices, and it does
-        not while it waits for open transactions.
+        A slot that a killed attempt was creating stays active until the server notices
+        the disconnect, which it does not while waiting for open transactions.
 
-        Raises OperatorNeeded when nobody has said that it may be dropped.
+        Raises OperatorNeeded if dropping the slot was not confirmed.
         """
         name, request = self._config.source.slot, self._request
         is_begun = plan.position.recovery.unfinished is not None

@@ -1,4 +1,4 @@
-"""Which rows a resnapshot has to look at, and whether it may trust what is stored."""
+"""Plans a resnapshot: which rows to scan, and whether to trust the stored position."""
 
 from __future__ import annotations
 
@@ -24,24 +24,24 @@ if TYPE_CHECKING:
     from slots.state import Slot
 
 FIRST: Final = "first"
-"""The bounds of a first start: every row there is."""
+"""The bounds of a first start, which cover every row."""
 
 _log = structlog.get_logger("cdc.recovery")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """What a resnapshot goes by.
+    """The inputs of a resnapshot.
 
     Attributes:
-        position: as it goes on here, under the next term.
-        bounds: of the rows to look at.
-        bounds_given: as they were asked for.
-        read_back_from_ms: what the sink held before this time need not be read.
-        lost_from: where the old slot was left, None on another history, or if a table
-            was replaced. In both cases nothing can prove the outage harmless.
-        left_at_ms: when that was, milliseconds since 1970; 0 for a first start, and for
-            a resnapshot that is gone on with.
+        position: the resumed position, under the next term.
+        bounds: the rows to scan.
+        bounds_given: the bounds as they were requested.
+        read_back_from_ms: older records in the sink need not be read back.
+        lost_from: the last LSN reached on the old slot. None on another WAL history
+            or if a table was replaced; the outage cannot be proven harmless then.
+        left_at_ms: the Unix time at which that LSN was stored; 0 for a first start
+            and for a resumed resnapshot.
         tables: the oids of the outbox tables.
 
     """
@@ -56,10 +56,10 @@ class Plan:
 
     @property
     def command(self) -> str:
-        """The command that does the same, with the bounds that were given."""
+        """The equivalent command line, with the requested bounds."""
         words = ["cdc", "resnapshot"]
         for name, value in self.bounds_given.items():
-            if name != FIRST:  # stored, and gone on with without a word
+            if name != FIRST:  # stored, and resumed without a flag
                 words += [f"--{name}", value] if value else [f"--{name}"]
         return shell_command(*words, "--yes")
 
@@ -78,8 +78,8 @@ class Plan:
     def refuse_drop(self, slot: Slot, *, may_drop: bool) -> None:
         """Raise OperatorNeeded when the slot may not be dropped."""
         begun = self.position.recovery.unfinished
-        # What an attempt that was killed is making is waited for; only one that has
-        # been stored since, and that nobody has moved, is known for our own.
+        # A slot that a killed attempt is still creating counts as ours. A finished one
+        # does only if its LSN was stored and it has not moved since.
         is_ours = begun is not None and (
             slot.is_being_made or slot.confirmed_flush_lsn == begun.slot_at
         )
@@ -93,17 +93,17 @@ class Plan:
 async def plan_resnapshot(
     state: RelayState, bounds_given: Mapping[str, str], *, is_automatic: bool = False
 ) -> Plan:
-    """Make the plan. An automatic resnapshot needs proof of the same history.
+    """Plan a resnapshot. An automatic one needs proof of the same WAL history.
 
     Raises:
-        SourceMismatch: what is stored means nothing on this history, so that bounds
-            have to be given.
-        RequirementMissing: no position is stored, and no bounds are given; or a table
-            is outside of its publication.
+        SourceMismatch: the stored position does not apply to this history, so
+            explicit bounds are required.
+        RequirementMissing: there is neither a stored position nor bounds, or a table
+            is missing from the publication.
 
     """
-    # Rows committed between the new slot's beginning and the table's return to its
-    # publication would be in neither.
+    # Rows committed after the new slot's start, but before the table rejoins the
+    # publication, would be in neither the snapshot nor the stream.
     tables = await require_tables(state.connection, state.config.source)
     known = state.position()
     if known is None:

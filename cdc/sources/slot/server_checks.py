@@ -38,11 +38,11 @@ _DECODES_ON_STANDBY_SINCE: Final = 160000
 
 
 _BECOMES_LOGICAL_SINCE: Final = 190000
-"""From there on the first logical slot makes ``replica`` logical, without a restart."""
+"""From this version on, a logical slot raises ``wal_level`` without a restart."""
 
 
 _SHORT_WAL_SENDER_TIMEOUT_S: Final = 10
-"""Below it a pause of a second or two in our status costs the connection."""
+"""Below this, a status update that is a few seconds late ends the connection."""
 
 
 _TO_PRIMARY: Final = (
@@ -127,7 +127,7 @@ def _wal_level(server: ServerInfo) -> CheckResult:
 
 
 def listed_libraries(setting: str) -> list[str]:
-    """Read the names in ``output_plugin_libraries`` as the server does."""
+    """Parse ``output_plugin_libraries`` as the server does."""
     return [
         quoted.replace('""', '"') or plain
         for quoted, plain in re.findall(r'"((?:[^"]|"")*)"|([^\s,"]+)', setting)
@@ -149,7 +149,7 @@ def plugin_not_allowed(plugin: str, listed: list[str] | None = None) -> CheckRes
 def capacity(
     server: ServerInfo, *, needs_slot: bool, needs_wal_sender: bool
 ) -> Iterator[CheckResult]:
-    """Judge whether a slot and a walsender are left for us."""
+    """Check that a replication slot and a walsender are available."""
     for setting, used, limit, is_needed in (
         ("max_replication_slots", server.used_slots, server.max_slots, needs_slot),
         (
@@ -169,7 +169,7 @@ def capacity(
 
 
 def raise_limit(setting: str, limit: int) -> str:
-    """Return how to get a slot or a walsender more."""
+    """Return the remedy for running out of slots or walsenders."""
     return (
         f"ALTER SYSTEM SET {setting} = {limit + 10}; then restart Postgres,"
         " or free one (`slots list`)"
@@ -177,7 +177,6 @@ def raise_limit(setting: str, limit: int) -> str:
 
 
 def missing_slot(config: SourceConfig) -> CheckResult:
-    """Return the failure for a slot that is yet to be made."""
     return failure(
         SLOT_EXISTS,
         f"slot {config.slot} does not exist",
@@ -188,9 +187,9 @@ def missing_slot(config: SourceConfig) -> CheckResult:
 def slot_requirements(
     slot: Slot | None, server: ServerInfo, config: SourceConfig
 ) -> Iterator[CheckResult]:
-    """Judge whether the slot is ours to stream from.
+    """Check that this relay can stream from the slot.
 
-    One that is missing or of another kind says nothing more.
+    A missing or physical slot yields that one failure only.
     """
     if slot is None:
         yield missing_slot(config)
@@ -262,8 +261,8 @@ def _slot_kind(
             f"set dbname={slot.database} in CDC_POSTGRES__DSN, or choose another slot:"
             " CDC_SLOT__NAME",
         )
-    # pgoutput sends the rows of such a slot when they are prepared, which may be long
-    # before they are committed, or rolled back. wal2json waits in any case.
+    # On a two-phase slot, pgoutput sends rows at PREPARE, although the transaction may
+    # still roll back. wal2json always waits for the commit.
     sends_prepared = server.version >= _SENDS_PREPARED_SINCE
     if slot.two_phase and slot.plugin == PGOUTPUT and sends_prepared:
         yield failure(
@@ -274,9 +273,9 @@ def _slot_kind(
 
 
 def slot_in_use(slot: Slot, application: str) -> CheckResult:
-    """Judge whether somebody else streams from the slot already.
+    """Warn if another consumer is streaming from the slot.
 
-    A relay and its commands have the same application name, unless the DSN has one.
+    A relay and its commands share an application name, unless the DSN sets one.
     """
     name = "slot.free"
     if not slot.active:
@@ -294,14 +293,14 @@ def slot_in_use(slot: Slot, application: str) -> CheckResult:
 
 
 def second_slot(name: str) -> str:
-    """Return a name for the slot of another relay; Postgres takes 63 bytes."""
+    """Suggest a slot name for a second relay, within the limit of 63 bytes."""
     return f"{name[:61]}_2"
 
 
 def warnings(
     server: ServerInfo, *, are_rows_ordered: bool = False
 ) -> Iterator[CheckResult]:
-    """Judge what works now and may hurt later."""
+    """Check for settings that work now but may cause trouble later."""
     name = "postgres.max_slot_wal_keep_size"
     if server.slot_wal_keep_mb < 0:
         yield warning(

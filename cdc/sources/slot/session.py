@@ -1,4 +1,4 @@
-"""One session: take the lead, check, stream, run the relay, leave in order."""
+"""One session on a slot: acquire the lock, verify, stream, and shut down cleanly."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from cdc.table.catalog.source_config import SourceInfo
 
 _STATUS_SHARE: Final = 3
-"""Status goes out at least this often within the server's wal_sender_timeout."""
+"""The minimum number of status updates per ``wal_sender_timeout``."""
 
 _log = structlog.get_logger("cdc.relay")
 
@@ -72,7 +72,7 @@ class Session(Attempt):
 
     @property
     def place(self) -> str:
-        """Where in the WAL it is, for a message about a failure there."""
+        """The current location in the WAL, for error messages."""
         if self._relay is None:
             return ""
         begun = self._assembler.transaction
@@ -82,7 +82,7 @@ class Session(Attempt):
 
     @property
     def certain(self) -> Position | None:
-        """The position, where its horizon and its gaps tell what is published."""
+        """The position, once the stream has verified the server's WAL history."""
         if self._relay is None or not self._assembler.is_on_our_history:
             return None
         return self._relay.position
@@ -94,11 +94,11 @@ class Session(Attempt):
 
     @property
     def standby_notice(self) -> str:
-        """What the server says while it waits for a standby and sends nothing."""
+        """The server's notice while it holds back the stream for a standby."""
         return self.stream.standby_notice if self.stream else ""
 
     async def run(self) -> None:
-        """Carry until stopped; raise what ended it otherwise."""
+        """Relay events until stopped; raise the error that ends the session early."""
         async with (
             remedies_of(self._sink),
             lead_in_turn(self._config, self._sink.positions, self._on_state) as lease,
@@ -108,7 +108,7 @@ class Session(Attempt):
             async with connection.within(ANSWER_LIMIT_S):
                 info = await require(connection, source)
             if position is None:
-                # The slot has come into being between two questions.
+                # The slot appeared between two queries.
                 raise ServerUnavailable(f"slot {info.slot.name} was just created")
             self._metrics.show_outage(position.recovery.outage)
             if info.slot.active:
@@ -116,8 +116,8 @@ class Session(Attempt):
             backfill = Backfill(self._config, self._sink, self._on_state)
             leader = await backfill.run(lease, info)
             position = leader.next_position() or position
-            # Where a broker is away the slot is not taken, and the lock is free for
-            # another relay while this one pauses.
+            # Open the sink before the slot. If the broker is unavailable, the slot is
+            # never acquired, and another relay can take the lock during the backoff.
             async with (
                 lease.leading(self._sink),
                 self._parking.for_history(lease.history),
@@ -179,7 +179,7 @@ class Session(Attempt):
     async def _carry(
         self, lease: Lease, relay: Relay, polling: Coroutine[Any, Any, None]
     ) -> None:
-        """Run the relay; store what the next start or an operator has to know."""
+        """Run the relay; on failure, store what the next start or an operator needs."""
         try:
             await self._run_beside(relay, polling)
         except (DecodeError, DecodingFailed, MappingError, RecordRefused) as exc:
@@ -191,14 +191,14 @@ class Session(Attempt):
             raise
         except SourceMismatch as exc:
             if not exc.is_same_history:
-                # What the stream has shown cannot be seen from the catalog next time.
+                # Only the stream shows this mismatch; store it for the next start.
                 await self._save(relay.position.with_recovery(doubt=str(exc)))
             raise exc.at(relay.position) from exc
 
     async def _name_transaction(self, exc: CdcError, relay: Relay) -> None:
-        """Say how to give up the one event or transaction that this session failed at.
+        """Add a hint on skipping the event or transaction at which the session failed.
 
-        Its place is stored: from there `cdc adopt` gives up that one and no other.
+        Its commit LSN is stored, so that `cdc adopt` skips that one and no other.
         """
         begun = self._assembler.transaction
         commit_lsn = None if begun is None else begun.commit_lsn
@@ -212,7 +212,7 @@ class Session(Attempt):
             exc.commit_lsn = commit_lsn
         is_decodable = isinstance(exc, MappingError | RecordRefused)
         if not is_decodable and (relay.unacknowledged or self._assembler.transactions):
-            # The slot has to be moved past it, and past what is before it.
+            # Skipping it advances the slot, which would skip those events too.
             exc.hint = f"{exc.hint}; earlier events are not acknowledged yet"
             return
         adopt = (
@@ -235,16 +235,16 @@ class Session(Attempt):
         source = self._config.source
         if source.uses_publication:
             return pgoutput.options(source.publication)
-        # A leaf of a partitioned table has a name that nobody can list beforehand.
+        # wal2json filters by leaf partition, whose names are not known in advance.
         tables = () if info.partitioned else source.tables
         return wal2json.options([(table.schema, table.name) for table in tables])
 
 
 async def _advance_slot(lease: Lease, confirmed: Lsn) -> None:
-    """Tell the server what is acknowledged after the stream has broken off.
+    """Advance the slot to the acknowledged LSN after a decoding error.
 
-    The server fails at the same transaction again and again. What came before it must
-    not be sent each time, and the stream that could tell the position is gone.
+    The server fails at the same transaction on every retry. The stream is gone and
+    cannot confirm the earlier events, which would otherwise be resent each time.
     """
     try:
         # Not over a new connection: with several hosts it may lead to another server.

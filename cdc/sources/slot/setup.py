@@ -59,8 +59,8 @@ class ReplicationSetup:
         config = self._config
         failures = [one for one in results if one.status is Status.FAILURE]
         if positions is None or any(one.name != SLOT_EXISTS for one in failures):
-            # A disagreement may be a consequence. But whoever fixes the failures one by
-            # one must not create a slot over a known position.
+            # A mismatch may only be a symptom of these failures. Still, their remedies
+            # must not suggest creating a slot when a position is stored.
             return [await _with_position(config, positions, one) for one in results]
         agreement = await _agreement(config, positions)
         if not failures:
@@ -106,7 +106,7 @@ class ReplicationSetup:
             advanced = await skip_undecodable(config.target, source)
             done, is_new = done + advanced, bool(advanced)
         if is_new:
-            # All is made: without this, retention only keeps more.
+            # Best effort: without this record, retention merely keeps more rows.
             with suppress(CdcError, SlotError):
                 async with inspect(config, positions) as state:
                     await prepare(state)
@@ -137,11 +137,11 @@ class ReplicationSetup:
 async def _with_position(
     config: RelayConfig, positions: PositionStore | None, found: CheckResult
 ) -> CheckResult:
-    """Return what was found with the remedy for a relay that may have run."""
+    """Adjust a result's remedy for a relay that may have run before."""
     if found == missing_slot(config.source):
         return await _judged_missing(config, positions, found)
     if found.name == PUBLICATION_AGE and found.status is Status.FAILURE and positions:
-        with suppress(CdcError, SlotError):  # said by another check
+        with suppress(CdcError, SlotError):  # reported by another check
             async with positions:
                 if await stored_position(positions, config.name) is not None:
                     remedy = "publish what is missing: cdc resnapshot --yes"
@@ -152,9 +152,9 @@ async def _with_position(
 async def _judged_missing(
     config: RelayConfig, positions: PositionStore | None, missing: CheckResult
 ) -> CheckResult:
-    """Return the failure for a missing slot, with the remedy for what is stored.
+    """Return the failure for a missing slot; the remedy depends on the position.
 
-    Without positions, or where they cannot be read, both remedies are named.
+    If the position cannot be read, both remedies are given.
     """
     try:
         if positions is not None:
@@ -165,7 +165,7 @@ async def _judged_missing(
             gone = _slot_gone(config, known)
             return failure(missing.name, str(gone), gone.hint)
     except (CdcError, SlotError):
-        pass  # said by another check, or by the next one
+        pass  # reported by another check, or the next run
     return failure(
         missing.name,
         missing.detail,
@@ -185,7 +185,7 @@ def _slot_gone(config: RelayConfig, known: Position) -> SlotGone | WrongSource:
 
 
 async def _agreement(config: RelayConfig, positions: PositionStore) -> CheckResult:
-    """Tell whether the server agrees with what is stored, as the next start will."""
+    """Compare the server with the stored position, as the next start will."""
     name = "position.agreement"
     try:
         async with inspect(config, positions) as state:
@@ -210,7 +210,7 @@ async def _agreement(config: RelayConfig, positions: PositionStore) -> CheckResu
 
 
 async def _first_start(state: RelayState, name: str) -> CheckResult:
-    """Tell whether the slot of a first start has every row since it was made."""
+    """Check that a first start will see every row written since slot creation."""
     if state.server.slot_at is not None:
         tables = (await require(state.connection, state.config.source)).tables
         if left_out := await state.left_out(tables):

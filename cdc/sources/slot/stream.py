@@ -1,25 +1,24 @@
-"""The replication stream, and the connection that it comes on.
+"""The replication stream and its connection.
 
-What cost others days, and shapes this module:
+These pitfalls shape the module:
 
-- psycopg's own wait on a replication connection must never be cancelled: it sends a
-  query cancel and the walsender ends. Here the socket is watched with ``add_reader``;
-  waking up late costs nothing.
-- The server kills a client that sends no status for ``wal_sender_timeout``, even one
-  that is busy reading. Status goes out on a timer that waits for nobody, also
-  while reading is paused because the window is full.
-- libpq may hold whole messages that the socket knows nothing of, and TLS may hold bytes
-  that libpq knows nothing of: reading goes on until both are empty.
-- Silence is not death: a walsender may decode for half a minute without a word, and one
-  that hears from us has no reason to speak at all. So after a while of silence the
-  status asks for an answer; a dead connection is found by TCP keepalive and, far later,
-  by ``silence_timeout_s``.
-- A server that shuts down waits for us to confirm all it has sent, and asks again and
-  again. After ``shutdown_patience_s`` of that we leave, or it could never stop. While
-  reading is paused its questions lie unread; then it counts that it does not answer on
-  another connection either.
+- Cancelling psycopg's own wait sends a query cancel, which ends the walsender. The
+  socket is therefore watched with ``add_reader``.
+- The server drops a client that sends no status for ``wal_sender_timeout``, even one
+  that is busy reading. Status updates run on their own timer, and continue while
+  backpressure pauses reading.
+- libpq may buffer whole messages, and TLS may buffer bytes, while the socket is not
+  readable. Reading continues until both buffers are empty.
+- Silence does not mean failure: a walsender may decode for half a minute without
+  output, and sends no keepalives while it receives status updates. After some silence
+  the status requests a reply. A dead connection is detected by TCP keepalive and, much
+  later, by ``silence_timeout_s``.
+- A server that is shutting down keeps requesting replies until everything it sent is
+  confirmed. We disconnect after ``shutdown_patience_s`` so that it can stop. While
+  reading is paused those requests go unseen, so a shutdown is detected on a second
+  connection instead.
 
-Source: "Streaming Replication Protocol", Postgres manual.
+See "Streaming Replication Protocol" in the Postgres manual.
 """
 
 from __future__ import annotations
@@ -68,15 +67,16 @@ if TYPE_CHECKING:
 
 
 BUFFER_BYTES: Final = 2 << 20
-"""Frames handed over but not yet taken; beyond it the socket is left unread.
+"""The limit on received frames that await the relay; beyond it, reading pauses.
 
 About what a backlog delivers during one pause of :mod:`cdc.wal.pacing`, so that the
 socket is emptied in one go. More is no faster.
 """
 
 _READS_AT_ONCE: Final = 3
-"""A TLS record holds 16 KiB and libpq reads at least 8 KiB a call: this many calls
-empty what OpenSSL keeps back."""
+"""This many reads empty OpenSSL's buffer: a TLS record holds 16 KiB, and libpq reads at
+least 8 KiB per call.
+"""
 
 _TRICKLE_BYTES: Final = 8 << 10
 """Less than this waits for the next read; chasing each message would be a busy loop."""
@@ -97,23 +97,24 @@ _COMMITS: Final = (b"C", b'{"action":"C')
 _BOUNDARIES: Final = (*_COMMITS, b"B", b'{"action":"B')
 
 _QUESTIONS: Final = 10
-"""So many times, at least, a silent server is asked before we give up."""
+"""A silent server is asked for a reply after this fraction (1/n) of the timeout."""
 
 DEAF_S: Final = 30.0
-"""A server that says nothing for so long, here and elsewhere, is out of reach."""
+"""A server that is silent this long on both connections is considered unreachable."""
 
 _OBJECT_NOT_IN_STATE: Final = "55000"
 _STANDBY_PARAMETER: Final = "synchronized_standby_slots"
 
 _REPEATED: Final = 1.5
-"""A server that waits for a standby says so again with each status of ours."""
+"""A server waiting for a standby repeats its notice after each status update."""
 
 _GONE: Final = ("08", "57", "531", "53300", "55000", "55006", "58030", "58P01")
-"""The connection, the server or the slot went away, somebody has cancelled the stream,
-or the server's disk is full or fails: no transaction is to be given up for that.
+"""SQLSTATEs for which no transaction is to blame.
 
-Whether the slot is lost is in its row, which is read before the next attempt: the
-consumer of an invalidated slot only gets 57P01, as after pg_terminate_backend."""
+The connection, server or slot went away, the stream was cancelled, or the server's disk
+is full or failing. Slot loss is read from the catalog before the next attempt: the
+consumer of an invalidated slot only gets 57P01, as after pg_terminate_backend.
+"""
 
 _REMEDIES: Final = {
     # The publication is looked up as it was when the row was written.
@@ -130,24 +131,24 @@ _log = structlog.get_logger("cdc.relay")
 
 
 class ReplicationStream:
-    """Frames of one slot in, status updates out.
+    """Receives a slot's frames and sends status updates.
 
-    Use as an async context manager around a connection made with ``replication=True``;
-    the connection is closed at the end.
+    An async context manager around a connection opened with ``replication=True``, which
+    it closes on exit.
 
     Args:
-        connection: nothing else may use it.
-        publication: its name, None for a plugin without one. A notice that it was
-            skipped (Postgres 18) ends the stream: what follows would be a gap.
-        status_interval_s: at most this long between two status updates.
-        sender_timeout_s: the server's ``wal_sender_timeout``; 0 is for ever.
-        silence_timeout_s: without a byte for so long the connection counts as dead.
-        shutdown_patience_s: how long a server that shuts down is kept waiting.
+        connection: for the exclusive use of the stream.
+        publication: its name; None for a plugin without one. A notice that it was
+            skipped (Postgres 18) ends the stream, since rows would be missing.
+        status_interval_s: the longest time between status updates.
+        sender_timeout_s: the server's ``wal_sender_timeout``; 0 means none.
+        silence_timeout_s: the connection counts as dead after this much silence.
+        shutdown_patience_s: how long the stream may delay a server shutdown.
 
     Attributes:
-        ended: set once no frame will come any more.
-        failure: why it ended, None while it runs and after :meth:`finish`.
-        server_notice: the server's last notice, one line.
+        ended: set once no more frames will arrive.
+        failure: why it ended; None while it runs and after :meth:`finish`.
+        server_notice: the server's last notice, as one line.
 
     """
 
@@ -199,23 +200,20 @@ class ReplicationStream:
 
     @property
     def standby_notice(self) -> str:
-        """What the server says while it waits for a standby and sends nothing.
-
-        Empty when it does not wait.
-        """
+        """The server's notice while it waits for a standby; otherwise empty."""
         text, heard_at = self._standby_notice
         age_s = time.monotonic() - heard_at
         return text if age_s < _REPEATED * self._status_interval_s + 1 else ""
 
     @property
     def confirmed(self) -> Lsn:
-        """The position that the server has, or gets with the next status."""
+        """The LSN confirmed to the server, or due with the next status update."""
         return self._confirmed
 
     def check_held(self) -> None:
-        """Raise StreamLost when another relay may have the slot by now.
+        """Raise StreamLost if another relay may have acquired the slot by now.
 
-        Waits for nothing, and notices what the task that reads has yet to wake up to.
+        Never blocks, and detects a disconnect before the reading task does.
         """
         if self._connection.closed or self._held_slot is None:
             raise StreamLost("the replication connection is closed")
@@ -238,9 +236,9 @@ class ReplicationStream:
         await self._connection.close()
 
     async def start(self, slot: str, options: Mapping[str, str], *, at: Lsn) -> None:
-        """Begin streaming at the slot's own confirmed position.
+        """Start streaming at the slot's confirmed LSN, with the plugin's options.
 
-        The options are the output plugin's. Raises what any query raises.
+        Raises SlotError like any other query.
         """
         statement = sql.SQL("START_REPLICATION SLOT {} LOGICAL {} ({})").format(
             sql.Identifier(slot),
@@ -261,15 +259,15 @@ class ReplicationStream:
         self._task = asyncio.create_task(self._run(), name="replication-stream")
 
     async def read(self) -> list[Frame]:
-        """Wait for frames and take all that have come, in order.
+        """Wait for frames, and return all that have arrived, in order.
 
         An empty list means that :meth:`interrupt` was called.
 
         Raises:
-            StreamLost: the connection broke, or the server left.
-            DecodingFailed: the server cannot decode what comes next.
-            RequirementMissing: publication, plugin or privilege is gone.
-            DecodeError: bytes that are no replication frame.
+            StreamLost: the connection broke, or the server ended the stream.
+            DecodingFailed: the server cannot decode the next change.
+            RequirementMissing: the publication, the plugin or a privilege is gone.
+            DecodeError: the data is not a valid replication frame.
 
         """
         await self._arrived.wait()
@@ -288,10 +286,10 @@ class ReplicationStream:
         self._arrived.set()
 
     def confirm(self, position: Lsn) -> None:
-        """Let the server forget what lies before a position; never goes back.
+        """Let the server release the WAL before an LSN; never moves backwards.
 
-        Raises ValueError for a position beyond what was received: a server takes any
-        future position, and then never sends what comes before it.
+        Raises ValueError for an LSN that has not been received: the server accepts any
+        future LSN, and would then never send the changes before it.
         """
         if position > self._received:
             raise ValueError(
@@ -303,10 +301,10 @@ class ReplicationStream:
             self._wake.set()
 
     def unanswered(self, seconds: float, *, is_stopping: bool) -> None:
-        """Take note that the server has not answered elsewhere for so long.
+        """Report that the server has not answered on another connection for so long.
 
-        While this connection is read it says more, unless it is as silent. While it is
-        not, a server that is stopping would wait for us for ever.
+        While the stream is being read, this counts only if it is silent too. While
+        reading is paused, a server that is shutting down would wait for us forever.
         """
         if not self._is_watched:
             why = "this connection is not read because the sink is stalled"
@@ -319,7 +317,7 @@ class ReplicationStream:
             self._leave(f"no answer from the server for {seconds:.0f} s, and {why}")
 
     def abandoned(self) -> None:
-        """Take note that the server does not stream to us any more."""
+        """End the stream because its walsender no longer exists."""
         self._leave(
             "the server has ended this stream, and the connection did not show it"
         )
@@ -330,13 +328,13 @@ class ReplicationStream:
             self._wake.set()
 
     def received(self, position: Lsn) -> None:
-        """Take note of a position read from a commit; raises the bound of confirm."""
+        """Record a commit's LSN, which raises the limit for :meth:`confirm`."""
         self._received = max(self._received, position)
 
     async def finish(self, *, limit_s: float) -> None:
-        """Send the last position and end the stream in order, within ``limit_s``.
+        """Send the final status and end the stream cleanly, within ``limit_s``.
 
-        A connection that breaks meanwhile is no error: it was to end anyway.
+        A connection that breaks meanwhile is not an error.
         """
         if self._task is None or self._task.done():
             return
@@ -349,7 +347,7 @@ class ReplicationStream:
             return
 
     async def _run(self) -> None:
-        """Read, answer and send the status until the end, or until it breaks."""
+        """Read frames and send status updates until the stream ends or fails."""
         loop = asyncio.get_running_loop()
         try:
             while self.failure is None and not self._is_finishing:
@@ -389,9 +387,9 @@ class ReplicationStream:
         return max(due_s, TICK_S) if due_s > 0 else 0.0
 
     def _watch(self, *, is_reading: bool) -> None:
-        """Register the socket only while there is room: readiness has no memory."""
+        """Watch the socket only while there is room: readiness is level-triggered."""
         if is_reading and not self._is_watched:
-            # Nothing can be heard while nobody listens.
+            # Time spent not reading does not count as silence.
             self._heard_at = time.monotonic()
         self._is_watched = is_reading
         is_wanted = is_reading and not self._is_paused
@@ -420,7 +418,7 @@ class ReplicationStream:
         self._wake.set()
 
     def _read_all(self) -> None:
-        """Take what socket, TLS and libpq hold, as far as there is room."""
+        """Drain the socket and the TLS and libpq buffers, as far as there is room."""
         now, first, buffered = time.monotonic(), len(self._frames), self._buffered
         is_due = self._read_at < now + TICK_S
         is_drained = self._consume()
@@ -485,7 +483,7 @@ class ReplicationStream:
         )
 
     def _take_frames(self) -> bool:
-        """Empty libpq's buffer; tell whether it may hold more than we have room."""
+        """Drain libpq's buffer; return whether the room ran out first."""
         room, routine = BUFFER_BYTES - self._buffered, None
         while True:
             try:
@@ -509,7 +507,7 @@ class ReplicationStream:
         return room <= 0
 
     def _take_note(self, frame: Frame) -> Frame:
-        """Take note of what a keepalive says."""
+        """Record a keepalive's WAL end and reply request."""
         if isinstance(frame, Keepalive):
             self._received = max(self._received, frame.wal_end)
             if frame.reply_requested:
@@ -517,7 +515,7 @@ class ReplicationStream:
         return frame
 
     def _raise_end(self) -> None:
-        """Tell why the server ended the stream."""
+        """Raise the error with which the server ended the stream."""
         result = self._pgconn.get_result()
         if result is not None and result.error_message:
             raise server_error(result)
@@ -555,8 +553,8 @@ class ReplicationStream:
     async def _end(self) -> None:
         """Send the last status and CopyDone, then wait for the server's own CopyDone.
 
-        The server works through both in order, so its CopyDone says that the position
-        has been taken.
+        The server handles both in order, so its CopyDone proves that it has processed
+        the status.
         """
         self._send_status()
         self._pgconn.put_copy_end()
@@ -581,9 +579,9 @@ class ReplicationStream:
                 remedy = without_standby(self._slot)
                 _log.warning("standby_awaited", reason=text, remedy=remedy)
             self._standby_notice = (text, time.monotonic())
-        # Words and quotation marks are of the server's language, names are not. Two
-        # notices have this code: that a standby is waited for, which names its
-        # parameter, and that a publication was skipped. What follows would be a gap.
+        # The text is localized, but parameter names are not. Two notices have this
+        # SQLSTATE: the wait for a standby, which names its parameter, and a skipped
+        # publication, after which rows would be missing.
         if (
             notice.sqlstate == _OBJECT_NOT_IN_STATE
             and self._publication is not None
@@ -599,12 +597,12 @@ class ReplicationStream:
 
 
 def without_standby(slot: str) -> str:
-    """Say what to do about a standby that the server waits for."""
+    """Return the remedy for a standby that the server is waiting for."""
     return f"start that standby; `slots why {slot}` shows how to stop waiting for it"
 
 
 def _literal(text: str) -> sql.SQL:
-    """Quote for the replication grammar, which knows '' and no backslash escapes."""
+    """Quote for the replication grammar, which has '' but no backslash escapes."""
     return sql.SQL("'" + text.replace("'", "''") + "'")
 
 
@@ -613,7 +611,7 @@ def _one_line(error: object) -> str:
 
 
 def server_error(result: PGresult) -> CdcError:
-    """Turn the error that ended a stream into ours, by SQLSTATE and never by text."""
+    """Translate the error that ended a stream, by SQLSTATE and never by text."""
     error = error_from_result(result)
     sqlstate = error.sqlstate or ""
     text = " ".join((error.diag.message_primary or str(error)).split())

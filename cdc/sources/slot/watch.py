@@ -1,4 +1,4 @@
-"""The watch over a relay's own slot."""
+"""Monitors a relay's own slot."""
 
 from __future__ import annotations
 
@@ -46,7 +46,8 @@ class SlotWatch(Watch):
             sinks=relay.sinks,
             metrics=SlotMetrics(relay.metrics.registry, limits=limits, names=[slot]),
             consumer=lambda: [(slot, finding) for finding in relay.findings()],
-            # Before `cdc init`; where a position is stored the relay says what is lost.
+            # Normal before `cdc init`. Once a position is stored, the relay itself
+            # reports a missing slot.
             may_lack=lambda: not relay.has_begun(),
         )
 
