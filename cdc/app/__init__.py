@@ -1,1 +1,4 @@
-"""Turns settings into objects, and runs them as a service or a command."""
+"""Builds a relay from its settings, and runs it as a service or for a command.
+
+Start at ``service``, which implements ``cdc run``.
+"""

@@ -1,7 +1,7 @@
-"""The log as people read it on a terminal: a sentence a line, the remedy below it.
+"""Renders the log for a terminal: one sentence per event, with its remedy below.
 
-Pure: a log event in, text out. An event without a sentence of its own is told by its
-name and its fields, so it reads well, too. Secrets are masked before.
+Pure. An event without a sentence template is rendered from its name and fields. Secrets
+are masked by an earlier processor.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ STATES: Final[Mapping[str, str]] = {
     "slot_lost": "Publishing is paused until an operator intervenes",
     "position_mismatch": "Publishing is paused until an operator intervenes",
     "parked": "Publishing is paused until an operator intervenes",
-    # What follows from these is told by a line of its own.
+    # These states are announced by their own log events.
     "draining": "",
     "stopped": "",
 }
@@ -97,10 +97,10 @@ SENTENCES: Final[Mapping[str, str]] = {
     "webhook_too_slow": "The webhook at {host} is too slow: an alarm was dropped",
     "webhook_failed": "An alarm could not be sent to {host}: {reason}",
 }
-"""Sentences by event. A field that an event lacks is a question mark."""
+"""Templates by event name. An event that lacks a field is rendered without one."""
 
 _CALM: Final = {"position_store_made", "parking_place_made"}
-"""Warnings for machines that are no reason to worry at a first start."""
+"""Warnings that are expected at a first start, and so are not highlighted."""
 
 _CONTEXT: Final = frozenset(
     {"event", "logger", "level", "timestamp", "relay", "slot", "exception"}
@@ -130,9 +130,9 @@ def is_shown(event: object) -> bool:
 
 
 class ConsoleLines:
-    """Renders log events; the last processor of a chain.
+    """Renders log events; the last processor in the structlog chain.
 
-    What is tried again and fails for the same reason is told briefly.
+    A retry that fails for the same reason is abbreviated.
     """
 
     def __init__(self, *, colours: bool) -> None:
@@ -142,7 +142,7 @@ class ConsoleLines:
     def __call__(
         self, _logger: object, _method: str, event: MutableMapping[str, Any]
     ) -> str:
-        """Return the text of an event, without the last line's end."""
+        """Return the text of an event, without a trailing newline."""
         name, remedy = str(event.get("event", "")), _text(event.get("remedy") or "")
         words = sentence(event)
         trouble = (name, str(event.get("reason")))
@@ -151,11 +151,11 @@ class ConsoleLines:
             remedy = ""
         if "retry_in_s" in event or name == "state":
             self._trouble = trouble
-        # A terminal shows ^C where the line begins.
+        # Overwrite the ^C that the terminal echoes.
         start = "\r" if self._colours and name.startswith("stopping") else ""
         lines = [f"{start}{self._in(_DIM, _clock(event))} {self._alarm(event)}{words}"]
         if remedy:
-            # Backticks would be run with the command by whoever copies the line.
+            # A shell would execute backticks if the line were pasted.
             lines.append(f"{_INDENT}{self._in(_CYAN, '-> ' + remedy.replace('`', ''))}")
         if event.get("runbook") and event.get("level") in _GRAVE:
             more = f"more: {_text(event['runbook'])}"
@@ -175,7 +175,7 @@ class ConsoleLines:
 
 
 def sentence(event: Mapping[str, Any]) -> str:
-    """Say in one line what an event is about."""
+    """Return an event's one-line message."""
     name = _text(event.get("event", ""))
     if name == "state":
         return STATES.get(str(event.get("state"))) or f"Now {_text(event.get('state'))}"
@@ -184,7 +184,7 @@ def sentence(event: Mapping[str, Any]) -> str:
     if name in SENTENCES and _is_complete(SENTENCES[name], event):
         text = SENTENCES[name].format_map(_Shown(event))
         return _ONE.sub(lambda one: f"1 {one[1]}{' waits' if one[2] else ''}", text)
-    # A library's own words stay as they are.
+    # Leave messages from libraries unchanged.
     words = name.replace("_", " ").capitalize() if _NAME.fullmatch(name) else name
     reason = f": {_text(event['reason'])}" if event.get("reason") else ""
     shown = _Shown(event)
@@ -206,20 +206,20 @@ def _is_complete(template: str, event: Mapping[str, Any]) -> bool:
 
 def is_first_start(event: Mapping[str, Any]) -> bool:
     """Tell whether a relay has ended because `cdc init` has yet to be run."""
-    # Where a position is stored, a slot that is missing ends it with another code.
+    # With a stored position, a missing slot has a different exit code.
     facts = [event.get(name) for name in ("event", "kind", "exit_code")]
     return facts == ["giving_up", "SlotMissing", 3]
 
 
 def show_fine(seconds: float) -> str:
-    """Print a time: ``12 ms``, ``1.5 s``, ``3 h 20 min``."""
+    """Format a duration: ``12 ms``, ``1.5 s``, ``3 h 20 min``."""
     if seconds < 1:
         return f"{seconds * 1000:.0f} ms"
     return f"{seconds:.2g} s" if seconds < 10 else show_seconds(seconds)  # noqa: PLR2004
 
 
 class _Shown(dict[str, Any]):
-    """The fields of an event as people read them."""
+    """An event's fields, formatted for display."""
 
     def __getitem__(self, name: str) -> str:
         value = self.get(name)
@@ -240,7 +240,7 @@ class _Shown(dict[str, Any]):
 
 
 def _text(value: object) -> str:
-    """Return one line in which nothing can move a terminal's cursor."""
+    """Format a value as one line without control characters."""
     if isinstance(value, list | tuple):
         value = ", ".join(map(str, value)) or "none"
     # Spaces within a line may be part of a quoted name in a command.
@@ -249,6 +249,6 @@ def _text(value: object) -> str:
 
 
 def _clock(event: Mapping[str, Any]) -> str:
-    """Return the time of day here."""
+    """Return the event's local time of day."""
     at = datetime.fromisoformat(str(event["timestamp"]))
     return f"{at.astimezone():%H:%M:%S}"

@@ -1,4 +1,4 @@
-"""``cdc status``, ``cdc audit`` and ``cdc trace``, from the settings."""
+"""Runs ``cdc status``, ``cdc audit`` and ``cdc trace`` for the configured relay."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""The log: structured events on stderr, JSON for machines, sentences on a terminal.
+"""Configures structured logging to stderr, as JSON or as sentences for a terminal.
 
-Events have a fixed name and fields, never payloads. Warnings of libraries (aiokafka,
-asyncio) are logged the same way. Known secrets are masked in everything, in case that
-one got into a message.
+Events have a fixed name and fields, and never contain payloads. Warnings from libraries
+(aiokafka, asyncio) use the same format. Known secrets are masked everywhere, in case
+one ends up in a message.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def is_console(settings: Settings) -> bool:
-    """Tell whether a person reads the log, and no program."""
+    """Return whether the log uses the console format rather than JSON."""
     return settings.log.format == "console" or (
         settings.log.format == "auto" and sys.stderr.isatty()
     )
@@ -79,7 +79,7 @@ def set_up_logs(settings: Settings, *, name: str, only_errors: bool = False) -> 
     root.setLevel(max(level, logging.WARNING))
     logging.getLogger("cdc").setLevel(level)
     logging.getLogger("slots").setLevel(level)
-    # It logs every failed attempt to connect; the supervisor logs one line.
+    # aiokafka logs every failed connection attempt; the supervisor logs one line.
     logging.getLogger("aiokafka").setLevel(logging.CRITICAL)
     structlog.contextvars.bind_contextvars(relay=name, slot=settings.slot.name)
 

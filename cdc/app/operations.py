@@ -1,4 +1,4 @@
-"""What the commands beside ``cdc run`` do."""
+"""Runs ``cdc prune`` for the configured relay."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ if TYPE_CHECKING:
 async def prune_once(
     settings: Settings, keep_s: float, *, dry_run: bool
 ) -> list[TablePruned]:
-    """Delete acknowledged rows older than ``keep_s`` seconds; say what was done.
+    """Delete acknowledged rows older than ``keep_s``; return a result per table.
 
-    Raises RequirementMissing when nothing is certainly acknowledged, and OperatorNeeded
-    when the server is not on the history that the position is of.
+    Raises RequirementMissing if no row is known to be acknowledged, and OperatorNeeded
+    if the server's WAL history may differ from the position's.
     """
     config, sink = relay_of(settings), sink_of(settings)
     try:

@@ -1,4 +1,4 @@
-"""How much has been published, for who looks at a terminal or at the status page."""
+"""Throughput and latency figures for the terminal and the status page."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from cdc.metrics import RelayMetrics
 
 _WHOLE_FROM: Final = 10
-"""A rate below has a digit behind the point."""
+"""Lower rates are shown with one decimal place."""
 
 _SAMPLE_S: Final = 2.0
 _SAMPLES: Final = 150
@@ -31,10 +31,11 @@ class _Count:
 
 
 class Progress:
-    """Counts from the metrics, since the last time that somebody asked.
+    """Computes rates from the metrics, over the time since the previous step.
 
     Attributes:
-        latency_s: from commit to acknowledgement, on average, when events last came.
+        latency_s: the mean time from commit to acknowledgement, in the last step that
+            had events.
 
     """
 
@@ -47,7 +48,7 @@ class Progress:
         self.latency_s = 0.0
 
     def step(self) -> dict[str, float] | None:
-        """Tell events, rate and lag since the last step; None when nothing came."""
+        """Return events, rate and lag since the last step; None without new events."""
         before, now = self._last, self._count()
         self._last = now
         if now.batches > before.batches:
@@ -58,7 +59,7 @@ class Progress:
         return self._facts(before, now)
 
     def total(self) -> dict[str, float]:
-        """Tell the same for the whole run, and how long it was; the lag is the last."""
+        """Return the whole run's events, rate and duration, and the latest lag."""
         self.step()
         lasted_s = self._last.at_s - self._first.at_s
         return {**self._facts(self._first, self._last), "lasted_s": lasted_s}
@@ -92,13 +93,13 @@ class Sample(NamedTuple):
     at_s: float
     rate: float
     latency_s: float | None
-    """None when nothing was."""
+    """None if nothing was published."""
     waits_s: float
-    """The age of the oldest commit that waited, 0 for none."""
+    """The age of the oldest unacknowledged commit; 0 if there is none."""
 
 
 class RecentProgress:
-    """Keeps samples of the last minutes, so that curves are there at the first look."""
+    """Keeps recent samples, so that the status page has charts when first opened."""
 
     def __init__(
         self, metrics: RelayMetrics, clock: Callable[[], float] = time.monotonic
@@ -115,7 +116,6 @@ class RecentProgress:
             self.take()
 
     def take(self) -> None:
-        """Take a sample."""
         facts = self._progress.step()
         latency_s = None if facts is None else self._progress.latency_s
         rate = 0.0 if facts is None else facts["rate"]

@@ -1,4 +1,4 @@
-"""The relay as a service: signals, endpoint, exit code; and what surrounds a run."""
+"""Runs the relay as a service: signals, HTTP endpoint, background tasks, exit code."""
 
 from __future__ import annotations
 
@@ -53,13 +53,13 @@ if TYPE_CHECKING:
     from slots.page import Page
 
 _PROGRESS_S: Final = 10.0
-"""A person at a terminal is told so often how much has been published."""
+"""How often progress is logged on a terminal."""
 
 _SILENT_S: Final = 2.0
-"""A sink that has not answered for so long is worth a word to them."""
+"""A terminal shows a warning once the sink has been unresponsive this long."""
 
 _START_S: Final = 0.2
-"""The slot watch looks so often whether a start is over."""
+"""How often the source's monitor checks whether startup has finished."""
 
 _NS_PER_MS: Final = 1_000_000
 
@@ -70,7 +70,8 @@ async def run_relay(settings: Settings) -> ExitCode:
     """Run until a signal, or until the supervisor gives up; return the exit code."""
     service = Service(settings, sink_of(settings), RelayMetrics())
     loop = asyncio.get_running_loop()
-    # Until the loop is closed: one that comes late must not change the exit code.
+    # The handlers stay until the loop closes, so a late signal cannot change the exit
+    # code.
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, service.stop, number.name)
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as it is under nohup
@@ -82,7 +83,7 @@ async def run_relay(settings: Settings) -> ExitCode:
 
 
 class Service:
-    """A supervisor with its endpoint."""
+    """A supervisor with its HTTP endpoint and background tasks."""
 
     def __init__(self, settings: Settings, sink: Sink, metrics: RelayMetrics) -> None:
         self._settings = settings
@@ -113,7 +114,7 @@ class Service:
         metrics.healthy.set_function(lambda: not self.health().problems)
 
     def stop(self, signal_name: str = "") -> None:
-        """Do what a signal asks for: stop in order, or at once the second time."""
+        """Handle a signal: stop gracefully the first time, immediately the second."""
         streams = self.supervisor.state is State.STREAMING
         self._stop_signals.append(signal_name)
         if self._session is not None:
@@ -129,7 +130,7 @@ class Service:
             _log.info("stopping_at_once")
 
     async def run(self) -> ExitCode:
-        """Serve the endpoint, if one is wanted, and carry rows."""
+        """Run the relay, and serve the HTTP endpoint if one is configured."""
         progress = Progress(self._metrics)
         async with AsyncExitStack() as stack:
             watch = self._source_watch = await self._watch(stack)
@@ -190,7 +191,7 @@ class Service:
             self._open_term = None if session.has_recorded_stop else session.term
 
     async def _tell(self, progress: Progress) -> NoReturn:
-        """Log how much has been published, or waits; nothing while nothing does."""
+        """Periodically log progress, or a stalled sink; stay quiet while idle."""
         while True:
             await asyncio.sleep(_PROGRESS_S)
             facts, waits_s = progress.step(), self._metrics.unanswered_s()
@@ -227,7 +228,7 @@ class Service:
         )
 
     async def _keep_watching(self, watch: SourceWatch) -> NoReturn:
-        """Watch the slot for ever; a bug in that must not end the relay."""
+        """Monitor the source until cancelled; a bug here must not stop the relay."""
         try:
             while True:
                 pause_s = interval_s = self._settings.alarms.interval_s
@@ -241,10 +242,10 @@ class Service:
             await watch.close()
 
     async def _look(self, watch: SourceWatch) -> bool:
-        """Look at the slot, unless the relay that leads does; False is too early."""
+        """Poll the source unless this is a standby; return False during startup."""
         match self.supervisor.state:
             case State.STARTING:
-                # Soon over, and may end in standing by: an alarm is sent by one relay.
+                # This may become a standby, and only the leader sends alarms.
                 return False
             case State.STANDBY:
                 await watch.rest()
@@ -343,7 +344,7 @@ class Service:
         }
 
     def page(self, watch: SourceWatch) -> Page:
-        """Return what the status page shows, with what the watch has seen last."""
+        """Build the status page, using the monitor's latest sample."""
         failure, sink = self.supervisor.failure, self._sink
         return relay_page(
             self.status(),
@@ -361,7 +362,7 @@ class Service:
         return self._sink.appends_once
 
     def screen(self) -> list[str]:
-        """Return what an operator has to decide, line by line; empty for nothing."""
+        """Return the report on a mismatch that needs an operator; empty without one."""
         failure = self.supervisor.failure
         if not isinstance(failure, SourceMismatch):
             return []

@@ -1,4 +1,4 @@
-"""What the relay's status page shows. Pure: it causes no query."""
+"""Builds the relay's status page. Pure: it runs no queries."""
 
 from __future__ import annotations
 
@@ -74,15 +74,15 @@ def relay_page(  # noqa: PLR0913 - an argument a part
     now_s: float,
     parked: Sequence[Entry] = (),
 ) -> Page:
-    """Return the page.
+    """Build the status page.
 
     Args:
-        status: what /status says.
+        status: the response of /status.
         health: decides the page's level, and which alarms it shows.
-        mismatch: what an operator has to decide about; None for nothing.
-        samples: of the last minutes, by how long ago they were taken.
-        taken: what each topic has.
-        view: what the watch over the slot has seen last.
+        mismatch: the mismatch that needs an operator, if any.
+        samples: the recent samples, each with its age.
+        taken: the events published to each topic.
+        view: the source monitor's latest sample.
         source: the sections about the slot, or the backlog.
         now_s: Unix time.
         parked: the oldest parked events that are not just blocked by another.
@@ -216,7 +216,7 @@ def _topics(taken: Mapping[str, Taken], now_s: float) -> Table:
         if more
         else "",
         columns=["Topic", "Since startup", "Last event"],
-        # By name: with the latest first, lines would change places all the time.
+        # Sort by name; sorted by recency, the rows would keep moving.
         rows=[
             [name, counted(taken[name].events, "event"), _ago(now_s - taken[name].at_s)]
             for name in sorted(latest)

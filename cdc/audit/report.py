@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from cdc.audit.problems import Problem
 
 SCHEMA_VERSION: Final = 1
-"""Of the JSON output of status, audit and trace."""
+"""The version of the JSON output of status, audit and trace."""
 
 MEANINGS: Final[Mapping[Verdict, str]] = {
     Verdict.VERIFIED: "found with the same content",

@@ -33,7 +33,7 @@ class Start(NamedTuple):
     xid: int | None = None
 
     def follows(self, record: Record) -> bool:
-        """Tell whether it lies after a record."""
+        """Return whether this starting point lies after a record."""
         headers = dict(record.headers)
         if self.xid is not None:
             digits = (headers.get("cdc.xid") or b"")[:20]

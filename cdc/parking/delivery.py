@@ -97,14 +97,14 @@ class Batches(Protocol):
 
 
 class Parking:
-    """A relay's rejected events; lives across its sessions, like the sink.
+    """Manages a relay's rejected events; like the sink, it outlives sessions.
 
-    Use as an async context manager while the relay leads. Give :meth:`refusals` to the
-    source, :meth:`carry` its batches, and :meth:`annotate` each position.
+    Use it as an async context manager while the relay leads. Pass :meth:`refusals` to
+    the source, wrap the source with :meth:`carry`, and :meth:`annotate` each position.
 
     Args:
-        settings: of the relay.
-        sink: entered by the caller.
+        settings: the relay's parking settings.
+        sink: opened by the caller.
         metrics: count rejected and parked events.
         most: the limit on parked events.
 
@@ -202,11 +202,11 @@ class Parking:
         return list(itertools.islice(found, _SHOWN))
 
     def annotate(self, position: Position) -> Position:
-        """Return a position, about to be stored, that says what is not published."""
+        """Add the parked and skipped events to a position before it is stored."""
         return self._store.annotate(position, self._settings.time_column)
 
     def ask_before_writing(self, check: Callable[[], None]) -> None:
-        """Have a check called before each write, until the context is left."""
+        """Call ``check`` before each write to the store, until the context exits."""
         if self._store.place is not None:
             self._store.place.before_send = check
 

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from cdc.position import Position
 
 VERSION: Final = 1
-"""Of every document in the parking store."""
+"""The format version of every document in the parking store."""
 
 _AHEAD: Final = 1 << 28
 """No event is this many transactions ahead of the latest sample."""

@@ -1,8 +1,8 @@
-"""Events that are not delivered, and how they are kept until somebody decides.
+"""The records of undelivered events, kept until an operator decides about them.
 
-A parked event is a JSON document in a log where the latest document of a key counts. A
-row that cannot become an event is kept with the values of all of its columns, anything
-else as the event that it is.
+A parked event is a JSON document in a log in which the latest document for each key
+wins. A row that cannot be mapped is stored with all its column values; anything else is
+stored as an event.
 """
 
 from __future__ import annotations
@@ -43,10 +43,10 @@ _LARGE_BYTES: Final = 1 << 20
 _BEFORE_VALUE: Final = re.compile(rb'\],(?:"checksum":\d+,"value"|"row"):')
 _SEPARATOR: Final = "#"
 REQUEST: Final = "?"
-"""In front of the name of what an operator asks for; a position never has it."""
+"""Precedes the name of an operator's request; no position starts with it."""
 
 BEGAN: Final = "!"
-"""The name under which it stands since when events are being delivered after all."""
+"""The name of the record that holds the start time of the current retry."""
 
 SETTLED: Final = "~"
 """Precedes the position of a skipped, discarded or corrected event."""
@@ -67,14 +67,14 @@ class Row(NamedTuple):
 
 
 class RefusedEvent(Event):
-    """An event that the sink is not given. Its topic is empty, which is no legal one.
+    """An event withheld from the sink, marked by an empty (and thus illegal) topic.
 
     Attributes:
-        reason: why; empty for one that is parked already.
-        event: what would be delivered; None for a row that cannot be an event.
-        row: such a row.
-        is_behind: an earlier event with its key is parked, and nothing else is wrong.
-        is_skipped: it is left out, and not kept.
+        reason: why it is withheld; empty if it is already parked.
+        event: the original event; None for a row that cannot be mapped.
+        row: that row.
+        is_behind: it is only blocked by an earlier parked event with its key.
+        is_skipped: it is skipped rather than parked.
 
     """
 
@@ -86,7 +86,7 @@ class RefusedEvent(Event):
 
     @property
     def wanted_topic(self) -> str | None:
-        """The topic it is for; None where nobody can tell."""
+        """The original topic; None for a row that cannot be mapped."""
         return None if self.event is None else self.event.topic
 
     def head(self, scope: Scope) -> ParkedHead:
@@ -113,7 +113,7 @@ class RefusedEvent(Event):
 
 
 def refuse(event: Event, reason: str, *, is_behind: bool = False) -> RefusedEvent:
-    """Return what stands for an event that is not to be delivered."""
+    """Return a placeholder for an event that must not be delivered."""
     refused = RefusedEvent(*event._replace(topic=""))
     refused.event, refused.reason, refused.is_behind = event, reason, is_behind
     return refused
@@ -126,7 +126,7 @@ def refuse_row(
     timestamp_ms: int,
     reason: str,
 ) -> RefusedEvent:
-    """Return what stands for a row that cannot be mapped, with our headers."""
+    """Return a placeholder, with our headers, for a row that cannot be mapped."""
     event_id, key = mapper.id_and_key(values)
     size_bytes = sum(len(value) for value in values if isinstance(value, bytes))
     refused = RefusedEvent(
@@ -139,22 +139,21 @@ def refuse_row(
 
 @dataclass(slots=True)
 class ParkedLog:
-    """What the parking place holds of one relay; fed with its records in order.
+    """One relay's state in the parking store, built by applying its records in order.
 
     Args:
-        relay: its name.
+        relay: the relay's name.
         detailed: how many parked events get one of the ``entries``.
-        scope: the sink's.
+        scope: the sink's scope of ordering.
 
     Attributes:
-        events: parked ones by position, in order.
-        ids: theirs, by position, while the stream may bring them again.
-        requests: what operators ask for and have no answer to, by name.
-        answers: the others.
-        began_ms: since when events are being delivered after all, milliseconds since
-            1970; None while none are.
+        events: the parked events by position, in order.
+        ids: their ids by position, while the stream may redeliver them.
+        requests: operators' unanswered requests, by name.
+        answers: the answered ones.
+        began_ms: when the current retry began, in Unix time; None without one.
         unlisted: spans the parked events without an entry.
-        skipped: events by position.
+        skipped: the skipped events, by position.
         settled: discarded events, and those published from a corrected row.
         held: spans all parked and skipped events; None if there are none.
         corrections: documents to deliver instead of the parked ones, by position.
@@ -193,7 +192,7 @@ class ParkedLog:
         return name if relay == self.relay else None
 
     def take(self, key: str, document: bytes | None) -> None:
-        """Take a record; without a document it ends what its key had.
+        """Apply a record; one without a document is a tombstone.
 
         A document without a version that cannot be parsed is not ours, and is ignored.
         """
@@ -211,7 +210,7 @@ class ParkedLog:
             self.held = None
 
     def take_commands(self, records: Iterable[tuple[str, bytes | None]]) -> None:
-        """Take those records that a command may have written."""
+        """Apply only the records that a command may have written."""
         for key, document in records:
             if (self.name_of(key) or "").startswith((REQUEST, SETTLED, CORRECTION)):
                 self.take(key, document)
@@ -295,7 +294,7 @@ class ParkedLog:
                 known.pop(name, None)
 
     def wanted(self, ask: str) -> dict[str, set[str]]:
-        """Return which events are asked for, by request."""
+        """Return the positions that each request of one kind names."""
         return {
             name: set(self.events) if "all" in request else {*request["events"]}
             for name, request in self.requests.items()
@@ -305,14 +304,14 @@ class ParkedLog:
     def due(
         self, left: Collection[str] = (), *, parks_key: bool = True
     ) -> dict[str, ParkedHead]:
-        """Return the events that are to be delivered now, by position, in order.
+        """Return the events to retry now, by position, in order.
 
-        Those that an operator asks for, with all that have to come before them, and
-        those behind no other one any more.
+        These are the events that an operator has requested, the others of their keys,
+        and those that are no longer blocked.
 
         Args:
-            left: positions of those that are not, and neither is what comes behind.
-            parks_key: whether events of a key stay in order.
+            left: positions that stay parked, and block later events of their keys.
+            parks_key: whether the events of a key stay in order.
 
         """
         wanted = set().union(*self.wanted("retry").values())
@@ -330,7 +329,7 @@ class ParkedLog:
 
 
 def document_of(refused: RefusedEvent) -> bytes:
-    """Return how a refused event is kept."""
+    """Serialize a rejected event for the parking store."""
     event, row = refused.event or refused, refused.row
     members: dict[str, Any] = {
         "version": VERSION,
@@ -379,12 +378,12 @@ def id_in(document: bytes) -> str:
 
 
 def event_in(document: bytes, mapping: EventMapping, *, now_ms: int) -> Event:
-    """Return the event of a document, to be delivered after all.
+    """Rebuild a parked event for a retry.
 
-    A row is mapped again: the settings may have been changed for it. The timestamp is
-    ``now_ms``, like that of every event that is published late.
+    A row is mapped again, since the settings may have been fixed. The timestamp is
+    ``now_ms``, as for every event that is published late.
 
-    Raises MappingError when the row still cannot be an event.
+    Raises MappingError if the row still cannot be mapped.
     """
     members = orjson.loads(document)
     headers = headers_in(members)

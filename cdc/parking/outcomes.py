@@ -1,4 +1,4 @@
-"""The rules by which a position and the recorded exceptions give an outcome."""
+"""Derives each event's outcome from the position and the parking store."""
 
 from __future__ import annotations
 

@@ -242,7 +242,9 @@ class Release:
                 if all(map(self.in_flight.isdisjoint, awaited))
             ]
             answers = [(name, self._result(self._open.pop(name)[0])) for name in done]
-            obsolete = [*log.answers] if answers else []  # nobody came for these
+            obsolete = (
+                [*log.answers] if answers else []
+            )  # answers that no command collected
             if not self.in_flight:
                 orphans = log.corrections.keys() - log.events.keys()
                 obsolete += [CORRECTION + one for one in orphans]

@@ -117,7 +117,7 @@ class ParkingStore:
             await self.place.__aexit__(None, None, None)
 
     def forget(self) -> None:
-        """Read everything again next time."""
+        """Discard the cached log, so that the next read starts from the beginning."""
         self.log = ParkedLog(self.log.relay, self.log.detailed, self.log.scope)
         self.read_to, self._is_created = 0, False
 
@@ -159,7 +159,7 @@ class ParkingStore:
             )
 
     def annotate(self, position: Position, time_column: str) -> Position:
-        """Return a position, about to be stored, that says what is not published."""
+        """Add the parked and skipped events to a position before it is stored."""
         log = self.log
         if self._unrecorded is not None:
             first, last = self._unrecorded.full(position)

@@ -119,7 +119,7 @@ class NewerValues:
             # If its key's record is older, it is a new row with a copied txid instead.
             newest = known.count(("exists", topic, key))
             return xid < self._horizon and (newest == _UNKNOWN or _reaches(newest, xid))
-        # A row in none of them was rewritten, or published: the last one decides.
+        # A row outside all gaps was rewritten or published; use the last gap's end.
         end = max(ends or [one.end for one in self._gaps], default=NO_END)
         return end != NO_END and _reaches(known.count(("last", topic, key)), end)
 

@@ -1,7 +1,7 @@
-"""What an operator does with parked and skipped events.
+"""The operator's commands for parked and skipped events.
 
-Only the relay publishes, so it need not be stopped. It finds a request in the parking
-store, at once or when it starts.
+Only the relay publishes, so it need not be stopped. A command writes a request to the
+parking store, and the relay picks it up while running or at its next start.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from cdc.sinks import Sink
 
 _AT_ONCE: Final = 1000
-"""Positions in one request, so that it and its answer fit a broker's default limit."""
+"""Positions per request, so that it and its answer fit a broker's default limit."""
 
 _LARGE: Final = ("value", "row", "headers", "partition_key")
 

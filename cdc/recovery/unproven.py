@@ -50,7 +50,7 @@ async def publish_unproven(
         position=position,
         polled=polled,
     )
-    # Asked before the snapshot: whoever begins to write later is in the stream.
+    # Check before taking the snapshot: any later write is in the stream.
     written = [oid for oid in tables if await is_written_to(connection, oid)]
     async with open_snapshot(connection, None) as snapshot:
         progress = await publish_before_backlog(

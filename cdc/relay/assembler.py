@@ -1,9 +1,9 @@
-"""Replication messages become batches of events.
+"""Turns replication messages into batches of events.
 
-Pure: it decodes, follows transactions and maps rows; what it leaves out is counted for
-others to tell. Rows go out before their transaction's commit is read, whatever its
-size. Only the newest event of an open transaction stays, until it is known whether it
-is the last one, which carries a header that says so.
+Pure: it decodes messages, tracks transactions and maps rows, and counts what it skips
+for the caller to report. Rows are published before their commit is read, so a
+transaction can have any size. Only its newest event is held back, because the last
+event of a transaction carries a header that marks it.
 """
 
 from __future__ import annotations

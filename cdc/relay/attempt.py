@@ -42,11 +42,11 @@ _log = structlog.get_logger("cdc.relay")
 
 
 class Attempt(ABC):
-    """One attempt to carry rows, from the first connection to the last status.
+    """One session of a relay, from the first connection to the last status update.
 
-    The sink is entered and left here; ``on_state`` is called with the state that the
-    session has come to, and with the reason why it does not stream. What ``parking``
-    has learnt of refused events serves the next session.
+    It opens and closes the sink. ``on_state`` is called with each state that the
+    session reaches, and with the reason if it is not streaming. ``parking`` carries
+    what is known about rejected events over to the next session.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class Attempt(ABC):
         """Publish until stopped; raise whatever else ends it."""
 
     def stop(self) -> None:
-        """Drain and end; a session that does not stream yet ends at once."""
+        """Drain and end; a session that is not streaming yet ends immediately."""
         self._is_stopping = True
         if self._relay is not None:
             self._relay.stop(grace_s=self._config.grace_s)
@@ -124,14 +124,14 @@ class Attempt(ABC):
     async def _run_beside(
         self, relay: Relay, watching: Coroutine[Any, Any, None]
     ) -> None:
-        """Run the relay until it ends, or until something beside it fails."""
+        """Run the relay until it ends, or until one of its monitors fails."""
         grace_s = self._config.grace_s
 
         async def monitor(beside: Coroutine[Any, Any, None], name: str) -> None:
             try:
                 await uncancelled(beside, name)
             except Exception as exc:  # noqa: BLE001 - raised by the relay at its end
-                # Cancelled instead, the relay would not store what is acknowledged.
+                # Cancelling the relay would lose the acknowledged position.
                 relay.stop(grace_s=grace_s, reason=exc)
 
         watched = {
@@ -182,7 +182,7 @@ class Attempt(ABC):
                 await self._save(replace(position, last_stop=stop))
 
     async def _save(self, position: Position) -> None:
-        """Store why the session ends; without that it ends, too."""
+        """Store a position that records why the session ends; only log a failure."""
         self._saved = position
         try:
             async with asyncio.timeout(ANSWER_LIMIT_S):

@@ -1,8 +1,8 @@
-"""How far the relay is: acknowledged by the sink, then stored, then confirmed.
+"""Advances the position: acknowledged by the sink, then stored, then confirmed.
 
-The slot is never confirmed beyond what is stored, while nothing happens either. So a
-slot that is found ahead of the stored position was moved by somebody else, and one that
-is behind it has forgotten, which costs nothing: the repeats are dropped.
+The slot is never confirmed beyond the stored position, even on an idle server. A slot
+that is ahead of it was therefore advanced by someone else. A slot that is behind it has
+lost a confirmation, which is harmless: the duplicates are dropped.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ _IDLE_FACTOR: Final = 5
 class Checkpointer:
     """Stores the acknowledged position, then confirms it to the slot.
 
-    One write is under way at a time, in the interval that the store asks for.
+    Writes run one at a time, at the interval that the store specifies.
 
     Args:
-        store: entered.
-        position: what was stored last, under this start's own term.
-        source: confirms to the slot what is stored.
-        metrics: count what is acknowledged, and show the confirmed position.
+        store: already open.
+        position: the last stored position, under this session's term.
+        source: confirms stored positions to the slot.
+        metrics: count acknowledged events, and show the confirmed position.
 
     """
 
@@ -72,7 +72,7 @@ class Checkpointer:
 
     @property
     def position(self) -> Position:
-        """What is stored, with the samples that the next write takes along."""
+        """The stored position, plus the samples that await the next write."""
         return self._stored
 
     def acknowledge(
@@ -81,14 +81,15 @@ class Checkpointer:
         last_transaction: LastTransaction | None,
         batch: SentBatch | None = None,
     ) -> None:
-        """Take note that the sink has everything up to ``end_lsn``, and a batch.
+        """Record that the sink has acknowledged everything up to ``end_lsn``.
 
-        The last transaction with events stays as it was where none is given.
+        ``batch`` is counted in the metrics. If ``last_transaction`` is None, the
+        previous one is kept.
         """
         if batch is not None:
             self._metrics.acknowledged(batch, now_s=time.time())
         if end_lsn <= self._stored.end_lsn:
-            # A slot that has forgotten catches up with what is stored already.
+            # The slot lags behind the stored position; confirm without a write.
             self._confirm(end_lsn)
             self._changed.set()
             return
@@ -106,9 +107,9 @@ class Checkpointer:
     def add_sample(
         self, sample: TransactionSample, fingerprint: Mapping[str, str]
     ) -> None:
-        """Take a sample, and the publication of that moment, along with the next write.
+        """Include a sample, and the publication's fingerprint, in the next write.
 
-        It causes one only if it moves the horizon past the last event.
+        This triggers a write only if it moves the horizon past the last event.
         """
         self._stored = sampled(self._stored, sample).with_identity(
             fingerprint=fingerprint
@@ -116,10 +117,10 @@ class Checkpointer:
         self._changed.set()
 
     def close(self) -> None:
-        """Have :meth:`run` return once the write that is under way is done.
+        """Make :meth:`run` return after the current write.
 
-        Cancelled instead, it would cost the store its connection, and the last write
-        a new one.
+        Cancelling it would close the store's connection, and the final write would have
+        to reconnect.
         """
         self._is_closed = True
         self._changed.set()
@@ -154,7 +155,7 @@ class Checkpointer:
         )
 
     def _wait_s(self) -> float | None:
-        """Return how long to wait for the next write; None when there is no reason."""
+        """Return the time until the next write; None if none is needed."""
         moved_by = self._target - self._stored.end_lsn
         pace = self._pace()
         if moved_by <= 0:
@@ -205,7 +206,7 @@ class Checkpointer:
         storing = store_position(self._store, self.annotate(position))
         position = await uncancelled(storing, "storing the position")
         self._written_at = time.monotonic()
-        # Samples may have come meanwhile.
+        # Keep the samples that arrived during the write.
         self._stored = position.with_coverage(
             samples=self._stored.coverage.samples
         ).with_identity(fingerprint=self._stored.identity.fingerprint)

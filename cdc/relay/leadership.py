@@ -1,7 +1,7 @@
-"""Who leads a relay: its lock, its term and its stored position, for any source.
+"""A relay's leadership: its lock, its term and its stored position, for any source.
 
-One relay of a name leads at a time, whatever source it reads. The others stand by, with
-open connections.
+Only one relay with a given name leads at a time, whichever source it reads. The others
+wait as standbys, with open connections.
 """
 
 from __future__ import annotations
@@ -37,10 +37,10 @@ TakeLock: TypeAlias = Callable[[float], Awaitable[bool]]
 """Tries a relay's lock for up to so many seconds; tells whether it was acquired."""
 
 LOCK_WAIT_S: Final = 5.0
-"""How long an operator's command tries: a parked relay looks again so often."""
+"""How long a command waits for the lock; a paused relay rechecks at this interval."""
 
 ANSWER_LIMIT_S: Final = 30.0
-"""For the catalog and for the start of a stream, on a loaded server too."""
+"""The timeout for catalog queries and for starting a stream, even under load."""
 
 STOP_ALL: Final = (
     "stop every relay of this name, including standbys (on Kubernetes, scale its"
@@ -48,10 +48,10 @@ STOP_ALL: Final = (
 )
 
 _LOOK_S: Final = 1.0
-"""A standby looks so often who leads."""
+"""How often a standby checks who the leader is."""
 
 PREPARED: Final = 0
-"""The term of a position that no relay has begun with yet."""
+"""The term of a position that no relay has run with yet."""
 
 _log = structlog.get_logger("cdc.relay")
 
@@ -67,18 +67,18 @@ class PollingConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RelayConfig:
-    """Who a relay is, and where its rows come from.
+    """A relay's identity, source and limits.
 
     Attributes:
-        name: across restarts and clusters.
-        target: the server, and how to get in.
+        name: identifies the relay across restarts and clusters.
+        target: the source's connection parameters.
         source: slot, plugin, publication, tables and columns.
         mapping: how rows become events.
-        first_snapshot: a first start publishes the rows there are.
-        status_interval_s: at most this long between two status updates.
-        window_bytes: events in flight weigh at most this much.
-        grace_s: how long acknowledgements are waited for at the end.
-        on_refused: what becomes of an event that cannot be delivered.
+        first_snapshot: the first start publishes the existing rows.
+        status_interval_s: the longest time between status updates.
+        window_bytes: the limit on the size of events in flight.
+        grace_s: how long a shutdown waits for acknowledgements.
+        on_refused: the policy for an event that cannot be delivered.
         parks_key: later events with the key of a parked one are parked, too.
 
     """
@@ -134,7 +134,7 @@ class WrongSource(OperatorNeeded):
 
 
 async def stored_position(positions: PositionStore, name: str) -> Position | None:
-    """Return where a relay is, None when it has never run."""
+    """Return a relay's stored position; None if it has never run."""
     return begun_position(await positions.read(name))
 
 
@@ -154,7 +154,7 @@ def parse_stored(stored: StoredPosition) -> Position:
 
 
 async def store_position(positions: PositionStore, position: Position) -> Position:
-    """Store a position as of now; return it as stored."""
+    """Timestamp and store a position; return it as stored."""
     position = replace(position, stored_at_ms=time.time_ns() // 1_000_000)
     await positions.write(
         StoredPosition(position.name, position.term, position.document())
@@ -188,21 +188,20 @@ async def stand_by(
     ``require`` raises if this relay could not take over.
     """
     state = State.WAITING
-    # A relay that starts is soon done, and our own last connection soon gone: neither
-    # is worth a word.
+    # Do not report a brief wait, such as for our own previous connection to close.
     while not await take(_LOOK_S):
         holder = await lock_holder(connection, name)
         if holder is None:
             continue
         if state is State.WAITING and holder.streams:
-            # A rolling update stops the old relays once the new ones are ready, so one
-            # that could not lead must not be.
+            # A rolling update stops the old relays once the new ones are ready, so a
+            # relay that could not take over must not report ready.
             await require()
             async with positions:
                 await positions.read(name)
             state = State.STANDBY
         on_state(state, f"relay {name} is led by {holder}")
     on_state(State.STARTING, "")
-    # Nothing that was read until now is used from here on: it was another's turn.
+    # Anything read before this point is stale: another relay was leading.
     for made in await positions.make():
         _log.warning("position_store_made", what=made)

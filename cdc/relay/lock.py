@@ -1,9 +1,9 @@
-"""The lock of a relay's name: one relay of a name leads, the others wait for it.
+"""The advisory lock that makes one relay of each name the leader.
 
-It is held on the replication connection, where the server takes it from a frozen holder
-by itself: before the stream by ``idle_session_timeout``, in the stream by
-``wal_sender_timeout``. On an ordinary connection it would last as long as the machine
-answers keepalives.
+It is held on the replication connection, so that the server releases it if the holder
+freezes: through ``idle_session_timeout`` before streaming, and ``wal_sender_timeout``
+during it. On an ordinary connection it would last as long as the host answers TCP
+keepalives.
 """
 
 from __future__ import annotations
@@ -25,14 +25,13 @@ if TYPE_CHECKING:
     from slots.postgres import Connection
 
 IDLE_LIMIT_S: Final = 60
-"""The server ends a connection with the lock that is silent for so long."""
+"""The server closes the lock's connection after it has been idle this long."""
 
 _PAUSE_S: Final = 0.2
-"""Between two attempts: each costs the server 0.2 ms of a processor."""
+"""The delay between attempts, each of which costs the server 0.2 ms of CPU."""
 
 _ANSWER_LIMIT_S: Final = 10.0
-"""Together with the pause between two questions to the holder's connection it is less
-than what the server waits before it gives the lock up."""
+"""This timeout plus the keepalive interval must stay below ``IDLE_LIMIT_S``."""
 
 # pg_locks shows the halves of the key as oids. A relay that polls also locks the halves
 # as a pair (objsubid 2) once it publishes. Its locks move between two sessions, so
@@ -54,11 +53,11 @@ SELECT l.pid, a.application_name, a.client_addr::text AS address,
 
 @dataclass(frozen=True, slots=True)
 class LockHolder:
-    """Who has the lock of a relay's name.
+    """The session that holds a relay's lock.
 
     Attributes:
-        streams: from a slot. An operator's command does not, nor does a relay that is
-            starting.
+        streams: it is publishing. False for an operator's command, and for a relay
+            that is still starting.
 
     """
 
@@ -68,16 +67,15 @@ class LockHolder:
     streams: bool
 
     def __str__(self) -> str:
-        """Name it as messages do."""
         application = self.application_name or "unnamed"
         return f"pid {self.pid} ({application}, {self.address or 'local'})"
 
 
 async def take_lock(replication: Connection, name: str, *, wait_s: float) -> bool:
-    """Take the lock of a relay's name for this connection; tell whether it was free.
+    """Try to acquire a relay's lock for up to ``wait_s``; return whether it worked.
 
-    It is asked for again and again: a session that waited for it in the server would
-    hold a snapshot, and keep VACUUM from removing rows.
+    It polls, because a session that blocked on the lock would hold a snapshot and keep
+    VACUUM from removing rows.
     """
     deadline = time.monotonic() + wait_s
     limit = sql.SQL("SET idle_session_timeout = {}").format(IDLE_LIMIT_S * 1000)
@@ -93,7 +91,7 @@ async def take_lock(replication: Connection, name: str, *, wait_s: float) -> boo
 
 
 async def lock_holder(connection: Connection, name: str) -> LockHolder | None:
-    """Return who has the lock of a relay's name, None when it is free."""
+    """Return the holder of a relay's lock; None if it is free."""
     number, half = key_of(name), (1 << 32) - 1
     halves = (number >> 32 & half, number & half)
     found = await connection.records(
@@ -104,10 +102,9 @@ async def lock_holder(connection: Connection, name: str) -> LockHolder | None:
 
 @asynccontextmanager
 async def kept_alive(replication: Connection) -> AsyncIterator[asyncio.Task[None]]:
-    """Keep the lock's connection alive with ``SELECT 1``; end the block when it is not.
+    """Keep the lock's connection alive with ``SELECT 1`` during the block.
 
-    Another relay may take the lock from then on, so the block is cancelled wherever it
-    is.
+    If that fails, another relay may acquire the lock, so the block is cancelled.
     """
 
     async def keep_alive() -> None:
@@ -137,7 +134,7 @@ async def alongside(
 
 
 async def confirm_lock(replication: Connection) -> None:
-    """Raise ServerUnavailable when the connection with the lock is gone, or silent."""
+    """Raise ServerUnavailable if the lock's connection is broken or unresponsive."""
     try:
         await replication.run("SELECT 1", limit_s=_ANSWER_LIMIT_S)
     except SlotError as exc:

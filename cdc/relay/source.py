@@ -93,7 +93,7 @@ class FrameStream(Protocol):
         """Note the end of a transaction that was read."""
 
     def confirm(self, position: Lsn) -> None:
-        """Let the server forget what lies before a position."""
+        """Let the server release everything before a position."""
 
     def check_held(self) -> None:
         """See :class:`LiveSource`."""

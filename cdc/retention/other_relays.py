@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from cdc.table.catalog.tables import Table
     from slots.postgres import Connection
 
-# Of a poll table that we may not read, only those matter whose writers can read the
-# outbox. Its owner does not count as a writer once it has granted that to another role.
+# An unreadable poll table matters only if one of its writers can read the outbox. Its
+# owner does not count as a writer once it has granted INSERT to another role.
 _POLL_TABLES: Final = """
 SELECT n.nspname::text, c.relname::text, CURRENT_USER::text,
        pg_catalog.has_schema_privilege(n.oid, 'USAGE')
@@ -70,8 +70,8 @@ class OtherRelay(NamedTuple):
 
     Attributes:
         description: names it in a message.
-        horizon: it has published what it selected of all older transactions.
-        remedy: how to release the rows that stay for it.
+        horizon: it has published its rows from all older transactions.
+        remedy: how to release the rows that are kept for it.
 
     """
 

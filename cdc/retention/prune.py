@@ -321,7 +321,7 @@ class _TablePruner:
         while not is_over:
             row = await self._batch(rows, DELETE_OLDEST, since=since)
             if row is None:
-                break  # which of the oldest is locked is not known
+                break  # a row is locked, so this batch cannot be passed
             deleted, found, last = row
             since = last or since
             # If others have changed every row of the batch, try again next round.
