@@ -1,7 +1,6 @@
-"""What a user installs: the wheel alone, and the files for containers.
+"""What a user installs: the wheel, and the container files.
 
-No container engine is used: image and compose file are read by the tools that judge
-them, nothing is built from them here.
+No container engine is used. The Dockerfile and compose file are only linted.
 """
 
 from __future__ import annotations
@@ -60,8 +59,8 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return built
 
 
-def test_the_wheel_holds_all_packages_whole_and_nothing_else(wheel: Path) -> None:
-    """Type marker, SQL and licence are in; tests, benchmarks and caches are not."""
+def test_wheel_contains_exactly_the_packages(wheel: Path) -> None:
+    """It has the type marker, SQL and licence, but no tests, benchmarks or caches."""
     with zipfile.ZipFile(wheel) as archive:
         names = set(archive.namelist())
     ours = {
@@ -77,7 +76,7 @@ def test_the_wheel_holds_all_packages_whole_and_nothing_else(wheel: Path) -> Non
     assert any(name.endswith("/licenses/LICENSE") for name in names)
 
 
-def test_a_service_installs_nothing_with_it_and_a_command_says_what_it_lacks(
+def test_base_install_has_no_dependencies_and_cli_names_extra(
     wheel: Path, tmp_path: Path
 ) -> None:
     checked(sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv")
@@ -94,10 +93,8 @@ def test_a_service_installs_nothing_with_it_and_a_command_says_what_it_lacks(
         )
 
 
-def test_the_wheel_and_what_it_declares_are_enough_to_carry_rows(
-    wheel: Path, tmp_path: Path
-) -> None:
-    """Installed into a new environment, with no checkout near, the demo runs."""
+def test_installed_wheel_runs_the_demo(wheel: Path, tmp_path: Path) -> None:
+    """It is installed into a new environment, away from the checkout."""
     checked(sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv")
     programs = tmp_path / "venv" / "bin"
     checked(
@@ -120,7 +117,7 @@ def test_the_wheel_and_what_it_declares_are_enough_to_carry_rows(
     )
 
 
-def test_the_compose_file_is_valid() -> None:
+def test_compose_file_is_valid() -> None:
     if shutil.which("docker-compose"):
         compose = ["docker-compose"]
     elif shutil.which("docker") and run("docker", "compose", "version").stdout:
@@ -143,7 +140,7 @@ def test_the_compose_file_is_valid() -> None:
 
 @pytest.mark.skipif(not HAS_HADOLINT, reason="hadolint's wheel is for Linux on x86-64")
 @pytest.mark.parametrize("file", ["Dockerfile", "deploy/postgres-wal2json.Dockerfile"])
-def test_a_linter_has_nothing_to_say_about_an_image(file: str) -> None:
+def test_dockerfile_passes_linter(file: str) -> None:
     hadolint = Path(sys.executable).with_name("hadolint")
 
     assert checked(hadolint, ROOT / file) == ""

@@ -1,4 +1,4 @@
-"""What the guides in ``docs/`` tell users to do works as it is printed there."""
+"""The procedures in ``docs/`` work as printed."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def source(source_of: Callable[..., Awaitable[Source]]) -> Source:
     return await source_of("18", "pgoutput")
 
 
-async def test_a_sink_of_ones_own_gets_every_event(
+async def test_custom_sink_gets_every_event(
     source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "shop_sink.py").write_text(printed("own-sink.md", "python"), "utf-8")
@@ -58,7 +58,7 @@ async def test_a_sink_of_ones_own_gets_every_event(
         assert await process.stop() == 0
 
 
-async def test_a_polling_relay_is_replaced_without_loss_or_repeat(
+async def test_polling_relay_is_replaced_without_loss_or_duplicates(
     source: Source, tmp_path: Path
 ) -> None:
     relay = FileRelay(source=source, path=tmp_path / "events")

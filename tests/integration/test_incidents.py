@@ -1,6 +1,6 @@
-"""Incidents as an operator meets them: what is shown, and that its command helps.
+"""Incidents from an operator's view: the printed command resolves each one.
 
-Whatever is typed here is taken out of what was shown.
+Every command that these tests run is extracted from the output.
 """
 
 from __future__ import annotations
@@ -152,7 +152,7 @@ async def flows_again(shop: FileRelay, *missed: str) -> None:
     assert len(shop.ids()) == len(set(shop.ids()))
 
 
-async def test_a_lost_slot_of_a_relay_has_one_remedy_everywhere(
+async def test_lost_slot_has_same_remedy_everywhere(
     tight: FileRelay, slots: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`slots`, the alarm in the relay's log and `cdc run` name the same command."""
@@ -179,10 +179,10 @@ async def test_a_lost_slot_of_a_relay_has_one_remedy_everywhere(
     await flows_again(shop, missed)
 
 
-async def test_a_slot_at_its_limit_is_saved_and_its_relay_goes_on(
+async def test_slot_at_its_limit_is_saved_and_relay_continues(
     tight: FileRelay, slots: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """While nobody reads from it: first its WAL, then the relay."""
+    """While the slot has no consumer, its WAL is saved first, then the relay."""
     monkeypatch.setenv("SLOTS_DSN", tight.source.dsn)
     monkeypatch.setenv("CDC_SLOT__NAME", tight.source.slot)
     missed = await tight.source.insert_event()
@@ -205,7 +205,7 @@ async def test_a_slot_at_its_limit_is_saved_and_its_relay_goes_on(
     await flows_again(tight, missed)
 
 
-async def test_what_a_standby_holds_up_arrives_when_nobody_waits_for_it(
+async def test_events_blocked_by_standby_arrive_after_remedy(
     tight: FileRelay, slots: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     source = tight.source
@@ -243,10 +243,10 @@ async def test_what_a_standby_holds_up_arrives_when_nobody_waits_for_it(
         await source.fetch("SELECT pg_drop_replication_slot('gone')")
 
 
-async def test_a_transaction_in_another_database_that_holds_wal_is_ended(
+async def test_remedy_ends_wal_retaining_transaction_in_other_database(
     shop: FileRelay, slots: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Events flow all the time: only the disk is at stake."""
+    """Events keep flowing throughout; only disk space is at risk."""
     source = shop.source
     monkeypatch.setenv("SLOTS_DSN", source.dsn)
 
@@ -284,10 +284,10 @@ async def test_a_transaction_in_another_database_that_holds_wal_is_ended(
     await forgotten.close()
 
 
-async def test_a_slot_dropped_while_the_relay_was_down_is_not_made_over_a_gap(
+async def test_slot_dropped_during_downtime_is_not_recreated_over_gap(
     shop: FileRelay,
 ) -> None:
-    """Whatever else is wrong: the next start of the relay would miss the gap."""
+    """Whatever else is wrong, a recreated slot would hide the gap from the relay."""
     await shop.source.drop_slot()
     missed = await shop.source.insert_event()
     await shop.source.execute("ALTER PUBLICATION walferry DROP TABLE outbox")
@@ -329,10 +329,10 @@ async def without_the_table(source: Source) -> None:
         (without_the_table, ["publication.covers", "position.agreement"]),
     ],
 )
-async def test_who_types_what_the_check_prints_gets_every_event(
+async def test_printed_remedy_recovers_all_events(
     shop: FileRelay, happens: Callable[[Source], Awaitable[None]], found: list[str]
 ) -> None:
-    """Somebody has changed the slot or the publication while the relay was down."""
+    """The slot or the publication was changed while the relay was down."""
     await shop.source.insert_event()
     await happens(shop.source)
     await shop.source.insert_event()
@@ -343,12 +343,12 @@ async def test_who_types_what_the_check_prints_gets_every_event(
     await flows_again(shop, *(row["id"] for row in every))
 
 
-async def test_a_server_that_is_not_prepared_is_made_so_by_what_the_check_prints(
+async def test_check_remedies_prepare_the_server(
     private_postgres: Callable[..., Any],
     source_of: Callable[..., Awaitable[Source]],
     tmp_path: Path,
 ) -> None:
-    """At first, and after an update of the server that refuses the plugin."""
+    """Covers the first setup, and a server update that disallows the plugin."""
     server = private_postgres("15", settings={"wal_level": "replica"})
     source = await source_of("15", "wal2json", server=server)
     await source.execute("CREATE ROLE relay LOGIN")
@@ -371,7 +371,7 @@ async def test_a_server_that_is_not_prepared_is_made_so_by_what_the_check_prints
     await flows_again(shop, missed)
 
 
-async def test_two_relays_on_one_slot_both_run_when_the_second_gets_its_own(
+async def test_second_relay_runs_once_given_its_own_slot(
     shop: FileRelay, tmp_path: Path
 ) -> None:
     """Until then the second one waits, and the first one is not disturbed."""

@@ -33,14 +33,14 @@ def blocks(language: str) -> list[str]:
 
 
 @pytest.mark.parametrize("code", blocks("python"))
-def test_the_code_on_the_page_is_in_the_shop(code: str) -> None:
+def test_tutorial_code_matches_sample_shop(code: str) -> None:
     files = [file.read_text("utf-8") for file in (SHOP / "shop").rglob("*.py")]
     depths = [indent(dedent(code), " " * width) for width in (0, 4, 8)]
     assert any(one in text for text in files for one in depths)
 
 
 @pytest.mark.parametrize("orders", [1, 4, 402])
-def test_the_sample_run_places_every_order(orders: int) -> None:
+def test_sample_run_places_every_order(orders: int) -> None:
     placed: list[int] = []
 
     class Shop:
@@ -65,7 +65,7 @@ def programs() -> Iterator[list[Program]]:
 
 @pytest.mark.postgres
 @pytest.mark.rabbitmq
-async def test_an_order_gets_an_invoice_and_a_receipt_by_the_commands_on_the_page(
+async def test_tutorial_commands_produce_invoice_and_receipt(
     source_of: Callable[..., Awaitable[Source]],
     private_rabbitmq: Callable[..., LocalRabbitmq],
     programs: list[Program],

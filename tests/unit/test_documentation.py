@@ -1,4 +1,4 @@
-"""The documentation says what the code does, and its links lead somewhere."""
+"""The documentation matches the code, and its links resolve."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def anchors(document: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=names(PAGES))
-def test_lists_are_those_of_the_code(page: Path) -> None:
+def test_generated_lists_are_current(page: Path) -> None:
     text = page.read_text("utf-8")
 
     assert text == with_lists(text), "run `make docs` and commit what it changes"
@@ -127,8 +127,8 @@ def test_every_member_of_the_status_is_documented() -> None:
 
 
 @pytest.mark.parametrize("guide", GUIDES, ids=names(GUIDES))
-def test_settings_and_metrics_that_a_guide_names_exist(guide: Path) -> None:
-    """A name may also be the beginning of a group of names: ``CDC_KAFKA__SSL__*``."""
+def test_documented_settings_and_metrics_exist(guide: Path) -> None:
+    """A name may also be a group's prefix, such as ``CDC_KAFKA__SSL__*``."""
     listed = generated()
     listed += (ROOT / "cdc" / "audit" / "report.py").read_text("utf-8")  # its metrics
     named = re.findall(
@@ -139,7 +139,7 @@ def test_settings_and_metrics_that_a_guide_names_exist(guide: Path) -> None:
 
 
 @pytest.mark.parametrize("guide", GUIDES, ids=names(GUIDES))
-def test_commands_that_a_guide_names_exist(guide: Path) -> None:
+def test_documented_commands_exist(guide: Path) -> None:
     text = guide.read_text("utf-8")
     spans = re.findall(r"`((?:cdc|slots) [^`\n]+)`", text)
     lines = re.findall(r"^ *((?:cdc|slots) [^#\n]+)", in_blocks(text), re.MULTILINE)
@@ -151,7 +151,7 @@ def test_commands_that_a_guide_names_exist(guide: Path) -> None:
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=names(DOCUMENTS))
-def test_links_lead_somewhere(document: Path) -> None:
+def test_links_resolve(document: Path) -> None:
     for target in re.findall(
         r"\]\((?!https?:)([^)\s]+)\)", document.read_text("utf-8")
     ):
@@ -194,7 +194,7 @@ def test_released_runbook_anchors_still_exist() -> None:
     assert set(released) <= anchors(ROOT / "docs" / "runbook.md")
 
 
-def test_the_architecture_names_files_that_exist() -> None:
+def test_architecture_names_existing_files() -> None:
     text = (ROOT / "ARCHITECTURE.md").read_text("utf-8")
     named = re.findall(r"`([\w/]+\.py)`", text)
 
@@ -209,8 +209,8 @@ def test_the_architecture_names_files_that_exist() -> None:
     assert missing == []
 
 
-def test_the_architecture_lists_packages_as_they_may_import() -> None:
-    """From the top: what stands lower is imported by what stands higher."""
+def test_architecture_lists_packages_in_layer_order() -> None:
+    """Packages may import only those listed below them."""
     text = (ROOT / "ARCHITECTURE.md").read_text("utf-8")
     listed = re.findall(r"^\| `(\w+)` \|", text, re.MULTILINE)
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]

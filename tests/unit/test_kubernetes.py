@@ -36,7 +36,7 @@ def settings(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Settings:
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.name)
-def test_a_manifest_fits_the_schema_and_names_settings_that_exist(path: Path) -> None:
+def test_manifest_is_valid_and_names_existing_settings(path: Path) -> None:
     text = path.read_text("utf-8")
     version = kubernetes_validate.latest_version()
 
@@ -45,13 +45,13 @@ def test_a_manifest_fits_the_schema_and_names_settings_that_exist(path: Path) ->
     assert unknown_names(re.findall(r"\bCDC_\w+", text)) == []
 
 
-def test_there_are_a_deployment_and_what_goes_with_it() -> None:
+def test_deployment_and_companion_resources_exist() -> None:
     kinds = {yaml.safe_load(path.read_text("utf-8"))["kind"] for path in FILES}
 
     assert kinds == {"ConfigMap", "Deployment", "Job", "PodDisruptionBudget"}
 
 
-def test_the_settings_and_the_pods_agree(settings: Settings) -> None:
+def test_settings_and_pods_agree(settings: Settings) -> None:
     for path in ("deployment.yaml", "command/job.yaml"):
         (container,) = pod(path)["containers"]
         mounts = {one["name"]: one["mountPath"] for one in container["volumeMounts"]}
@@ -67,7 +67,7 @@ def test_relay_keeps_the_default_identity(settings: Settings) -> None:
     assert (settings.name, settings.slot) == (default.name, default.slot)
 
 
-def test_the_pods_run_as_the_user_of_the_image() -> None:
+def test_pods_run_as_image_user() -> None:
     dockerfile = (ROOT / "Dockerfile").read_text("utf-8")
     ((user, group),) = re.findall(r"^USER (\d+):(\d+)$", dockerfile, re.MULTILINE)
     for path in ("deployment.yaml", "command/job.yaml"):
@@ -76,7 +76,7 @@ def test_the_pods_run_as_the_user_of_the_image() -> None:
         assert ours == (int(user), int(group))
 
 
-def test_everything_finds_the_pods_and_an_update_needs_none_to_go_first() -> None:
+def test_selectors_match_pods_and_rollout_surges_first() -> None:
     deployment = manifest("deployment.yaml")
     spec, budget = deployment["spec"], manifest("disruption-budget.yaml")["spec"]
     labels = spec["template"]["metadata"]["labels"]

@@ -24,7 +24,7 @@ def service() -> dict[str, str]:
     return dict(unit["Service"])
 
 
-def test_only_what_another_start_does_not_change_ends_the_service(
+def test_only_permanent_failures_prevent_restart(
     service: dict[str, str],
 ) -> None:
     codes = {int(code) for code in service["RestartPreventExitStatus"].split()}
@@ -32,11 +32,11 @@ def test_only_what_another_start_does_not_change_ends_the_service(
     assert codes == {ExitCode.USAGE, ExitCode.OPERATOR}
 
 
-def test_a_stop_may_take_as_long_as_the_relay_waits(service: dict[str, str]) -> None:
+def test_stop_timeout_covers_grace_period(service: dict[str, str]) -> None:
     grace_s = Settings.model_fields["grace_s"].default
 
     assert int(service["TimeoutStopSec"]) >= 2 * grace_s
 
 
-def test_the_unit_names_settings_that_exist() -> None:
+def test_unit_names_existing_settings() -> None:
     assert unknown_names(re.findall(r"\bCDC_\w+", UNIT.read_text("utf-8"))) == []

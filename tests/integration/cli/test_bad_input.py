@@ -1,4 +1,4 @@
-"""What a user can get wrong: one line with the remedy, and nothing is consumed."""
+"""Each user error gives one line with a remedy, and consumes nothing from the slot."""
 
 from __future__ import annotations
 
@@ -51,45 +51,45 @@ async def refused(
     return {"reason": only, "remedy": only}
 
 
-async def test_a_dsn_that_is_none(outbox: Source) -> None:
+async def test_invalid_dsn(outbox: Source) -> None:
     await refused(outbox, 2, "DSN", CDC_POSTGRES__DSN="user@host")
 
 
-async def test_an_unknown_setting(outbox: Source) -> None:
+async def test_unknown_setting(outbox: Source) -> None:
     await refused(outbox, 2, "did you mean CDC_SLOT__NAME", CDC_SLOT__NAMES="x")
 
 
-async def test_an_illegal_constant_topic(outbox: Source) -> None:
+async def test_illegal_constant_topic(outbox: Source) -> None:
     await refused(
         outbox, 2, "does not produce a legal topic", CDC_OUTBOX__TOPIC="bad topic/!"
     )
 
 
-async def test_no_broker_named(outbox: Source) -> None:
+async def test_missing_broker_address(outbox: Source) -> None:
     await refused(outbox, 2, "CDC_KAFKA__BOOTSTRAP_SERVERS", CDC_SINK="kafka")
 
 
-async def test_a_sink_that_cannot_be_loaded(outbox: Source) -> None:
+async def test_unloadable_sink(outbox: Source) -> None:
     await refused(outbox, 2, "nowhere:sink", CDC_SINK="nowhere:sink")
 
 
-async def test_nobody_at_the_address(outbox: Source) -> None:
+async def test_unreachable_postgres(outbox: Source) -> None:
     dsn = make_conninfo(outbox.dsn, port="1")
     line = await refused(outbox, 3, ":1/", CDC_POSTGRES__DSN=dsn)
     assert line["remedy"]
 
 
-async def test_a_database_that_is_missing(outbox: Source) -> None:
+async def test_missing_database(outbox: Source) -> None:
     dsn = make_conninfo(outbox.dsn, dbname="nosuch")
     await refused(outbox, 3, "nosuch", CDC_POSTGRES__DSN=dsn)
 
 
-async def test_a_role_that_is_missing(outbox: Source) -> None:
+async def test_missing_role(outbox: Source) -> None:
     dsn = make_conninfo(outbox.dsn, user="nobody_here")
     await refused(outbox, 3, "nobody_here", CDC_POSTGRES__DSN=dsn)
 
 
-async def test_a_role_that_may_not_replicate(outbox: Source) -> None:
+async def test_role_without_replication(outbox: Source) -> None:
     role = f"plain_{outbox.slot}"
     await outbox.execute(f"CREATE ROLE {role} LOGIN")
     dsn = make_conninfo(outbox.dsn, user=role)
@@ -98,38 +98,38 @@ async def test_a_role_that_may_not_replicate(outbox: Source) -> None:
     await outbox.execute(f"DROP ROLE {role}")
 
 
-async def test_a_table_that_is_missing(outbox: Source) -> None:
+async def test_missing_table(outbox: Source) -> None:
     await refused(outbox, 3, "public.outboxes", CDC_OUTBOX__TABLES="public.outboxes")
 
 
-async def test_a_table_in_the_wrong_case(outbox: Source) -> None:
+async def test_table_name_in_wrong_case(outbox: Source) -> None:
     line = await refused(outbox, 3, "Outbox", CDC_OUTBOX__TABLES="public.Outbox")
     assert "public.outbox" in line["reason"] + line["remedy"]
 
 
-async def test_a_column_that_is_missing(outbox: Source) -> None:
+async def test_missing_column(outbox: Source) -> None:
     line = await refused(
         outbox, 3, "aggregate_id", CDC_OUTBOX__COLUMNS__KEY="aggregate_id"
     )
     assert "aggregateid" in line["reason"] + line["remedy"]
 
 
-async def test_a_publication_that_is_missing(outbox: Source) -> None:
+async def test_missing_publication(outbox: Source) -> None:
     await refused(outbox, 3, "nosuch", CDC_SLOT__PUBLICATION="nosuch")
 
 
-async def test_a_publication_without_the_table(outbox: Source) -> None:
+async def test_publication_without_the_table(outbox: Source) -> None:
     await outbox.execute("ALTER PUBLICATION walferry DROP TABLE outbox")
     line = await refused(outbox, 3, "public.outbox")
     assert "ALTER PUBLICATION" in line["remedy"]
 
 
-async def test_a_slot_that_is_missing_at_the_start(outbox: Source) -> None:
+async def test_missing_slot_at_startup(outbox: Source) -> None:
     line = await refused(outbox, 3, "nosuch", CDC_SLOT__NAME="nosuch")
     assert "cdc init" in line["remedy"]
 
 
-async def test_a_slot_of_the_other_plugin(
+async def test_slot_with_another_plugin(
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
     source = await source_of("15", "wal2json")
@@ -137,7 +137,7 @@ async def test_a_slot_of_the_other_plugin(
     await refused(source, 3, "wal2json", CDC_SLOT__PLUGIN="pgoutput")
 
 
-async def test_a_slot_of_another_database(
+async def test_slot_in_another_database(
     outbox: Source, source_of: Callable[..., Awaitable[Source]]
 ) -> None:
     other = await source_of("18", "pgoutput")
@@ -145,7 +145,7 @@ async def test_a_slot_of_another_database(
     await refused(other, 3, outbox.database, CDC_SLOT__NAME=outbox.slot)
 
 
-async def test_a_broker_that_is_absent(outbox: Source) -> None:
+async def test_unreachable_broker(outbox: Source) -> None:
     await refused(
         outbox,
         3,
@@ -155,7 +155,7 @@ async def test_a_broker_that_is_absent(outbox: Source) -> None:
     )
 
 
-async def test_a_constant_topic_that_is_missing(outbox: Source, kafka: Any) -> None:
+async def test_missing_constant_topic(outbox: Source, kafka: Any) -> None:
     await refused(
         outbox,
         3,
@@ -166,11 +166,11 @@ async def test_a_constant_topic_that_is_missing(outbox: Source, kafka: Any) -> N
     )
 
 
-async def test_an_output_folder_that_is_missing(outbox: Source) -> None:
+async def test_missing_output_directory(outbox: Source) -> None:
     await refused(outbox, 2, "/no/such", CDC_JSONL__PATH="/no/such/folder/events")
 
 
-async def test_a_server_without_logical_decoding(
+async def test_server_without_logical_decoding(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
@@ -180,7 +180,7 @@ async def test_a_server_without_logical_decoding(
     assert "wal_level" in line["remedy"]
 
 
-async def test_a_plugin_that_the_server_does_not_allow(
+async def test_disallowed_plugin(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
@@ -202,15 +202,15 @@ async def test_a_plugin_that_the_server_does_not_allow(
     assert remedy in line["remedy"]
 
 
-async def test_a_port_that_is_taken(outbox: Source, kafka: Any) -> None:
+async def test_port_in_use(outbox: Source, kafka: Any) -> None:
     await refused(outbox, 3, "", CDC_HTTP__LISTEN=kafka.bootstrap_servers)
 
 
-async def test_a_lost_slot_stops_with_its_own_code_or_parks(
+async def test_lost_slot_exits_or_waits_for_operator(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
-    """With HTTP on it stays alive, not ready, so that the metrics can be read."""
+    """With HTTP enabled, it stays alive but unready so that metrics can be read."""
     server = private_postgres(
         "18", wal_segment_mb=1, settings={"max_slot_wal_keep_size": "2MB"}
     )
@@ -244,7 +244,7 @@ async def test_a_lost_slot_stops_with_its_own_code_or_parks(
         assert await parked.stop() == 4
 
 
-async def test_check_says_each_thing_and_fails_with_one_code(outbox: Source) -> None:
+async def test_check_lists_every_problem_with_one_exit_code(outbox: Source) -> None:
     settings = environment(outbox, CDC_SINK="jsonl", CDC_OUTBOX__COLUMNS__KEY="agg")
 
     code, out, err = await cdc("check", settings=settings)

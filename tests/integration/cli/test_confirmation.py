@@ -1,4 +1,4 @@
-"""What cannot be taken back is done when somebody has said so, and not before."""
+"""Confirmation of irreversible commands when there is no terminal."""
 
 from __future__ import annotations
 
@@ -55,9 +55,7 @@ async def test_replay_runs_from_cron(shop: FileRelay) -> None:
 
 
 @pytest.mark.parametrize("by", ["a script", "a person"])
-async def test_the_remedy_for_a_moved_slot_works_as_printed(
-    shop: FileRelay, by: str
-) -> None:
+async def test_moved_slot_remedy_works_as_printed(shop: FileRelay, by: str) -> None:
     await shop.source.insert_event()
     await shop.source.execute(
         "SELECT pg_replication_slot_advance(%s, pg_current_wal_lsn())", shop.source.slot

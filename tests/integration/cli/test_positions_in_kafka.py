@@ -1,4 +1,4 @@
-"""Positions beside the events in Kafka, as `cdc run`, `init` and `check` treat them."""
+"""How `cdc run`, `init` and `check` handle positions stored in Kafka."""
 
 from __future__ import annotations
 
@@ -80,14 +80,14 @@ async def check(settings: dict[str, str]) -> tuple[int, str]:
     return code, line
 
 
-async def test_a_missing_topic_is_made_by_the_first_run_with_a_warning(
+async def test_first_run_creates_missing_topic_with_warning(
     settings: dict[str, str],
     topics: Topics,
     topic: str,
     state_topic: str,
     positions: KafkaPositions,
 ) -> None:
-    """`cdc check` asks for it before, and finds it compacted afterwards."""
+    """`cdc check` reports it as missing before, and as compacted afterwards."""
     await topics.create(topic)
     code, line = await check(settings)
     assert code == 3
@@ -110,7 +110,7 @@ async def test_a_missing_topic_is_made_by_the_first_run_with_a_warning(
     assert [one for one in relay.log if one["event"] == "position_store_made"] == []
 
 
-async def test_a_topic_that_would_delete_positions_fails_the_check(
+async def test_topic_that_would_delete_positions_fails_check(
     settings: dict[str, str], topics: Topics, topic: str, state_topic: str
 ) -> None:
     await topics.create(topic)
@@ -124,14 +124,14 @@ async def test_a_topic_that_would_delete_positions_fails_the_check(
     assert "--add-config cleanup.policy=compact" in line
 
 
-async def test_a_dropped_slot_is_no_first_start(
+async def test_dropped_slot_is_not_treated_as_first_start(
     settings: dict[str, str],
     outbox: Source,
     topics: Topics,
     topic: str,
     positions: KafkaPositions,
 ) -> None:
-    """Neither a run nor `cdc init` makes one, and no event is sent."""
+    """Neither `cdc run` nor `cdc init` recreates it, and no event is sent."""
     await topics.create(topic)
     await carried(settings, outbox, topics)
     known = await stored(positions)
@@ -149,14 +149,14 @@ async def test_a_dropped_slot_is_no_first_start(
     assert await stored(positions) == known
 
 
-async def test_what_a_replaced_relay_writes_late_raises_no_alarm(
+async def test_late_write_by_replaced_relay_is_ignored(
     settings: dict[str, str],
     outbox: Source,
     topics: Topics,
     topic: str,
     positions: KafkaPositions,
 ) -> None:
-    """It is under an older term: believed, it would make a moved slot of ours."""
+    """It has an older term; trusting it would make the slot appear moved."""
     await topics.create(topic)
     await carried(settings, outbox, topics)
     await carried(settings, outbox, topics)

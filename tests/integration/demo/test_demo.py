@@ -1,4 +1,4 @@
-"""The demo, as a newcomer starts it."""
+"""The demo, run as a new user would run it."""
 
 from __future__ import annotations
 
@@ -34,9 +34,7 @@ SUMMARY = re.compile(
         pytest.param("http", "polling", marks=pytest.mark.slow),
     ],
 )
-async def test_the_demo_ends_by_itself_and_finds_everything(
-    sink: str, source: str
-) -> None:
+async def test_demo_finishes_and_receives_every_event(sink: str, source: str) -> None:
     code, out, err = await cdc(
         "demo", "--sink", sink, "--source", source, settings=OURS, deadline_s=240
     )
@@ -61,7 +59,7 @@ def test_changed_or_missing_header_fails_the_verification():
     assert received.intact({event_id: {"tenant": "a"} for event_id in "1234"}) == 1
 
 
-async def test_its_servers_can_be_had_alone_until_somebody_ends_them() -> None:
+async def test_servers_option_runs_until_interrupted() -> None:
     process = await start("cdc.cli", ["demo", "--servers", "--sink", "jsonl"], OURS)
     assert process.stdout is not None
     try:

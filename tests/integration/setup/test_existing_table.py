@@ -1,4 +1,4 @@
-"""From a table that a team already has to its first event."""
+"""From an existing outbox table to its first published event."""
 
 import re
 import shlex

@@ -1,4 +1,4 @@
-"""The dialogue of ``cdc init --from-debezium``."""
+"""The interactive part of ``cdc init --from-debezium``."""
 
 import pytest
 

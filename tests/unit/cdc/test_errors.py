@@ -1,4 +1,4 @@
-"""What is done about an error is a matter of its class alone."""
+"""An error's class determines how it is handled."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from slots.errors import AuthenticationRefused, ServerUnavailable
         (KeyError("unknown"), Disposition.STOP, Disposition.STOP),
     ],
 )
-def test_every_kind_of_error_has_its_answer(
+def test_every_error_class_has_its_handling(
     error: Exception, at_start: Disposition, later: Disposition
 ) -> None:
     assert disposition(error, has_streamed=False) is at_start

@@ -5,21 +5,21 @@ import pytest
 from cdc.relay_states import TRANSITIONS, State, transition
 
 
-def test_every_state_has_its_line_in_the_table() -> None:
+def test_every_state_has_transitions_entry() -> None:
     assert set(TRANSITIONS) == set(State)
 
 
 @pytest.mark.parametrize("state", State)
-def test_staying_is_always_allowed(state: State) -> None:
+def test_self_transition_is_always_allowed(state: State) -> None:
     assert transition(state, state) is state
 
 
-def test_a_stopped_relay_stays_stopped() -> None:
+def test_stopped_is_final() -> None:
     with pytest.raises(ValueError, match="no way from stopped to streaming"):
         transition(State.STOPPED, State.STREAMING)
 
 
-def test_every_state_but_draining_can_be_reached_and_left_for_stopped() -> None:
+def test_states_are_reachable_and_can_stop() -> None:
     reachable = {State.STARTING}
     for _ in State:
         reachable |= {target for state in reachable for target in TRANSITIONS[state]}

@@ -1,4 +1,4 @@
-"""Settings become parts: each arrives where it is meant to."""
+"""Each setting reaches the component that it configures."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Load:
     return with_environment
 
 
-def test_a_routing_key_takes_the_place_of_a_topic_on_rabbitmq(load: Load) -> None:
+def test_rabbitmq_uses_routing_key_as_topic(load: Load) -> None:
     settings = load(
         CDC_SINK="rabbitmq",
         CDC_RABBITMQ__URL="amqp://localhost",
@@ -54,9 +54,7 @@ def test_a_routing_key_takes_the_place_of_a_topic_on_rabbitmq(load: Load) -> Non
 
 
 @pytest.mark.parametrize("exchange", ["{tenant}", "{table}"])
-def test_an_exchange_that_rows_name_is_the_first_part_of_a_topic(
-    load: Load, exchange: str
-) -> None:
+def test_exchange_template_prefixes_topic(load: Load, exchange: str) -> None:
     settings = load(CDC_SINK="rabbitmq", CDC_RABBITMQ__EXCHANGE=exchange)
 
     assert (
@@ -84,7 +82,7 @@ def test_an_exchange_that_rows_name_is_the_first_part_of_a_topic(
         ),
     ],
 )
-def test_settings_that_cannot_work_with_rabbitmq_are_refused(
+def test_settings_incompatible_with_rabbitmq_are_rejected(
     load: Load, environment: dict[str, str], said: str
 ) -> None:
     settings = load(CDC_SINK="rabbitmq", **environment)
@@ -93,7 +91,7 @@ def test_settings_that_cannot_work_with_rabbitmq_are_refused(
         sink_of(settings)
 
 
-def test_a_missing_package_is_named_with_what_installs_it(
+def test_missing_package_error_gives_install_command(
     load: Load, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "cdc.sinks.rabbitmq.sink", None)
@@ -120,7 +118,7 @@ def test_a_missing_package_is_named_with_what_installs_it(
         ({"PGSERVICE": "dsn"}, "unknown.walferry"),
     ],
 )
-def test_a_relay_is_named_after_the_database_that_libpq_will_find(
+def test_relay_name_uses_libpq_database(
     load: Load, tmp_path: Path, environment: dict[str, str], name: str
 ) -> None:
     (tmp_path / "services").write_text(
@@ -133,7 +131,7 @@ def test_a_relay_is_named_after_the_database_that_libpq_will_find(
     assert relay_name(settings) == name
 
 
-def test_looking_for_a_service_leaves_the_environment_as_it_was(
+def test_service_lookup_leaves_environment_unchanged(
     load: Load, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     relay_name(load(CDC_POSTGRES__DSN="service=a"))
@@ -141,7 +139,7 @@ def test_looking_for_a_service_leaves_the_environment_as_it_was(
         monkeypatch.delenv("PGSERVICE")
 
 
-def test_the_source_is_what_the_settings_say(load: Load) -> None:
+def test_source_config_matches_settings(load: Load) -> None:
     source = relay_of(
         load(
             CDC_POSTGRES__DSN="dbname=shop",
@@ -204,7 +202,7 @@ def test_the_source_is_what_the_settings_say(load: Load) -> None:
         ({"CDC_SINK": "jsonl"}, ""),
     ],
 )
-def test_a_task_is_refused_where_no_worker_would_read_it(
+def test_task_is_rejected_if_no_worker_would_read_it(
     load: Load, settings: dict[str, str], reason: str
 ) -> None:
     refusal = mapping_of(load(**settings)).no_finished
@@ -213,7 +211,7 @@ def test_a_task_is_refused_where_no_worker_would_read_it(
     assert bool(reason) == bool(refusal)
 
 
-def test_the_kafka_sink_has_its_settings_and_the_relays_name(load: Load) -> None:
+def test_kafka_sink_gets_settings_and_relay_name(load: Load) -> None:
     settings = load(
         CDC_POSTGRES__DSN="dbname=shop", CDC_KAFKA__BOOTSTRAP_SERVERS="a:1,b:2"
     )
@@ -225,12 +223,12 @@ def test_the_kafka_sink_has_its_settings_and_the_relays_name(load: Load) -> None
     assert sink._client_id == "walferry-shop.walferry"
 
 
-def test_kafka_without_an_address_is_a_usage_error(load: Load) -> None:
+def test_kafka_without_address_is_usage_error(load: Load) -> None:
     with pytest.raises(SettingsError, match="CDC_KAFKA__BOOTSTRAP_SERVERS: not set"):
         sink_of(load())
 
 
-def test_lines_of_json_need_no_broker(load: Load) -> None:
+def test_jsonl_needs_no_broker(load: Load) -> None:
     assert isinstance(sink_of(load(CDC_SINK="jsonl")), JsonlSink)
 
 
@@ -244,7 +242,7 @@ def test_lines_of_json_need_no_broker(load: Load) -> None:
         ("outbox.event.{aggregatetype}", []),
     ],
 )
-def test_topics_without_columns_are_known_before_any_row(
+def test_constant_topics_are_known_without_rows(
     load: Load, template: str, topics: list[str]
 ) -> None:
     settings = load(CDC_OUTBOX__TABLES="a.x,b.x", CDC_OUTBOX__TOPIC=template)

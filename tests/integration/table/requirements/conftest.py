@@ -1,4 +1,4 @@
-"""Sources for the tests of what a run needs from Postgres."""
+"""Fixtures for the tests of the Postgres requirements."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Each requirement broken on a real server: found, refused, mended by its remedy."""
+"""Each broken requirement is detected, blocks startup, and is fixed by its remedy."""
 
 from __future__ import annotations
 
@@ -80,10 +80,10 @@ CASES = [
 
 
 @pytest.mark.parametrize(("major", "breaking", "name"), CASES)
-async def test_a_broken_requirement_is_found_refused_and_mended_by_its_remedy(
+async def test_broken_requirement_is_fixed_by_its_remedy(
     stage: Stage, breaking: str, name: str
 ) -> None:
-    """The remedy printed is the statement that makes the next start possible."""
+    """Running the printed statement lets the next start succeed."""
     assert await stage.unmet() == []
 
     await stage.run(breaking)
@@ -101,8 +101,8 @@ async def test_a_broken_requirement_is_found_refused_and_mended_by_its_remedy(
     await stage.facts()
 
 
-async def test_the_first_failure_is_what_a_start_reports(stage: Stage) -> None:
-    """What the start refuses and what the check lists is the same finding."""
+async def test_startup_reports_first_failure(stage: Stage) -> None:
+    """Startup and the check report the same failure."""
     await stage.run("ALTER PUBLICATION walferry DROP TABLE outbox")
     found = await stage.finding("publication.covers")
 
@@ -114,7 +114,7 @@ async def test_the_first_failure_is_what_a_start_reports(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("major", since(15))
-async def test_a_row_filter_is_a_warning_and_does_not_stop_a_start(
+async def test_row_filter_warns_but_allows_startup(
     stage: Stage,
 ) -> None:
     await stage.run("ALTER PUBLICATION walferry SET TABLE outbox WHERE (type <> 'x')")
@@ -128,10 +128,10 @@ async def test_a_row_filter_is_a_warning_and_does_not_stop_a_start(
     assert "publication.row_filter" not in names
 
 
-async def test_a_table_that_inherits_is_a_warning_until_it_is_named(
+async def test_inheritance_child_warns_until_configured(
     stage: Stage,
 ) -> None:
-    """A query shows its rows among those of the outbox, and the WAL does not."""
+    """Queries on the outbox include a child's rows, but the WAL stream does not."""
     await stage.run('CREATE TABLE "outbox 2026" () INHERITS (outbox)')
 
     found = await stage.finding("outbox.children")
@@ -144,7 +144,7 @@ async def test_a_table_that_inherits_is_a_warning_until_it_is_named(
     assert "outbox.children" not in [each.name for each in named]
 
 
-async def test_a_publication_that_blocks_deletes_of_the_outbox_is_a_warning(
+async def test_publication_that_blocks_deletes_warns(
     stage: Stage,
 ) -> None:
     await stage.run(
@@ -159,14 +159,14 @@ async def test_a_publication_that_blocks_deletes_of_the_outbox_is_a_warning(
     assert (await stage.finding("outbox.replica_identity")).status is Status.OK
 
 
-async def test_replica_identity_is_never_demanded(stage: Stage) -> None:
+async def test_replica_identity_is_not_required(stage: Stage) -> None:
     await stage.run("ALTER TABLE outbox REPLICA IDENTITY NOTHING")
 
     assert (await stage.finding("outbox.replica_identity")).status is Status.OK
     assert await stage.unmet() == []
 
 
-async def test_a_partition_outside_the_wal_is_named(stage: Stage) -> None:
+async def test_partition_outside_wal_is_reported(stage: Stage) -> None:
     await stage.run(
         f"DROP TABLE outbox; {PARTITIONED}; {REMAKE_PUBLICATION};"
         "CREATE UNLOGGED TABLE outbox_b PARTITION OF outbox FOR VALUES IN ('b')"
@@ -180,7 +180,7 @@ async def test_a_partition_outside_the_wal_is_named(stage: Stage) -> None:
     assert await stage.unmet() == []
 
 
-async def test_a_partition_cannot_stand_for_its_parent(stage: Stage) -> None:
+async def test_partition_is_rejected_in_place_of_its_parent(stage: Stage) -> None:
     await stage.run(f"DROP TABLE outbox; {PARTITIONED}; {REMAKE_PUBLICATION}")
 
     found = await stage.finding("outbox.root", stage.wanted("public.outbox_a"))
@@ -189,7 +189,7 @@ async def test_a_partition_cannot_stand_for_its_parent(stage: Stage) -> None:
     assert "public.outbox " in found.remedy
 
 
-async def test_a_view_is_not_an_outbox(stage: Stage) -> None:
+async def test_view_is_rejected(stage: Stage) -> None:
     await stage.run("CREATE VIEW v AS SELECT * FROM outbox")
 
     found = await stage.finding("outbox.exists", stage.wanted("public.v"))
@@ -198,7 +198,7 @@ async def test_a_view_is_not_an_outbox(stage: Stage) -> None:
     assert "a view" in found.detail
 
 
-async def test_a_missing_column_is_named_with_its_near_match(stage: Stage) -> None:
+async def test_missing_column_suggests_near_match(stage: Stage) -> None:
     await stage.run("ALTER TABLE outbox RENAME aggregateid TO aggregate_id")
 
     found = await stage.finding("outbox.columns")
@@ -211,7 +211,7 @@ async def test_a_missing_column_is_named_with_its_near_match(stage: Stage) -> No
 
 
 @pytest.mark.parametrize("major", before(18))
-async def test_a_generated_column_is_refused_where_pgoutput_leaves_it_out(
+async def test_generated_column_is_rejected_if_pgoutput_omits_it(
     stage: Stage,
 ) -> None:
     await stage.run(GENERATED)
@@ -224,7 +224,7 @@ async def test_a_generated_column_is_refused_where_pgoutput_leaves_it_out(
 
 
 @pytest.mark.parametrize("major", since(18))
-async def test_a_virtual_column_is_never_enough(stage: Stage) -> None:
+async def test_virtual_column_is_always_rejected(stage: Stage) -> None:
     await stage.run(
         "ALTER TABLE outbox DROP COLUMN type;"
         "ALTER TABLE outbox ADD type text GENERATED ALWAYS AS ('t') VIRTUAL;"
@@ -234,7 +234,7 @@ async def test_a_virtual_column_is_never_enough(stage: Stage) -> None:
     assert "virtual" in (await stage.finding("outbox.columns")).detail
 
 
-async def test_a_missing_slot_is_its_own_error_and_its_remedy_makes_it(
+async def test_missing_slot_is_created_by_its_remedy(
     stage: Stage,
 ) -> None:
     await stage.source.drop_slot()
@@ -248,7 +248,7 @@ async def test_a_missing_slot_is_its_own_error_and_its_remedy_makes_it(
     await stage.facts()
 
 
-async def test_a_slot_of_another_plugin_is_refused(stage: Stage) -> None:
+async def test_slot_with_another_plugin_is_rejected(stage: Stage) -> None:
     await stage.source.drop_slot()
     await stage.run(
         "SELECT pg_create_logical_replication_slot"
@@ -261,8 +261,8 @@ async def test_a_slot_of_another_plugin_is_refused(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("major", since(15))
-async def test_a_slot_that_sends_what_is_only_prepared_is_refused(stage: Stage) -> None:
-    """Its remedy leaves the slot where it is, and loses nothing that is prepared."""
+async def test_two_phase_slot_is_rejected(stage: Stage) -> None:
+    """The remedy preserves the slot's position and its prepared transactions."""
     source = stage.source
     await source.drop_slot()
     await stage.run(
@@ -293,7 +293,7 @@ async def test_a_slot_that_sends_what_is_only_prepared_is_refused(stage: Stage) 
     assert after["confirmed_flush_lsn"] == before["confirmed_flush_lsn"]
 
 
-async def test_a_physical_slot_is_refused(stage: Stage) -> None:
+async def test_physical_slot_is_rejected(stage: Stage) -> None:
     await stage.source.drop_slot()
     await stage.run(
         f"SELECT pg_create_physical_replication_slot('{stage.source.slot}')"
@@ -306,7 +306,7 @@ async def test_a_physical_slot_is_refused(stage: Stage) -> None:
         await stage.source.drop_slot()
 
 
-async def test_a_slot_of_another_database_is_refused(stage: Stage) -> None:
+async def test_slot_in_another_database_is_rejected(stage: Stage) -> None:
     elsewhere = stage.source.database
     await stage.run(f"CREATE DATABASE {elsewhere}_2")
     stage.dsn = stage.source.server.dsn(f"{elsewhere}_2")
@@ -320,7 +320,7 @@ async def test_a_slot_of_another_database_is_refused(stage: Stage) -> None:
         await stage.run(f"DROP DATABASE {elsewhere}_2")
 
 
-async def test_a_slot_in_use_is_a_warning_that_names_the_user(stage: Stage) -> None:
+async def test_active_slot_warning_names_its_user(stage: Stage) -> None:
     user = await stage.stream()
     pid = user.info.backend_pid
     try:

@@ -1,4 +1,4 @@
-"""Field case G03: a managed Postgres, and roles that may do no more than they must."""
+"""Field case G03: a managed Postgres, and roles with minimal privileges."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.postgres
 
 
-async def test_login_alone_is_told_the_one_right_it_lacks(
+async def test_login_only_role_is_told_missing_privilege(
     role: MakeRole, stage: Stage
 ) -> None:
-    """One line: which right, which statement, and how managed services name it."""
+    """One line gives the privilege, the statement and the managed services' variant."""
     name = await role()
     stage.act_as(name)
 
@@ -40,8 +40,8 @@ async def test_login_alone_is_told_the_one_right_it_lacks(
     assert await stage.unmet() == []
 
 
-async def test_login_and_replication_is_enough(role: MakeRole, stage: Stage) -> None:
-    """No SELECT on the outbox, no ownership, no view on statistics is asked for."""
+async def test_login_and_replication_suffice(role: MakeRole, stage: Stage) -> None:
+    """Neither SELECT on the outbox, ownership nor access to statistics is required."""
     name = await role("REPLICATION")
     stage.act_as(name)
 
@@ -53,7 +53,7 @@ async def test_login_and_replication_is_enough(role: MakeRole, stage: Stage) -> 
         await still_covered(connection, stage.wanted(), facts)
 
 
-async def test_the_right_to_read_the_table_changes_nothing(
+async def test_select_privilege_makes_no_difference(
     role: MakeRole, stage: Stage
 ) -> None:
     name = await role("REPLICATION")
@@ -63,9 +63,7 @@ async def test_the_right_to_read_the_table_changes_nothing(
     assert await stage.unmet() == []
 
 
-async def test_the_owner_of_the_table_needs_the_right_to_replicate_too(
-    role: MakeRole, stage: Stage
-) -> None:
+async def test_table_owner_also_needs_replication(role: MakeRole, stage: Stage) -> None:
     name = await role()
     await stage.run(
         f"ALTER TABLE outbox OWNER TO {name}; ALTER PUBLICATION walferry OWNER TO"
@@ -76,12 +74,12 @@ async def test_the_owner_of_the_table_needs_the_right_to_replicate_too(
     assert await stage.unmet() == ["postgres.replication"]
 
 
-async def test_a_managed_role_is_believed_only_when_the_server_believes_it(
+async def test_rds_replication_role_is_verified_with_server(
     role: MakeRole, stage: Stage
 ) -> None:
-    """Membership in rds_replication means nothing to a server that is no RDS.
+    """Membership in rds_replication grants nothing outside RDS.
 
-    There the remedy is the statement that RDS wants.
+    Where that role exists, the remedy is the statement that RDS expects.
     """
     name = await role()
     await stage.run(f"CREATE ROLE rds_replication; GRANT rds_replication TO {name}")
@@ -97,10 +95,10 @@ async def test_a_managed_role_is_believed_only_when_the_server_believes_it(
         await stage.run("DROP ROLE rds_replication")
 
 
-async def test_a_role_that_may_make_nothing_is_told_what_the_owner_has_to_run(
+async def test_unprivileged_init_prints_statements_for_owner(
     role: MakeRole, bare_stage: Stage
 ) -> None:
-    """Each line of init that is refused names itself, and works for the owner."""
+    """Each denied statement is printed, and succeeds when the owner runs it."""
     stage = bare_stage
     name = await role("REPLICATION")
     await stage.run("REVOKE CREATE ON SCHEMA public FROM PUBLIC")
@@ -120,7 +118,7 @@ async def test_a_role_that_may_make_nothing_is_told_what_the_owner_has_to_run(
     assert await stage.unmet() == []
 
 
-async def test_an_owner_without_replication_is_told_who_may_make_the_slot(
+async def test_owner_without_replication_is_told_who_can_create_slot(
     role: MakeRole, bare_stage: Stage
 ) -> None:
     stage = bare_stage

@@ -1,4 +1,4 @@
-"""What `cdc init` makes, what it leaves alone, and what it says when it may not."""
+"""What `cdc init` creates, what it leaves alone, and how it reports failures."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.postgres
 TABLES = 'public.outbox,public."Out,box"'
 
 
-async def test_an_empty_database_gets_everything_and_a_second_run_nothing(
+async def test_init_creates_everything_and_is_idempotent(
     bare_stage: Stage,
 ) -> None:
     stage = bare_stage
@@ -41,7 +41,7 @@ async def test_an_empty_database_gets_everything_and_a_second_run_nothing(
     assert await init(stage.target, wanted) == []
 
 
-async def test_the_statements_shown_are_enough_by_themselves(
+async def test_printed_statements_suffice(
     bare_stage: Stage,
 ) -> None:
     stage = bare_stage
@@ -60,7 +60,7 @@ async def test_the_statements_shown_are_enough_by_themselves(
     )
 
 
-async def test_a_table_that_exists_is_left_as_it_is(stage: Stage) -> None:
+async def test_existing_table_is_unchanged(stage: Stage) -> None:
     await stage.source.drop_slot()
     await stage.run("DROP PUBLICATION walferry; ALTER TABLE outbox ADD mine int")
     await stage.source.insert_event()
@@ -76,7 +76,7 @@ async def test_a_table_that_exists_is_left_as_it_is(stage: Stage) -> None:
     assert await stage.source.value("SELECT count(*) FROM outbox") == 1
 
 
-async def test_a_publication_gains_the_table_it_lacks(stage: Stage) -> None:
+async def test_missing_table_is_added_to_publication(stage: Stage) -> None:
     wanted = stage.wanted("public.outbox,public.second")
     await stage.run("CREATE TABLE second (LIKE outbox INCLUDING ALL)")
 
@@ -86,7 +86,7 @@ async def test_a_publication_gains_the_table_it_lacks(stage: Stage) -> None:
     assert await stage.unmet(wanted) == []
 
 
-async def test_a_publication_of_the_users_own_is_not_changed_to_fit(
+async def test_existing_publication_is_not_altered_to_fit(
     stage: Stage,
 ) -> None:
     await stage.run("ALTER PUBLICATION walferry SET (publish = 'update')")
@@ -98,7 +98,7 @@ async def test_a_publication_of_the_users_own_is_not_changed_to_fit(
     assert not await stage.source.value("SELECT pubinsert FROM pg_publication")
 
 
-async def test_a_table_that_is_published_by_its_partitions_is_not_added_again(
+async def test_table_published_by_partitions_is_not_added_again(
     stage: Stage,
 ) -> None:
     await stage.run(
@@ -119,7 +119,7 @@ async def test_a_table_that_is_published_by_its_partitions_is_not_added_again(
         ("CREATE TABLE odd (id uuid)", "has no column aggregateid"),
     ],
 )
-async def test_what_cannot_be_an_outbox_is_not_published(
+async def test_unfit_relation_is_not_published(
     stage: Stage, made: str, said: str
 ) -> None:
     await stage.run(made)
@@ -130,7 +130,7 @@ async def test_what_cannot_be_an_outbox_is_not_published(
     assert await stage.source.value("SELECT count(*) FROM pg_publication") == 1
 
 
-async def test_a_slot_that_does_not_fit_is_never_replaced(stage: Stage) -> None:
+async def test_mismatched_slot_is_never_replaced(stage: Stage) -> None:
     await stage.source.drop_slot()
     await stage.run(
         "SELECT pg_create_logical_replication_slot"
@@ -145,7 +145,7 @@ async def test_a_slot_that_does_not_fit_is_never_replaced(stage: Stage) -> None:
     assert row["plugin"] == "test_decoding"
 
 
-async def test_no_second_table_is_made_for_a_slip_of_the_shift_key(
+async def test_table_differing_only_in_case_is_not_created(
     stage: Stage,
 ) -> None:
     with pytest.raises(RequirementMissing, match=r"but public\.outbox does") as refused:
@@ -155,7 +155,7 @@ async def test_no_second_table_is_made_for_a_slip_of_the_shift_key(
     assert await stage.source.value("SELECT to_regclass('public.\"OutBox\"')") is None
 
 
-async def test_a_table_for_other_columns_is_the_users_to_make(
+async def test_table_with_custom_columns_is_not_created(
     bare_stage: Stage,
 ) -> None:
     stage = bare_stage
@@ -167,17 +167,17 @@ async def test_a_table_for_other_columns_is_the_users_to_make(
     assert await stage.source.value("SELECT to_regclass('public.events')") is None
 
 
-async def test_a_missing_schema_is_said(bare_stage: Stage) -> None:
+async def test_missing_schema_is_reported(bare_stage: Stage) -> None:
     with pytest.raises(RequirementMissing, match='"shop" does not exist') as refused:
         await init(bare_stage.target, bare_stage.wanted("shop.outbox"))
 
     assert "schema" in refused.value.hint
 
 
-async def test_a_slot_that_has_to_wait_gives_up_and_names_the_writers(
+async def test_slot_creation_times_out_and_names_writers(
     stage: Stage,
 ) -> None:
-    """Named to a role without pg_monitor too; afterwards nothing is half made."""
+    """Works without pg_monitor too, and leaves no partial objects behind."""
     await stage.source.drop_slot()
     await stage.run(
         f"CREATE ROLE {stage.source.slot} LOGIN REPLICATION PASSWORD 'not-a-secret'"
@@ -203,7 +203,7 @@ async def test_a_slot_that_has_to_wait_gives_up_and_names_the_writers(
         await stage.run(f"DROP ROLE {stage.source.slot}")
 
 
-async def test_ddl_does_not_queue_behind_a_lock_for_ever(
+async def test_ddl_times_out_waiting_for_lock(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(making, "_LOCK_LIMIT_S", 0.2)

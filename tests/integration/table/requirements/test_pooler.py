@@ -1,4 +1,4 @@
-"""A connection pooler between us and the server."""
+"""A connection pooler between the relay and the server."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ async def invent_process_id(
     await writer.drain()
 
 
-async def test_a_pooler_is_recognised_by_the_process_id_it_invents(
+async def test_pooler_is_detected_by_its_fake_pid(
     stage: Stage,
 ) -> None:
     assert (await stage.finding("postgres.direct")).status is Status.OK
@@ -105,7 +105,7 @@ async def next_body(reader: asyncio.StreamReader) -> bytes:
     return await reader.readexactly(size - 4)
 
 
-async def test_a_relay_that_is_refused_by_a_pooler_is_told_which_setting_helps(
+async def test_pooler_rejection_names_the_setting_to_change(
     stage: Stage,
 ) -> None:
     server = await asyncio.start_server(refuse, "127.0.0.1", 0)

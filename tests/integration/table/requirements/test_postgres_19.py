@@ -1,4 +1,4 @@
-"""What is new in Postgres 19 and matters to a relay."""
+"""Changes in Postgres 19 that affect a relay."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ async def source(
     return await source_of("19", "pgoutput", server=server)
 
 
-async def test_a_relay_runs_where_wal_level_is_replica(source: Source) -> None:
-    """The server makes it logical by itself for the first slot."""
+async def test_relay_runs_with_wal_level_replica(source: Source) -> None:
+    """The server enables logical decoding when the first logical slot is created."""
     stage = Stage(source)
     found = await stage.finding("postgres.wal_level")
     assert (found.status, "replica" in found.detail) == (Status.OK, True)
@@ -54,7 +54,9 @@ async def test_a_relay_runs_where_wal_level_is_replica(source: Source) -> None:
         assert await relay.stop() == 0
 
 
-async def test_a_server_stops_soon_beside_a_frozen_consumer(source: Source) -> None:
+async def test_server_shuts_down_promptly_despite_frozen_consumer(
+    source: Source,
+) -> None:
     """Before 19 it waits for ``wal_sender_timeout``, a minute by default."""
     await source.create_outbox()
     stage = Stage(source)
@@ -75,7 +77,7 @@ async def test_a_server_stops_soon_beside_a_frozen_consumer(source: Source) -> N
         await line.close()
 
 
-async def test_an_excepted_outbox_is_published_again_by_the_remedy(
+async def test_remedy_republishes_excepted_outbox(
     source: Source,
 ) -> None:
     await source.execute("CREATE PUBLICATION walferry FOR ALL TABLES")

@@ -1,4 +1,4 @@
-"""What the server's own settings, limits and addresses do to a run."""
+"""How the server's settings, limits and reachability affect a run."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ pytestmark = pytest.mark.postgres
 UNTIL_RESTART = "; then restart"
 
 
-async def test_wal_level_replica_is_refused_before_anything_is_made(
+async def test_wal_level_replica_is_rejected_before_any_change(
     private_postgres: MakePostgres, source_of: MakeSource
 ) -> None:
     server = await asyncio.to_thread(
@@ -60,7 +60,7 @@ async def test_wal_level_replica_is_refused_before_anything_is_made(
     assert await stage.unmet() == []
 
 
-async def test_limits_that_are_used_up_are_said_with_the_way_to_raise_them(
+async def test_exhausted_limits_are_reported_with_remedy(
     private_postgres: MakePostgres, source_of: MakeSource
 ) -> None:
     server = await asyncio.to_thread(
@@ -91,7 +91,7 @@ async def test_limits_that_are_used_up_are_said_with_the_way_to_raise_them(
         await user.close()
 
 
-async def test_prepared_transactions_and_hurtful_settings_are_named(
+async def test_prepared_transactions_and_risky_settings_are_reported(
     private_postgres: MakePostgres, source_of: MakeSource
 ) -> None:
     server = await asyncio.to_thread(
@@ -130,10 +130,10 @@ async def test_prepared_transactions_and_hurtful_settings_are_named(
     await stage.facts()
 
 
-async def test_a_lost_slot_is_an_error_of_its_own(
+async def test_lost_slot_has_its_own_error(
     private_postgres: MakePostgres, source_of: MakeSource, major: str
 ) -> None:
-    """The start stops with what was lost and since where; the slot stays."""
+    """Startup reports what was lost and from which position, and keeps the slot."""
     server = await asyncio.to_thread(
         private_postgres,
         major,
@@ -167,10 +167,10 @@ async def test_a_lost_slot_is_an_error_of_its_own(
 
 
 @pytest.mark.parametrize("broken", ["pgoutput, test_decoding", "'pgoutput, wal2json'"])
-async def test_a_plugin_that_is_not_allowed_is_found_and_its_remedy_allows_it(
+async def test_disallowed_plugin_is_fixed_by_its_remedy(
     private_postgres: MakePostgres, source_of: MakeSource, broken: str
 ) -> None:
-    """A superuser reads it from the setting, a plain role learns it by trying."""
+    """A superuser can read the setting; an ordinary role has to try the plugin."""
     server = await asyncio.to_thread(private_postgres, "15")
     source = await source_of("15", "wal2json", server=server)
     await source.create_outbox()
@@ -199,7 +199,7 @@ async def test_a_plugin_that_is_not_allowed_is_found_and_its_remedy_allows_it(
     assert await stage.unmet() == []
 
 
-async def test_a_plugin_that_is_not_installed_is_found_by_trying(
+async def test_missing_plugin_is_detected_by_trying_it(
     stage: Stage, major: str
 ) -> None:
     if major == "15":  # has wal2json
@@ -225,7 +225,7 @@ async def test_a_plugin_that_is_not_installed_is_found_by_trying(
         ("EUC_JP", "pgoutput", False),
     ],
 )
-async def test_an_encoding_that_would_be_garbled_is_refused(
+async def test_unconvertible_encoding_is_rejected(
     source_of: MakeSource, encoding: str, plugin: str, *, is_refused: bool
 ) -> None:
     source = await source_of("15", plugin)
@@ -257,10 +257,10 @@ async def test_an_encoding_that_would_be_garbled_is_refused(
 
 
 @pytest.mark.parametrize("major", ["15", "18"])  # those that have pg_basebackup
-async def test_a_standby_is_refused_before_16_and_a_warning_from_then_on(
+async def test_standby_fails_before_16_and_warns_from_16(
     private_postgres: MakePostgres, source_of: MakeSource, major: str
 ) -> None:
-    """Once promoted it is as good as any, and its new timeline is known at once."""
+    """After promotion it passes, and its new timeline is detected immediately."""
     primary = await asyncio.to_thread(private_postgres, major)
     source = await source_of(major, "pgoutput", server=primary)
     await source.create_outbox()
@@ -287,7 +287,7 @@ async def test_a_standby_is_refused_before_16_and_a_warning_from_then_on(
     assert state.timeline == 2
 
 
-async def test_a_server_that_is_not_there_is_one_finding(stage: Stage) -> None:
+async def test_unreachable_server_gives_one_result(stage: Stage) -> None:
     stage.dsn = make_conninfo(stage.source.dsn, port=1)
 
     findings = await stage.findings()
@@ -298,10 +298,10 @@ async def test_a_server_that_is_not_there_is_one_finding(stage: Stage) -> None:
     assert "\n" not in findings[0].detail
 
 
-async def test_a_server_that_does_not_answer_ends_the_check_in_time(
+async def test_check_times_out_on_unresponsive_server(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What was found before stands; the rest is one finding."""
+    """Earlier results are kept, and one failure replaces the rest."""
     monkeypatch.setattr(checking, "_LIMIT_S", 1.0)
     monkeypatch.setitem(ORDINARY, "lock_timeout", "0")
     async with await psycopg.AsyncConnection.connect(stage.source.dsn) as holder:
@@ -316,7 +316,7 @@ async def test_a_server_that_does_not_answer_ends_the_check_in_time(
     assert "within 1 s" in findings[-1].detail
 
 
-async def test_open_write_transactions_do_not_hold_up_the_plugins_trial(
+async def test_open_transactions_do_not_block_plugin_check(
     stage: Stage,
 ) -> None:
     async with await psycopg.AsyncConnection.connect(stage.source.dsn) as writer:
@@ -329,7 +329,7 @@ async def test_open_write_transactions_do_not_hold_up_the_plugins_trial(
     assert "open" in found.detail
 
 
-async def test_a_check_leaves_nothing_behind(stage: Stage) -> None:
+async def test_check_leaves_nothing_behind(stage: Stage) -> None:
     query = "SELECT slot_name, confirmed_flush_lsn FROM pg_replication_slots"
     before = await stage.source.fetch(f"{query} ORDER BY 1")
 

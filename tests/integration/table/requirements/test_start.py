@@ -1,4 +1,4 @@
-"""What a session learns at its start, and what ends it while it runs."""
+"""What a session reads at startup, and which catalog changes end it."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.postgres
 OUTBOX = TableName("public", "outbox")
 
 
-async def test_the_facts_are_those_of_the_server(stage: Stage) -> None:
+async def test_source_info_matches_server(stage: Stage) -> None:
     oid = await stage.source.value("SELECT 'outbox'::regclass::oid::int")
 
     facts = await stage.facts()
@@ -35,7 +35,7 @@ async def test_the_facts_are_those_of_the_server(stage: Stage) -> None:
     assert facts.wal_sender_timeout_s == 60.0
 
 
-async def test_a_timeout_of_the_roles_own_is_the_one_that_counts(
+async def test_role_level_timeout_takes_precedence(
     stage: Stage,
 ) -> None:
     await stage.run(
@@ -45,7 +45,7 @@ async def test_a_timeout_of_the_roles_own_is_the_one_that_counts(
     assert (await stage.facts()).wal_sender_timeout_s == 1.5
 
 
-async def test_domains_over_bytea_are_bytea_however_deep(
+async def test_nested_domains_resolve_to_bytea(
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
     source = await source_of("15", "wal2json")
@@ -80,7 +80,7 @@ UNCOVERED = {
 
 
 @pytest.mark.parametrize("change", UNCOVERED.values(), ids=list(UNCOVERED))
-async def test_a_run_ends_when_something_breaks_its_coverage(
+async def test_run_ends_when_table_is_no_longer_published(
     stage: Stage, change: str
 ) -> None:
     facts = await stage.facts()
@@ -94,10 +94,10 @@ async def test_a_run_ends_when_something_breaks_its_coverage(
     assert ended.value.hint
 
 
-async def test_a_table_made_again_under_its_name_needs_an_operator(
+async def test_recreated_table_needs_operator(
     stage: Stage,
 ) -> None:
-    """Its publication covers it again, but rows may have come in between."""
+    """The publication includes it again, but rows may have been missed meanwhile."""
     facts = await stage.facts()
     await stage.run(
         "CREATE TABLE copy (LIKE outbox INCLUDING ALL); DROP TABLE outbox;"
@@ -109,7 +109,7 @@ async def test_a_table_made_again_under_its_name_needs_an_operator(
             await still_covered(connection, stage.wanted(), facts)
 
 
-async def test_changes_that_break_nothing_end_nothing(stage: Stage) -> None:
+async def test_harmless_changes_do_not_end_run(stage: Stage) -> None:
     facts = await stage.facts()
     await stage.run(
         "ALTER TABLE outbox ADD note text DEFAULT 'd'; CREATE TABLE noise (a int);"
@@ -120,7 +120,7 @@ async def test_changes_that_break_nothing_end_nothing(stage: Stage) -> None:
         await still_covered(connection, stage.wanted(), facts)
 
 
-async def test_a_renamed_column_is_covered_while_both_names_are_mapped(
+async def test_renamed_column_works_while_both_names_are_mapped(
     stage: Stage,
 ) -> None:
     wanted = stage.wanted(groups=(("id",), ("aggregateid", "agg")))
@@ -131,8 +131,8 @@ async def test_a_renamed_column_is_covered_while_both_names_are_mapped(
         await still_covered(connection, wanted, facts)
 
 
-async def test_a15_partitions_belong_to_their_topmost_ancestor(stage: Stage) -> None:
-    """Field case A15: also a partition of a partition, made while the relay runs."""
+async def test_a15_partitions_resolve_to_their_root(stage: Stage) -> None:
+    """Field case A15: includes a subpartition created while the relay runs."""
     await stage.run(
         f"DROP TABLE outbox; {PARTITIONED}; ALTER PUBLICATION walferry ADD TABLE outbox"
     )
@@ -162,8 +162,8 @@ async def test_a15_partitions_belong_to_their_topmost_ancestor(stage: Stage) -> 
         assert detached[0] == TableName("public", "outbox_b")
 
 
-async def test_a11_odd_names_are_found_exactly_as_written(stage: Stage) -> None:
-    """Field case A11: dots, commas, spaces, capitals; a twin in lower case beside."""
+async def test_a11_unusual_names_match_exactly(stage: Stage) -> None:
+    """Field case A11: dots, commas, spaces, capitals, and a lower-case namesake."""
     await stage.run(
         'CREATE SCHEMA "We.ird Sch"; CREATE SCHEMA "we.ird sch";'
         'CREATE TABLE "We.ird Sch"."Out,box*" (LIKE outbox INCLUDING ALL);'
@@ -182,10 +182,10 @@ async def test_a11_odd_names_are_found_exactly_as_written(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("written", ["public.Outbox", '"PUBLIC".outbox', "app.outbox"])
-async def test_a11_a_table_of_the_wrong_case_is_refused_with_its_near_match(
+async def test_a11_wrong_case_is_rejected_with_near_match(
     stage: Stage, written: str
 ) -> None:
-    """Field case A11: refused before anything is read from the slot."""
+    """Field case A11: rejected before anything is read from the slot."""
     before = await stage.source.slot_row()
 
     with pytest.raises(RequirementMissing) as refused:

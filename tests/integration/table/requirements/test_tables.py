@@ -1,4 +1,4 @@
-"""What is read of tables and publications, beside what the server itself says."""
+"""The catalog query for tables and publications agrees with the server's own views."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ PUBLICATIONS = {
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-async def test_what_a_publication_sends_is_what_the_server_says(
+async def test_publication_contents_match_server(
     source_of: Callable[..., Awaitable[Source]], version: str
 ) -> None:
     source = await source_of(version)
@@ -95,7 +95,7 @@ async def test_what_a_publication_sends_is_what_the_server_says(
                 await source.execute("DROP PUBLICATION p")
 
 
-async def test_a_locked_table_is_no_reason_to_wait(
+async def test_locked_table_does_not_block_query(
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
     source = await source_of("18")

@@ -1,4 +1,4 @@
-"""Servers that remember when transactions committed, and servers that do not."""
+"""Servers with and without ``track_commit_timestamp``."""
 
 from __future__ import annotations
 

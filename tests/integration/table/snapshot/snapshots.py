@@ -1,4 +1,4 @@
-"""Read a test's outbox table as the product does it."""
+"""Reads a test's outbox table through the snapshot reader."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bounds leave out nothing that could be meant, and say so when they cannot be used."""
+"""Bounds never omit a row that may match, and unusable bounds are reported."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 WITHOUT_TIME = OUTBOX.replace("created_at", "made_at")
 
 
-async def test_a_savepoint_of_an_open_transaction_is_a_candidate_once_it_commits(
+async def test_open_subtransaction_is_selected_after_commit(
     plain: Source,
 ) -> None:
     """A snapshot lists no subtransactions: only its xmin is a safe horizon."""
@@ -54,7 +54,7 @@ async def test_a_savepoint_of_an_open_transaction_is_a_candidate_once_it_commits
     assert sorted(keys(events)) == ["inside", "meanwhile", "new"]
 
 
-async def test_the_horizon_itself_is_a_candidate(plain: Source) -> None:
+async def test_horizon_is_inclusive(plain: Source) -> None:
     relay = relay_source(plain)
     await plain.insert_event("order", "below")
     await plain.insert_event("order", "at")
@@ -65,7 +65,7 @@ async def test_the_horizon_itself_is_a_candidate(plain: Source) -> None:
     assert keys(events) == ["at"]
 
 
-async def test_a_prepared_transaction_is_a_candidate_once_it_commits(
+async def test_prepared_transaction_is_selected_after_commit(
     tracking: Source,
 ) -> None:
     relay = relay_source(tracking)
@@ -90,7 +90,7 @@ async def test_a_prepared_transaction_is_a_candidate_once_it_commits(
     assert await replayed(relay, Bounds(horizon=xmax)) == []
 
 
-async def test_a_snapshot_shows_nothing_that_commits_after_it(plain: Source) -> None:
+async def test_snapshot_excludes_later_commits(plain: Source) -> None:
     relay = relay_source(plain)
     await plain.insert_event("order", "before")
 
@@ -101,7 +101,7 @@ async def test_a_snapshot_shows_nothing_that_commits_after_it(plain: Source) -> 
     assert keys(events) == ["before"]
 
 
-async def test_a_time_is_that_of_the_commit_where_it_is_known(tracking: Source) -> None:
+async def test_time_bound_prefers_commit_time(tracking: Source) -> None:
     relay = relay_source(tracking)
     async with await connect(tracking.dsn) as slow:
         await slow.execute("BEGIN")
@@ -120,7 +120,7 @@ async def test_a_time_is_that_of_the_commit_where_it_is_known(tracking: Source) 
 
 
 @pytest.mark.parametrize("kind", ["timestamptz", "timestamp", "date"])
-async def test_otherwise_it_is_that_of_a_column(plain: Source, kind: str) -> None:
+async def test_time_bound_falls_back_to_column(plain: Source, kind: str) -> None:
     relay = relay_source(plain)
     for name in ("old", "new"):
         await plain.insert_event("order", name)
@@ -146,7 +146,7 @@ async def test_otherwise_it_is_that_of_a_column(plain: Source, kind: str) -> Non
     assert await keys_of(None, "2026-01-01T12:00") == ["old"]
 
 
-async def test_a_row_that_does_not_tell_its_time_is_inside_every_time(
+async def test_row_without_time_matches_every_time_bound(
     plain: Source,
 ) -> None:
     relay = relay_source(plain)
@@ -161,7 +161,7 @@ async def test_a_row_that_does_not_tell_its_time_is_inside_every_time(
         assert keys(await replayed(relay, bounds)) == ["timeless"]
 
 
-async def test_a_time_that_no_column_tells_is_refused_with_what_can_be_done(
+async def test_time_bound_without_time_source_is_rejected(
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
     source = await source_of("18", "pgoutput")
@@ -182,7 +182,7 @@ async def test_a_time_that_no_column_tells_is_refused_with_what_can_be_done(
         await replayed(relay, bounds)
 
 
-async def test_a_commit_time_needs_no_column(tracking: Source) -> None:
+async def test_commit_time_needs_no_column(tracking: Source) -> None:
     await tracking.insert_event("order", "k")
     await tracking.execute("ALTER TABLE outbox DROP created_at")
 
@@ -194,7 +194,7 @@ async def test_a_commit_time_needs_no_column(tracking: Source) -> None:
 
 
 @pytest.mark.parametrize("text", ["7f0c0000-0000-4000-8000-000000000000", "no uuid"])
-async def test_an_event_that_is_not_there_is_said_and_the_snapshot_goes_on(
+async def test_missing_event_is_reported_and_snapshot_survives(
     plain: Source, text: str
 ) -> None:
     relay = relay_source(plain)
@@ -208,7 +208,7 @@ async def test_an_event_that_is_not_there_is_said_and_the_snapshot_goes_on(
         assert keys(await events_of(snapshot, relay, Bounds())) == ["k"]
 
 
-async def test_an_event_of_one_table_bounds_the_others_by_its_transaction(
+async def test_event_bounds_other_tables_by_transaction(
     plain: Source,
 ) -> None:
     await plain.execute("CREATE TABLE public.second (LIKE outbox INCLUDING ALL)")
@@ -229,10 +229,10 @@ async def test_an_event_of_one_table_bounds_the_others_by_its_transaction(
     assert keys(events) == ["second-new", "here", "new"]
 
 
-async def test_an_event_bounds_what_its_own_statement_wrote_elsewhere(
+async def test_event_bound_includes_its_statement_in_other_tables(
     plain: Source,
 ) -> None:
-    """Where rows of one statement lie in their tables says nothing of their order."""
+    """Physical locations in different tables say nothing about the rows' order."""
     await plain.execute("CREATE TABLE public.second (LIKE outbox INCLUDING ALL)")
     tables = (TableName("public", "outbox"), TableName("public", "second"))
     relay = relay_source(plain, tables=tables)
@@ -248,7 +248,7 @@ async def test_an_event_bounds_what_its_own_statement_wrote_elsewhere(
             assert keys(events) == ["in-outbox", "in-second"]
 
 
-async def test_rows_from_before_commits_were_tracked_come_first_by_their_own_time(
+async def test_rows_without_commit_time_come_first_by_column_time(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
@@ -274,7 +274,7 @@ async def test_rows_from_before_commits_were_tracked_come_first_by_their_own_tim
         assert keys(await replayed(relay, Bounds(since=since))) == expected
 
 
-async def test_a_key_is_compared_as_its_type_does(plain: Source) -> None:
+async def test_key_is_compared_in_column_type(plain: Source) -> None:
     await plain.execute("ALTER TABLE outbox ADD number bigint")
     for name in ("a", "b", "a"):
         await plain.insert_event("order", name)
@@ -295,7 +295,7 @@ async def test_a_key_is_compared_as_its_type_does(plain: Source) -> None:
         await replayed(keyless, Bounds(key="x"))
 
 
-async def test_all_bounds_hold_at_once(tracking: Source) -> None:
+async def test_bounds_are_combined(tracking: Source) -> None:
     relay = relay_source(tracking)
     for name in ("a", "b", "a", "b", "a"):
         await tracking.insert_event("order", name)

@@ -1,4 +1,4 @@
-"""A horizon holds across the end of an epoch, where transaction ids begin anew."""
+"""A horizon stays valid across transaction id wraparound."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def set_next_transaction(server: LocalPostgres) -> None:
     server.start()
 
 
-async def test_rows_of_the_next_epoch_are_behind_those_of_the_last(
+async def test_rows_of_next_epoch_come_after_previous_epoch(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:

@@ -1,4 +1,4 @@
-"""What a new slot's snapshot shows and what the slot sends are all rows, each once."""
+"""A new slot's snapshot and its stream together contain every row exactly once."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Writer:
         await eventually(lambda: self.committed >= wanted, what="the writer goes on")
 
 
-async def test_beside_a_writer_nothing_is_missing_and_nothing_comes_twice(
+async def test_concurrent_writes_are_neither_lost_nor_duplicated(
     source: Source,
 ) -> None:
     await source.execute(OUTBOX)
@@ -87,8 +87,8 @@ async def test_beside_a_writer_nothing_is_missing_and_nothing_comes_twice(
     assert len(ids) == len(set(ids))
 
 
-async def test_an_exported_snapshot_knows_its_transactions(source: Source) -> None:
-    """Its xmin is a horizon for the slot: what the slot sends lies above it."""
+async def test_exported_snapshot_xmin_bounds_the_stream(source: Source) -> None:
+    """Everything that the slot sends is at or above the snapshot's xmin."""
     await source.create_outbox()
     await source.drop_slot()
     relay = relay_source(source)

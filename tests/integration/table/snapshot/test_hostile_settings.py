@@ -1,4 +1,4 @@
-"""What roles, databases and publications can do to a stream, and do not."""
+"""How unusual roles, databases and publications affect the stream."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ async def outlives_its_timeouts(session: Session) -> None:
     await eventually(has_lasted, 10.0)
 
 
-async def test_hostile_defaults_of_a_role_change_nothing(source: Source) -> None:
+async def test_hostile_role_defaults_have_no_effect(source: Source) -> None:
     await source.create_outbox()
     await source.execute(
         "ALTER TABLE outbox ADD raw bytea, ADD f float8, ADD iv interval,"
@@ -100,7 +100,7 @@ async def test_hostile_defaults_of_a_role_change_nothing(source: Source) -> None
 
 @pytest.mark.parametrize("plugin", ["pgoutput", "wal2json"])
 @pytest.mark.parametrize("encoding", ["LATIN1", "SQL_ASCII"])
-async def test_what_an_encoding_cannot_carry_is_refused_and_latin1_is_carried(
+async def test_unconvertible_encoding_is_rejected_and_latin1_works(
     source_of: Callable[..., Awaitable[Source]], encoding: str, plugin: str
 ) -> None:
     source = await source_of("15", plugin)
@@ -135,10 +135,10 @@ async def ended(session: Session) -> None:
 
 
 @pytest.mark.parametrize("major", ["15", "18"])
-async def test_a_publication_that_goes_stops_the_stream_and_confirms_nothing_beyond(
+async def test_dropped_publication_stops_stream_without_advancing(
     source_of: Callable[..., Awaitable[Source]], major: str
 ) -> None:
-    """Postgres 18 would skip what follows and say so only in a notice."""
+    """Postgres 18 would skip the following changes with only a notice."""
     source = await source_of(major, "pgoutput")
     await source.create_outbox()
     sink = MemorySink()
@@ -165,7 +165,7 @@ async def test_a_publication_that_goes_stops_the_stream_and_confirms_nothing_bey
     assert Lsn.parse(row["confirmed_flush_lsn"]) <= limits[0] + 1000
 
 
-async def test_a_table_that_leaves_the_publication_is_noticed_in_an_interval(
+async def test_table_removed_from_publication_is_detected(
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
     source = await source_of("18", "pgoutput")

@@ -1,4 +1,4 @@
-"""A table of any size is read in little memory, and can be left at any moment."""
+"""A table of any size is read in bounded memory, and reading can stop at any time."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ async def fill(source: Source, count: int, payload: str) -> None:
     )
 
 
-async def test_sixty_megabytes_of_rows_take_a_few(plain: Source) -> None:
+async def test_large_table_is_read_in_little_memory(plain: Source) -> None:
     await fill(plain, 50_000, "to_jsonb(repeat('y', 1200))")
     relay = relay_source(plain)
 
@@ -82,10 +82,10 @@ async def test_sixty_megabytes_of_rows_take_a_few(plain: Source) -> None:
     assert memory_bytes("VmHWM") - before < 20 * MB
 
 
-async def test_rows_of_a_megabyte_behind_small_ones_come_one_by_one(
+async def test_large_rows_after_small_ones_come_singly(
     plain: Source,
 ) -> None:
-    """As many small rows as make a piece, and then as many big ones."""
+    """A piece's worth of small rows is followed by the same number of large ones."""
     await fill(plain, 12_000, "to_jsonb(n)")
     await fill(plain, 300, f"to_jsonb(repeat('y', {MB}))")
     relay = relay_source(plain)
@@ -99,7 +99,7 @@ async def test_rows_of_a_megabyte_behind_small_ones_come_one_by_one(
     assert memory_bytes("VmHWM") - before < 30 * MB
 
 
-async def test_rows_come_whole_whatever_their_size(plain: Source) -> None:
+async def test_rows_of_any_size_are_intact(plain: Source) -> None:
     sizes = [0, 1, 8191, 8192, 16 << 10, 5 * MB, 0, 3, 20 * MB, 1, MB - 1, MB, MB + 1]
     for size in sizes:
         await plain.execute(
@@ -125,8 +125,8 @@ async def first_piece(connection: Connection, relay: RelayConfig) -> None:
 
 
 @pytest.mark.parametrize("payload_bytes", [10, 100_000])
-async def test_reading_can_be_left_at_once(plain: Source, payload_bytes: int) -> None:
-    """The rest of a gigabyte is not waited for, and the server is free again."""
+async def test_reading_can_stop_immediately(plain: Source, payload_bytes: int) -> None:
+    """Closing does not wait for the remaining rows, and frees the server."""
     await fill(plain, 3000, f"to_jsonb(repeat('y', {payload_bytes}))")
     relay = relay_source(plain)
 
@@ -146,7 +146,7 @@ async def test_reading_can_be_left_at_once(plain: Source, payload_bytes: int) ->
     await eventually(is_gone, what="the server has ended the session")
 
 
-async def test_a_row_that_is_no_event_is_marked_with_its_name(plain: Source) -> None:
+async def test_unmappable_row_is_marked_and_identified(plain: Source) -> None:
     await fill(plain, 5000, "to_jsonb(repeat('y', 1000))")
     await plain.execute("ALTER TABLE outbox ADD other text")
     relay = relay_source(plain, columns=Columns(type=(), id=("other",)))
@@ -158,7 +158,7 @@ async def test_a_row_that_is_no_event_is_marked_with_its_name(plain: Source) -> 
     assert "row of public.outbox: its id is NULL" in first.reason
 
 
-async def test_being_cancelled_while_the_server_works_ends_at_once(
+async def test_cancellation_during_query_is_immediate(
     plain: Source,
 ) -> None:
     await fill(plain, 1, "'1'")
@@ -183,7 +183,7 @@ async def test_being_cancelled_while_the_server_works_ends_at_once(
     await locker.close()
 
 
-async def test_a_line_that_breaks_in_the_middle_is_an_error_and_no_end(
+async def test_connection_loss_mid_read_raises(
     plain: Source,
 ) -> None:
     await fill(plain, 5000, "to_jsonb(repeat('y', 10000))")
@@ -204,12 +204,12 @@ async def test_a_line_that_breaks_in_the_middle_is_an_error_and_no_end(
             await read_all(connection)
 
 
-async def test_through_tls_no_byte_is_left_waiting(
+async def test_tls_buffer_is_drained(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
     tmp_path: Path,
 ) -> None:
-    """OpenSSL may hold the rest of an answer of which the socket knows nothing."""
+    """OpenSSL may buffer the end of a response while the socket is not readable."""
     server = private_postgres("15")
     certificate = make_certificate(tmp_path)
     server.set(

@@ -1,4 +1,4 @@
-"""Rows come in the order of their commits, as far as the table still tells it."""
+"""Rows are read in commit order, as far as the table records it."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def write_interleaved(source: Source) -> None:
     await source.insert_event("order", "c1")
 
 
-async def test_with_commit_timestamps_it_is_that_of_commits_then_of_statements(
+async def test_commit_timestamps_order_before_statements(
     tracking: Source,
 ) -> None:
     await write_interleaved(tracking)
@@ -78,7 +78,7 @@ async def test_commit_timestamp_of_a_txid_counts_only_in_its_own_table(
     assert keys(events) == order.split()
 
 
-async def test_without_it_is_that_of_creation_times_then_of_statements(
+async def test_without_commit_timestamps_creation_time_orders(
     plain: Source,
 ) -> None:
     await write_interleaved(plain)
@@ -88,10 +88,10 @@ async def test_without_it_is_that_of_creation_times_then_of_statements(
     assert keys(events) == ["a1", "a2", "a3", "b1", "b2", "c1"]
 
 
-async def test_a_row_that_was_moved_within_the_table_keeps_its_place(
+async def test_rewritten_row_keeps_its_place(
     tracking: Source,
 ) -> None:
-    """VACUUM FULL and FREEZE leave the transaction of each row known."""
+    """VACUUM FULL and FREEZE preserve each row's xmin."""
     await write_interleaved(tracking)
     await tracking.execute("VACUUM (FULL, FREEZE) outbox")
 
@@ -100,7 +100,7 @@ async def test_a_row_that_was_moved_within_the_table_keeps_its_place(
     assert keys(events) == ["b1", "b2", "a1", "a2", "a3", "c1"]
 
 
-async def test_since_an_event_is_that_event_and_all_behind_it(tracking: Source) -> None:
+async def test_since_event_includes_it_and_all_later_ones(tracking: Source) -> None:
     await write_interleaved(tracking)
     relay = relay_source(tracking)
     ids = {
@@ -121,7 +121,7 @@ async def test_since_an_event_is_that_event_and_all_behind_it(tracking: Source) 
     assert await between("c1", "b1") == []
 
 
-async def test_since_an_event_without_commit_timestamps_follows_the_order_there_is(
+async def test_since_event_works_without_commit_timestamps(
     plain: Source,
 ) -> None:
     await write_interleaved(plain)

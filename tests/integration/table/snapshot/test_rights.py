@@ -1,4 +1,4 @@
-"""What keeps us from reading every row is said before one is read, with its remedy."""
+"""Anything that prevents reading all rows is reported up front, with a remedy."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def role(source: Source) -> AsyncIterator[str]:
     await source.execute(f'DROP ROLE "{name}"')
 
 
-async def test_a_role_without_rights_is_given_one_statement_after_the_other(
+async def test_unprivileged_role_gets_each_grant_in_turn(
     plain: Source,
 ) -> None:
     await plain.execute('CREATE SCHEMA "my Schema"')
@@ -66,7 +66,7 @@ async def test_a_role_without_rights_is_given_one_statement_after_the_other(
         assert keys(await replayed(relay)) == ["k"]
 
 
-async def test_a_right_that_is_missing_for_the_filter_is_named_too(
+async def test_missing_privilege_for_filter_is_reported(
     plain: Source,
 ) -> None:
     await plain.execute(f"DROP PUBLICATION {plain.publication}")
@@ -88,7 +88,7 @@ async def test_a_right_that_is_missing_for_the_filter_is_named_too(
         assert told.value.hint == f'GRANT SELECT ON "public"."outbox" TO "{reader}"'
 
 
-async def test_tables_and_columns_that_are_not_there_are_named(plain: Source) -> None:
+async def test_missing_tables_and_columns_are_reported(plain: Source) -> None:
     await plain.execute("CREATE VIEW public.looks AS SELECT * FROM outbox")
     missing = relay_source(plain, tables=(TableName("public", "outbx"),))
     view = relay_source(plain, tables=(TableName("public", "looks"),))
@@ -102,8 +102,8 @@ async def test_tables_and_columns_that_are_not_there_are_named(plain: Source) ->
         await replayed(column)
 
 
-async def test_only_columns_that_are_streamed_are_taken(plain: Source) -> None:
-    """Of two names for a role, the stream has the first that it carries."""
+async def test_only_streamed_columns_are_read(plain: Source) -> None:
+    """Of a role's alternative names, the first streamed one is used."""
     await plain.execute(
         "ALTER TABLE outbox ADD made text GENERATED ALWAYS AS ('made-' || aggregateid)"
         " STORED"
@@ -120,7 +120,7 @@ async def test_only_columns_that_are_streamed_are_taken(plain: Source) -> None:
         assert keys(await replayed(relay)) == ["made-k"]
 
 
-async def test_a_snapshot_whose_exporter_is_gone_is_named(plain: Source) -> None:
+async def test_expired_exported_snapshot_is_reported(plain: Source) -> None:
     relay = relay_source(plain)
     async with await connect(relay.target) as connection:
         with pytest.raises(ServerRefused, match="snapshot 00000003-1 is gone"):

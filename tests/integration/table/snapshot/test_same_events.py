@@ -1,4 +1,4 @@
-"""A row of the table is the event that the stream made of it, byte for byte."""
+"""A row read from the table gives the same event as the stream, byte for byte."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ async def typed_outbox(source: Source) -> None:
         await source.execute(f'ALTER DATABASE "{source.database}" SET {name} = {value}')
 
 
-async def test_every_type_comes_with_the_bytes_of_the_stream(source: Source) -> None:
+async def test_every_type_matches_streamed_bytes(source: Source) -> None:
     await typed_outbox(source)
     values = ", ".join(value for _, value in TYPES.values())
     names = ", ".join(TYPES)
@@ -116,7 +116,7 @@ async def test_any_column_can_be_the_payload(
     ]
 
 
-async def test_a_partitioned_outbox_is_read_through_its_root(source: Source) -> None:
+async def test_partitioned_outbox_is_read_through_root(source: Source) -> None:
     await source.create_outbox(
         OUTBOX.replace("uuid PRIMARY KEY", "uuid").rstrip().rstrip(")")
         + ") PARTITION BY LIST (aggregatetype)"
@@ -138,7 +138,7 @@ async def test_a_partitioned_outbox_is_read_through_its_root(source: Source) -> 
     assert list(map(without_marks, events)) == list(map(without_marks, streamed))
 
 
-async def test_several_tables_come_one_after_another_as_they_are_configured(
+async def test_tables_are_read_in_configured_order(
     source: Source,
 ) -> None:
     await source.create_outbox()
@@ -160,7 +160,7 @@ async def test_several_tables_come_one_after_another_as_they_are_configured(
     ]
 
 
-async def test_rows_of_a_table_that_inherits_are_not_its_own(source: Source) -> None:
+async def test_inheritance_children_are_excluded(source: Source) -> None:
     await source.create_outbox()
     await source.execute("CREATE TABLE public.child () INHERITS (outbox)")
     await source.insert_event("order", "own")

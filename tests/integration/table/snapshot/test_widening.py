@@ -1,4 +1,4 @@
-"""A row's transaction id gets its upper half, at the end of an epoch too."""
+"""A row's transaction id is widened to 64 bits, also across a wraparound."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ EDGES = [3, 750, 1 << 31, MASK - 1, MASK, MASK + 1, MASK + 4, 7 << 32, (7 << 32)
 
 
 @pytest.mark.parametrize("major", ["15", "18"])
-async def test_a_row_has_the_highest_id_that_is_not_ahead_of_the_snapshot(
+async def test_full_xid_is_highest_not_after_snapshot(
     source_of: Callable[..., Awaitable[Source]], major: str
 ) -> None:
     source = await source_of(major, "pgoutput")
@@ -48,7 +48,7 @@ async def test_a_row_has_the_highest_id_that_is_not_ahead_of_the_snapshot(
 
 
 @pytest.mark.parametrize("major", ["15", "18"])
-async def test_behind_the_end_of_an_epoch_rows_stand_where_they_were_written(
+async def test_rows_keep_their_epoch_after_wraparound(
     source_of: Callable[..., Awaitable[Source]], major: str
 ) -> None:
     """The last transactions of epoch 6 and the first of epoch 7, read in epoch 7."""

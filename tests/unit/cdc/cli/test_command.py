@@ -69,7 +69,7 @@ def cdc(
 
 
 @pytest.mark.parametrize("name", sorted(get_command(app).commands))  # type: ignore[attr-defined]
-def test_the_help_of_every_command_has_an_example(folder: Path, name: str) -> None:
+def test_every_command_help_has_an_example(folder: Path, name: str) -> None:
     done = cdc(folder, name, "--help")
 
     assert done.returncode == 0
@@ -78,7 +78,7 @@ def test_the_help_of_every_command_has_an_example(folder: Path, name: str) -> No
 
 
 def test_help_loads_nothing_heavy() -> None:
-    """Or it would not be there at once."""
+    """Heavy imports would make it slow."""
     code = "import sys, cdc.cli; print(*sys.modules)"
     done = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, check=True
@@ -89,18 +89,18 @@ def test_help_loads_nothing_heavy() -> None:
     assert not loaded & heavy
 
 
-def test_the_version_is_that_of_the_distribution(folder: Path) -> None:
+def test_version_matches_distribution(folder: Path) -> None:
     assert cdc(folder, "--version").stdout == f"walferry {version('walferry')}\n"
 
 
-def test_without_a_command_there_is_help_and_exit_2(folder: Path) -> None:
+def test_no_command_prints_help_and_exits_2(folder: Path) -> None:
     done = cdc(folder)
 
     assert done.returncode == 2
     assert "Commands:" in done.stdout
 
 
-def test_a_command_that_does_not_exist_is_a_usage_error(folder: Path) -> None:
+def test_unknown_command_is_usage_error(folder: Path) -> None:
     done = cdc(folder, "resync")
 
     assert done.returncode == 2
@@ -108,9 +108,7 @@ def test_a_command_that_does_not_exist_is_a_usage_error(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("before", [(), ("check",), ("--debug", "check")])
-def test_a_dsn_given_as_an_argument_is_not_shown(
-    folder: Path, before: tuple[str, ...]
-) -> None:
+def test_dsn_argument_is_not_echoed(folder: Path, before: tuple[str, ...]) -> None:
     done = cdc(folder, *before, "postgresql://u:s3cr3t@db/shop")
 
     assert done.returncode == 2
@@ -127,7 +125,7 @@ def test_a_dsn_given_as_an_argument_is_not_shown(
         (["resnapshot", "--wait", "x"], "--wait: 'x' is not a time like 90s, 5min"),
     ],
 )
-def test_a_time_that_could_be_another_is_asked_about(
+def test_ambiguous_duration_is_rejected(
     folder: Path, arguments: list[str], said: str
 ) -> None:
     done = cdc(folder, *arguments)
@@ -137,7 +135,9 @@ def test_a_time_that_could_be_another_is_asked_about(
 
 
 @pytest.mark.parametrize("command", ["init", "check", "run", "config"])
-def test_wrong_settings_are_a_line_each_and_exit_2(folder: Path, command: str) -> None:
+def test_invalid_settings_print_one_line_each_and_exit_2(
+    folder: Path, command: str
+) -> None:
     done = cdc(folder, command, CDC_GRACE_S="x", CDC_SLOT__PLUGIN="y")
 
     assert done.returncode == 2
@@ -148,7 +148,7 @@ def test_wrong_settings_are_a_line_each_and_exit_2(folder: Path, command: str) -
     ]
 
 
-def test_what_config_prints_may_stand_in_env(folder: Path) -> None:
+def test_config_output_is_valid_dotenv(folder: Path) -> None:
     headers = '{"b":"{type}","a":"constant"}'
     given = {
         "CDC_RECORD__HEADERS": headers,
@@ -166,7 +166,7 @@ def test_what_config_prints_may_stand_in_env(folder: Path) -> None:
     assert cdc(folder, "config").stdout == first.stdout
 
 
-def test_config_for_machines_says_the_same_without_secrets(folder: Path) -> None:
+def test_config_json_matches_text_and_masks_secrets(folder: Path) -> None:
     given = {"CDC_POSTGRES__DSN": NOBODY, "CDC_KAFKA__SASL__PASSWORD": "s3cr3t-y"}
     lines = cdc(folder, "config", **given).stdout
     document = json.loads(cdc(folder, "config", "--json", **given).stdout)
@@ -178,7 +178,7 @@ def test_config_for_machines_says_the_same_without_secrets(folder: Path) -> None
     assert document["CDC_STATUS_INTERVAL_S"] == 10
 
 
-def test_init_print_shows_the_sql_and_asks_no_server(folder: Path) -> None:
+def test_init_print_needs_no_server(folder: Path) -> None:
     done = cdc(
         folder,
         "init",
@@ -196,7 +196,7 @@ def test_init_print_shows_the_sql_and_asks_no_server(folder: Path) -> None:
     assert "'walferry', 'pgoutput'" in slot
 
 
-def test_check_says_it_on_stdout_alone_when_nobody_is_there(folder: Path) -> None:
+def test_check_reports_unreachable_servers_on_stdout_only(folder: Path) -> None:
     given = {
         "CDC_POSTGRES__DSN": NOBODY,
         "CDC_KAFKA__BOOTSTRAP_SERVERS": "127.0.0.1:1",
@@ -226,7 +226,7 @@ def test_check_says_it_on_stdout_alone_when_nobody_is_there(folder: Path) -> Non
         ("builtins:dict", "it has no __aenter__"),
     ],
 )
-def test_a_sink_of_the_users_own_that_is_none_is_one_line(
+def test_invalid_custom_sink_gives_one_line(
     folder: Path, sink: str, words: str
 ) -> None:
     done = cdc(folder, "run", CDC_POSTGRES__DSN=NOBODY, CDC_SINK=sink)
@@ -238,7 +238,7 @@ def test_a_sink_of_the_users_own_that_is_none_is_one_line(
     assert "module:factory" in line
 
 
-def test_a_mistake_of_ours_is_one_line_that_quotes_nothing(folder: Path) -> None:
+def test_internal_error_omits_exception_message(folder: Path) -> None:
     done = cdc(folder, "check", CDC_POSTGRES__DSN=NOBODY, CDC_SINK="own:Sink")
 
     assert done.returncode == 1
@@ -248,7 +248,7 @@ def test_a_mistake_of_ours_is_one_line_that_quotes_nothing(folder: Path) -> None
     assert "s3cr3t" not in line
 
 
-def test_debug_shows_the_traceback_and_no_local_variables(folder: Path) -> None:
+def test_debug_shows_traceback_without_locals(folder: Path) -> None:
     done = cdc(
         folder, "--debug", "check", CDC_POSTGRES__DSN=NOBODY, CDC_SINK="own:Sink"
     )

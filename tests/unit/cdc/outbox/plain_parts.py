@@ -1,4 +1,4 @@
-"""What the tests of the compiled core have in common."""
+"""Shared helpers for the tests of the compiled core."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Outbox rows and the events that a mapping makes of them, for tests."""
+"""Helpers that build outbox rows and map them to events."""
 
 from __future__ import annotations
 

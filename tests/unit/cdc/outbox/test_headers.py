@@ -1,4 +1,4 @@
-"""The headers column, exactly."""
+"""The headers column is parsed losslessly."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from cdc.outbox.headers import header_pairs
         ('\n{\t"a"\r:\n"x"\t,"b":[ ]}', [("a", b"x"), ("b", b"[ ]")]),
     ],
 )
-def test_members_come_in_order_as_they_stand(
+def test_members_keep_order_and_source_text(
     column: str, pairs: list[tuple[str, bytes | None]]
 ) -> None:
     assert header_pairs(column.encode()) == pairs
@@ -64,7 +64,7 @@ def test_members_come_in_order_as_they_stand(
         '{"a":' + "[" * 100_000,
     ],
 )
-def test_anything_but_an_object_is_refused(column: str) -> None:
+def test_non_object_is_rejected(column: str) -> None:
     with pytest.raises(ValueError, match=r"JSON|missing|trailing|Expecting"):
         header_pairs(column.encode())
 
@@ -79,12 +79,12 @@ def test_anything_but_an_object_is_refused(column: str) -> None:
         ('{"a":1 "b":2}', "',' is missing at character 8"),
     ],
 )
-def test_what_is_wrong_is_said_with_its_place(column: str, words: str) -> None:
+def test_syntax_error_gives_its_position(column: str, words: str) -> None:
     with pytest.raises(ValueError, match=words):
         header_pairs(column.encode())
 
 
-def test_bytes_that_are_no_text_are_refused() -> None:
+def test_invalid_utf8_is_rejected() -> None:
     with pytest.raises(ValueError, match="utf-8"):
         header_pairs(b'{"a": "\xff"}')
 
@@ -93,7 +93,7 @@ NAMES = st.text(st.characters(codec="utf-8"), max_size=10)
 
 
 @given(st.dictionaries(NAMES, NAMES | st.none(), max_size=6))
-def test_every_object_of_texts_comes_back(members: dict[str, str | None]) -> None:
+def test_string_objects_round_trip(members: dict[str, str | None]) -> None:
     expected = [
         (name, None if value is None else value.encode())
         for name, value in members.items()
@@ -139,7 +139,7 @@ NESTED = st.recursive(
 
 
 @given(st.lists(st.tuples(TEXTS, NESTED), max_size=5), BLANKS)
-def test_what_is_no_text_stays_as_it_is_written(
+def test_non_text_keeps_its_json_source(
     members: list[tuple[str, str]], blank: str
 ) -> None:
     column = spaced([f"{json.dumps(n)}{blank}:{v}" for n, v in members], blank, "{}")

@@ -1,4 +1,4 @@
-"""A row becomes an event: topic, key, value, partition, in bytes."""
+"""The mapping of a row to an event's topic, key, value and partition."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from cdc.wal.changes import Value
 
 
-def test_the_default_record() -> None:
+def test_default_record() -> None:
     event = make(PLAIN, payload=b'{"b": null, "id": 1}')
 
     assert event.topic == "outbox.event.order"
@@ -55,7 +55,7 @@ BYTES = st.binary(max_size=60)
     order=st.permutations(range(8)),
     kinds=st.tuples(st.booleans(), st.booleans(), st.booleans()),
 )
-def test_columns_are_found_by_name_in_any_order_and_pass_byte_for_byte(
+def test_columns_match_by_name_and_pass_unchanged(
     names: list[str],
     row: tuple[Value, ...],
     order: list[int],
@@ -100,14 +100,14 @@ def test_columns_are_found_by_name_in_any_order_and_pass_byte_for_byte(
         "bestellung-ä".encode(),
     ],
 )
-def test_an_id_of_any_type_is_its_text(identifier: bytes) -> None:
+def test_id_of_any_type_becomes_text(identifier: bytes) -> None:
     event = make(PLAIN, id=identifier)
 
     assert event.event_id == identifier.decode()
     assert event.headers[0] == ("id", identifier)
 
 
-def test_without_a_partition_key_events_of_one_key_stay_in_one_partition() -> None:
+def test_key_is_default_partition_key() -> None:
     mapping = replace(PLAIN, columns=Columns(partition_key=("tenant",)))
 
     assert make(mapping, tenant=None).partition_key == b"k"
@@ -115,7 +115,7 @@ def test_without_a_partition_key_events_of_one_key_stay_in_one_partition() -> No
     assert make(mapping, tenant=b"").partition_key == b""
 
 
-def test_bytea_becomes_its_raw_bytes_and_everything_else_stays_text() -> None:
+def test_only_bytea_is_decoded() -> None:
     relation, row = columns(
         id=b"1",
         aggregatetype=b"t",
@@ -130,7 +130,7 @@ def test_bytea_becomes_its_raw_bytes_and_everything_else_stays_text() -> None:
 
 
 @pytest.mark.parametrize("text", [b"00ff", b"\\x0", b"\\xzz", b"\\x00 ff", b""])
-def test_bytea_that_is_no_hex_is_refused_and_not_published(text: bytes) -> None:
+def test_non_hex_bytea_is_rejected(text: bytes) -> None:
     relation, row = columns(
         id=b"1", aggregatetype=b"t", aggregateid=b"k", type=b"x", payload__bytea=text
     )
@@ -140,7 +140,7 @@ def test_bytea_that_is_no_hex_is_refused_and_not_published(text: bytes) -> None:
         streamed(binding, row)
 
 
-def test_null_is_no_key_and_a_null_value() -> None:
+def test_null_gives_null_key_and_value() -> None:
     assert make(PLAIN, payload=None).value is None
     keyless = make(PLAIN, aggregateid=None)
     assert (keyless.key, keyless.partition_key) == (None, None)
@@ -159,9 +159,7 @@ def test_null_is_no_key_and_a_null_value() -> None:
         ({"aggregatetype": UNCHANGED}, "is missing one of its values"),
     ],
 )
-def test_a_row_that_cannot_be_an_event_is_named(
-    values: dict[str, Value], words: str
-) -> None:
+def test_unmappable_row_is_identified(values: dict[str, Value], words: str) -> None:
     with pytest.raises(MappingError, match=words) as raised:
         make(PLAIN, **values)
 
@@ -169,14 +167,14 @@ def test_a_row_that_cannot_be_an_event_is_named(
     assert "742" in str(raised.value)
 
 
-def test_a_mapped_column_that_is_missing_is_named_with_what_there_is() -> None:
+def test_missing_column_error_lists_existing_columns() -> None:
     relation, _ = columns(id=b"", aggregatetype=b"", agg=b"", type=b"", payload=b"")
 
     with pytest.raises(ColumnMissing, match=r"'aggregateid'.*\(it has id, .*agg, "):
         PLAIN.bind(relation, OUTBOX)
 
 
-def test_a_renamed_column_is_found_under_either_name() -> None:
+def test_renamed_column_matches_either_name() -> None:
     both = EventMapping(
         columns=Columns(key=("aggregateid", "agg")), topic=Template.parse("t")
     )
@@ -188,7 +186,7 @@ def test_a_renamed_column_is_found_under_either_name() -> None:
     assert make(both).key == b"k"
 
 
-def test_the_default_topic_follows_the_mapped_column_and_any_other_real_names() -> None:
+def test_only_default_topic_prefers_mapped_column() -> None:
     own = Columns(aggregate_type=("kind",))
 
     by_default = EventMapping(columns=own, topic=Template.parse(DEFAULT_TOPIC))
@@ -200,7 +198,7 @@ def test_the_default_topic_follows_the_mapped_column_and_any_other_real_names() 
     assert ("aggregatetype",) not in by_default.required_columns()
 
 
-def test_roles_that_are_not_used_leave_no_trace() -> None:
+def test_unused_roles_are_omitted() -> None:
     bare = EventMapping(
         columns=Columns(aggregate_type=(), key=(), type=()),
         topic=Template.parse("constant"),
@@ -213,7 +211,7 @@ def test_roles_that_are_not_used_leave_no_trace() -> None:
     assert bare.required_columns() == (("id",), ("payload",))
 
 
-def test_a_partition_key_column_decides_and_the_key_stays() -> None:
+def test_partition_key_column_does_not_change_key() -> None:
     mapping = replace(PLAIN, columns=Columns(partition_key=("tenant",)))
 
     event = make(mapping, tenant=b"t-7")
@@ -221,7 +219,7 @@ def test_a_partition_key_column_decides_and_the_key_stays() -> None:
     assert (event.key, event.partition_key) == (b"k", b"t-7")
 
 
-def test_events_without_a_key_are_counted() -> None:
+def test_keyless_events_are_counted() -> None:
     relation, row = columns(
         id=b"1", aggregatetype=b"t", aggregateid=None, type=b"x", payload=b"{}"
     )
@@ -243,7 +241,7 @@ SIZES = st.sampled_from([0, 1, 63, 64, 100, 8191, 8192, 20_000])
         max_size=8,
     ),
 )
-def test_the_size_is_never_less_than_the_record_that_kafka_makes_of_it(
+def test_size_is_upper_bound_of_kafka_record(
     sizes: tuple[int, int, int, int], headers: dict[str, int]
 ) -> None:
     identifier, type_name, key, value = (b"x" * size for size in sizes)
@@ -264,7 +262,7 @@ def test_the_size_is_never_less_than_the_record_that_kafka_makes_of_it(
     assert len(batch.build()) <= event.size_bytes <= len(batch.build()) + 300
 
 
-def test_a_million_topics_do_not_stay_in_memory() -> None:
+def test_topic_cache_is_bounded() -> None:
     relation, _ = columns(
         id=b"1", aggregatetype=b"t", aggregateid=b"k", type=b"x", payload=b"{}"
     )
@@ -277,8 +275,8 @@ def test_a_million_topics_do_not_stay_in_memory() -> None:
     assert len(binding._topic.topics) <= 4096
 
 
-def test_a_topic_of_two_columns_is_found_again_by_both() -> None:
-    """One column's value alone is no topic, even where it is the row's last."""
+def test_two_column_topic_is_cached_by_both() -> None:
+    """A single column's value must not hit the cache, even the row's last one."""
     relation, _ = columns(
         id=b"1", aggregateid=b"k", type=b"x", payload=b"{}", region=b"eu"
     )
@@ -292,8 +290,8 @@ def test_a_topic_of_two_columns_is_found_again_by_both() -> None:
 
 
 @pytest.mark.parametrize("topic", ["{table}", "{table}.{type}", "x/{table}.{type}"])
-def test_the_name_of_a_table_moves_no_event_to_another_exchange(topic: str) -> None:
-    """A slash in it would pass for the one between exchange and routing key."""
+def test_table_name_cannot_change_exchange(topic: str) -> None:
+    """A slash in the name could be read as the end of the exchange."""
     relation, row = columns(id=b"1", aggregateid=b"k", type=b"x", payload=b"{}")
     mapping = replace(PLAIN, topic=Template.parse(topic))
     binding = mapping.bind(relation, TableName("public", "shop/outbox"))

@@ -1,4 +1,4 @@
-"""The headers of a record: ours, the mapped ones, the row's own."""
+"""A record's headers: walferry's, the configured ones, and the row's own."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ POSITIONS = st.tuples(
 
 
 @given(POSITIONS, POSITIONS)
-def test_comparing_position_texts_compares_positions(
+def test_positions_compare_as_text(
     one: tuple[int, int, int], other: tuple[int, int, int]
 ) -> None:
     def text(position: tuple[int, int, int]) -> bytes:
@@ -43,7 +43,7 @@ def test_comparing_position_texts_compares_positions(
     assert (text(one) < text(other)) == (one < other)
 
 
-def test_every_event_of_a_transaction_has_its_xid_time_and_own_index() -> None:
+def test_events_have_xid_commit_time_and_ordinal() -> None:
     relation, row = columns(
         id=b"1", aggregatetype=b"t", aggregateid=b"k", type=b"x", payload=b"{}"
     )
@@ -81,7 +81,7 @@ def test_every_event_of_a_transaction_has_its_xid_time_and_own_index() -> None:
         ("traceparent", False),
     ],
 )
-def test_a_row_sets_any_header_but_ours_however_it_is_spelt(
+def test_row_cannot_set_reserved_headers(
     name: str,
     is_ours: bool,  # noqa: FBT001 - a column of the table above
 ) -> None:
@@ -103,7 +103,7 @@ def test_a_row_sets_any_header_but_ours_however_it_is_spelt(
     assert binding.forged_headers == is_ours
 
 
-def test_mapped_headers_come_before_the_rows_own_and_nobody_forges_ours() -> None:
+def test_configured_headers_precede_row_headers() -> None:
     mapping = EventMapping(
         columns=Columns(headers=("headers",)),
         topic=Template.parse(DEFAULT_TOPIC),
@@ -142,13 +142,13 @@ def test_mapped_headers_come_before_the_rows_own_and_nobody_forges_ours() -> Non
     assert mapping.required_columns()[-1] == ("note",)
 
 
-def test_mapped_headers_need_no_headers_column() -> None:
+def test_configured_headers_need_no_headers_column() -> None:
     mapping = replace(PLAIN, record_headers=(("kind", Template.parse("{type}")),))
 
     assert ("kind", b"Placed") in make(mapping).headers
 
 
-def test_a_headers_column_that_is_no_object_is_refused_with_the_id() -> None:
+def test_non_object_headers_error_names_event() -> None:
     mapping = replace(PLAIN, columns=Columns(headers=("headers",)))
 
     with pytest.raises(MappingError, match=r"event id-1.*headers column"):
@@ -161,7 +161,7 @@ def test_a_headers_column_that_is_no_object_is_refused_with_the_id() -> None:
     [(b"amqp.message", ()), (b"t", ("headers",))],
     ids=["by its aggregate type", "by its header"],
 )
-def test_a_finished_message_is_no_event_where_the_relay_cannot_publish_it(
+def test_prebuilt_message_is_rejected_if_sink_cannot_send_it(
     aggregate_type: bytes, headers: tuple[str, ...]
 ) -> None:
     relation, row = columns(

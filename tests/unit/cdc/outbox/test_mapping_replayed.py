@@ -1,4 +1,4 @@
-"""A row read from the table is the same event, marked, and without a position."""
+"""A replayed row gives the same event, with a replay header and no position."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def replay(mapping: EventMapping, **values: Value) -> Event:
     tenant=TEXT | st.none(),
     headers=st.dictionaries(st.text(max_size=5), st.text(max_size=5), max_size=3),
 )
-def test_all_but_position_transaction_and_time_is_as_from_the_wal(
+def test_replay_differs_only_in_position_transaction_and_time(
     key: Value,
     payload: bytes,
     type_name: Value,
@@ -69,7 +69,7 @@ def test_all_but_position_transaction_and_time_is_as_from_the_wal(
     )
 
 
-def test_a_row_cannot_pass_for_a_replay_or_a_streamed_event() -> None:
+def test_row_cannot_forge_replay_or_position_headers() -> None:
     forged = {"cdc.replay": "x", "cdc.position": "y", "cdc.xid": "1", "cdc.last": "1"}
 
     event = replay(
@@ -99,7 +99,7 @@ def test_a_row_cannot_pass_for_a_replay_or_a_streamed_event() -> None:
         ),
     ],
 )
-def test_a_row_that_cannot_be_an_event_is_named_without_a_transaction(
+def test_unmappable_row_is_identified_without_transaction(
     values: dict[str, Value], words: str
 ) -> None:
     given_row: dict[str, Value] = {
@@ -117,7 +117,7 @@ def test_a_row_that_cannot_be_an_event_is_named_without_a_transaction(
 
 
 @pytest.mark.parametrize("size", [0, 1, 63, 64, 8191, 20_000])
-def test_the_size_is_never_less_than_the_record_that_kafka_makes_of_it(
+def test_size_is_upper_bound_of_kafka_record(
     size: int,
 ) -> None:
     value = b"x" * size

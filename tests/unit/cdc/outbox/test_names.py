@@ -22,7 +22,7 @@ from cdc.outbox.mapping import MAX_TABLES
         ('"a.b"."c", d."e f"', [("a.b", "c"), ("d", "e f")]),
     ],
 )
-def test_what_is_written_is_what_is_meant(
+def test_table_names_are_parsed_literally(
     text: str, tables: list[tuple[str, str]]
 ) -> None:
     assert parse_tables(text) == tuple(TableName(*table) for table in tables)
@@ -43,7 +43,7 @@ def test_what_is_written_is_what_is_meant(
         '"".b',
     ],
 )
-def test_what_is_no_list_of_tables_is_refused(text: str) -> None:
+def test_invalid_table_list_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"table|character|part"):
         parse_tables(text)
 
@@ -58,7 +58,7 @@ def test_what_is_no_list_of_tables_is_refused(text: str) -> None:
         ("a.b,a.b", "names a table twice"),
     ],
 )
-def test_what_is_wrong_in_a_list_is_said_with_its_place(text: str, words: str) -> None:
+def test_table_list_error_gives_its_position(text: str, words: str) -> None:
     with pytest.raises(ValueError, match=words):
         parse_tables(text)
 
@@ -67,13 +67,13 @@ PARTS = st.text(st.characters(codec="utf-8"), min_size=1, max_size=12)
 
 
 @given(st.lists(st.tuples(PARTS, PARTS), min_size=1, max_size=4, unique=True))
-def test_a_printed_name_is_read_back(names: list[tuple[str, str]]) -> None:
+def test_printed_name_round_trips(names: list[tuple[str, str]]) -> None:
     tables = tuple(TableName(*name) for name in names)
 
     assert parse_tables(",".join(str(table) for table in tables)) == tables
 
 
-def test_a_template_knows_its_columns() -> None:
+def test_template_lists_its_columns() -> None:
     template = Template.parse("x{{y}}.{tenant}.{table}.{tenant}.{Event Type}")
 
     assert template.columns == ("tenant", "Event Type")
@@ -86,7 +86,7 @@ def test_a_template_knows_its_columns() -> None:
 @pytest.mark.parametrize(
     "text", ["{", "}", "{}", "{a", "a}", "{a!r}", "{a:x}", "{a{b}}"]
 )
-def test_a_template_with_stray_braces_is_refused(text: str) -> None:
+def test_template_with_stray_braces_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="template"):
         Template.parse(text)
 
@@ -115,7 +115,7 @@ def test_topic_names_follow_kafkas_rule(
     assert (check_topic(name) is None) == is_legal
 
 
-def test_more_tables_than_the_limit_are_refused() -> None:
+def test_too_many_tables_are_rejected() -> None:
     at_limit = ",".join(f"tenant{n}.outbox" for n in range(MAX_TABLES))
 
     assert len(parse_tables(at_limit)) == MAX_TABLES

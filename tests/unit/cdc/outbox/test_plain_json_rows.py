@@ -1,4 +1,4 @@
-"""The compiled core takes what is plain of wal2json, and hands back the rest."""
+"""The compiled core handles ordinary wal2json rows, and leaves the rest to Python."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def json_binding() -> Any:
         '"\x7f"',
     ],
 )
-def test_what_wal2json_quotes_is_the_text_that_it_was(value: str) -> None:
+def test_quoted_values_are_unescaped(value: str) -> None:
     binding, frame = json_binding(), json_row(value)
     change = wal2json.Decoder().decode(frame)
     assert isinstance(change, Insert)
@@ -100,7 +100,7 @@ def test_what_wal2json_quotes_is_the_text_that_it_was(value: str) -> None:
         json_row('"{}"').replace(b'"action":"I"', b'"action":"U"'),
     ],
 )
-def test_what_wal2json_writes_otherwise_is_handed_back(frame: bytes) -> None:
+def test_unusual_values_fall_back_to_python(frame: bytes) -> None:
     if frame == json_row():
         frame = frame.replace(b"order", b"unheard-of")
 
@@ -119,7 +119,7 @@ TIME = b"2026-11-30 21:12:35.553895+00"
     st.integers(0, 6),
     st.integers(-14 * 60, 14 * 60),
 )
-def test_wal2json_tells_a_time_in_any_zone(
+def test_commit_time_is_parsed_in_any_zone(
     at: datetime, digits: int, ahead_min: int
 ) -> None:
     hours, minutes = divmod(abs(ahead_min), 60)
@@ -161,7 +161,7 @@ def test_wal2json_tells_a_time_in_any_zone(
         (b'"B"', b'"b"'),
     ],
 )
-def test_a_begin_in_other_words_is_handed_back(found: bytes, instead: bytes) -> None:
+def test_unusual_begin_falls_back_to_python(found: bytes, instead: bytes) -> None:
     frame = BEGIN.replace(found, instead, 1)
 
     run = take(json_binding().plain, iter([frame]), None, 0, ROOM)
@@ -171,7 +171,7 @@ def test_a_begin_in_other_words_is_handed_back(found: bytes, instead: bytes) -> 
 
 
 @compiled
-def test_wal2jsons_plain_transactions_never_reach_the_decoder() -> None:
+def test_plain_transactions_bypass_decoder() -> None:
     begin, commit = boundaries("wal2json", 2**40, 4_294_967_295)
     row = json_row('"{}"')
 

@@ -1,4 +1,4 @@
-"""The compiled core takes what is plain of pgoutput, and hands back the rest."""
+"""The compiled core handles ordinary pgoutput rows, and leaves the rest to Python."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ LATE_LSN = 2**64 - 200
 
 
 @compiled
-def test_where_there_is_a_compiler_there_is_the_compiled_core() -> None:
+def test_core_is_compiled_if_compiler_exists() -> None:
     compiler = os.environ.get("CC") or shutil.which("cc") or shutil.which("gcc")
     headers = Path(sysconfig.get_path("include"), "Python.h")
 
@@ -59,8 +59,8 @@ def test_where_there_is_a_compiler_there_is_the_compiled_core() -> None:
 
 
 @compiled
-def test_plain_transactions_never_reach_the_decoder() -> None:
-    """Or the comparison above would compare Python with itself."""
+def test_plain_transactions_bypass_decoder() -> None:
+    """Otherwise, the equivalence tests would compare Python with itself."""
     frames = [row(), *whole(2000)[-1:], *whole(3000), *whole(LATE_LSN), whole(5000)[0]]
     frames[1] = messages.commit(commit_lsn=1000, end_lsn=1050)
 
@@ -105,7 +105,7 @@ def test_plain_transactions_never_reach_the_decoder() -> None:
         b"",
     ],
 )
-def test_what_is_not_plain_is_handed_back(frame: Frame) -> None:
+def test_unusual_frames_fall_back_to_python(frame: Frame) -> None:
     run = take(plain_of(), iter([frame]), BEGUN, 0, ROOM)
 
     assert (run.events, run.size_bytes, run.ended, run.last) == ([], 0, 0, None)
@@ -122,7 +122,7 @@ def test_what_is_not_plain_is_handed_back(frame: Frame) -> None:
         messages.commit(commit_lsn=1000, end_lsn=1050)[:-1],
     ],
 )
-def test_a_commit_that_does_not_fit_is_handed_back(frame: bytes) -> None:
+def test_mismatched_commit_falls_back_to_python(frame: bytes) -> None:
     run = take(plain_of(), iter([row(), frame]), BEGUN, 0, ROOM)
 
     assert (run.frame, run.transaction, run.rows, run.ended) == (frame, BEGUN, 1, 0)
@@ -139,14 +139,14 @@ def test_a_commit_that_does_not_fit_is_handed_back(frame: bytes) -> None:
         messages.begin(commit_lsn=1, committed_at=0, xid=8)[:-1],
     ],
 )
-def test_outside_of_a_transaction_only_one_that_begins_is_plain(frame: bytes) -> None:
+def test_only_begin_is_handled_outside_transaction(frame: bytes) -> None:
     run = take(plain_of(), iter([frame]), None, 0, ROOM)
 
     assert (run.frame, run.transaction, run.events) == (frame, None, [])
 
 
 @compiled
-def test_an_id_that_is_no_text_is_shown_as_python_shows_it() -> None:
+def test_non_utf8_id_is_decoded_as_in_python() -> None:
     binding = binding_of()
     frame = row().replace(b"id-1", b"id\xff\xc3")
     values = [b"id\xff\xc3", *(text.encode() for text in ROW[1:])]
@@ -159,7 +159,7 @@ def test_an_id_that_is_no_text_is_shown_as_python_shows_it() -> None:
 
 
 @compiled
-def test_the_row_that_fills_the_room_is_the_last() -> None:
+def test_run_ends_with_row_that_fills_batch() -> None:
     frames = iter([row()] * 3)
 
     run = take(plain_of(), frames, BEGUN, 0, 1)
@@ -171,7 +171,7 @@ def test_the_row_that_fills_the_room_is_the_last() -> None:
 @pytest.mark.parametrize(
     ("columns", "is_plain"), [(MAX_COLUMNS, True), (MAX_COLUMNS + 1, False)]
 )
-def test_a_table_of_very_many_columns_has_no_plain_rows(
+def test_very_wide_table_is_not_compiled(
     columns: int,
     is_plain: bool,  # noqa: FBT001 - a column of the table above
 ) -> None:
@@ -181,8 +181,8 @@ def test_a_table_of_very_many_columns_has_no_plain_rows(
 
 
 @compiled
-def test_nothing_is_kept_of_what_has_been_taken() -> None:
-    """A reference too many, once a row, would be the memory of all of them."""
+def test_input_references_are_not_leaked() -> None:
+    """One leaked reference per row would keep every row in memory."""
     plain = plain_of()
     frames = [row(), *whole(1000)[-1:], *whole(3000), row("x")]
     topic = take(plain, iter(frames), BEGUN, 0, ROOM).events[0].topic
@@ -196,7 +196,7 @@ def test_nothing_is_kept_of_what_has_been_taken() -> None:
 
 
 @compiled
-def test_all_that_was_made_for_a_row_goes_with_it() -> None:
+def test_per_row_objects_are_freed() -> None:
     plain = plain_of()
     frames = [row(), *whole(1000)[-1:], *whole(3000), row("x")]
     take(plain, iter(frames), BEGUN, 0, ROOM)
@@ -209,7 +209,7 @@ def test_all_that_was_made_for_a_row_goes_with_it() -> None:
 
 
 @compiled
-def test_a_row_without_a_partition_key_is_plain() -> None:
+def test_row_without_partition_key_is_plain() -> None:
     columns = replace(PLAIN.columns, partition_key=("tenant",))
     binding = binding_of([*NAMES[:5], "tenant"], replace(PLAIN, columns=columns))
     frames = [row(*ROW, tenant) for tenant in ("t-7", None, "")]
@@ -220,8 +220,8 @@ def test_a_row_without_a_partition_key_is_plain() -> None:
 
 
 @compiled
-def test_a_topic_of_several_columns_is_found_by_all_of_them() -> None:
-    """That of RabbitMQ is, unless told otherwise: ``{aggregatetype}.{type}``."""
+def test_multi_column_topic_is_cached_by_all_columns() -> None:
+    """RabbitMQ's default template is one: ``{aggregatetype}.{type}``."""
     mapping = replace(PLAIN, topic=Template.parse("{aggregatetype}.{type}"))
     binding = binding_of(mapping=mapping)
     other, unknown = (row(*ROW[:3], name, "{}") for name in ("Paid", "New"))
@@ -247,7 +247,7 @@ def test_a_topic_of_several_columns_is_found_by_all_of_them() -> None:
 
 @compiled
 @given(st.integers(OLDEST_US, NEWEST_US) | st.integers(-(10**10), 10**10))
-def test_a_commit_time_is_written_as_python_writes_it(time_us: int) -> None:
+def test_commit_time_format_matches_python(time_us: int) -> None:
     binding = binding_of()
     begin, *rest = whole(1000, at=time_us - POSTGRES_EPOCH_US)
     begun = Begin(9, Lsn(1000), time_us)
@@ -264,7 +264,7 @@ def test_a_commit_time_is_written_as_python_writes_it(time_us: int) -> None:
 
 
 @compiled
-def test_what_came_through_an_origin_is_timed_by_its_reading() -> None:
+def test_transaction_with_origin_is_timed_when_read() -> None:
     begun = BEGUN._replace(read_at_us=5_000_999)
 
     run = take(plain_of(), iter([row(), *whole(1000)[-1:]]), begun, 0, ROOM)
@@ -275,7 +275,7 @@ def test_what_came_through_an_origin_is_timed_by_its_reading() -> None:
     assert run.last == (begun, Lsn(1050))
 
 
-def test_without_a_compiler_python_does_it_alone(
+def test_python_fallback_works_without_compiler(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(sys.modules, "cdc.outbox._rows", None)
@@ -284,7 +284,7 @@ def test_without_a_compiler_python_does_it_alone(
 
 
 @compiled
-def test_what_the_frames_raise_is_raised() -> None:
+def test_frame_iterator_errors_propagate() -> None:
     def broken() -> Iterator[bytes]:
         yield row()
         raise LookupError

@@ -1,7 +1,7 @@
-"""The compiled core makes of plain rows what Python makes of them, and of nothing else.
+"""The compiled core and the Python mapper are equivalent.
 
-Both are given the same frames, cut into the same chunks; whatever they hand over, ask
-for or refuse has to be the same, to the last byte.
+Both get the same frames in the same chunks. Their output, requests and errors must
+match byte for byte.
 """
 
 from __future__ import annotations
@@ -257,7 +257,7 @@ def flushed(subject: Assembler) -> list[object]:
 @compiled
 @pytest.mark.parametrize("plugin", DECODERS)
 @pytest.mark.parametrize("block", range(5))
-def test_both_make_the_same_of_any_stream(plugin: str, block: int) -> None:
+def test_compiled_and_python_agree_on_any_stream(plugin: str, block: int) -> None:
     for seed in range(100 * block, 100 * block + 100):
         streams = Streams(seed)
         mapping, chunk, room = streams.mapping(), streams.limit(40), streams.limit(9000)

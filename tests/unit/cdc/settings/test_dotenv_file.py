@@ -1,4 +1,4 @@
-"""Values of ``.env`` arrive as a shell would take them."""
+"""Values in ``.env`` are parsed as a shell would parse them."""
 
 from __future__ import annotations
 
@@ -28,9 +28,7 @@ def read(text: str) -> dict[str, str]:
 @example(first="a${HOME}b", second="$HOME")
 @example(first="\\", second="\\\\ #")
 @example(first="a\nCDC_C=1", second='"')
-def test_a_value_in_single_quotes_arrives_as_it_is_written(
-    first: str, second: str
-) -> None:
+def test_single_quoted_value_is_literal(first: str, second: str) -> None:
     text = f"CDC_A='{first}'\nexport CDC_B = '{second}' # a remark\n"
 
     assert read(text) == {"CDC_A": first, "CDC_B": second}
@@ -48,9 +46,9 @@ def test_a_value_in_single_quotes_arrives_as_it_is_written(
         (r'"a\"b"', 'a"b'),
     ],
 )
-def test_names_are_filled_in_elsewhere(line: str, value: str) -> None:
+def test_variables_expand_outside_single_quotes(line: str, value: str) -> None:
     assert read(f"X=x\nCDC_A={line}\n") == {"CDC_A": value}
 
 
-def test_a_byte_order_mark_hides_no_setting() -> None:
+def test_bom_does_not_hide_first_setting() -> None:
     assert read("\ufeffCDC_A=1\r\nCDC_B='2'\r\n") == {"CDC_A": "1", "CDC_B": "2"}

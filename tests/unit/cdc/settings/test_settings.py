@@ -1,4 +1,4 @@
-"""Settings: where they come from, and what is said of a wrong one."""
+"""Where settings come from, and how invalid ones are reported."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def problems(monkeypatch: pytest.MonkeyPatch, **settings: str) -> list[str]:
     return str(raised.value).splitlines()
 
 
-def test_the_defaults_are_those_of_the_documentation() -> None:
+def test_defaults_match_documentation() -> None:
     shown = effective(load_settings())
 
     assert shown["CDC_NAME"] == "{database}.{slot}"
@@ -73,7 +73,7 @@ def test_environment_over_env_file_over_toml_over_defaults(
     assert list(settings.record.headers) == ["z", "a"]
 
 
-def test_headers_in_the_environment_are_a_json_object_in_order(
+def test_headers_variable_is_ordered_json_object(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("CDC_RECORD__HEADERS", '{"b": "{type}", "a": "constant"}')
@@ -142,7 +142,7 @@ def test_headers_in_the_environment_are_a_json_object_in_order(
         ("CDC_ALARMS__NO_WAL_LIMIT", "no", "must be on or off"),
     ],
 )
-def test_a_wrong_value_is_one_line_with_the_name_and_what_it_may_be(
+def test_invalid_value_error_gives_name_and_allowed_values(
     monkeypatch: pytest.MonkeyPatch, name: str, value: str, words: str
 ) -> None:
     (line,) = problems(monkeypatch, **{name: value})
@@ -163,7 +163,7 @@ def test_a_wrong_value_is_one_line_with_the_name_and_what_it_may_be(
         ("CDC_KAFKA__BATCH_BYTES", "256kB", 262_144),
     ],
 )
-def test_a_value_may_have_a_unit_and_a_plain_number_has_that_of_the_name(
+def test_unit_is_optional_and_defaults_to_that_of_the_name(
     monkeypatch: pytest.MonkeyPatch, name: str, value: str, means: float
 ) -> None:
     monkeypatch.setenv(name, value)
@@ -171,7 +171,7 @@ def test_a_value_may_have_a_unit_and_a_plain_number_has_that_of_the_name(
     assert effective(load_settings())[name] == means
 
 
-def test_a_file_may_have_units_too(folder: Path) -> None:
+def test_files_accept_units(folder: Path) -> None:
     (folder / "cdc.toml").write_text('grace_s = "2min"\n[window]\nbytes = 2000000\n')
 
     shown = effective(load_settings())
@@ -179,7 +179,7 @@ def test_a_file_may_have_units_too(folder: Path) -> None:
     assert (shown["CDC_GRACE_S"], shown["CDC_WINDOW__BYTES"]) == (120, 2_000_000)
 
 
-def test_several_wrong_values_are_several_lines(
+def test_each_invalid_value_gets_a_line(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     lines = problems(
@@ -193,7 +193,7 @@ def test_several_wrong_values_are_several_lines(
     ]
 
 
-def test_a_secret_is_never_part_of_a_complaint(
+def test_errors_never_show_secrets(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (folder / "cdc.toml").write_text("[kafka.sasl]\npassword = ['s3cr3t-x']\n")
@@ -215,7 +215,7 @@ def test_a_secret_is_never_part_of_a_complaint(
         ("CDC_HTTP__PORT", "CDC_HTTP__LISTEN"),
     ],
 )
-def test_an_unknown_name_is_an_error_with_the_nearest(
+def test_unknown_name_suggests_nearest(
     monkeypatch: pytest.MonkeyPatch, name: str, nearest: str
 ) -> None:
     (line,) = problems(monkeypatch, **{name: "x"})
@@ -243,7 +243,7 @@ def test_unknown_names_in_files_are_errors_too(
     ("content", "words"),
     [(b"[slot\n", "line 1"), (b"name = '\xff'\n", "not UTF-8")],
 )
-def test_a_toml_file_that_cannot_be_read_is_named(
+def test_unreadable_toml_file_is_named(
     folder: Path, monkeypatch: pytest.MonkeyPatch, content: bytes, words: str
 ) -> None:
     (folder / "cdc.toml").write_bytes(content)
@@ -255,10 +255,10 @@ def test_a_toml_file_that_cannot_be_read_is_named(
 
 
 @pytest.mark.parametrize("name", [".env", "cdc.toml"])
-def test_a_folder_in_the_place_of_a_file_is_not_taken_for_no_file(
+def test_directory_in_place_of_file_is_an_error(
     folder: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    """What a container engine makes of a mount whose source is not there."""
+    """A container engine creates one when a mount's source is missing."""
     (folder / name).mkdir()
 
     (line,) = problems(monkeypatch)
@@ -275,7 +275,7 @@ def test_a_folder_in_the_place_of_a_file_is_not_taken_for_no_file(
         (b"CDC_NAME=\xff\n", ".env cannot be read: it is not UTF-8"),
     ],
 )
-def test_a_line_of_ours_in_env_that_cannot_be_read_is_an_error(
+def test_malformed_cdc_line_in_dotenv_is_an_error(
     folder: Path, monkeypatch: pytest.MonkeyPatch, content: bytes, words: str
 ) -> None:
     (folder / ".env").write_bytes(content)
@@ -286,7 +286,7 @@ def test_a_line_of_ours_in_env_that_cannot_be_read_is_an_error(
     assert "s3cr3t" not in line
 
 
-def test_what_other_programs_write_into_env_is_theirs(folder: Path) -> None:
+def test_foreign_dotenv_lines_are_ignored(folder: Path) -> None:
     (folder / ".env").write_text(
         "export -f x\nA='b\nSLOTS\nY=${Z}\nCDC_SLOT__NAME=a_${Y}b\n"
     )
@@ -294,7 +294,7 @@ def test_what_other_programs_write_into_env_is_theirs(folder: Path) -> None:
     assert load_settings().slot.name == "a_b"
 
 
-def test_wrong_types_in_toml_are_lines_too(
+def test_wrong_toml_types_get_a_line_each(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (folder / "cdc.toml").write_text(
@@ -319,7 +319,7 @@ def test_wrong_types_in_toml_are_lines_too(
         "CDC_ALARMS__NOTIFY",
     ],
 )
-def test_an_optional_setting_left_empty_is_not_set(
+def test_empty_optional_setting_is_unset(
     monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     """Compose files write ``${NAME:-}``."""
@@ -328,7 +328,7 @@ def test_an_optional_setting_left_empty_is_not_set(
     assert effective(load_settings())[name] is None
 
 
-def test_the_alarms_of_a_relay_are_those_of_the_slots_command() -> None:
+def test_alarms_match_slots_command() -> None:
     assert load_settings().alarms.limits() == Limits()
 
 
@@ -345,7 +345,7 @@ def test_the_alarms_of_a_relay_are_those_of_the_slots_command() -> None:
         "CDC_KAFKA_PORT_9092_TCP_PROTO",
     ],
 )
-def test_what_kubernetes_puts_there_for_a_service_is_let_be(
+def test_kubernetes_service_variables_are_ignored(
     monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     monkeypatch.setenv(name, "tcp://10.0.0.1:8080")
@@ -363,7 +363,7 @@ KEY_VALUE = "host=db.example user=app port=5433 dbname=shop sslmode=require"
         f"{KEY_VALUE} password=s3cr3t",
     ],
 )
-def test_of_a_dsn_all_but_the_password_is_shown(
+def test_dsn_is_shown_without_password(
     monkeypatch: pytest.MonkeyPatch, dsn: str
 ) -> None:
     monkeypatch.setenv("CDC_POSTGRES__DSN", dsn)
@@ -377,7 +377,7 @@ def test_of_a_dsn_all_but_the_password_is_shown(
     assert shown["CDC_KAFKA__SASL__PASSWORD"] == MASK
 
 
-def test_a_dsn_that_cannot_be_read_is_masked_whole(
+def test_unparsable_dsn_is_fully_masked(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("CDC_POSTGRES__DSN", "s3cr3t and more")
@@ -402,7 +402,7 @@ def test_column_settings_list_alternatives() -> None:
         ("'s3cr3t", MASK),
     ],
 )
-def test_of_the_password_command_only_the_program_is_shown(
+def test_password_command_shows_only_program(
     monkeypatch: pytest.MonkeyPatch, command: str, shown: str
 ) -> None:
     monkeypatch.setenv("CDC_POSTGRES__PASSWORD_COMMAND", command)
@@ -422,7 +422,7 @@ def test_of_the_password_command_only_the_program_is_shown(
         ("CDC_KAFKA__SASL__TOKEN_PROVIDER", "s3cr3t"),
     ],
 )
-def test_a_secret_in_the_wrong_place_is_refused_and_not_shown(
+def test_misplaced_secret_is_rejected_and_not_shown(
     monkeypatch: pytest.MonkeyPatch, name: str, value: str
 ) -> None:
     (line,) = problems(monkeypatch, **{name: value})
@@ -440,7 +440,7 @@ def test_broker_addresses_are_hosts_with_ports(
     assert load_settings().kafka.bootstrap_servers == servers
 
 
-def test_a_url_in_a_free_text_is_shown_without_its_password(
+def test_url_password_in_free_text_is_masked(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("CDC_RECORD__HEADERS", '{"source": "https://a:s3cr3t@h/x"}')
@@ -453,10 +453,8 @@ def test_a_url_in_a_free_text_is_shown_without_its_password(
 @pytest.mark.parametrize(
     "name", ["CDC_KAFKA__SASL__PASSWORD", "CDC_POSTGRES__DSN", "CDC_OUTBOX__TABLES"]
 )
-def test_bytes_that_are_no_text_are_refused(
-    monkeypatch: pytest.MonkeyPatch, name: str
-) -> None:
-    """A variable in another encoding than UTF-8."""
+def test_non_utf8_value_is_rejected(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    """The variable is in an encoding other than UTF-8."""
     assert problems(monkeypatch, **{name: "s3cr3t\udcff"}) == [
         f"{name}: must be UTF-8 text"
     ]

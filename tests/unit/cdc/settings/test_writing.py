@@ -1,4 +1,4 @@
-"""Settings are added to a file without changing what it says."""
+"""Adding settings to a file preserves its existing content."""
 
 import pytest
 

@@ -29,7 +29,7 @@ def wanted(
     )
 
 
-def test_the_publication_is_made_before_the_slot_and_names_are_quoted() -> None:
+def test_publication_precedes_slot_and_names_are_quoted() -> None:
     table, odd_table, publication, slot = init_statements(wanted())
 
     assert table.startswith('CREATE TABLE IF NOT EXISTS "public"."outbox" (')
@@ -46,7 +46,7 @@ def test_the_publication_is_made_before_the_slot_and_names_are_quoted() -> None:
     assert f"{create}, failover => true); ELSE PERFORM {create});" in slot
 
 
-def test_the_table_made_has_the_columns_that_it_is_said_to_have() -> None:
+def test_default_table_has_expected_columns() -> None:
     body = statements.create_table(ODD).partition("(\n")[2].splitlines()[:-2]
     columns = tuple((line.split()[0],) for line in body)
 
@@ -60,26 +60,26 @@ def test_wal2json_needs_no_publication() -> None:
     )
 
 
-def test_a_table_of_other_columns_is_not_made_up() -> None:
+def test_table_with_custom_columns_is_not_created() -> None:
     first, second, *_ = init_statements(wanted(groups=(("event_id",),)))
 
     assert first.startswith("-- public.outbox must already exist")
     assert second.startswith("-- ")
 
 
-def test_a_group_is_satisfied_by_any_of_its_names() -> None:
+def test_any_name_satisfies_column_group() -> None:
     assert statements.fits_default_columns(wanted(groups=(("old_id", "id"),)))
     assert not statements.fits_default_columns(wanted(groups=(("a", "b"), ("id",))))
 
 
-def test_the_plugin_list_is_never_one_quoted_string() -> None:
+def test_plugin_list_is_not_one_quoted_string() -> None:
     assert statements.allow_plugin("wal2json") == (
         "ALTER SYSTEM SET output_plugin_libraries = pgoutput, test_decoding, wal2json;"
         " then, separately: SELECT pg_reload_conf();"
     )
 
 
-def test_plugins_that_are_allowed_already_stay_allowed() -> None:
+def test_allowed_plugins_stay_allowed() -> None:
     assert statements.allow_plugin("wal2json", ["pgoutput", "decoder-bufs"]) == (
         "ALTER SYSTEM SET output_plugin_libraries ="
         " pgoutput, test_decoding, 'decoder-bufs', wal2json;"
@@ -87,14 +87,14 @@ def test_plugins_that_are_allowed_already_stay_allowed() -> None:
     )
 
 
-def test_a_row_filter_survives_the_removal_of_a_column_list() -> None:
+def test_row_filter_survives_column_list_removal() -> None:
     assert statements.publish_all_columns("p", TableName("s", "t"), "(a > 1)") == (
         'BEGIN; ALTER PUBLICATION "p" DROP TABLE "s"."t";'
         ' ALTER PUBLICATION "p" ADD TABLE "s"."t" WHERE ((a > 1)); COMMIT;'
     )
 
 
-def test_the_right_to_replicate_is_granted_in_the_servers_own_way() -> None:
+def test_replication_grant_fits_the_server() -> None:
     assert statements.grant_replication("re lay", has_rds_role=True) == (
         'GRANT rds_replication TO "re lay";'
     )

@@ -1,4 +1,4 @@
-"""Who answers: what a connection proves of the server."""
+"""Whether a connection authenticates the server."""
 
 from __future__ import annotations
 
@@ -18,9 +18,7 @@ from cdc.table.requirements.check import judge_tls
         ("db.example", {"sslmode": "verify-ca", "is_encrypted": True}),
     ],
 )
-def test_a_server_that_need_not_prove_its_name_is_a_warning(
-    host: str, connection: dict[str, Any]
-) -> None:
+def test_unverified_server_warns(host: str, connection: dict[str, Any]) -> None:
     found = judge_tls(host, **connection)
 
     assert found.status is Status.WARNING
@@ -40,7 +38,7 @@ def test_a_server_that_need_not_prove_its_name_is_a_warning(
         ("10.0.0.1", {"sslmode": "prefer", "is_encrypted": False, "is_known": True}),
     ],
 )
-def test_a_proven_name_and_a_way_within_the_machine_are_ok(
+def test_verified_or_local_connection_is_ok(
     host: str, connection: dict[str, Any]
 ) -> None:
     assert judge_tls(host, **connection).status is Status.OK

@@ -17,13 +17,13 @@ from cdc.table.requirements.tables import is_twin, near_match, near_table
         ("Out,Box", ["outbox", "out,box"], "out,box"),
     ],
 )
-def test_the_column_that_was_probably_meant(
+def test_similar_column_is_suggested(
     wanted: str, existing: list[str], expected: str | None
 ) -> None:
     assert near_match(wanted, existing) == expected
 
 
-def test_a_table_of_another_case_is_nearer_than_one_that_looks_alike() -> None:
+def test_case_difference_beats_similar_spelling() -> None:
     existing = [
         TableName("we.ird sch", "outbox"),
         TableName("We.ird Sch", "Out,box*"),
@@ -33,23 +33,23 @@ def test_a_table_of_another_case_is_nearer_than_one_that_looks_alike() -> None:
     assert near_table(wanted, existing) == existing[1]
 
 
-def test_a_namesake_in_another_schema_is_suggested() -> None:
+def test_same_name_in_another_schema_is_suggested() -> None:
     existing = [TableName("public", "orders"), TableName("shop", "outbox")]
 
     assert near_table(TableName("public", "outbox"), existing) == existing[1]
 
 
-def test_a_slip_of_the_pen_is_found_in_the_same_schema() -> None:
+def test_typo_is_matched_within_schema() -> None:
     existing = [TableName("public", "outbox"), TableName("other", "outbux")]
 
     assert near_table(TableName("public", "outbx"), existing) == existing[0]
 
 
-def test_nothing_is_suggested_when_nothing_is_like_it() -> None:
+def test_dissimilar_names_are_not_suggested() -> None:
     assert near_table(TableName("public", "outbox"), [TableName("a", "b")]) is None
 
 
-def test_twins_differ_in_case_alone() -> None:
+def test_twins_differ_only_in_case() -> None:
     outbox = TableName("public", "outbox")
 
     assert is_twin(outbox, TableName("Public", "OutBox"))

@@ -65,7 +65,7 @@ def judged(server: ServerInfo, plugin: str = "pgoutput") -> dict[str, CheckResul
     return {each.name: each for each in found}
 
 
-def test_a_good_server_meets_everything() -> None:
+def test_suitable_server_passes() -> None:
     assert {each.status for each in judged(GOOD).values()} == {Status.OK}
 
 
@@ -80,7 +80,7 @@ def test_a_good_server_meets_everything() -> None:
         ({"encoding": "LATIN1"}, "wal2json", "encoding", "LATIN1"),
     ],
 )
-def test_a_server_that_cannot_serve_is_refused(
+def test_unsuitable_server_is_rejected(
     change: dict[str, object], plugin: str, name: str, said: str
 ) -> None:
     found = judged(replace(GOOD, **change), plugin)[f"postgres.{name}"]  # type: ignore[arg-type]  # fields by name
@@ -102,7 +102,7 @@ def test_a_server_that_cannot_serve_is_refused(
         ({"version": 180006, "wal_level": "replica"}, Status.FAILURE),
     ],
 )
-def test_from_19_on_a_primary_makes_wal_level_replica_logical_by_itself(
+def test_postgres_19_primary_accepts_wal_level_replica(
     change: dict[str, object], status: Status
 ) -> None:
     found = judged(replace(GOOD, **change))["postgres.wal_level"]  # type: ignore[arg-type]  # fields by name
@@ -110,7 +110,7 @@ def test_from_19_on_a_primary_makes_wal_level_replica_logical_by_itself(
     assert found.status is status
 
 
-def test_pgoutput_converts_what_is_not_utf8() -> None:
+def test_pgoutput_converts_other_encodings() -> None:
     found = judged(replace(GOOD, encoding="EUC_JP"))["postgres.encoding"]
 
     assert found.status is Status.OK
@@ -129,7 +129,7 @@ def test_pgoutput_converts_what_is_not_utf8() -> None:
         ({"clock": NOW - timedelta(minutes=2)}, "clock", "120 s behind"),
     ],
 )
-def test_what_may_hurt_later_is_a_warning_with_its_remedy(
+def test_risky_settings_warn_with_remedy(
     change: dict[str, object], name: str, said: str
 ) -> None:
     found = judged(replace(GOOD, **change))[f"postgres.{name}"]  # type: ignore[arg-type]  # fields by name
@@ -139,13 +139,13 @@ def test_what_may_hurt_later_is_a_warning_with_its_remedy(
     assert found.remedy
 
 
-def test_servers_before_18_have_no_idle_slot_timeout_to_speak_of() -> None:
+def test_idle_slot_timeout_is_ignored_before_18() -> None:
     names = judged(replace(GOOD, idle_slot_timeout_s=None))
 
     assert "postgres.idle_replication_slot_timeout" not in names
 
 
-def test_a_list_of_plugins_that_our_role_may_not_see_is_not_judged() -> None:
+def test_hidden_plugin_list_is_not_checked() -> None:
     names = judged(replace(GOOD, plugin_libraries=None), "wal2json")
 
     assert "plugin.allowed" not in names
@@ -160,9 +160,7 @@ def test_a_list_of_plugins_that_our_role_may_not_see_is_not_judged() -> None:
         ("", "pgoutput, test_decoding"),
     ],
 )
-def test_a_plugin_that_is_not_listed_is_refused_with_the_statement(
-    setting: str, kept: str
-) -> None:
+def test_unlisted_plugin_is_rejected_with_remedy(setting: str, kept: str) -> None:
     server = replace(GOOD, plugin_libraries=setting)
     found = judged(server, "wal2json")["plugin.allowed"]
 
@@ -181,11 +179,11 @@ def test_a_plugin_that_is_not_listed_is_refused_with_the_statement(
         ("", []),
     ],
 )
-def test_the_servers_list_is_read_name_by_name(setting: str, names: list[str]) -> None:
+def test_plugin_list_is_matched_by_whole_name(setting: str, names: list[str]) -> None:
     assert listed_libraries(setting) == names
 
 
-def test_room_is_asked_for_only_when_it_is_needed() -> None:
+def test_capacity_is_required_only_when_needed() -> None:
     full = replace(GOOD, used_slots=10, used_wal_senders=10)
 
     needed = list(capacity(full, needs_slot=True, needs_wal_sender=True))

@@ -55,15 +55,15 @@ def failures(found: list[CheckResult]) -> list[str]:
     return [each.name for each in found if each.status is Status.FAILURE]
 
 
-def test_a_table_that_is_covered_raises_nothing() -> None:
+def test_published_table_passes() -> None:
     assert {each.status for each in judged(GOOD)} == {Status.OK}
 
 
-def test_any_name_of_a_group_will_do_when_it_arrives() -> None:
+def test_any_streamed_name_satisfies_column_group() -> None:
     assert failures(judged(GOOD, groups=(("g", "gone", "id"),))) == []
 
 
-def test_a_group_fails_when_none_of_its_names_arrives() -> None:
+def test_column_group_fails_if_no_name_is_streamed() -> None:
     found = judged(GOOD, groups=(("old", "new"),))
 
     assert failures(found) == ["outbox.columns"]
@@ -81,7 +81,7 @@ def test_a_group_fails_when_none_of_its_names_arrives() -> None:
         ("v", "wal2json", 180006, "outbox.columns"),
     ],
 )
-def test_generated_columns_arrive_only_where_the_server_sends_them(
+def test_generated_columns_count_only_if_streamed(
     generated: str, plugin: str, version: int, expected: str | None
 ) -> None:
     table = replace(GOOD, column_rows=[ID, TOPIC, ["g", generated, "text", "false"]])
@@ -90,7 +90,7 @@ def test_generated_columns_arrive_only_where_the_server_sends_them(
     assert failures(found) == ([expected] if expected else [])
 
 
-def test_a_column_list_is_taken_away_together_with_the_option_it_overrules() -> None:
+def test_remedy_removes_column_list_and_sets_option() -> None:
     hidden = ["topic", "", "text", "false"]
     table = replace(GOOD, column_rows=[ID, hidden, GENERATED])
     found = judged(table, groups=(("g",),))[-1]
@@ -99,7 +99,7 @@ def test_a_column_list_is_taken_away_together_with_the_option_it_overrules() -> 
     assert "publish_generated_columns = stored" in found.remedy
 
 
-def test_the_publication_says_nothing_about_wal2json() -> None:
+def test_publication_is_ignored_for_wal2json() -> None:
     table = replace(GOOD, has_publication=False, is_published=False)
 
     assert not any(
@@ -107,7 +107,7 @@ def test_the_publication_says_nothing_about_wal2json() -> None:
     )
 
 
-def test_a_missing_publication_is_said_once() -> None:
+def test_missing_publication_is_reported_once() -> None:
     table = replace(
         GOOD,
         has_publication=False,
@@ -118,7 +118,7 @@ def test_a_missing_publication_is_said_once() -> None:
     assert failures(judged(table)) == ["publication.exists"]
 
 
-def test_no_statement_is_named_for_a_publication_of_a_table_that_is_missing() -> None:
+def test_missing_table_gets_no_publication_remedy() -> None:
     table = replace(GOOD, oid=None, has_publication=False, is_published=False)
 
     missing = next(one for one in judged(table) if one.name == "publication.exists")
@@ -126,7 +126,7 @@ def test_no_statement_is_named_for_a_publication_of_a_table_that_is_missing() ->
     assert missing.remedy == "`cdc init` creates it"
 
 
-def test_a_table_listed_without_via_root_lacks_that_alone() -> None:
+def test_listed_table_only_lacks_via_root() -> None:
     table = replace(
         GOOD,
         kind="p",
@@ -137,7 +137,7 @@ def test_a_table_listed_without_via_root_lacks_that_alone() -> None:
     assert failures(judged(table)) == ["publication.via_root"]
 
 
-def test_an_update_that_the_publication_forbids_is_said() -> None:
+def test_update_blocked_by_publication_is_reported() -> None:
     found = judged(replace(GOOD, changes=True, identity="n"))
 
     warned = [each.name for each in found if each.status is Status.WARNING]
@@ -151,7 +151,7 @@ def test_an_update_that_the_publication_forbids_is_said() -> None:
         (5, "public.p0, public.p1, public.p2 and 2 others", "PARTITION BY"),
     ],
 )
-def test_tables_that_inherit_are_named_as_far_as_they_are_few(
+def test_inheritance_children_are_listed_up_to_a_limit(
     count: int, shown: str, remedy: str
 ) -> None:
     found = judged(replace(GOOD, children=[["public", f"p{n}"] for n in range(count)]))
@@ -162,7 +162,7 @@ def test_tables_that_inherit_are_named_as_far_as_they_are_few(
     assert warned.remedy.endswith(remedy)
 
 
-def test_from_19_on_a_publication_for_all_tables_may_have_exceptions() -> None:
+def test_postgres_19_all_tables_publication_may_have_exceptions() -> None:
     table = replace(GOOD, all_tables=True)
 
     assert {each.status for each in judged(table)} == {Status.OK}

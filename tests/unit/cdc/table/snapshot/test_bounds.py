@@ -1,4 +1,4 @@
-"""What a user writes as a bound is a time, a position, an event, or one clear error."""
+"""A bound parses as a time, an LSN or an event id, or gives one clear error."""
 
 from __future__ import annotations
 
@@ -17,16 +17,14 @@ TIMES = st.datetimes(datetime(1970, 1, 1), datetime(9990, 1, 1))  # noqa: DTZ001
 
 
 @given(time=TIMES, separator=st.sampled_from("T "), blank=st.sampled_from(["", " "]))
-def test_a_time_without_a_zone_is_utc(
-    time: datetime, separator: str, blank: str
-) -> None:
+def test_time_without_zone_is_utc(time: datetime, separator: str, blank: str) -> None:
     bound = parse_since(blank + time.isoformat(separator) + blank)
 
     assert bound.value == time.replace(tzinfo=UTC)
 
 
 @given(time=TIMES, zone=ZONES)
-def test_a_time_with_a_zone_is_that_moment(time: datetime, zone: timezone) -> None:
+def test_time_with_zone_keeps_its_instant(time: datetime, zone: timezone) -> None:
     moment = time.replace(tzinfo=zone)
 
     bound = parse_since(moment.isoformat())
@@ -39,7 +37,7 @@ def test_a_time_with_a_zone_is_that_moment(time: datetime, zone: timezone) -> No
 
 
 @given(st.integers(0, (1 << 64) - 1))
-def test_any_lsn_is_read_as_it_is_printed(number: int) -> None:
+def test_printed_lsn_round_trips(number: int) -> None:
     bound = parse_since(str(Lsn(number)))
 
     assert bound == Since(Lsn(number))
@@ -48,19 +46,19 @@ def test_any_lsn_is_read_as_it_is_printed(number: int) -> None:
 
 
 @given(st.uuids().map(str) | st.integers().map(str))
-def test_the_ids_that_outboxes_have_are_ids(text: str) -> None:
+def test_common_id_formats_parse_as_ids(text: str) -> None:
     assert parse_since(text).value == EventId(text)
     assert parse_since(text).at_ms is None
 
 
 @given(st.text(st.characters(exclude_characters="\0"), min_size=1).map(str.strip))
-def test_whatever_follows_id_is_an_id(text: str) -> None:
+def test_id_prefix_forces_an_id(text: str) -> None:
     if text:
         assert parse_since(f"id:{text}").value == EventId(text)
 
 
 @given(st.text())
-def test_any_text_is_a_bound_or_one_line_that_says_what_to_write(text: str) -> None:
+def test_any_text_parses_or_gives_one_line_error(text: str) -> None:
     said = ""
     try:
         parse_since(text)
@@ -84,7 +82,7 @@ def test_any_text_is_a_bound_or_one_line_that_says_what_to_write(text: str) -> N
         ("id:2026-01-31", EventId("2026-01-31")),
     ],
 )
-def test_times_positions_and_ids_are_told_apart(text: str, value: object) -> None:
+def test_times_lsns_and_ids_are_distinguished(text: str, value: object) -> None:
     expected = EventId(value) if isinstance(value, str) else value
 
     assert parse_since(text).value == expected
@@ -105,9 +103,7 @@ def test_times_positions_and_ids_are_told_apart(text: str, value: object) -> Non
         ("2026-01-31 " + "x" * 5000, r"x\.\.\.' looks like"),
     ],
 )
-def test_what_seems_to_be_a_time_or_a_position_and_is_none_is_named(
-    text: str, words: str
-) -> None:
+def test_malformed_time_or_lsn_is_reported(text: str, words: str) -> None:
     with pytest.raises(SettingsError, match=words) as raised:
         parse_since(text)
 
@@ -115,7 +111,7 @@ def test_what_seems_to_be_a_time_or_a_position_and_is_none_is_named(
     assert "0/16B3748" in raised.value.hint
 
 
-def test_a_bound_is_shown_in_utc() -> None:
+def test_bound_is_shown_in_utc() -> None:
     shown = str(parse_since("2026-01-31T12:00:00+02:00"))
 
     assert shown == "2026-01-31 10:00:00.000000 UTC"
