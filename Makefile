@@ -1,55 +1,55 @@
-# Every verb does its own set-up. PYTHON=python3.12 chooses another interpreter for a new
-# .venv (`make clean` first, where there is one).
+# Every target installs what it needs. PYTHON=python3.12 selects the interpreter for a new
+# .venv; run `make clean` first if one exists.
 PYTHON ?= python3
 BIN := .venv/bin
 INPUTS := pyproject.toml constraints.txt hatch_build.py $(wildcard cdc/outbox/_*.[ch] cdc/sources/*/_*.c cdc/sinks/*/_*.c)
-# Tests wait for servers more than for a processor: several at a time, each worker with
-# servers of its own. ARGS="-n 0" runs them one after another, for --pdb and -s.
+# Tests mostly wait for servers, so they run in parallel, each worker with its own
+# servers. ARGS="-n 0" runs them serially, for --pdb and -s.
 WORKERS := -p xdist -n 3 --dist worksteal
-# Without its cache pytest compiles all tests again for each worker.
+# Without the bytecode cache, every pytest worker recompiles all tests.
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help setup check test test-matrix faults soak fuzz bench bench-peers demo shop docs manifests site clean
 
-help: ## Show the verbs
+help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):[^#]*## /\1\t/' | expand -t 14
 
-setup: $(BIN)/.for-dev ## Make .venv with everything a developer needs
+setup: $(BIN)/.for-dev ## Create .venv with the development dependencies
 
-check: $(BIN)/.for-dev site ## Format, lint, types, floors; the pure floors' branches
+check: $(BIN)/.for-dev site ## Check formatting, lint, types, import layers and branch coverage
 	$(BIN)/ruff format --check . && $(BIN)/ruff check . && $(BIN)/mypy && $(BIN)/lint-imports
 	$(BIN)/python -m pytest -q -p xdist -n auto --cov --cov-report= tests/unit
 	$(BIN)/coverage report --fail-under=100 --skip-covered --show-missing
 
-test: $(BIN)/.for-dev ## Unit, integration and one of each fault, on real servers; ARGS=... is for pytest
+test: $(BIN)/.for-dev ## Run unit, integration and quick fault tests on real servers; ARGS go to pytest
 	sh tests/servers/install.sh && $(BIN)/python -m pytest $(WORKERS) -m "not slow" $(ARGS)
 
-test-matrix: $(BIN)/.for-dev ## The same on Postgres 14, 16, 17, 19 and with Kafka 3.9 too
+test-matrix: $(BIN)/.for-dev ## Run the tests on Postgres 14, 16, 17, 19 and Kafka 3.9 too
 	sh tests/servers/install.sh && WALFERRY_TEST_MATRIX=1 $(BIN)/python -m pytest $(WORKERS) -m "not slow" $(ARGS)
 	WALFERRY_TEST_KAFKA_VERSION=3.9.1 $(BIN)/python -m pytest $(WORKERS) -m "not slow" tests/integration/sinks tests/faults
 
-faults: $(BIN)/.for-dev ## The long and repeated runs
+faults: $(BIN)/.for-dev ## Run the slow tests: long and repeated fault runs
 	sh tests/servers/install.sh && $(BIN)/python -m pytest -m slow
 
-soak: $(BIN)/.for-dev ## The randomized system test on new seeds; ARGS=--help
+soak: $(BIN)/.for-dev ## Run the randomized system test with new seeds; ARGS=--help
 	sh tests/servers/install.sh && $(BIN)/python -m tests.system $(ARGS)
 
 fuzz: $(BIN)/.for-dev ## Fuzz the C modules under ASan and UBSan; ARGS="--seed N --rounds N"
 	$(BIN)/python -m tests.fuzz $(ARGS)
 
-bench: $(BIN)/.for-dev ## Measure: catch-up, latency, cost, growth. ARGS=--quick tries it
+bench: $(BIN)/.for-dev ## Measure catch-up, latency, cost and growth; ARGS=--quick for a short run
 	sh tests/servers/install.sh && $(BIN)/python -m bench $(ARGS)
 
 bench-peers: $(BIN)/.for-dev ## Measure Debezium and walbox on the same slots
 	sh tests/servers/install.sh && $(BIN)/python -m bench --only peers $(ARGS)
 
-demo: $(BIN)/.for-demo ## Run all of it on a Postgres and a Kafka of its own
+demo: $(BIN)/.for-demo ## Run the demo on a temporary Postgres and Kafka
 	$(BIN)/cdc demo
 
-shop: $(BIN)/.for-dev ## Run the sample service of examples/shop, and kill its programs
+shop: $(BIN)/.for-dev ## Run the sample service in examples/shop, with simulated crashes
 	$(BIN)/python examples/shop/run.py
 
-docs: $(BIN)/.for-dev ## Write the lists in docs/ (settings, commands, metrics) from the code
+docs: $(BIN)/.for-dev ## Generate the settings, commands and metrics references in docs/
 	$(BIN)/python -m docs.lists
 
 manifests: $(BIN)/.for-dev ## Generate deploy/kubernetes from the Helm chart

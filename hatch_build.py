@@ -1,8 +1,7 @@
-"""Builds the compiled core into what is installed, where there is a C compiler.
+"""A build hook that compiles the C extension modules, if a compiler is available.
 
-It is an accelerator and nothing else: without a compiler, without Python's headers, or
-with ``WALFERRY_PURE=1`` walferry is installed all the same, and does in Python what
-the compiled modules would have done.
+They are only accelerators. Without a compiler or Python's headers, or with
+``WALFERRY_PURE=1``, walferry still installs and uses its Python implementations.
 """
 
 from __future__ import annotations
@@ -33,10 +32,10 @@ _LIMIT_S = 120.0
 
 
 class CompiledCore(BuildHookInterface):  # type: ignore[misc] # hatchling is not installed here
-    """Puts each module beside its source, or into the wheel."""
+    """Builds each module into the wheel, or next to its source if editable."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        """Build what can be built, and say so in the wheel's tag."""
+        """Build the modules, and tag the wheel as platform-specific if any succeeds."""
         is_editable = version == "editable"
         if not is_editable:
             self._folder = tempfile.mkdtemp(prefix="walferry-build-")
@@ -53,22 +52,22 @@ class CompiledCore(BuildHookInterface):  # type: ignore[misc] # hatchling is not
     def finalize(
         self, version: str, _build_data: dict[str, Any], _artifact_path: str
     ) -> None:
-        """Remove what the wheel has a copy of."""
+        """Remove the temporary build directory."""
         if version != "editable":
             shutil.rmtree(self._folder, ignore_errors=True)
 
 
 def build(source: Path, target: Path) -> bool:
-    """Build a module of Python's from one source; tell whether there is one now.
+    """Compile one extension module; return whether that succeeded.
 
-    What was there before is gone either way.
+    Any previous build is removed either way.
     """
     target.unlink(missing_ok=True)
     if os.environ.get("WALFERRY_PURE") or (command := _command(source, target)) is None:
         return False
     try:
         _run(command)
-        # One that cannot be loaded would be worse than none.
+        # A module that cannot be loaded would be worse than none.
         _run([sys.executable, "-c", _LOAD, source.stem, str(target)])
     except (OSError, subprocess.SubprocessError) as exc:
         said = str(getattr(exc, "stderr", None) or exc).strip().partition("\n")[0]
@@ -90,7 +89,7 @@ spec.loader.exec_module(importlib.util.module_from_spec(spec))
 
 
 def _command(source: Path, target: Path) -> list[str] | None:
-    """Return how it is compiled here; None where nobody knows."""
+    """Return the compiler command; None without a compiler or on other platforms."""
     compiler = os.environ.get("CC") or shutil.which("cc") or shutil.which("gcc")
     linking = _LINKING.get(sys.platform)
     if compiler is None or linking is None:

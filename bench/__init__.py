@@ -1,5 +1,5 @@
-"""The benchmarks: what walferry costs, beside what the machine and its peers give.
+"""Benchmarks that compare walferry with its peers and with the machine's limits.
 
-``python -m bench --help``. Every run brings its own Postgres and Kafka, and says on
-which machine it was.
+Start at ``python -m bench --help``. Every run starts its own Postgres and Kafka, and
+records the machine that it ran on.
 """

@@ -59,7 +59,7 @@ _INTERRUPTED: Final = 130
 
 
 def options_of(arguments: Sequence[str]) -> Options:
-    """Read the command line; exits with 2 where it makes no sense."""
+    """Parse the command line; exit with 2 if it is invalid."""
     parser = argparse.ArgumentParser(
         prog="python -m bench",
         description="Measure walferry on servers of its own. Results are printed, and"
@@ -102,7 +102,7 @@ def options_of(arguments: Sequence[str]) -> Options:
 
 async def measure(options: Options) -> int:
     """Run the scenarios one after the other; return the exit code."""
-    # What the client library says of topics that are just being made is no result.
+    # Silence aiokafka's messages about topics that are still being created.
     logging.getLogger("aiokafka").setLevel(logging.CRITICAL)
     facts = machine() | {"postgres_settings": dict(SETTINGS)}
     report = Report(options.folder, facts)
@@ -127,7 +127,7 @@ async def measure(options: Options) -> int:
 
 
 async def _scenario(session: Session, name: str) -> None:
-    """Run one; what goes wrong with it is told, and does not keep the next back."""
+    """Run one scenario; a failure is reported and does not stop the others."""
     session.report.say(f"scenario {name}")
     try:
         await SCENARIOS[name](session)

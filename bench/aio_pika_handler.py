@@ -1,4 +1,4 @@
-"""Sends events to RabbitMQ by aio-pika; prints how long it took.
+"""Sends events to RabbitMQ with aio-pika, and prints the elapsed time.
 
 Usage: python -m bench.aio_pika_handler URL EXCHANGE EVENTS
 """
@@ -21,7 +21,7 @@ COMMITTED = datetime.fromtimestamp(1_769_860_800, tz=UTC)
 
 
 def message(number: int) -> aio_pika.Message:
-    """Return the message of a number, with what walferry's has."""
+    """Return a numbered message with the same content as walferry's."""
     name = f"{number:036d}"
     return aio_pika.Message(
         PAYLOAD,
@@ -40,9 +40,9 @@ def message(number: int) -> aio_pika.Message:
 
 
 async def send(url: str, name: str, count: int) -> None:
-    """Send them all and wait for every confirmation."""
+    """Send all messages, and wait for every confirm."""
     messages = [message(number) for number in range(count)]
-    gc.freeze()  # or its collector would look at all of them again and again
+    gc.freeze()  # keep the collector from rescanning the prepared messages
     connection = await aio_pika.connect(url)
     async with connection:
         channel = await connection.channel(publisher_confirms=True)

@@ -1,4 +1,4 @@
-"""The bare round trips that latency is held against: nobody can be faster."""
+"""Bare round trips to Kafka and Postgres: the lower bound for any relay's latency."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ async def bare_sends(broker: Broker, count: int) -> Percentiles:
 
 
 async def bare_frames(source: Source, count: int) -> Percentiles:
-    """Return how long after COMMIT pg_recvlogical has handed over the row."""
+    """Return the time from COMMIT until pg_recvlogical outputs the row."""
     slot = f"bench_{uuid.uuid4().hex[:12]}"
     program = str(source.program("pg_recvlogical"))
     command = reading(program, source.dsn, slot, "pgoutput")
@@ -81,7 +81,6 @@ def _frames(command: list[str], dsn: str, count: int) -> list[float]:
 
 
 def _until(descriptor: int, wanted: bytes) -> None:
-    """Read until it has come."""
     deadline = time.monotonic() + _DEADLINE_S
     seen = b""
     while wanted not in seen:

@@ -1,4 +1,4 @@
-"""The Kafka side of a measurement: topics, and how many records they have."""
+"""The Kafka side of a measurement: the broker, its topics and their record counts."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 PARTITIONS: Final = 6
 _ANSWER_DEADLINE_S: Final = 60.0
 _AT_ONCE: Final = 100
-"""Topics made by one request."""
+"""Topics created per request."""
 
 STOCK_JVM: Final = (
     "-server",
@@ -34,7 +34,7 @@ _HEAP: Final = ("-Xms1G", "-Xmx1G")
 
 
 class Broker:
-    """A Kafka of its own, as an async context manager."""
+    """A temporary Kafka, as an async context manager."""
 
     def __init__(self) -> None:
         self._server = LocalKafka()
@@ -55,25 +55,24 @@ class Broker:
         await self.close()
 
     async def close(self) -> None:
-        """Close the client and end the broker; harmless when repeated."""
+        """Close the client and stop the broker; idempotent."""
         admin, self._admin = self._admin, None
         try:
             if admin is not None:
                 async with asyncio.timeout(5):
                     await admin.close()
         except TimeoutError:
-            pass  # the broker is ended next
+            pass  # the broker is stopped next anyway
         finally:
             await asyncio.to_thread(self._server.close)
 
     @property
     def address(self) -> str:
-        """Where clients begin."""
+        """The bootstrap address."""
         return self._server.bootstrap_servers
 
     @property
     def release(self) -> str:
-        """The broker's release."""
         return self._server.version
 
     @asynccontextmanager
@@ -84,7 +83,7 @@ class Broker:
         partitions: int = PARTITIONS,
         configs: Mapping[str, str] | None = None,
     ) -> AsyncIterator[Ends]:
-        """Have empty topics to the end of the block; they are deleted then."""
+        """Create empty topics, and delete them at the end of the block."""
         assert self._admin is not None
         admin = self._admin
         made: list[str] = []
@@ -107,7 +106,7 @@ class Broker:
 
 
 class Ends:
-    """Counts the records of topics by where their partitions end."""
+    """Counts the records in topics by their partitions' end offsets."""
 
     def __init__(self, address: str, names: Sequence[str], partitions: int) -> None:
         self._consumer = AIOKafkaConsumer(
@@ -122,8 +121,8 @@ class Ends:
 
     async def __aenter__(self) -> Self:
         try:
-            # The client keeps the leaders of what is assigned at hand; paused, so that
-            # it asks where the partitions end and never for what is in them.
+            # Assigning makes the client cache the partition leaders. Pausing keeps it
+            # from fetching records, so that it only asks for end offsets.
             self._consumer.assign(self._partitions)
             self._consumer.pause(*self._partitions)
             async with asyncio.timeout(_ANSWER_DEADLINE_S):
@@ -138,7 +137,6 @@ class Ends:
         await self.close()
 
     async def close(self) -> None:
-        """Close the client."""
         async with asyncio.timeout(_ANSWER_DEADLINE_S):
             await self._consumer.stop()
 

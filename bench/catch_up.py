@@ -1,7 +1,7 @@
-"""Catch-up: events that are in the WAL already, as fast as they can be carried.
+"""Catch-up: the maximum throughput for events that are already in the WAL.
 
-walferry, slot to acks=all, beside pg_recvlogical, slot to a file, on copies of the same
-slot with the same plugin options.
+Compares walferry (slot to Kafka with acks=all) with pg_recvlogical (slot to a file), on
+copies of the same slot with the same plugin options.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ async def catch_up(session: Session) -> None:
 
 
 def add_rows(table: Table, label: str, results: Results) -> None:
-    """Add a row for each contestant; the first is the one that others are held to."""
+    """Add a row for each contestant; the first is the baseline."""
     ours = next(iter(results.values()))
     for name, runs in results.items():
         there = arrived(runs)

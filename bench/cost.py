@@ -1,6 +1,6 @@
-"""Cost: what a relay with nothing to do takes, and how long a command takes to begin.
+"""Cost: an idle relay's resource usage, and the startup time of commands.
 
-What carrying an event costs stands in the catch-up's table.
+The cost per event is in the catch-up table.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ BEGINNINGS: Final = (
 
 
 async def cost(session: Session) -> None:
-    """Measure idleness, before and after a load, and the start of commands."""
+    """Measure idle usage before and after a load, and command startup."""
     await _idle(session)
     await _beginnings(session)
 
@@ -133,7 +133,7 @@ async def _beginnings(session: Session) -> None:
     title = "From the start of a process to its end"
     with session.report.table(Table(title=title, head=("command", "ms"))) as table:
         taken: dict[str, list[float]] = {name: [] for name, _ in BEGINNINGS}
-        # The first round fills the page cache and the compiled files.
+        # The first round warms the page cache and the bytecode cache.
         for number in range(session.options.runs * 2 + 1):
             for name, command in BEGINNINGS:
                 try:

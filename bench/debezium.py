@@ -1,7 +1,8 @@
-"""Debezium as its users run it: its Postgres connector in a standalone Connect worker.
+"""Debezium as it is usually run: its Postgres connector in a standalone worker.
 
-The outbox event router, string converters, the worker's own heap and collector; tuned
-as its documentation advises for throughput, or as it comes.
+It uses the outbox event router, string converters, and Connect's default heap and
+collector. It runs either with its defaults, or tuned for throughput as its
+documentation advises.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 
 DEBEZIUM: Final = "3.6.1.Final"
 CONNECT: Final = "4.3.1"
-# What bin/connect-standalone.sh and bin/kafka-run-class.sh start the JVM with.
+# The JVM options from bin/connect-standalone.sh and bin/kafka-run-class.sh.
 _JVM: Final = (
     "-Xms256M",
     "-Xmx2G",
@@ -45,15 +46,15 @@ _TUNED_CONNECTOR: Final = {
 
 
 class Debezium:
-    """A Connect worker with one connector; its port is its own until ``close``.
+    """A Connect worker with one connector; its port is reserved until ``close``.
+
+    The constructor raises if the jars cannot be fetched.
 
     Args:
-        is_tuned: whether batches, queue and producer are larger than they come.
+        is_tuned: use larger batches, queue and producer buffers than the defaults.
 
     Attributes:
         snapshot_query: if set, it starts with a snapshot of these rows.
-
-    Raises what the fetching of its jars raises, from the constructor.
 
     """
 
@@ -68,11 +69,11 @@ class Debezium:
         self._lease = PortLease()
 
     def close(self) -> None:
-        """Give the port up."""
+        """Release the port."""
         self._lease.release()
 
     def command(self, lane: Lane) -> Command:
-        """Return the worker that relays this lane; writes its files there."""
+        """Write the worker's files into the lane's folder, and return its command."""
         plugins = lane.folder / "plugins"
         plugins.mkdir()
         (plugins / "debezium").symlink_to(self._plugin)

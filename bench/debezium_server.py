@@ -1,6 +1,6 @@
-"""Debezium Server with its RabbitMQ sink, as it comes from Maven Central.
+"""Debezium Server with its RabbitMQ sink, from Maven Central.
 
-Its distribution has 780 MB. What it needs for this is kept, half of that.
+Only the needed half of its 780 MB distribution is kept.
 """
 
 from __future__ import annotations
@@ -33,19 +33,18 @@ _MAIN: Final = "io.debezium.server.Main"
 
 
 class DebeziumServer:
-    """Publishes a lane's events to one exchange; its port is its own until ``close``.
+    """Publishes a lane's events to one exchange; reserves a port until ``close``.
 
-    Batches and queue are as large as its documentation advises for throughput.
+    Batches and queue are as large as its documentation advises for throughput. The
+    constructor raises RequirementMissing without Maven.
 
     Args:
-        exchange: to publish to.
-
-    Raises RequirementMissing without Maven, from the constructor.
+        exchange: the exchange to publish to.
 
     """
 
     name = "Debezium Server"
-    writes_to_kafka = True  # it goes on for ever
+    writes_to_kafka = True  # it runs until it is stopped
     markers = 0
 
     def __init__(self, exchange: str) -> None:
@@ -54,11 +53,11 @@ class DebeziumServer:
         self._lease = PortLease()
 
     def close(self) -> None:
-        """Give the port up."""
+        """Release the port."""
         self._lease.release()
 
     def command(self, lane: Lane) -> Command:
-        """Return the server that relays this lane; writes its files there."""
+        """Write the server's files into the lane's folder, and return its command."""
         config = lane.folder / "config"
         config.mkdir()
         properties = self._source(lane) | self._sink(lane)
@@ -76,7 +75,7 @@ class DebeziumServer:
             "database.hostname": database["host"],
             "database.port": database["port"],
             "database.user": database["user"],
-            # It insists on one, which a server that trusts us never asks for.
+            # Debezium requires a password, although trust authentication ignores it.
             "database.password": "none",
             "database.dbname": database["dbname"],
             "topic.prefix": lane.prefix,
@@ -145,5 +144,5 @@ def _fetch(part: Path) -> None:
 
 
 def _is_wanted(name: Path) -> bool:
-    """Tell whether a file is needed: the program itself, and its libraries."""
+    """Return whether a file is the program itself or one of its libraries."""
     return name.match(f"{_FOLDER}/*.jar") or name.match(f"{_FOLDER}/lib/*.jar")

@@ -25,7 +25,7 @@ _HEADERS: Final = [("traceparent", b"0" * 55), ("tenant", b"tenant-1")]
 
 
 class DualWrite:
-    """Takes the place of a relay in a steady load: the writer itself publishes."""
+    """Replaces the relay in a steady load: the writer publishes directly."""
 
     name: Final = "dual write"
 

@@ -1,4 +1,4 @@
-"""What is written into the outbox: how many, how large, for whom, beside what else."""
+"""Describes a workload of outbox events, and generates the SQL that writes it."""
 
 from __future__ import annotations
 
@@ -22,21 +22,21 @@ CREATE TABLE IF NOT EXISTS public.noise (
 _AT_ONCE: Final = 50_000
 _PAYLOAD_FRAME: Final = 30
 _NOISE_FOR_AN_EVENT: Final = 60
-"""So many rows of another table make up 95 % of the WAL beside one event."""
+"""Rows of another table per event, so that they make up 95% of the WAL."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Events:
-    """A load of events; by default as services write them.
+    """A workload of events; the defaults resemble a typical service.
 
     Attributes:
-        count: how many; a multiple of ``in_transaction``.
-        in_transaction: rows in a transaction.
-        payload_bytes: about so long is each payload as text.
-        kinds: distinct aggregate types, so many topics.
-        keys: distinct keys; None gives each event a new UUID.
-        has_headers: ``traceparent`` and ``tenant``.
-        has_noise: whether other tables fill 95 % of the WAL.
+        count: the number of events; a multiple of ``in_transaction``.
+        in_transaction: rows per transaction.
+        payload_bytes: the approximate length of each payload as text.
+        kinds: the number of aggregate types, and so of topics.
+        keys: the number of distinct keys; None gives each event a new UUID.
+        has_headers: whether events have ``traceparent`` and ``tenant`` headers.
+        has_noise: whether other tables fill 95% of the WAL.
 
     """
 
@@ -50,12 +50,12 @@ class Events:
 
     @classmethod
     def about(cls, count: int, in_transaction: int) -> Events:
-        """Return whole transactions, about ``count`` events, at least one of them."""
+        """Return about ``count`` events, rounded to one or more whole transactions."""
         transactions = max(1, round(count / in_transaction))
         return cls(count=transactions * in_transaction, in_transaction=in_transaction)
 
     def topics(self, prefix: str) -> list[str]:
-        """Return the topics the events go to, when each kind has one of its own."""
+        """Return the events' topics, one per aggregate type."""
         return [f"{prefix}.order{kind}" for kind in range(self.kinds)]
 
     def statements(self) -> Iterator[str]:
@@ -72,7 +72,7 @@ class Events:
             )
 
     def insert(self, first: str, last: str) -> str:
-        """Return the INSERT for the events with these numbers, which are SQL."""
+        """Return the INSERT for a range of event numbers, given as SQL."""
         key = f"'order-' || mod(n, {self.keys})" if self.keys else "gen_random_uuid()"
         return (
             "INSERT INTO public.outbox"
@@ -91,7 +91,7 @@ class Events:
         length = max(1, self.payload_bytes - _PAYLOAD_FRAME)
         if length <= PAYLOAD_BYTES:
             return f"repeat('x', {length})"
-        # Nothing that Postgres could compress: it would have to undo that for us.
+        # Use incompressible text, so that decoding does not include decompression.
         chunks = -(-length // 32)
         return (
             f"(SELECT left(string_agg(md5(random()::text || n || c), ''), {length})"

@@ -1,4 +1,4 @@
-"""Numbers out of numbers: medians, percentiles, ratios pair by pair."""
+"""Statistics: medians, percentiles and paired ratios."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Spread:
-    """The middle of several runs, and how far they lay apart."""
+    """The median and range of several runs."""
 
     low: float
     median: float
@@ -24,7 +24,7 @@ class Spread:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Percentiles:
-    """How long something took, in seconds."""
+    """Percentiles of a duration, in seconds."""
 
     count: int
     p50: float
@@ -40,7 +40,7 @@ def spread(values: Sequence[float]) -> Spread:
 
 
 def percentiles(seconds: Sequence[float]) -> Percentiles:
-    """Return p50, p99 and the longest; raise ValueError when there are no values."""
+    """Return p50, p99 and the maximum; raise ValueError if there are no values."""
     if not seconds:
         raise ValueError("percentiles of no values")
     ordered = sorted(seconds)
@@ -53,16 +53,16 @@ def percentiles(seconds: Sequence[float]) -> Percentiles:
 
 
 def nearest_rank(ordered: Sequence[float], percent: float) -> float:
-    """Return the smallest value that so many percent of the values do not exceed."""
+    """Return a percentile by the nearest-rank method."""
     rank = math.ceil(len(ordered) * percent / 100)
     return ordered[max(rank, 1) - 1]
 
 
 def paired_ratio(ours: Sequence[float], theirs: Sequence[float]) -> Spread | None:
-    """Return ours divided by theirs, run by run; None where no pair is whole.
+    """Return ours divided by theirs, run by run; None without a complete pair.
 
-    The two of a pair ran one after the other, so that a machine which grows slower in
-    the meantime slows both. Runs without a partner are left out.
+    The runs of a pair are consecutive, so a machine that slows down affects both.
+    Unpaired runs are ignored.
     """
     pairs = zip(ours, theirs, strict=False)
     ratios = [mine / other for mine, other in pairs if other > 0]
@@ -72,10 +72,10 @@ def paired_ratio(ours: Sequence[float], theirs: Sequence[float]) -> Spread | Non
 def rates(
     points: Sequence[tuple[float, float]], window_s: float
 ) -> list[tuple[float, float]]:
-    """Turn (seconds, total so far) into (seconds, growth per second).
+    """Convert (seconds, cumulative total) to (seconds, rate per second).
 
-    Each rate is of at least ``window_s`` seconds and stands at the middle of them; what
-    is left over at the end is left out.
+    Each rate covers at least ``window_s`` seconds, and is placed at its window's
+    midpoint. An incomplete last window is dropped.
     """
     found = []
     windows = iter(points)
@@ -89,7 +89,7 @@ def rates(
 
 
 def thinned(points: Sequence[T], at_most: int) -> list[T]:
-    """Return about so many of the points, evenly taken, first and last among them."""
+    """Downsample the points evenly, keeping the first and the last."""
     if len(points) <= at_most:
         return list(points)
     step = (len(points) - 1) / (at_most - 1)

@@ -1,7 +1,7 @@
-"""Growth: the same relay under ten times as much of everything, one thing at a time.
+"""Growth: how the relay scales when one dimension of the load grows tenfold.
 
-What an event costs should not depend on how many there are, how they are grouped, or
-what else is in the WAL; and memory should not depend on any of it.
+The cost per event should not depend on the number of events, the transaction size, or
+unrelated WAL traffic, and neither should memory use.
 """
 
 from __future__ import annotations
@@ -35,10 +35,10 @@ HEAD: Final = (
 
 
 def growths(base: int) -> dict[str, Events]:
-    """Return the loads by what has grown; the first is what they are held against.
+    """Return the loads, keyed by the dimension that grew; the first is the baseline.
 
     Args:
-        base: how many events the first has.
+        base: the number of events in the baseline.
 
     """
     first = Events.about(base, 5)
@@ -59,7 +59,7 @@ def growths(base: int) -> dict[str, Events]:
 
 
 async def growth(session: Session) -> None:
-    """Measure each of the growths."""
+    """Measure each load of :func:`growths`."""
     base = max(session.options.events // 5, 5_000)
     runs = -(-session.options.runs // 2)
     first: list[Run | None] = []
@@ -82,7 +82,7 @@ async def growth(session: Session) -> None:
 
 
 def _of_payload(events: Events, payload_bytes: int) -> Events:
-    """Return the load with other payloads, and not more than a certain volume."""
+    """Return the load with another payload size, capped in total volume."""
     most = max(events.in_transaction, _VOLUME_BYTES // payload_bytes)
     whole = most - most % events.in_transaction
     count = min(events.count, whole)

@@ -1,4 +1,4 @@
-"""Races in turn: the same load for every contestant, each on a copy of one slot."""
+"""Repeated races: every contestant relays the same load from a copy of one slot."""
 
 from __future__ import annotations
 
@@ -30,35 +30,35 @@ _KEPT: Final = 240
 TEMPLATE: Final = "bench"
 
 Results = dict[str, list["Run | None"]]
-"""Each contestant's runs, lap by lap; None where it did not arrive."""
+"""Each contestant's runs, by lap; None for a run that did not finish."""
 
 
 class Broker(Protocol):
-    """Where events go to."""
+    """The destination of the events."""
 
     @property
     def address(self) -> str:
-        """Where clients begin."""
+        """The address that clients connect to."""
         ...
 
     def topics(
         self, names: Sequence[str], *, partitions: int
     ) -> AbstractAsyncContextManager[Ends]:
-        """Have room for the events of one race to the end of the block."""
+        """Provide topics for one race, until the end of the block."""
         ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Course:
-    """What is run over.
+    """The conditions of a race.
 
     Attributes:
-        label: names it in results.
-        source: whose WAL.
-        broker: where to.
-        plugin: decodes.
+        label: its name in the results.
+        source: the Postgres server.
+        broker: the destination.
+        plugin: the output plugin.
         events: the load.
-        warm_up: the share of the events that is not measured, for every contestant.
+        warm_up: the share of events that is not measured, for every contestant.
 
     """
 
@@ -73,7 +73,7 @@ class Course:
 async def laps(
     course: Course, contestants: Sequence[Contestant], count: int, report: Report
 ) -> Results:
-    """Let every contestant run so many times, in turn, who begins in turn as well."""
+    """Run every contestant repeatedly, rotating the starting order."""
     source = course.source
     results: Results = {contestant.name: [] for contestant in contestants}
     report.say(f"{course.label}: writing {course.events.count:,} events")
@@ -102,13 +102,13 @@ async def laps(
 def both(
     ours: Sequence[Run | None], theirs: Sequence[Run | None]
 ) -> list[tuple[Run, Run]]:
-    """Return the laps in which both arrived."""
+    """Return the laps that both contestants finished."""
     pairs = zip(ours, theirs, strict=False)
     return [(mine, other) for mine, other in pairs if mine and other]
 
 
 def arrived(runs: Sequence[Run | None]) -> list[Run]:
-    """Return the runs that got to the end."""
+    """Return the runs that finished."""
     return [run for run in runs if run]
 
 
@@ -119,7 +119,7 @@ def middle(runs: Sequence[Run]) -> Run:
 
 
 def panels(label: str, results: Results) -> list[Panel]:
-    """Return the pictures of every contestant's middle run: rate, and memory."""
+    """Return rate and memory charts of every contestant's median run."""
     chosen = [middle(arrived(runs)) for runs in results.values() if arrived(runs)]
     rate_lines, memory_lines = [], []
     for run in chosen:
@@ -139,7 +139,7 @@ def panels(label: str, results: Results) -> list[Panel]:
 def fresh_lane(
     source: Source, address: str, plugin: str, end_lsn: str = ""
 ) -> Iterator[Lane]:
-    """Have a lane with a new name and an empty folder to the end of the block."""
+    """Provide a lane with a new name and an empty folder for the block."""
     name = f"bench_{uuid.uuid4().hex[:12]}"
     with fresh_folder() as folder:
         yield Lane(

@@ -1,7 +1,7 @@
-"""Latency: from COMMIT returned to the event in the broker's log, and in a consumer.
+"""Latency from the return of COMMIT to the broker's log, and to a consumer.
 
-Writer, relay and consumer are processes of their own; beside them the bare round trips
-of one send and of one row through pg_recvlogical, in the same run.
+Writer, relay and consumer are separate processes. For comparison, the same run measures
+a bare send, and a row through pg_recvlogical.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ if TYPE_CHECKING:
     from bench.session import Session
 
 LOADS: Final = ((10, 1), (1_000, 1), (10_000, 10))
-"""Events a second, and rows in a transaction: a writer commits no faster."""
+"""(events per second, rows per transaction); a writer's commit rate is limited."""
 _BARE: Final = 500
 TIMES: Final = ("p50 ms", "p99 ms", "longest ms")
 HEAD: Final = ("what", "who", "to", "events/s", *TIMES, "us CPU an event")
 
 
 async def latency(session: Session) -> None:
-    """Measure three rates, and the bare round trips beside each."""
+    """Measure three rates, each together with the bare round trips."""
     seconds = session.options.seconds / 2
     with session.report.table(Table(title="Latency after COMMIT", head=HEAD)) as table:
         table.notes.append(
@@ -59,7 +59,7 @@ async def steady_laps(
     contestants: Sequence[Contestant | DualWrite],
     load: Load,
 ) -> dict[str, list[Times | None]]:
-    """Let the contestants carry the load in turn, half as often as they race."""
+    """Run the contestants under the load in turn, half as many times as in a race."""
     laps: dict[str, list[Times | None]] = {one.name: [] for one in contestants}
     for lap in range(-(-session.options.runs // 2)):
         shift = lap % len(contestants)

@@ -1,4 +1,4 @@
-"""Where and with what it was measured."""
+"""Describes the hardware and software that the benchmarks ran on."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _PACKAGES: Final = ("walferry", "aiokafka", "psycopg", "uvloop", "orjson")
 
 
 def machine() -> dict[str, Any]:
-    """Return processor, memory, load and versions, as they are at this moment."""
+    """Return the current processor, memory, load and versions."""
     return {
         "when": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
         "command": " ".join(["python -m bench", *sys.argv[1:]]),
@@ -29,7 +29,7 @@ def machine() -> dict[str, Any]:
 
 
 def sentence(facts: dict[str, Any]) -> str:
-    """Return the facts as a line for people."""
+    """Format the facts as one readable line."""
     packages = ", ".join(f"{name} {number}" for name, number in _known(facts))
     load = " ".join(str(value) for value in facts["load_before"])
     return (

@@ -1,6 +1,6 @@
-"""Peers: the same slot and the same Kafka, by Debezium and by walbox.
+"""Peers: Debezium and walbox, on the same slot and the same Kafka.
 
-Each is optional: what cannot be had here is told, and the others run.
+Each is optional: an unavailable peer is reported, and the others still run.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from bench.session import Session
 
 _SLOW = 10
-"""A peer that takes a transaction at a time gets this part of the events."""
+"""A peer that handles one transaction at a time gets this many times fewer events."""
 
 
 async def peers(session: Session) -> None:

@@ -34,10 +34,10 @@ class Line:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Panel:
-    """One pair of axes.
+    """One chart.
 
     Attributes:
-        title: what is drawn, with its unit.
+        title: the quantity, with its unit.
         lines: at least one; a name has the same colour in every panel.
 
     """
@@ -47,7 +47,7 @@ class Panel:
 
 
 def draw(panels: Sequence[Sequence[Panel]]) -> str:
-    """Return an SVG of rows of panels; every row is as long as it likes."""
+    """Return an SVG of rows of panels; rows may differ in length."""
     names = list(
         dict.fromkeys(line.name for row in panels for one in row for line in one.lines)
     )
@@ -103,7 +103,7 @@ def bars(title: str, groups: Mapping[str, Mapping[str, float]]) -> str:
 
 
 def round_limit(highest: float) -> float:
-    """Return the next 1, 2, 2.5 or 5 times a power of ten that is not below."""
+    """Round up to 1, 2, 2.5 or 5 times a power of ten."""
     if highest <= 0:
         return 1.0
     power = 10.0 ** math.floor(math.log10(highest))

@@ -1,4 +1,4 @@
-"""Processes that are measured: a clean environment, a log, an end that always comes."""
+"""Runs measured processes with a clean environment, a log and guaranteed cleanup."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ _STOP_DEADLINE_S: Final = 30.0
 
 
 def python(*arguments: str, variables: Mapping[str, str] | None = None) -> Command:
-    """Return a run of our own interpreter on this checkout, wherever it is installed.
+    """Return a command that runs this interpreter on this checkout.
 
-    So that two checkouts can be held against each other with one set of packages.
+    This lets two checkouts be compared with one set of installed packages.
     """
     here = {"PYTHONPATH": str(Path(__file__).parents[1])}
     return Command(
@@ -36,11 +36,11 @@ def python(*arguments: str, variables: Mapping[str, str] | None = None) -> Comma
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Command:
-    """What is run.
+    """A program to run.
 
     Attributes:
-        argv: program and arguments.
-        variables: its environment, beside what every program needs.
+        argv: the program and its arguments.
+        variables: environment variables beyond the minimal set.
 
     """
 
@@ -48,14 +48,14 @@ class Command:
     variables: Mapping[str, str] = field(default_factory=dict)
 
     def environment(self) -> dict[str, str]:
-        """Return the whole environment: no setting of the user's shell gets in."""
+        """Return the full environment, isolated from the user's shell settings."""
         kept = {name: os.environ[name] for name in _INHERITED if name in os.environ}
         return {**kept, **self.variables}
 
 
 @contextmanager
 def fresh_folder() -> Iterator[Path]:
-    """Have an empty folder to the end of the block, or of this process."""
+    """Provide an empty folder until the block or this process ends."""
     folder = cleanup.make_folder("bench")
     try:
         yield folder
@@ -64,15 +64,15 @@ def fresh_folder() -> Iterator[Path]:
 
 
 class Child:
-    """A process of ours, in a session of its own; it ends when we do.
+    """A child process in its own session, which ends when this process does.
 
     Args:
-        command: what is run, in ``folder``.
-        folder: where its log goes.
-        name: of the log.
+        command: the program to run.
+        folder: its working directory, which also receives its log.
+        name: the log's name.
 
     Attributes:
-        pid: process id.
+        pid: the process id.
 
     """
 
@@ -98,7 +98,6 @@ class Child:
 
     @property
     def is_running(self) -> bool:
-        """Whether it has not ended."""
         return self.exit_code is None
 
     def last_words(self) -> str:
@@ -106,9 +105,9 @@ class Child:
         return last_lines(self._log)
 
     def stop(self) -> int:
-        """End it the orderly way, or the other way when it does not; return its code.
+        """Stop it gracefully, or kill it if that fails; return its exit code.
 
-        Blocks until it is gone.
+        Blocks until it has exited.
         """
         if self.is_running:
             self._process.terminate()
@@ -121,10 +120,10 @@ class Child:
         return code
 
     def wait(self, deadline_s: float) -> int:
-        """Return its code once it has ended by itself.
+        """Wait for it to exit, and return its exit code.
 
         Raises:
-            TimeoutError: it has not, by then.
+            TimeoutError: it did not exit in time.
 
         """
         deadline = time.monotonic() + deadline_s

@@ -1,7 +1,7 @@
-"""RabbitMQ: the sink beside aio-pika, and the relay beside Debezium Server.
+"""RabbitMQ: the sink against aio-pika, and the relay against Debezium Server.
 
-All fill a quorum queue and wait for all confirmations. Reading Postgres is only in the
-second table: Debezium's sink cannot be had without its source.
+All fill a quorum queue and wait for every confirm. Only the second comparison includes
+reading Postgres, because Debezium's sink cannot run without its source.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ if TYPE_CHECKING:
 HEAD: Final = ("sender", "events/s", "CPU an event, us")
 _DEADLINE_S: Final = 600.0
 _SHARE: Final = 10
-"""A client that takes each message by itself needs so much longer."""
+"""Divides the event count, because a client that sends singly is that much slower."""
 
 
 async def rabbitmq(session: Session) -> None:
-    """Race senders, then relays, one after the other, as often as is wanted."""
+    """Race the senders, then the relays, for the requested number of runs."""
     count = max(session.options.events // _SHARE, 1000)
     senders = {
         "walferry": python("-m", "bench.rabbitmq_handler"),
@@ -92,7 +92,7 @@ def _add(table: Table, found: Mapping[str, list[dict[str, float]]], count: int) 
 
 
 async def _lap(broker: LocalRabbitmq, command: Command, count: int) -> dict[str, float]:
-    """Send everything into a new queue, with a process of its own."""
+    """Send all events to a new queue from a separate process."""
     name = _name()
     sink = _sink(broker, name)
     await sink.make()

@@ -1,4 +1,4 @@
-"""Sends events to RabbitMQ by walferry's sink; prints how long it took.
+"""Sends events to RabbitMQ with walferry's sink, and prints the elapsed time.
 
 Usage: python -m bench.rabbitmq_handler URL EXCHANGE EVENTS
 """
@@ -30,7 +30,6 @@ PAYLOAD: Final = b"x" * 300
 
 
 def event(number: int) -> Event:
-    """Return the event of a number."""
     name = b"%036d" % number
     return Event(
         event_id=name.decode(),
@@ -45,12 +44,12 @@ def event(number: int) -> Event:
 
 
 async def send(url: str, exchange: str, count: int) -> None:
-    """Send them all and wait for every confirmation."""
+    """Send all events, and wait for every confirm."""
     batches = [
         batch_of([event(number) for number in range(start, min(start + BATCH, count))])
         for start in range(0, count, BATCH)
     ]
-    gc.freeze()  # or its collector would look at all of them again and again
+    gc.freeze()  # keep the collector from rescanning the prepared events
     settings = RabbitmqSettings(url=SecretStr(url), exchange=exchange)
     async with RabbitmqSink(settings, exchange, MemoryPositions()) as sink:
         began, used = time.perf_counter(), time.process_time()

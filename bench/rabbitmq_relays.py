@@ -1,4 +1,4 @@
-"""RabbitMQ: whole relays, from events that are in the WAL to a quorum queue."""
+"""RabbitMQ: complete relays, from events in the WAL to a quorum queue."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from cdc.sinks.rabbitmq.sink import RabbitmqSink
 
 _ROWS: Final = 5
-"""In a transaction."""
+"""Rows per transaction."""
 
 
 async def relays(
@@ -40,11 +40,11 @@ async def relays(
     """Race walferry and Debezium Server over the same slot.
 
     Args:
-        session: of the benchmarks.
-        broker: where to.
-        sink: makes exchange and queue.
-        name: of both.
-        count: how many events.
+        session: the benchmark session.
+        broker: the destination.
+        sink: declares the exchange and the queue.
+        name: the name of both.
+        count: the number of events.
 
     """
     try:
@@ -80,14 +80,13 @@ class _Walferry:
     """``cdc run``, into RabbitMQ."""
 
     name = "walferry"
-    writes_to_kafka = True  # it goes on for ever
+    writes_to_kafka = True  # it runs until it is stopped
     markers = 0
 
     def __init__(self, exchange: str) -> None:
         self._exchange = exchange
 
     def command(self, lane: Lane) -> Command:
-        """Return the run that relays this lane."""
         settings = {
             "CDC_POSTGRES__DSN": lane.dsn,
             "CDC_NAME": lane.slot,
@@ -101,7 +100,7 @@ class _Walferry:
 
 
 class _Queue:
-    """A queue that is made anew for each race."""
+    """A queue that is recreated for each race."""
 
     def __init__(self, url: str, sink: RabbitmqSink, name: str) -> None:
         self.address = url
@@ -112,7 +111,7 @@ class _Queue:
     async def topics(
         self, names: Sequence[str], *, partitions: int
     ) -> AsyncIterator[_Length]:
-        """Have the empty queue to the end of the block; every event goes there."""
+        """Provide the empty queue, which receives every event, for the block."""
         del names, partitions
         connection = await connect(parse_url(self.address))
         try:
@@ -126,7 +125,7 @@ class _Queue:
 
 
 class _Length:
-    """Counts the messages of a queue that nobody reads."""
+    """Counts the messages in a queue without consumers."""
 
     partitions = 1
 
@@ -136,7 +135,6 @@ class _Length:
         self._declare = commands.Queue.Declare(queue=name, passive=True)
 
     async def total(self) -> int:
-        """Return how many there are."""
         answer = await self._connection.ask(self._channel, self._declare)
         return int(answer.message_count)
 

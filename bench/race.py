@@ -1,7 +1,7 @@
-"""One contestant, one slot, one load: from the first byte streamed to the last event.
+"""Times one contestant on one slot and load, from the first byte to the last event.
 
-The clock starts when the slot has a reader, or a poller has connected, and ends when
-the topics have every event, or the reader has written all of it and exited.
+The clock starts when the slot has a reader, or a poller has connected. It stops when
+the topics have every event, or the reader has written them all and exited.
 :func:`warmed` then removes the part in which a JVM is still compiling.
 """
 
@@ -24,27 +24,27 @@ if TYPE_CHECKING:
 
 _POLL_S: Final = 0.02
 _POLLS_SHARE: Final = 0.05
-"""At most this share of a core is spent on asking how far it is."""
+"""The maximum share of a core that is spent on polling for progress."""
 _START_DEADLINE_S: Final = 120.0
 _SLOWEST_PER_S: Final = 250
 _STALL_S: Final = 120.0
-"""A large transaction is decoded as a whole before its first row comes."""
+"""Generous, since a large transaction is fully decoded before its first row is sent."""
 _REST_S: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lane:
-    """What a contestant is given.
+    """A contestant's inputs.
 
     Attributes:
-        dsn: of the database.
-        slot: to be read, by nobody else.
-        plugin: the slot's, or ``polling``: the slot's name is then only the relay's.
+        dsn: the database's connection string.
+        slot: the slot, for its exclusive use.
+        plugin: the slot's plugin, or ``polling``, where ``slot`` only names the relay.
         recvlogical: the path of the server's own pg_recvlogical.
-        bootstrap_servers: of the Kafka, or the URL of the RabbitMQ.
-        prefix: a topic is this, a dot and the row's aggregate type.
-        end_lsn: where the WAL that counts ends.
-        folder: for files of the contestant's own.
+        bootstrap_servers: Kafka's address, or RabbitMQ's URL.
+        prefix: topics are named ``prefix.aggregatetype``.
+        end_lsn: the end of the measured WAL.
+        folder: for the contestant's own files.
 
     """
 
@@ -59,21 +59,21 @@ class Lane:
 
     @property
     def output(self) -> Path:
-        """Where a contestant without Kafka writes."""
+        """The output file of a contestant that does not use Kafka."""
         return self.folder / "output"
 
 
 class Contestant(Protocol):
-    """Somebody who reads a slot."""
+    """A program that reads a slot."""
 
     @property
     def name(self) -> str:
-        """What it is called in the results."""
+        """Its name in the results."""
         ...
 
     @property
     def writes_to_kafka(self) -> bool:
-        """Whether it goes on for ever and fills topics; else it exits at the end."""
+        """Whether it fills topics until stopped; otherwise it exits when done."""
         ...
 
     @property
@@ -82,13 +82,13 @@ class Contestant(Protocol):
         ...
 
     def command(self, lane: Lane) -> Command:
-        """Return what is run; its process is the one that is measured."""
+        """Return the command of the process to measure."""
         ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Point:
-    """How far it was, and what it held, so many seconds after the start."""
+    """A sample of progress and memory use, by seconds since the start."""
 
     seconds: float
     events: float
@@ -99,18 +99,19 @@ class Point:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Run:
-    """What one race came to.
+    """The result of one race.
 
     Attributes:
-        contestant: who ran.
-        events: how many there were.
-        repeated: how many more records the topics had in the end.
+        contestant: its name.
+        events: the number of events.
+        repeated: the number of surplus records in the topics at the end.
         seconds: from the slot's first reader to the last event.
-        cpu_s: of the contestant's process in that time.
-        walsender_cpu_s: of the server process that decoded for it.
-        rss_peak_bytes: the most it held, from its start on.
-        rss_rest_bytes: what it held two seconds after the last event; 0 if it exited.
-        points: its way.
+        cpu_s: the contestant's CPU time in that period.
+        walsender_cpu_s: the CPU time of its walsender.
+        rss_peak_bytes: its peak resident memory since it started.
+        rss_rest_bytes: its resident memory two seconds after the last event; 0 if it
+            exited.
+        points: the samples taken during the race.
 
     """
 
@@ -131,7 +132,7 @@ class Run:
 
     @property
     def cpu_us(self) -> float:
-        """Microseconds of CPU an event."""
+        """Microseconds of CPU time per event."""
         return self.cpu_s / self.events * 1e6
 
     @property
@@ -170,7 +171,7 @@ def _at(points: tuple[Point, ...], share: float) -> Point:
 
 
 class Ends(Protocol):
-    """How far the topics of a race are filled."""
+    """Counts the records in a race's topics."""
 
     partitions: int
 
@@ -184,7 +185,7 @@ class Ends(Protocol):
 
 
 class RaceFailed(RuntimeError):
-    """A contestant did not get to the end; the message has the end of its log."""
+    """A contestant did not finish; the message includes the end of its log."""
 
 
 @dataclass(slots=True)
@@ -206,10 +207,10 @@ class _Track:
         self.walsender_before = self.walsender_latest = usage_of(self.walsender)
 
     def note(self, events: float) -> None:
-        """Take a reading; the last stands where the process is gone.
+        """Take a sample; reuse the last reading if the process has exited.
 
         Raises:
-            TimeoutError: it has not got any further for too long.
+            TimeoutError: the race has stalled.
 
         """
         seconds = time.perf_counter() - self.began
@@ -248,10 +249,10 @@ class _Track:
 async def race(
     contestant: Contestant, source: Source, lane: Lane, ends: Ends, events: int
 ) -> Run:
-    """Run one contestant over a lane and return what it came to.
+    """Run one contestant on a lane, and return the result.
 
     Raises:
-        RaceFailed: it exited early, or took longer than its deadline.
+        RaceFailed: it exited early, or missed its deadline.
 
     """
     program = Child(contestant.command(lane), lane.folder)
@@ -326,7 +327,7 @@ async def _until_published(
 ) -> int:
     while True:
         used, was_running = time.process_time(), program.is_running
-        # A marker has an offset and is no record.
+        # Transaction markers occupy offsets but are not records.
         count = max(0, await ends.total() - markers)
         track.note(count)
         if count >= events:
@@ -338,7 +339,7 @@ async def _until_published(
 
 
 async def _until_exit(program: Child, output: Path, track: _Track, events: int) -> int:
-    """Wait for the exit; how far it was is told by the bytes it had written."""
+    """Wait for the process to exit, estimating progress from its output size."""
     while program.is_running:
         track.note(_size(output))
         await asyncio.sleep(_POLL_S)

@@ -2,10 +2,10 @@
 
     python -m bench.reader SERVERS TOPIC PARTITIONS OUTPUT EVENTS DEADLINE_S
 
-Makes the file OUTPUT.ready when it is at the end of the topic. Reads so many events
-and then writes three 64-bit numbers each to OUTPUT: its ``n``, when it was consumed by
-the monotonic clock in nanoseconds, and the record's timestamp in milliseconds, which is
-when the broker appended it. Exits with 1 when they do not come in time.
+Creates OUTPUT.ready once it is at the end of the topic. After reading EVENTS events, it
+writes three 64-bit numbers per event to OUTPUT: its ``n``, the monotonic time of
+consumption in nanoseconds, and the broker's append time in milliseconds. Exits with 1
+if they do not arrive in time.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _PREFIX: Final = b'{"n": '
 
 
 async def read(consumer: AIOKafkaConsumer, events: int, notes: array[int]) -> None:
-    """Take a note of each record until there are so many."""
+    """Record each event's timings until the expected number has arrived."""
     while len(notes) < 3 * events:
         batches = await consumer.getmany(timeout_ms=1000)
         now = time.monotonic_ns()
@@ -37,17 +37,17 @@ async def read(consumer: AIOKafkaConsumer, events: int, notes: array[int]) -> No
 
 
 def event_number(payload: bytes) -> int:
-    """Return the n of a payload; raise ValueError when it is not one of ours."""
+    """Return a payload's ``n``; raise ValueError for a foreign payload."""
     if not payload.startswith(_PREFIX):
         raise ValueError(f"not an event of this load: {payload[:40]!r}")
     return int(payload[len(_PREFIX) : payload.index(b",", len(_PREFIX))])
 
 
 async def consume(arguments: Sequence[str], ready: Path) -> array[int]:
-    """Read what the arguments say and return what OUTPUT gets.
+    """Consume the topic, and return the contents of OUTPUT.
 
     Raises:
-        TimeoutError: the events did not come in time; how many did is in the message.
+        TimeoutError: the events did not arrive in time; the message has the count.
 
     """
     servers, topic, partitions, events, deadline_s = arguments
@@ -70,7 +70,6 @@ async def consume(arguments: Sequence[str], ready: Path) -> array[int]:
 
 
 def main() -> int:
-    """Read, then tell when."""
     servers, topic, partitions, output, *limits = sys.argv[1:]
     arguments = [servers, topic, partitions, *limits]
     try:

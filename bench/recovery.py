@@ -115,7 +115,8 @@ async def outage(
             began = (await source.execute("SELECT clock_timestamp()")).isoformat()
             async with source.slot(TEMPLATE, lane.plugin):
                 await source.append(events)
-                # Whoever read the table first would have to set its hint bits.
+                # Otherwise the first reader of the table would pay for setting hint
+                # bits.
                 await source.execute("VACUUM ANALYZE public.outbox")
                 await source.execute("CHECKPOINT")
                 yield Outage(
@@ -147,7 +148,7 @@ async def runs_after(staged: Outage, debezium: Debezium | None) -> AsyncIterator
 
 
 async def elsewhere(staged: Outage, contestant: Contestant, *, exits: bool) -> Run:
-    """Have the outage's rows published to an empty topic."""
+    """Publish the outage's rows to an empty topic."""
     source, events = staged.source, staged.events
     with fresh_lane(source, staged.broker.address, "pgoutput") as lane:
         async with (

@@ -21,15 +21,15 @@ class RecvLogical:
     markers = 0
 
     def command(self, lane: Lane) -> Command:
-        """Return the run that writes this lane's WAL to its file."""
+        """Return the command that writes this lane's WAL to its output file."""
         start = reading(lane.recvlogical, lane.dsn, lane.slot, lane.plugin)
-        # Nobody else in the race waits for a disk.
+        # No fsync, since no other contestant waits for a disk.
         to = ["--endpos", lane.end_lsn, "-f", str(lane.output), "--fsync-interval=0"]
         return Command(argv=[*start, *to])
 
 
 def reading(program: str, dsn: str, slot: str, plugin: str) -> list[str]:
-    """Return the command line that starts reading a slot, lacking where to."""
+    """Return the command line that reads a slot, without the output option."""
     chosen = (
         pgoutput.options(PUBLICATION)
         if plugin == "pgoutput"

@@ -1,7 +1,7 @@
-"""The results as they come in: printed, and kept in files that are always whole.
+"""Prints results as they arrive, and keeps them in files that are always complete.
 
-Everything is written again after every step, so a run that is interrupted, or fails in
-its third hour, leaves what it had measured.
+The files are rewritten after every step, so an interrupted or failed run keeps what it
+has measured.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ _TITLE = "walferry: measured"
 
 
 class Report:
-    """Tables, raw readings and pictures of one session of the benchmarks.
+    """The tables, raw readings and charts of one benchmark session.
 
     Args:
-        folder: gets ``report.md``, ``report.json`` and ``rates.svg``.
-        facts: of the machine.
+        folder: receives ``report.md``, ``report.json`` and ``rates.svg``.
+        facts: the description of the machine.
 
     """
 
@@ -58,14 +58,14 @@ class Report:
         print(f"bench: {text}", flush=True)
 
     def version(self, name: str, release: str) -> None:
-        """Note a server's or a peer's release beside the machine's facts."""
+        """Add a server's or a peer's version to the machine's description."""
         self._facts["packages"][name] = release
 
     @contextmanager
     def table(self, table: Table) -> Iterator[Table]:
-        """Have a table that rows are added to; it is printed at the end of the block.
+        """Provide a table to fill, and print it at the end of the block.
 
-        Interrupted or not: what it has by then is what was measured.
+        It is printed even after an interruption, with the rows measured so far.
         """
         self._tables.append(table)
         try:
@@ -76,7 +76,7 @@ class Report:
             self.write()
 
     def keep(self, scenario: str, reading: Any) -> None:
-        """Keep a raw reading (a dataclass, or what JSON knows), and write."""
+        """Save a raw reading: a dataclass or a JSON-serializable value."""
         self._readings.setdefault(scenario, []).append(reading)
         self.write()
 
@@ -104,13 +104,13 @@ class Report:
         self.write()
 
     def left_out(self, what: str) -> None:
-        """Note what cannot be had on this machine, and why; that is no failure."""
+        """Record why something is unavailable on this machine; not a failure."""
         self._left_out.append(what)
         self.say(f"left out: {what}")
         self.write()
 
     def write(self) -> None:
-        """Write the three files, each whole before it takes its name."""
+        """Write the three files, each atomically."""
         self._put("report.md", self._markdown())
         document = {
             "machine": self._facts,

@@ -1,4 +1,4 @@
-"""What every scenario is given."""
+"""The options and shared resources that every scenario receives."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
-    """What was asked for.
+    """The command-line options.
 
     Attributes:
-        only: names of scenarios.
-        runs: how often everything that is compared is repeated.
-        events: of a catch-up.
-        seconds: of one steady load, and of idleness.
+        only: the names of the scenarios to run.
+        runs: the number of repetitions of each comparison.
+        events: the number of events in a catch-up.
+        seconds: the duration of a steady load, and of an idle period.
         folder: for the results.
-        walbox_python: an interpreter for walbox; None for what the PATH has.
+        walbox_python: an interpreter for walbox; None to search the PATH.
 
     """
 
@@ -36,7 +36,7 @@ class Options:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Session:
-    """Options, where results go, and the Kafka that all scenarios share."""
+    """The options, the report, and the Kafka that all scenarios share."""
 
     options: Options
     report: Report

@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from bench.events import Events
 
 SETTINGS: Final = {
-    # Reading WAL is measured, not the disk that keeps it.
+    # Measure decoding, not the disk.
     "fsync": "off",
-    # No checkpoint and no vacuum may fall into one run and not into another.
+    # Keep checkpoints and vacuum from affecting only some of the runs.
     "max_wal_size": "64GB",
     "checkpoint_timeout": "1d",
     "autovacuum": "off",
@@ -34,11 +34,11 @@ _STATEMENT_DEADLINE_S: Final = 900.0
 
 
 class Source:
-    """A Postgres of its own with an outbox, as an async context manager.
+    """A temporary Postgres with an outbox, as an async context manager.
 
     Args:
-        version: major version.
-        bootstrap_servers: of the Kafka that ``cdc init`` prepares as well.
+        version: the major version.
+        bootstrap_servers: the Kafka that ``cdc init`` also prepares.
 
     """
 
@@ -66,7 +66,7 @@ class Source:
         await self.close()
 
     async def close(self) -> None:
-        """Close the connection and stop the server; harmless when repeated."""
+        """Close the connection and stop the server; idempotent."""
         connection, self._connection = self._connection, None
         if connection is not None:
             with suppress(psycopg.Error):
@@ -75,7 +75,6 @@ class Source:
 
     @property
     def dsn(self) -> str:
-        """The database's address."""
         return self._server.dsn()
 
     @property
@@ -103,7 +102,7 @@ class Source:
 
     @asynccontextmanager
     async def slot(self, name: str, plugin: str) -> AsyncIterator[None]:
-        """Have a slot, or a poller's starting point, to the end of the block."""
+        """Provide a slot, or a poller's starting point, for the block."""
         if plugin == POLLING:
             await self.execute("TRUNCATE public.outbox")
             await init(self.dsn, self._bootstrap_servers, slot=name, plugin=plugin)
@@ -119,7 +118,7 @@ class Source:
 
     @asynccontextmanager
     async def copied_slot(self, name: str, of: str) -> AsyncIterator[None]:
-        """Have a copy of a slot, at its position, to the end of the block."""
+        """Provide a copy of a slot, at the same position, for the block."""
         await self.execute("SELECT pg_copy_logical_replication_slot(%s, %s)", of, name)
         try:
             yield
@@ -127,7 +126,7 @@ class Source:
             await self.drop(name)
 
     async def drop(self, slot: str) -> None:
-        """Drop a slot as soon as nobody reads it any more."""
+        """Drop a slot as soon as it is inactive."""
         async with asyncio.timeout(_DROP_DEADLINE_S):
             while True:
                 if await self.reader_of(slot) is None:
@@ -140,7 +139,7 @@ class Source:
         )
 
     async def reader_of(self, slot: str) -> int | None:
-        """Return the process that decodes this slot's WAL; None while nobody reads."""
+        """Return the pid of a slot's walsender; None while the slot is inactive."""
         pid = await self.execute(
             "SELECT active_pid FROM pg_replication_slots WHERE slot_name = %s", slot
         )
@@ -153,9 +152,9 @@ class Source:
         return None if pid is None else int(pid)
 
     async def fill(self, events: Events) -> str:
-        """Commit the events into an emptied outbox; return the LSN behind them."""
+        """Empty the outbox and commit the events; return the LSN after them."""
         await self.execute("TRUNCATE public.outbox, public.noise")
-        # The WAL of the load before is not needed any more.
+        # Release the WAL of the previous load.
         await self.execute("CHECKPOINT")
         return await self.append(events)
 
@@ -166,7 +165,7 @@ class Source:
         return await self.lsn()
 
     async def lsn(self) -> str:
-        """Return where the WAL ends now."""
+        """Return the current end of the WAL."""
         return str(await self.execute("SELECT pg_current_wal_lsn()"))
 
     async def wal_between(self, begin: str, end: str) -> int:

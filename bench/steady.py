@@ -1,4 +1,4 @@
-"""A steady load: a writer, a contestant and a consumer, each a process of its own."""
+"""A steady load, with the writer, contestant and consumer in separate processes."""
 
 from __future__ import annotations
 
@@ -32,15 +32,15 @@ _START_DEADLINE_S: Final = 120.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Load:
-    """So many events a second.
+    """A constant rate of events.
 
     Attributes:
-        per_second: events.
-        rows: in a transaction.
-        seconds: how long, after a warm-up that is not counted.
-        warm_up_s: at the same rate.
+        per_second: events per second.
+        rows: rows per transaction.
+        seconds: the measured duration, after the warm-up.
+        warm_up_s: the duration of the warm-up, at the same rate.
         burst: events that are relayed before that, to warm up a JVM.
-        plugin: of the slot, or ``polling``.
+        plugin: the slot's plugin, or ``polling``.
 
     """
 
@@ -53,31 +53,30 @@ class Load:
 
     @property
     def commits_per_second(self) -> float:
-        """Transactions a second."""
         return self.per_second / self.rows
 
     @property
     def warm_up(self) -> int:
-        """So many events come first and are not counted."""
+        """The number of initial events that are not measured."""
         return max(round(self.warm_up_s * self.commits_per_second), 1) * self.rows
 
     @property
     def commits(self) -> int:
-        """Transactions, warm-up and all."""
+        """The number of transactions, including the warm-up."""
         counted = max(1, round(self.seconds * self.commits_per_second))
         return self.warm_up // self.rows + counted
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Times:
-    """How long a contestant took under one load.
+    """A contestant's latencies under one load.
 
     Attributes:
-        contestant: who.
-        per_second: the rate that the writer reached.
-        cpu_us: of the contestant, an event.
-        appended: from COMMIT returned to the record in the broker's log.
-        consumed: from COMMIT returned to the record in the consumer's hands.
+        contestant: its name.
+        per_second: the rate that the writer achieved.
+        cpu_us: the contestant's CPU time per event.
+        appended: from the return of COMMIT to the append to the broker's log.
+        consumed: from the return of COMMIT to the consumer's receipt.
 
     """
 
@@ -91,10 +90,10 @@ class Times:
 async def steady(
     contestant: Contestant | DualWrite, source: Source, broker: Broker, load: Load
 ) -> Times:
-    """Measure one contestant on a slot of its own.
+    """Measure one contestant on its own slot.
 
     Raises:
-        RaceFailed: it ended, or events did not come.
+        RaceFailed: it exited, or events did not arrive.
 
     """
     appended = {"message.timestamp.type": "LogAppendTime"}
@@ -183,13 +182,13 @@ def _module(name: str, *arguments: object) -> Command:
 
 
 def times_of(contestant: str, folder: Path, load: Load, cpu_s: float) -> Times:
-    """Return what the notes of writer and reader, left in a folder, come to.
+    """Compute the latencies from the writer's and the reader's output files.
 
     Args:
         contestant: its name.
-        folder: has ``committed`` and ``consumed``.
-        load: that was carried.
-        cpu_s: of the contestant, after the warm-up.
+        folder: contains ``committed`` and ``consumed``.
+        load: the load that was applied.
+        cpu_s: the contestant's CPU time after the warm-up.
 
     """
     committed = _notes(folder / "committed")
@@ -201,8 +200,8 @@ def times_of(contestant: str, folder: Path, load: Load, cpu_s: float) -> Times:
             continue
         last = -(-number // load.rows) * load.rows
         monotonic_ns, wall_ns = returned[last]
-        # COMMIT may return later than its event arrives: that is no negative time. The
-        # broker's clock counts whole milliseconds; half of one is the fair guess.
+        # Clamp at zero, since an event may arrive before COMMIT returns. The broker's
+        # timestamps are whole milliseconds, so assume the middle of one.
         to_hands.append(max(0, arrived_ns - monotonic_ns) / 1e9)
         to_log.append(max(0, appended_ms * 1_000_000 + 500_000 - wall_ns) / 1e9)
     span = (committed[-2] - committed[1]) / 1e9

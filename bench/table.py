@@ -1,4 +1,4 @@
-"""Tables as people read them: on a terminal, and in Markdown."""
+"""Formats result tables for a terminal and as Markdown."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Table:
     notes: list[str] = field(default_factory=list)
 
     def add(self, *cells: str) -> None:
-        """Add a row; raise ValueError when it is not as wide as the head."""
+        """Add a row; raise ValueError if its width differs from the header's."""
         if len(cells) != len(self.head):
             raise ValueError(f"{len(cells)} cells under {len(self.head)} columns")
         self.rows.append(cells)
@@ -70,7 +70,7 @@ def number(value: float) -> str:
 
 
 def around(spread: Spread | None) -> str:
-    """Write a median with the extremes behind it."""
+    """Format a median, followed by the range."""
     if spread is None:
         return NOTHING
     low, middle, high = map(number, (spread.low, spread.median, spread.high))
@@ -83,7 +83,7 @@ def mebibytes(value: float) -> str:
 
 
 def milliseconds(times: Percentiles) -> tuple[str, str, str]:
-    """Write p50, p99 and the longest, each in milliseconds."""
+    """Format p50, p99 and the maximum, in milliseconds."""
     return (
         f"{times.p50 * 1e3:.2f}",
         f"{times.p99 * 1e3:.2f}",

@@ -1,4 +1,4 @@
-"""What a process uses, read from /proc: processor seconds and resident memory."""
+"""Reads a process's CPU time and resident memory from /proc."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 _TICK_S: Final = 1 / os.sysconf("SC_CLK_TCK")
-# proc(5): utime and stime, counted behind the program's name in parentheses.
+# proc(5): utime and stime, indexed from after the parenthesized program name.
 _UTIME: Final = 11
 _STIME: Final = 12
 
@@ -18,9 +18,9 @@ class Usage:
     """One reading.
 
     Attributes:
-        cpu_s: user and system time since the process began, to a clock tick (10 ms).
-        rss_bytes: resident now.
-        rss_peak_bytes: the most that ever was resident.
+        cpu_s: user and system time since the process began, in steps of 10 ms.
+        rss_bytes: the current resident memory.
+        rss_peak_bytes: the peak resident memory.
 
     """
 
@@ -30,7 +30,7 @@ class Usage:
 
 
 def usage_of(pid: int) -> Usage | None:
-    """Read what a process uses; None when it has ended."""
+    """Read a process's usage; None if it has exited."""
     try:
         memory = _memory(pid)
         cpu_s = _cpu_s(pid)
@@ -46,7 +46,7 @@ def usage_of(pid: int) -> Usage | None:
 
 
 def grown(before: Usage | None, after: Usage | None) -> float:
-    """Return the processor seconds between two readings; 0 where one is missing."""
+    """Return the CPU seconds between two readings; 0 if one is missing."""
     return after.cpu_s - before.cpu_s if before and after else 0.0
 
 

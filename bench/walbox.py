@@ -1,4 +1,4 @@
-"""walbox, in an environment of its own: it asks for a newer Python than walferry."""
+"""Runs walbox in its own environment, since it needs a newer Python than walferry."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Walbox:
     """walbox with a handler that publishes to Kafka.
 
     Args:
-        python: an interpreter that is new enough; without one, what the PATH has.
+        python: a sufficiently new interpreter; by default, one from the PATH.
 
     Raises:
         RequirementMissing: there is none, or walbox could not be installed.
@@ -63,7 +63,7 @@ class Walbox:
     def command(self, lane: Lane) -> Command:
         """Return the handler that relays this lane."""
         where = [lane.dsn, lane.slot, PUBLICATION, lane.bootstrap_servers, lane.prefix]
-        # -P: beside the handler lies a module of walbox' own name.
+        # -P keeps bench/walbox.py, next to the handler, from shadowing walbox.
         return Command(argv=[str(self._python), "-P", str(_HANDLER), *where])
 
 
@@ -76,7 +76,7 @@ def _found() -> str:
 
 
 def _version(python: str) -> tuple[int, ...]:
-    """Return an interpreter's version; nothing where it does not run."""
+    """Return an interpreter's version; empty if it does not run."""
     code = "import sys; print(*sys.version_info[:2])"
     try:
         printed = subprocess.run(

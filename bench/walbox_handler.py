@@ -1,9 +1,9 @@
-"""The program that a user of walbox writes: its transactions into Kafka with acks=all.
+"""A typical walbox application: publishes transactions to Kafka with acks=all.
 
     python walbox_handler.py DSN SLOT PUBLICATION SERVERS PREFIX
 
-Runs in walbox' own environment and takes nothing from this repository. The checkpoint
-is saved on a pooled connection, and for many events at once.
+It runs in walbox's own environment, and imports nothing from this repository. The
+checkpoint is saved on a pooled connection, once for many events.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Relay:
         self._sent: list[asyncio.Future[Any]] = []
 
     async def handle(self, tx: Transaction, checkpoint: CheckpointHandle) -> None:
-        """Send a transaction's events; every so often await all and save the place."""
+        """Send a transaction's events; periodically await them and checkpoint."""
         for change in tx.changes:
             if change.kind != ChangeKind.INSERT:
                 continue

@@ -1,4 +1,4 @@
-"""walferry as its users run it: a process of its own, told by its environment."""
+"""walferry as it is usually run: a separate process, configured by its environment."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ if TYPE_CHECKING:
     from bench.race import Lane
 
 POLLING: Final = "polling"
-"""In place of a plugin: there is no slot."""
+"""Stands in for the output plugin when there is no slot."""
 
 _INIT_DEADLINE_S: Final = 60.0
 
 
 class Walferry:
-    """``cdc run`` or another command, into Kafka with acks=all.
+    """``cdc run`` or another command, publishing to Kafka with acks=all.
 
     Args:
-        name: what it is called in the results.
-        settings: further ``CDC_`` variables.
-        arguments: of ``cdc``.
-        markers: how many its fences leave in each partition.
+        name: its name in the results.
+        settings: extra ``CDC_`` variables.
+        arguments: the arguments of ``cdc``.
+        markers: the transaction markers that its fencing leaves in each partition.
 
     """
 
@@ -45,7 +45,6 @@ class Walferry:
         self._settings = dict(settings or {})
 
     def command(self, lane: Lane) -> Command:
-        """Return the run that relays this lane."""
         settings = {
             "CDC_POSTGRES__DSN": lane.dsn,
             "CDC_NAME": lane.slot,
@@ -63,17 +62,17 @@ def _source(plugin: str) -> dict[str, str]:
 
 
 def cdc(arguments: list[str], settings: Mapping[str, str]) -> Command:
-    """Return a run of ``cdc`` that knows these settings only."""
+    """Return a ``cdc`` command with only these settings."""
     return python("-m", "cdc.cli", *arguments, variables=settings)
 
 
 async def init(
     dsn: str, bootstrap_servers: str, *, slot: str, plugin: str = "pgoutput"
 ) -> None:
-    """Make outbox, publication, slot and whatever the broker needs.
+    """Create the outbox, publication, slot and the broker's objects.
 
     Raises:
-        RuntimeError: with the last words of ``cdc init``.
+        RuntimeError: ``cdc init`` failed; the message has the end of its log.
 
     """
     settings = {

@@ -44,7 +44,7 @@ def write(
     marks: dict[int, Path],
     send: Callable[[int], object] | None,
 ) -> array[int]:
-    """Commit on schedule, at once when late; return what OUTPUT gets."""
+    """Commit on schedule, or immediately if late; return the contents of OUTPUT."""
     notes = array("q")
     with psycopg.connect(dsn, autocommit=True) as connection:
         # Planning each insert again would take a tenth of a core from the relay.
@@ -66,7 +66,6 @@ def write(
 
 
 def main() -> None:
-    """Write, then tell when."""
     dsn, output, commits, per_second, rows, warm_up, *kafka = sys.argv[1:]
     marks = {int(warm_up): Path(f"{output}.warm")}
     schedule = arrivals(int(commits), float(per_second))

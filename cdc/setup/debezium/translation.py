@@ -166,7 +166,10 @@ def translate(
         tables: the database's tables. Without them, the result only serves to connect.
         plain_headers: accept plain-text headers where the connector encodes them.
 
-    Raises ConverterUnknown, Unsupported, or SettingsError for another kind of file.
+    Raises:
+        ConverterUnknown: a converter is inherited from an unknown worker.
+        Unsupported: walferry would publish different records.
+        SettingsError: the file does not describe an outbox connector.
 
     """
     report = _outbox_connector(read_connectors(connector_text))

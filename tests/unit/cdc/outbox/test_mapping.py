@@ -186,7 +186,7 @@ def test_renamed_column_matches_either_name() -> None:
     assert make(both).key == b"k"
 
 
-def test_only_default_topic_prefers_mapped_column() -> None:
+def test_default_topic_follows_mapped_column() -> None:
     own = Columns(aggregate_type=("kind",))
 
     by_default = EventMapping(columns=own, topic=Template.parse(DEFAULT_TOPIC))
