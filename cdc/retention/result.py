@@ -16,18 +16,18 @@ REMEDY: Final = "to publish them, stop the relay and run: cdc replay --unproven 
 
 @dataclass(slots=True, kw_only=True)
 class TablePruned:
-    """What happened to one table.
+    """The result of pruning one table.
 
     Attributes:
-        table: its name, as the settings have it.
-        deleted: rows; those that would be, in a dry run.
-        dropped: names of partitions.
-        unacknowledged: rows that are old enough and not certainly acknowledged yet.
-        unproven: rows that are old enough and may never have been published: they were
-            there before the relay, or were given up.
-        held: rows that are old enough and stay for parked or skipped events.
-        ageless: rows whose age is not known; they stay.
-        oldest: time of the oldest row that is left; a resnapshot reaches back so far.
+        table: its name, as configured.
+        deleted: the rows that were deleted, or would be in a dry run.
+        dropped: the names of dropped partitions.
+        unacknowledged: rows that are old enough, but not known to be acknowledged.
+        unproven: rows that are old enough, but may never have been published: they
+            predate the relay, or were skipped.
+        held: rows that are old enough, but kept for parked or skipped events.
+        ageless: rows of unknown age, which are kept.
+        oldest: the time of the oldest remaining row, which limits a resnapshot.
         warnings: one line each.
         worked_s: how long the server was kept busy.
 
@@ -89,7 +89,7 @@ class TablePruned:
         return [*(f"{self.table}: {fact}" for fact in facts), *self.warnings]
 
     def unproven_text(self) -> str:
-        """Say which rows stay until an operator does something about them."""
+        """Describe the unproven rows, which are kept until an operator acts."""
         return (
             f"{counted(self.unproven, 'row is', 'rows are')}"
             " old enough and may never have been published"

@@ -203,7 +203,7 @@ class Rows:
         oid, root = self.partition.oid, self.partition.root
         if oid == root:
             return sql.SQL("true")
-        # That of a table which is no partition any more is NULL.
+        # pg_partition_root() is NULL for a detached table.
         return sql.SQL(
             "(pg_catalog.pg_partition_root({}::oid) IS NOT DISTINCT FROM {}::oid)"
         ).format(oid, root)

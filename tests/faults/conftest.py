@@ -1,4 +1,4 @@
-"""The stage that most faults share."""
+"""Fixtures that most fault tests share."""
 
 from __future__ import annotations
 

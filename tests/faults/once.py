@@ -1,4 +1,4 @@
-"""Relays that die at named steps, and a log in which each event stands once."""
+"""Relays that die at named steps, and a check that each event is in the log once."""
 
 from __future__ import annotations
 

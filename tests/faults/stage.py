@@ -1,4 +1,4 @@
-"""Where the faults happen: servers, an outbox, a topic, and relays as processes."""
+"""The fault tests' environment: servers, an outbox, a topic, and relay processes."""
 
 from __future__ import annotations
 

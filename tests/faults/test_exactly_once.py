@@ -1,7 +1,7 @@
-"""Whatever dies, freezes or comes late: each event stands in Kafka's log once.
+"""Each event is in Kafka's log exactly once, despite kills, freezes and delays.
 
-As a consumer with ``read_uncommitted`` sees it, and in order within a key. One round of
-each in the ordinary run; ``make faults`` has the many.
+That holds for a ``read_uncommitted`` consumer, and each key stays in order. The default
+suite runs one round of each fault; ``make faults`` runs many.
 """
 
 from __future__ import annotations
@@ -161,29 +161,29 @@ async def changed_topics(scene: Scene, rounds: int) -> None:
 
 
 @both_plugins
-async def test_each_event_is_there_once_when_relays_are_killed(scene: Scene) -> None:
+async def test_exactly_once_when_relays_are_killed(scene: Scene) -> None:
     await killed_relays(scene, [STORES, *STEPS])
 
 
-async def test_each_event_is_there_once_when_requests_of_dead_relays_come_late(
+async def test_exactly_once_when_requests_of_dead_relays_arrive_late(
     scene: Scene,
 ) -> None:
     await late_requests(scene, STEPS)
 
 
-async def test_each_event_is_there_once_when_a_frozen_relay_wakes_up(
+async def test_exactly_once_when_a_frozen_relay_resumes(
     scene: Scene,
 ) -> None:
     await frozen_relays(scene, rounds=1)
 
 
-async def test_each_event_is_there_once_when_the_broker_is_killed(
+async def test_exactly_once_when_the_broker_is_killed(
     source_of: Callable[..., Awaitable[Source]], topic: str
 ) -> None:
     await killed_brokers(await source_of(), topic, rounds=1)
 
 
-async def test_each_event_is_there_once_when_partitions_are_added(
+async def test_exactly_once_when_partitions_are_added(
     scene: Scene,
 ) -> None:
     # One broker takes each request whole, so nothing is missing before later events.
@@ -194,7 +194,7 @@ async def test_each_event_is_there_once_when_partitions_are_added(
     await scene.ends_well()
 
 
-async def test_each_event_is_there_once_when_compression_is_changed(
+async def test_exactly_once_when_compression_changes(
     scene: Scene,
 ) -> None:
     await scene.killed_at(STORES, CDC_KAFKA__COMPRESSION="gzip")
@@ -202,10 +202,10 @@ async def test_each_event_is_there_once_when_compression_is_changed(
     await scene.ends_well()
 
 
-async def test_each_event_is_there_once_when_the_topic_is_made_again(
+async def test_exactly_once_when_the_topic_is_recreated(
     scene: Scene,
 ) -> None:
-    """Under a relay that publishes to it."""
+    """The relay keeps running meanwhile."""
     relay = await scene.start()
     await relay.streaming()
     await scene.load.grown_by(SOME)
@@ -214,8 +214,8 @@ async def test_each_event_is_there_once_when_the_topic_is_made_again(
     await scene.ends_well()
 
 
-async def test_an_event_that_is_there_twice_is_found(scene: Scene) -> None:
-    """Nothing above proves anything otherwise."""
+async def test_check_detects_a_duplicate(scene: Scene) -> None:
+    """Otherwise the tests above would prove nothing."""
     await scene.killed_at(STORES, CDC_KAFKA__DELIVERY="at_least_once")
     with pytest.raises(LogFault, match="stands in the log twice"):
         await scene.ends_well(CDC_KAFKA__DELIVERY="at_least_once")
@@ -229,7 +229,7 @@ async def test_an_event_that_is_there_twice_is_found(scene: Scene) -> None:
 @pytest.mark.timeout(1200)
 @both_plugins
 @pytest.mark.parametrize("seed", range(4))
-async def test_each_event_is_there_once_in_25_kills(scene: Scene, seed: int) -> None:
+async def test_exactly_once_across_25_kills(scene: Scene, seed: int) -> None:
     steps = chances(seed).choices([*STEPS, ANY_TIME], k=25)
     await killed_relays(scene, steps, seed)
 
@@ -238,23 +238,21 @@ async def test_each_event_is_there_once_in_25_kills(scene: Scene, seed: int) -> 
 @pytest.mark.timeout(1200)
 @both_plugins
 @pytest.mark.parametrize("seed", range(2))
-async def test_each_event_is_there_once_with_25_late_requests(
-    scene: Scene, seed: int
-) -> None:
+async def test_exactly_once_across_25_late_requests(scene: Scene, seed: int) -> None:
     await late_requests(scene, chances(seed).choices(STEPS, k=25))
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 @both_plugins
-async def test_each_event_is_there_once_with_25_frozen_relays(scene: Scene) -> None:
+async def test_exactly_once_across_25_freezes(scene: Scene) -> None:
     await frozen_relays(scene, rounds=25)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 @both_plugins
-async def test_each_event_is_there_once_in_25_changes_of_the_topic(
+async def test_exactly_once_across_25_topic_changes(
     scene: Scene,
 ) -> None:
     await changed_topics(scene, rounds=25)
@@ -263,7 +261,7 @@ async def test_each_event_is_there_once_in_25_changes_of_the_topic(
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 @both_plugins
-async def test_each_event_is_there_once_in_10_kills_of_the_broker(
+async def test_exactly_once_across_10_broker_kills(
     source_of: Callable[..., Awaitable[Source]], server: tuple[str, str], topic: str
 ) -> None:
     await killed_brokers(await source_of(*server), topic, rounds=10)

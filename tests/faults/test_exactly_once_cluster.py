@@ -53,10 +53,10 @@ async def away(
 @pytest.mark.slow
 @pytest.mark.timeout(1500)
 @pytest.mark.parametrize("fault", FAULTS)
-async def test_each_event_is_there_once_when_brokers_fail_in_the_middle_of_a_start(
+async def test_exactly_once_when_brokers_fail_during_startup(
     source_of: Callable[..., Awaitable[Source]], topic: str, fault: str
 ) -> None:
-    """And what the relay before has sent reaches whoever leads afterwards."""
+    """The previous relay's delayed requests reach the new partition leader."""
     chance = random.Random(fault)  # noqa: S311 - faults, not secrets
     source = await source_of()
     cluster = KafkaCluster(KAFKA_VERSION)

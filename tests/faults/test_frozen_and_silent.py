@@ -1,7 +1,6 @@
-"""Nothing has died, but somebody does not answer: a frozen relay, a line that swallows.
+"""Failures without a disconnect: a frozen relay, and a network that drops packets.
 
-The silence of a server with nothing to say is in
-``tests/integration/sources/slot/test_stream.py``.
+An idle server's silence is tested in ``tests/integration/sources/slot/test_stream.py``.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ async def is_free(stage: Stage) -> bool:
 
 
 async def test_no_event_is_lost_when_the_relay_is_frozen(impatient: Stage) -> None:
-    """Longer than the server waits for it."""
+    """The freeze lasts longer than ``wal_sender_timeout``."""
     load = Load(impatient.source.dsn)
     async with impatient.relay() as relay:
         async with load.running():
@@ -48,10 +47,10 @@ async def test_no_event_is_lost_when_the_relay_is_frozen(impatient: Stage) -> No
         assert "Traceback" not in relay.stderr
 
 
-async def test_a_relay_that_was_frozen_publishes_nothing_behind_its_successor(
+async def test_frozen_relay_publishes_nothing_after_a_takeover(
     impatient: Stage, kafka_proxy: Proxy
 ) -> None:
-    """What it still held is the successor's by now; it steps back and stands by."""
+    """Its buffered events now belong to its successor, and it becomes a standby."""
     load = Load(impatient.source.dsn)
     behind_proxy = replace(impatient, kafka=kafka_proxy.address)
     async with behind_proxy.relay() as frozen:
@@ -78,7 +77,7 @@ async def test_a_relay_that_was_frozen_publishes_nothing_behind_its_successor(
         assert await frozen.stop() == 0
 
 
-async def test_one_relay_at_a_time_publishes_whoever_ends_however(
+async def test_only_one_relay_publishes_at_a_time(
     impatient: Stage,
 ) -> None:
     """E03: a rolling update, then a crash of the new one."""
@@ -109,10 +108,10 @@ async def test_one_relay_at_a_time_publishes_whoever_ends_however(
     assert found.replays <= 1
 
 
-async def test_a_broker_that_swallows_everything_is_left_and_found_again(
+async def test_relay_reconnects_after_a_broker_blackhole(
     shared_stage: Stage, kafka_proxy: Proxy
 ) -> None:
-    """Neither a reset nor an end of the connection, and no answer."""
+    """The connection is neither reset nor closed, and nothing is answered."""
     stage = replace(shared_stage, kafka=kafka_proxy.address)
     load = Load(stage.source.dsn)
     async with stage.relay(
@@ -137,7 +136,7 @@ async def test_a_broker_that_swallows_everything_is_left_and_found_again(
         assert "Traceback" not in relay.stderr
 
 
-async def test_lines_that_bring_one_byte_at_a_time_carry_everything(
+async def test_connections_that_deliver_single_bytes_lose_nothing(
     shared_stage: Stage,
     proxy: Callable[..., Awaitable[Proxy]],
     kafka_proxy: Proxy,
@@ -165,10 +164,10 @@ async def test_lines_that_bring_one_byte_at_a_time_carry_everything(
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-async def test_a_server_that_swallows_everything_is_left_and_found_again(
+async def test_relay_reconnects_after_a_server_blackhole(
     shared_stage: Stage, proxy: Callable[..., Awaitable[Proxy]]
 ) -> None:
-    """As patient as in production: a server may be busy for minutes."""
+    """Uses the production timeouts, since a server may be busy for minutes."""
     between = await proxy(*shared_stage.source.host_and_port)
     load = Load(shared_stage.source.dsn)
     dsn = shared_stage.source.dsn_through(between)

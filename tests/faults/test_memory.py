@@ -1,4 +1,4 @@
-"""However large a transaction is, the relay's memory is not."""
+"""The relay's memory does not grow with the size of a transaction."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def every_event_is_there(stage: Stage, count: int) -> None:
     assert marked == [count]
 
 
-async def test_a_transaction_of_fifty_thousand_events_needs_no_memory_of_its_own(
+async def test_memory_is_bounded_for_fifty_thousand_events(
     shared_stage: Stage,
 ) -> None:
     assert await carried_in_one_transaction(shared_stage, 50_000) < LIMIT_BYTES
@@ -70,7 +70,7 @@ async def test_a_transaction_of_fifty_thousand_events_needs_no_memory_of_its_own
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-async def test_a_transaction_of_a_million_events_needs_no_memory_of_its_own(
+async def test_memory_is_bounded_for_a_million_events(
     stage: Stage,
 ) -> None:
     assert await carried_in_one_transaction(stage, 1_000_000) < LIMIT_BYTES

@@ -1,7 +1,7 @@
-"""What a relay's own past does to slot and position is no reason to stop.
+"""Restarts and crashes of relay or server are never reported as a mismatch.
 
-Servers before 17 forget where a slot was when they are restarted, a crash makes any of
-them forget, and a killed relay has acknowledged more than it has stored.
+A restart can move a slot back before Postgres 17, and a crash can in any version. A
+killed relay has had more acknowledged than it has stored.
 """
 
 from __future__ import annotations
@@ -62,10 +62,10 @@ def commit_of(event: dict[str, Any]) -> Lsn:
 
 
 @pytest.mark.parametrize("mode", ["fast", "immediate"])
-async def test_five_restarts_of_relay_and_server_repeat_nothing(
+async def test_five_restarts_of_relay_and_server_cause_no_duplicates(
     shop: FileRelay, mode: str
 ) -> None:
-    """What a server has forgotten comes again and is dropped, each event once."""
+    """The server resends confirmed events, and the relay drops them."""
     ids = []
     forgotten = 0
     for _ in range(5):
@@ -80,7 +80,7 @@ async def test_five_restarts_of_relay_and_server_repeat_nothing(
         assert forgotten
 
 
-async def test_a_relay_that_lives_through_restarts_of_the_server_repeats_nothing(
+async def test_server_restarts_under_a_running_relay_cause_no_duplicates(
     shop: FileRelay,
 ) -> None:
     async with shop.process() as relay:
@@ -164,16 +164,16 @@ def repeats_behind(shop: FileRelay, before: list[str], stored: Lsn) -> int:
     return len(repeated)
 
 
-async def test_a_killed_relay_repeats_only_what_was_not_stored_yet(
+async def test_killed_relay_resends_only_events_after_its_position(
     shop: FileRelay,
 ) -> None:
-    """And loses nothing, and needs nobody's word to go on."""
+    """It loses nothing, and resumes without an operator."""
     await killed_relays(shop, rounds=4)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-async def test_thirty_killed_relays_repeat_only_what_was_not_stored_yet(
+async def test_thirty_kills_resend_only_events_after_the_position(
     shop: FileRelay,
 ) -> None:
     await killed_relays(shop, rounds=30)

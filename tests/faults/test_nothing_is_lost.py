@@ -1,7 +1,7 @@
-"""Under load, whatever dies: nothing is lost, keys keep their order, repeats are exact.
+"""Kills under load lose nothing, keep keys in order, and resend identical events.
 
 ``make faults`` runs most of these; tests/system covers single faults. With
-``--log-level=INFO`` each tells what it has counted.
+``--log-level=INFO`` each test logs its counts.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ async def through_broker_kills(
         await through(stage, rounds, kill_and_start)
 
 
-async def test_no_event_is_lost_and_the_relay_lives_when_the_broker_is_killed(
+async def test_relay_survives_a_broker_kill_without_loss(
     private_kafka: Callable[..., LocalKafka],
     source_of: Callable[..., Awaitable[Source]],
     topic: str,
@@ -146,7 +146,7 @@ async def test_no_event_is_lost_in_fifty_kills(stage: Stage) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.__name__)
-async def test_no_event_is_lost_in_five_of_each(
+async def test_no_event_is_lost_in_five_rounds_of_each_fault(
     stage: Stage, fault: Callable[[Stage], Awaitable[Any]]
 ) -> None:
     await through(stage, 5, fault)

@@ -1,4 +1,4 @@
-"""Parked events survive the relay's death, and never come before their predecessors."""
+"""Parked events survive a killed relay, and never overtake their predecessors."""
 
 from __future__ import annotations
 
@@ -106,10 +106,10 @@ class SpacedNowAndThen(Load):
         return f"{number:>9}" if number % EVERY == 1 else f"{number}"
 
 
-async def test_rows_parked_beside_a_file_survive_a_killed_relay_in_their_order(
+async def test_rows_parked_in_a_file_survive_a_killed_relay_in_order(
     source_of: Callable[..., Awaitable[Source]], tmp_path: Path
 ) -> None:
-    """Delivered with the settings of the relay that delivers them."""
+    """They are mapped with the settings of the relay that retries them."""
     source = await source_of()
     await source.create_outbox()
     await source.execute("ALTER TABLE outbox ALTER payload TYPE json")

@@ -1,4 +1,4 @@
-"""A relay that has paused reading lets its server stop, and is not taken for dead."""
+"""Paused reading neither blocks a server shutdown nor counts as a dead connection."""
 
 from __future__ import annotations
 
@@ -52,10 +52,10 @@ async def fill(source: Source, mebibytes: int) -> None:
     )
 
 
-async def test_a_paused_line_is_not_taken_for_a_dead_one(
+async def test_paused_connection_is_not_considered_dead(
     source_of: Callable[..., Awaitable[Source]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nothing can be heard while nobody listens."""
+    """Time spent not reading does not count as silence."""
     monkeypatch.setattr(source_stream, "BUFFER_BYTES", 1)
     source = await source_of("18", "pgoutput")
     await source.create_outbox()
@@ -84,7 +84,7 @@ async def test_a_paused_line_is_not_taken_for_a_dead_one(
     ("seconds", "is_stopping", "ends"),
     [(4.0, True, False), (6.0, True, True), (20.0, False, False), (31.0, False, True)],
 )
-async def test_only_a_paused_line_is_left_for_want_of_answers_elsewhere(
+async def test_silence_elsewhere_ends_only_a_paused_stream(
     source_of: Callable[..., Awaitable[Source]],
     monkeypatch: pytest.MonkeyPatch,
     seconds: float,
@@ -113,11 +113,11 @@ async def test_only_a_paused_line_is_left_for_want_of_answers_elsewhere(
             await eventually(stream.ended.is_set, 10.0, what="the line is left")
 
 
-async def test_a_server_can_stop_while_the_sink_takes_nothing(
+async def test_server_can_stop_while_the_sink_is_stalled(
     server: LocalPostgres,
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
-    """Its walsender waits until we have read all, which we shall not for hours."""
+    """Its walsender waits until everything is read, which could take hours."""
     source = await source_of("18", "pgoutput", server=server)
     await source.create_outbox()
     sink = MemorySink(FaultScript(hold={0}))
@@ -138,7 +138,7 @@ async def test_a_server_can_stop_while_the_sink_takes_nothing(
     server.start()
 
 
-async def test_a_mistake_in_the_stream_ends_it_and_does_not_hang(
+async def test_internal_error_ends_the_stream_without_hanging(
     source_of: Callable[..., Awaitable[Source]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     source = await source_of("18", "pgoutput")

@@ -21,13 +21,13 @@ pytestmark = [pytest.mark.postgres, pytest.mark.faults]
 EVENTS = 1000
 
 
-async def test_a_promotion_under_load_loses_nothing_and_leaves_no_ghosts(
+async def test_promotion_under_load_causes_no_lost_or_phantom_events(
     private_postgres: Callable[..., Any], tmp_path: Path
 ) -> None:
-    """With synchronized_standby_slots consumers see what the standby has, no more.
+    """With synchronized_standby_slots, consumers see only what the standby has.
 
-    The standby is a few hundred commits behind when it is promoted. Everything that it
-    has arrives, in order, and nothing that it lacks; nobody has to decide anything.
+    The standby lags by a few hundred commits when it is promoted. Exactly its events
+    arrive, in order, and no operator is needed.
     """
     server = private_postgres("18")
     async with StandbyPair(server, tmp_path / "events", "pgoutput") as pair:

@@ -1,8 +1,8 @@
-"""Relays and a RabbitMQ fail under load: nothing is lost, and order holds.
+"""Relays and RabbitMQ fail under load: nothing is lost, and order holds.
 
-Three relays publish the same events at the same time, into a classic queue, a quorum
-queue and a stream. ``make faults`` has the many rounds, on both versions of RabbitMQ;
-with ``--log-level=INFO`` each test tells what it has counted.
+Three relays publish the same events concurrently, to a classic queue, a quorum queue
+and a stream. ``make faults`` runs many rounds, on both versions of RabbitMQ. With
+``--log-level=INFO`` each test logs its counts.
 """
 
 from __future__ import annotations
@@ -272,7 +272,7 @@ async def restart_postgres(stage: RabbitmqStage, _load: Load) -> None:
 async def test_no_event_is_lost_when_relays_are_killed(
     rabbitmq_stage: RabbitmqStage,
 ) -> None:
-    """And none comes again in a stream."""
+    """A stream also gets no duplicates."""
     await killed_relays(rabbitmq_stage, rounds=3)
 
 
@@ -287,7 +287,7 @@ async def test_no_event_is_lost_in_fifty_kills_of_relays(
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("fault", [kill_broker, stop_broker], ids=["kill", "stop"])
-async def test_no_event_is_lost_when_rabbitmq_goes_twenty_times(
+async def test_no_event_is_lost_in_twenty_rabbitmq_outages(
     rabbitmq_stage: RabbitmqStage, fault: Fault
 ) -> None:
     found = await through(rabbitmq_stage, 20, fault)
@@ -299,7 +299,7 @@ async def test_no_event_is_lost_when_rabbitmq_goes_twenty_times(
 async def test_no_event_is_lost_when_rabbitmq_has_alarms(
     rabbitmq_stage: RabbitmqStage,
 ) -> None:
-    """Low on memory and on disk by turns; the relays wait, and do not reconnect."""
+    """Memory and disk alarms alternate; the relays wait without reconnecting."""
     found = await through(rabbitmq_stage, 1, alarms)
     assert not found["stream"].repeats
     for kind in ("classic", "quorum"):
@@ -314,7 +314,7 @@ async def test_no_event_is_lost_when_postgres_restarts(
     private_postgres: Callable[..., Any],
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
-    """A stream takes events behind the restart from another publisher, repeats too."""
+    """After a restart, a stream sees a new publisher and may accept duplicates."""
     source = await source_of(server=private_postgres())
     async with await stage_on(private_rabbitmq, source) as stage:
         await through(stage, 2, restart_postgres)

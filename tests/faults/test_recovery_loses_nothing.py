@@ -1,9 +1,9 @@
-"""A lost slot under load: every committed row arrives, without a crash exactly once.
+"""After a slot loss under load, every row arrives; exactly once without a crash.
 
-Long transactions with savepoints, some of them prepared, lie across the loss, the new
-slot and its snapshot. In every second round the resnapshot is killed at some moment and
-gone on with. One round of each kind in the ordinary run; ``make faults`` has twenty,
-with hundreds of transactions open at a time.
+Long transactions with savepoints, some of them prepared, span the loss, the new slot
+and its snapshot. In every second round the resnapshot is killed at a random moment and
+resumed. The default suite runs one round of each kind; ``make faults`` runs twenty,
+with hundreds of concurrent transactions.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Two relays of a name: whatever becomes of the one, the other goes on at once."""
+"""A standby relay takes over promptly, however the leader fails."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def takes_over(relay: RelayProcess, since: float, deadline_s: float) -> fl
     ],
     ids=["SIGTERM", "SIGKILL", "SIGSTOP"],
 )
-async def test_events_go_on_when_the_leader_stops_dies_or_freezes(
+async def test_standby_takes_over_when_the_leader_stops_dies_or_freezes(
     impatient: Stage, ending: signal.Signals, limit_s: float
 ) -> None:
     load = Load(impatient.source.dsn)
@@ -79,10 +79,10 @@ async def test_events_go_on_when_the_leader_stops_dies_or_freezes(
         assert found.repeats == 0
 
 
-async def test_events_go_on_when_the_leader_is_cut_off(
+async def test_standby_takes_over_when_the_leader_is_cut_off(
     impatient: Stage, proxy: Callable[..., Awaitable[Proxy]]
 ) -> None:
-    """It comes back as the standby of its successor."""
+    """The old leader returns as its successor's standby."""
     between = await proxy(*impatient.source.host_and_port)
     load = Load(impatient.source.dsn)
     dsn = impatient.source.dsn_through(between)
@@ -105,10 +105,10 @@ async def test_events_go_on_when_the_leader_is_cut_off(
         assert await leader.stop() == 0
 
 
-async def test_a_rolling_update_leaves_nobody_without_a_relay(
+async def test_rolling_update_always_leaves_a_leader(
     shared_stage: Stage,
 ) -> None:
-    """Each new one is started, waited for until it is ready, and an old one stopped."""
+    """An old relay is stopped only after a new one is ready."""
     load = Load(shared_stage.source.dsn)
     async with AsyncExitStack() as relays, load.running():
         old, new = [], []
@@ -131,12 +131,12 @@ async def test_a_rolling_update_leaves_nobody_without_a_relay(
     assert found.repeats == 0
 
 
-async def test_a_standby_outlasts_a_server_that_is_long_away(
+async def test_standby_survives_a_long_server_outage(
     shared_stage: Stage,
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
-    """For longer than a start waits for it: it has been let in before."""
+    """The startup timeout does not apply once it has connected."""
     server = private_postgres("18")
     source = await source_of(server=server)
     await source.create_outbox()

@@ -1,4 +1,4 @@
-"""Two relays, one of which is killed, frozen or restarted again and again."""
+"""Two relays, one of which is repeatedly killed, frozen or restarted."""
 
 from __future__ import annotations
 

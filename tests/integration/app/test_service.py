@@ -1,4 +1,4 @@
-"""``cdc run`` as a service: early signals, a sink of one's own, the slot watch."""
+"""``cdc run`` as a service: early signals, a custom sink, and slot monitoring."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ async def outbox(source_of: Callable[..., Awaitable[Source]]) -> Source:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
-async def test_a_signal_while_the_servers_are_away_ends_it_cleanly(
+async def test_signal_during_an_outage_stops_the_relay_cleanly(
     outbox: Source, number: signal.Signals
 ) -> None:
     settings = environment(
@@ -71,7 +71,7 @@ async def test_a_signal_while_the_servers_are_away_ends_it_cleanly(
     assert "Traceback" not in relay.stderr
 
 
-async def test_a_start_says_which_version_carries_what(outbox: Source) -> None:
+async def test_startup_logs_the_version_and_configuration(outbox: Source) -> None:
     async with RelayProcess(environment(outbox, CDC_SINK="jsonl")) as relay:
         line = await relay.logged(event="starting")
         await relay.streaming()
@@ -85,9 +85,7 @@ async def test_a_start_says_which_version_carries_what(outbox: Source) -> None:
     assert line["version"]
 
 
-async def test_a_sink_of_the_users_own_gets_the_events(
-    outbox: Source, tmp_path: Path
-) -> None:
+async def test_custom_sink_receives_the_events(outbox: Source, tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text(OWN_SINK)
     settings = environment(outbox, CDC_SINK="own:Sink", PYTHONPATH=str(tmp_path))
     async with RelayProcess(settings) as relay:
@@ -103,7 +101,7 @@ async def test_a_sink_of_the_users_own_gets_the_events(
 
 
 async def test_the_relay_watches_its_own_slot(outbox: Source) -> None:
-    """The limits are the user's: one byte behind is an alarm here."""
+    """The limits are configurable: here, one byte of lag raises an alarm."""
     settings = environment(
         outbox,
         CDC_SINK="jsonl",

@@ -1,7 +1,7 @@
-"""The relay's status page in a browser, while events flow and when the broker is gone.
+"""The status page in a browser, while events flow and while the broker is down.
 
-``WALFERRY_TEST_PICTURE=1`` has it publish for five minutes, and writes the picture of
-the documentation.
+With ``WALFERRY_TEST_PICTURE=1`` the test publishes for five minutes and writes the
+documentation's screenshot.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""``cdc run`` on a terminal: what a person reads, from the first start to Ctrl-C."""
+"""The terminal output of ``cdc run``, from the first start to Ctrl-C."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def test_a_start_before_init_raises_no_alarm(
         assert "-> cdc init" in seen.text
 
 
-async def test_a_person_is_told_what_flows_and_never_what_is_in_it(
+async def test_terminal_shows_progress_but_no_payloads(
     source: Source, tmp_path: Path
 ) -> None:
     await source.create_outbox()
@@ -91,7 +91,7 @@ async def test_a_person_is_told_what_flows_and_never_what_is_in_it(
     assert re.search(r"\w=\S", terminal.text) is None
 
 
-async def test_ctrl_c_says_what_it_waits_for_and_a_second_one_ends_it_at_once(
+async def test_ctrl_c_reports_the_drain_and_a_second_one_forces_the_stop(
     source: Source, tmp_path: Path
 ) -> None:
     await source.create_outbox()

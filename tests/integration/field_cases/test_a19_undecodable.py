@@ -26,10 +26,10 @@ TOO_LARGE = (
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-async def test_a19_a_row_beyond_the_servers_limit_is_named_and_can_be_passed(
+async def test_a19_oversized_row_is_reported_and_can_be_skipped(
     source_of: Callable[..., Awaitable[Source]], tmp_path: Path
 ) -> None:
-    """What came before it is delivered once; what comes behind flows afterwards."""
+    """Earlier events are delivered once, and later ones follow the skip."""
     source = await source_of("15", "wal2json")
     await source.create_outbox()
     await source.execute("ALTER TABLE outbox ADD note text")

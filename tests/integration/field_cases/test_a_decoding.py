@@ -70,7 +70,7 @@ async def test_a01_an_update_is_never_an_event_and_a_large_payload_is_whole(
 
 
 async def test_a03_nan_and_infinities_stay_apart_from_null(source: Source) -> None:
-    """Boundary: wal2json prints null for them before anybody else sees the value."""
+    """Limitation: wal2json itself prints them as null."""
     await source.create_outbox()
     await source.execute("ALTER TABLE outbox ADD amount numeric, ADD ratio float8")
     sink = MemorySink()
@@ -233,7 +233,7 @@ async def test_a11_a_wrong_case_is_refused_before_anything_is_read(
     assert await confirmed(source) == before
 
 
-async def test_a13_columns_come_and_go_and_a_rename_stops_with_a_name(
+async def test_a13_columns_may_change_but_a_rename_stops_the_relay(
     source: Source,
 ) -> None:
     await source.create_outbox()
@@ -314,7 +314,7 @@ async def test_a15_rows_of_later_partitions_belong_to_the_parent(
     assert {event.topic for event in sink.events} == {"public.outbox"}
 
 
-async def test_a15_a_table_with_rows_of_its_own_may_become_a_partition_later(
+async def test_a15_table_with_rows_may_become_a_partition(
     source: Source,
 ) -> None:
     """wal2json names it like any other table, before and after."""
@@ -352,7 +352,7 @@ async def test_a15_a_table_with_rows_of_its_own_may_become_a_partition_later(
     "leave",
     ["DROP TABLE outbox_rest", "ALTER TABLE outbox DETACH PARTITION outbox_rest"],
 )
-async def test_a15_a_leaf_that_is_gone_stops_wal2json_and_not_pgoutput(
+async def test_a15_dropped_partition_stops_wal2json_but_not_pgoutput(
     source: Source, leave: str
 ) -> None:
     await source.create_outbox(PARTITIONED)
@@ -378,10 +378,10 @@ async def test_a15_a_leaf_that_is_gone_stops_wal2json_and_not_pgoutput(
             await sink.wait_for(1)
 
 
-async def test_a15_a_table_that_only_looks_like_the_outbox_stops_nothing(
+async def test_a15_lookalike_table_does_not_stop_the_relay(
     source: Source,
 ) -> None:
-    """Whatever is done to it between its rows and their decoding."""
+    """Whatever happens to it between the inserts and their decoding."""
     await source.create_outbox(PARTITIONED)
     await source.execute("CREATE TABLE outbox_rest PARTITION OF outbox DEFAULT")
     await source.execute("CREATE TABLE archive (LIKE outbox)")
@@ -401,7 +401,7 @@ async def test_a15_a_table_that_only_looks_like_the_outbox_stops_nothing(
     assert [event.key for event in sink.events] == [b"1", b"2"]
 
 
-async def test_a17_truncate_is_counted_and_what_surrounds_it_is_published(
+async def test_a17_truncate_is_counted_and_other_events_are_published(
     source: Source,
 ) -> None:
     await source.create_outbox()

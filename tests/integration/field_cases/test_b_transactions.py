@@ -53,7 +53,7 @@ async def test_b01_exactly_the_surviving_events_of_savepoints_in_order(
     assert [event.key for event in following] == [b"next"]
 
 
-async def test_b03_commit_order_decides_and_no_column_of_the_row(
+async def test_b03_events_follow_commit_order(
     source: Source,
 ) -> None:
     await source.create_outbox()
@@ -93,7 +93,7 @@ async def test_b05_a_row_that_is_deleted_at_once_is_published(source: Source) ->
 
 
 async def test_b05_kinds_of_inserts_and_of_upserts(source: Source) -> None:
-    """COPY and multi-row inserts are events; what an upsert updates is not."""
+    """COPY and multi-row inserts produce events; an upsert's update does not."""
     await source.create_outbox()
     sink = MemorySink()
     connection = await source.open()

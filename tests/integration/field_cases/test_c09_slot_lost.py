@@ -1,4 +1,4 @@
-"""Field case C09: a lost slot is said, and nothing is done until somebody decides."""
+"""Field case C09: a lost slot is reported, and the relay waits for an operator."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def has_screen(text: str, shop: FileRelay) -> None:
 async def test_c09_a_slot_lost_by_the_wal_limit_stops_the_relay_at_once(
     shop: FileRelay,
 ) -> None:
-    """Exit 4 after one attempt, with a screen; the lost slot stays as it is."""
+    """It exits with code 4 and a report after one attempt, and leaves the slot."""
     await shop.source.insert_event(key="missed")
     await lose_slot(shop.source)
 
@@ -121,8 +121,10 @@ async def test_c09_a_slot_lost_by_the_wal_limit_stops_the_relay_at_once(
     assert row["wal_status"] == "lost"
 
 
-async def test_c09_a_relay_with_an_endpoint_parks_and_says_so(shop: FileRelay) -> None:
-    """Alive, not ready; state, reason and screen in /status, the state a metric."""
+async def test_c09_relay_with_an_endpoint_pauses_and_reports_it(
+    shop: FileRelay,
+) -> None:
+    """It is live but not ready; /status and the metrics show the state."""
     await lose_slot(shop.source)
     before = shop.events()
 
@@ -151,12 +153,12 @@ async def test_c09_a_relay_with_an_endpoint_parks_and_says_so(shop: FileRelay) -
     assert shop.events() == before
 
 
-async def test_c09_a_slot_that_is_lost_under_a_running_relay_parks_it(
+async def test_c09_slot_lost_while_streaming_pauses_the_relay(
     tight_servers: TightServers,
     source_of: Callable[..., Awaitable[Source]],
     tmp_path: Path,
 ) -> None:
-    """The server cuts the connection as any restart would; the next look tells."""
+    """The disconnect looks like a restart; the next connection reveals the loss."""
     source = await source_of(server=tight_servers["18"])
     await source.create_outbox()
     shop = FileRelay(source=source, path=tmp_path / "events")
@@ -172,10 +174,10 @@ async def test_c09_a_slot_that_is_lost_under_a_running_relay_parks_it(
         assert await relay.stop() == 4
 
 
-async def test_c09_a_slot_dropped_meanwhile_is_a_loss_and_no_first_start(
+async def test_c09_dropped_slot_is_a_loss_and_not_a_first_start(
     source: Source, tmp_path: Path
 ) -> None:
-    """No slot is made, by nobody: neither by the relay nor by `cdc init`."""
+    """Neither the relay nor `cdc init` creates a new slot."""
     await source.create_outbox()
     shop = FileRelay(source=source, path=tmp_path / "events")
     await shop.run_once()
@@ -195,10 +197,10 @@ async def test_c09_a_slot_dropped_meanwhile_is_a_loss_and_no_first_start(
     assert await source.slot_row() is None
 
 
-async def test_c09_a_parked_relay_goes_on_when_somebody_has_decided(
+async def test_c09_paused_relay_resumes_after_the_operator_acts(
     source: Source, tmp_path: Path
 ) -> None:
-    """Nobody has to restart it."""
+    """No restart is needed."""
     await source.create_outbox()
     shop = FileRelay(source=source, path=tmp_path / "events")
     await shop.run_once()
@@ -222,7 +224,7 @@ async def test_c09_a_parked_relay_goes_on_when_somebody_has_decided(
 async def test_c09_a_first_start_without_a_slot_asks_for_one(
     source: Source, tmp_path: Path
 ) -> None:
-    """A requirement that is not met, exit 3; nothing is made and nothing stored."""
+    """It exits with code 3, and creates and stores nothing."""
     await source.create_outbox()
     await source.drop_slot()
     shop = FileRelay(source=source, path=tmp_path / "events")
@@ -234,7 +236,7 @@ async def test_c09_a_first_start_without_a_slot_asks_for_one(
     assert await source.slot_row() is None
 
 
-async def test_c09_a_lost_slot_at_a_first_start_is_an_operators_matter(
+async def test_c09_lost_slot_at_a_first_start_needs_an_operator(
     tight_servers: TightServers,
     source_of: Callable[..., Awaitable[Source]],
     tmp_path: Path,
@@ -249,12 +251,12 @@ async def test_c09_a_lost_slot_at_a_first_start_is_an_operators_matter(
     assert not shop.sidecar.exists()
 
 
-async def test_c09_a_slot_invalidated_for_idleness_is_a_lost_one(
+async def test_c09_slot_invalidated_for_idleness_counts_as_lost(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
     tmp_path: Path,
 ) -> None:
-    """A larger WAL limit would have been no help and is not advised."""
+    """A larger WAL limit would not have helped, and is not suggested."""
     server = private_postgres("18", settings={"idle_replication_slot_timeout": "1s"})
     source = await source_of(server=server)
     await source.create_outbox()

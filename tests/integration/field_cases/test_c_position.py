@@ -43,7 +43,7 @@ async def wal_end(source: Source) -> Lsn:
 async def test_c01_a_keepalive_does_not_confirm_what_is_in_flight(
     source: Source,
 ) -> None:
-    """Server questions go on meanwhile: its timeout is short, and WAL moves."""
+    """The server keeps requesting replies: its timeout is short, and WAL advances."""
     await source.create_outbox()
     await source.execute("CREATE TABLE noise (id int, filler text)")
     held = MemorySink(FaultScript(hold={0}))
@@ -79,10 +79,10 @@ async def test_c01_a_keepalive_does_not_confirm_what_is_in_flight(
     assert [event.event_id] == event_ids
 
 
-async def test_c03_an_idle_outbox_in_a_busy_cluster_holds_nothing_back(
+async def test_c03_idle_outbox_in_a_busy_cluster_retains_no_wal(
     source: Source,
 ) -> None:
-    """Neither other tables nor other databases pin WAL, and we write none."""
+    """Writes to other tables or databases do not make the slot lag."""
     await source.create_outbox()
     await source.execute("CREATE TABLE noise (id int, filler text)")
     sink = MemorySink()
@@ -129,13 +129,13 @@ async def test_c03_an_idle_relay_writes_no_wal(
 
 
 @pytest.mark.parametrize(("major", "plugin"), COMBINATIONS)
-async def test_c05_a_slow_broker_costs_no_connection_and_repeats_nothing(
+async def test_c05_slow_broker_causes_no_disconnect_or_duplicate(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
     major: str,
     plugin: str,
 ) -> None:
-    """The broker takes longer for a batch than the server waits for a status."""
+    """A batch takes longer than ``wal_sender_timeout``."""
     server = private_postgres(major, settings={"wal_sender_timeout": "2s"})
     source = await source_of(major, plugin, server=server)
     await source.create_outbox()
@@ -208,7 +208,7 @@ async def test_c07_a_slot_in_use_is_waited_for_and_taken_over(
         assert await waiting.stop() == 0
 
 
-async def test_c07_a_slot_that_is_never_free_ends_the_wait_with_its_own_code(
+async def test_c07_wait_for_a_busy_slot_ends_with_its_own_exit_code(
     source: Source,
 ) -> None:
     await source.create_outbox()
@@ -226,7 +226,7 @@ async def test_c07_a_slot_that_is_never_free_ends_the_wait_with_its_own_code(
     assert "Traceback" not in waiting.stderr
 
 
-async def test_c11_the_last_transaction_does_not_come_again_after_clean_stops(
+async def test_c11_clean_stop_does_not_resend_the_last_transaction(
     source: Source,
 ) -> None:
     await source.create_outbox()
@@ -258,7 +258,7 @@ async def test_c05_status_flows_while_a_very_large_message_is_half_received(
     source_of: Callable[..., Awaitable[Source]],
     proxy: Callable[..., Awaitable[Proxy]],
 ) -> None:
-    """The message takes several times as long as the server waits for a status."""
+    """Receiving it takes several times ``wal_sender_timeout``."""
     server = private_postgres("18", settings={"wal_sender_timeout": "3s"})
     source = await source_of("18", "pgoutput", server=server)
     await source.create_outbox()

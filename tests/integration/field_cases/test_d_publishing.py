@@ -56,10 +56,10 @@ async def in_flight(relay: RelayProcess, count: int) -> None:
     await eventually(are_there, 10.0, what=f"{count} events in flight")
 
 
-async def test_d01_a_broker_that_goes_away_for_a_while_costs_nothing(
+async def test_d01_broker_outage_causes_no_loss(
     outbox: Source, kafka_proxy: Proxy, topics: Topics, topic: str
 ) -> None:
-    """The replication connection lives on, and nothing comes twice."""
+    """The replication connection survives, and there are no duplicates."""
     await topics.create(topic)
     async with RelayProcess(to_kafka(outbox, kafka_proxy.address, topic)) as relay:
         await relay.streaming()
@@ -84,10 +84,10 @@ async def test_d01_a_broker_that_goes_away_for_a_while_costs_nothing(
 
 
 @pytest.mark.parametrize("trouble", ["gone", "silent"])
-async def test_d01_an_operator_learns_of_a_broker_that_does_not_answer(
+async def test_d01_unresponsive_broker_is_reported(
     outbox: Source, kafka_proxy: Proxy, topics: Topics, topic: str, trouble: str
 ) -> None:
-    """Which one, since when, and how much waits; until it answers again."""
+    """The report names the broker, the duration and the backlog, until it recovers."""
     await topics.create(topic)
     async with RelayProcess(to_kafka(outbox, kafka_proxy.address, topic)) as relay:
         await relay.streaming()
@@ -150,7 +150,7 @@ async def test_d01_a_stop_does_not_wait_for_a_broker_that_never_comes_back(
     assert dict(record.headers)["id"].decode() == event_id
 
 
-async def test_d03_a_record_that_is_too_large_stops_with_its_name(
+async def test_d03_oversized_record_stops_the_relay_and_is_named(
     outbox: Source, kafka: Any, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic)
@@ -179,7 +179,7 @@ async def test_d03_a_record_that_is_too_large_stops_with_its_name(
 async def test_d05_an_unknown_topic_is_waited_for_while_others_flow(
     outbox: Source, local_kafka: SharedKafka, topics: Topics, topic: str
 ) -> None:
-    """And the command that is printed makes it."""
+    """The printed command creates the topic."""
     await topics.create(f"{topic}.order")
     settings = to_kafka(
         outbox, local_kafka.bootstrap_servers, topic + ".{aggregatetype}"
@@ -204,10 +204,10 @@ async def test_d05_an_unknown_topic_is_waited_for_while_others_flow(
         assert await relay.stop() == 0
 
 
-async def test_d05_the_acknowledged_do_not_take_the_room_of_what_waits(
+async def test_d05_acknowledged_events_free_the_window_while_others_wait(
     outbox: Source, kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """A window of 1 MiB, an event in each transaction that waits, and 4 MB beside."""
+    """The window is 1 MiB; each transaction has a waiting event, and 4 MB pass."""
     await topics.create(f"{topic}.order")
     settings = to_kafka(outbox, kafka.bootstrap_servers, topic + ".{aggregatetype}")
     async with RelayProcess(settings | {"CDC_WINDOW__BYTES": "1048576"}) as relay:
@@ -248,7 +248,7 @@ async def test_d05_an_illegal_topic_is_refused_with_the_event(
     assert record.key == b"1"
 
 
-async def test_d09_null_empty_and_absent_are_three_things(
+async def test_d09_null_empty_and_absent_are_distinct(
     outbox: Source, kafka: Any, topics: Topics, topic: str
 ) -> None:
     await outbox.execute("ALTER TABLE outbox ALTER aggregateid DROP NOT NULL")
@@ -288,10 +288,10 @@ async def test_d09_null_empty_and_absent_are_three_things(
     assert "neither key nor payload" in relay.stderr
 
 
-async def test_e01_a_stop_waits_for_acknowledgements_and_tells_the_last_position(
+async def test_e01_stop_drains_and_confirms_the_last_position(
     outbox: Source, kafka_proxy: Proxy, topics: Topics, topic: str
 ) -> None:
-    """The broker is slow; what is in flight when the signal comes is not repeated."""
+    """The broker is slow; events in flight at the signal are not resent."""
     await topics.create(topic)
     settings = to_kafka(outbox, kafka_proxy.address, topic, CDC_GRACE_S="15")
     async with RelayProcess(settings) as relay:
@@ -342,7 +342,7 @@ async def test_e01_a_second_signal_ends_it_at_once(
     kafka_proxy.resume()
 
 
-async def test_a_server_that_shuts_down_is_not_held_up_by_a_dead_broker(
+async def test_dead_broker_does_not_block_a_server_shutdown(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
     kafka_proxy: Proxy,

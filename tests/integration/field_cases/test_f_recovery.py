@@ -134,10 +134,10 @@ async def test_f01_snapshot_meets_stream_without_gap_or_overlap(
     assert keys == [str(number) for number in range(1, 1001)], "in insertion order"
 
 
-async def test_f01_a_slot_without_its_snapshot_is_not_taken_for_one(
+async def test_f01_first_snapshot_refuses_an_existing_slot(
     source: Source, tmp_path: Path, lines: Lines
 ) -> None:
-    """Nor is it to be dropped: it may hold what the table has not any more."""
+    """It is not dropped either: it may hold events whose rows are deleted."""
     await source.create_outbox()
     await source.drop_slot()
     await source.execute(INSERT, "order", "before the slot")
@@ -224,7 +224,7 @@ async def lose(source: Source) -> None:
     await eventually(is_lost, 60.0, what="the slot is lost")
 
 
-async def test_f03_a_second_loss_of_the_same_kind_is_not_answered_by_itself(
+async def test_f03_second_loss_with_the_same_cause_needs_an_operator(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
     tmp_path: Path,
@@ -258,7 +258,7 @@ async def test_f03_a_second_loss_of_the_same_kind_is_not_answered_by_itself(
     assert len(lines.events()) == 20
 
 
-async def test_a_parked_relay_streams_by_itself_after_the_resnapshot(
+async def test_paused_relay_resumes_after_the_resnapshot(
     source: Source, tmp_path: Path, lines: Lines
 ) -> None:
     await source.create_outbox()
@@ -290,7 +290,7 @@ async def test_a_parked_relay_streams_by_itself_after_the_resnapshot(
 async def test_only_what_the_topics_lack_is_published(
     source: Source, kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """Read back from the brokers: what a crash left behind the position is there."""
+    """The read-back finds the events that a crash left beyond the position."""
     await source.create_outbox()
     settings = environment(
         source,
@@ -321,7 +321,7 @@ async def test_only_what_the_topics_lack_is_published(
     assert not any("cdc.position" in dict(one.headers) for one in marked)
 
 
-async def test_replay_publishes_rows_again_beside_a_running_relay(
+async def test_replay_works_alongside_a_running_relay(
     source: Source, tmp_path: Path, lines: Lines
 ) -> None:
     await source.create_outbox()
@@ -345,7 +345,7 @@ async def test_replay_publishes_rows_again_beside_a_running_relay(
     assert await source.slot_row() == row
 
 
-async def test_prune_deletes_what_is_acknowledged_and_old(
+async def test_prune_deletes_old_acknowledged_rows(
     source: Source, tmp_path: Path
 ) -> None:
     await source.create_outbox()

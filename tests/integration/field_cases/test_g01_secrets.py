@@ -86,7 +86,7 @@ WAYS = ("uri", "pairs", "PGPASSWORD", "file", "command")
 
 
 @pytest.mark.parametrize("way", WAYS)
-async def test_g01_a_password_opens_the_door_and_is_seen_nowhere(
+async def test_g01_password_authenticates_and_is_never_shown(
     guarded: Source, tmp_path: Path, way: str
 ) -> None:
     settings = (
@@ -142,9 +142,7 @@ async def test_g01_a_failure_names_the_target_and_no_secret(
     assert_no_secret(out, err, checked, check_err, init_err)
 
 
-async def test_g01_secrets_of_the_broker_stay_inside(
-    guarded: Source, kafka: Any
-) -> None:
+async def test_g01_broker_secrets_are_never_shown(guarded: Source, kafka: Any) -> None:
     settings = environment(
         guarded,
         CDC_KAFKA__BOOTSTRAP_SERVERS=kafka.bootstrap_servers,
@@ -165,9 +163,7 @@ async def test_g01_secrets_of_the_broker_stay_inside(
     assert_no_secret(*(text for _, out, err in outputs for text in (out, err)))
 
 
-async def test_g01_a_password_that_rotates_is_read_anew(
-    guarded: Source, tmp_path: Path
-) -> None:
+async def test_g01_rotated_password_is_reread(guarded: Source, tmp_path: Path) -> None:
     way = ways_in(guarded, tmp_path, SECRET)["file"]
     settings = environment(guarded, CDC_SINK="jsonl", CDC_BACKOFF__MAX_S="0.5") | way
 

@@ -1,4 +1,4 @@
-"""A transaction that the relay stops at: the printed command gives up that one only."""
+"""The printed command skips only the transaction at which the relay stopped."""
 
 from __future__ import annotations
 
@@ -47,10 +47,10 @@ async def commit_together(source: Source, bad: str) -> tuple[str, str]:
 
 
 @pytest.mark.parametrize("major", ["15", "18"])
-async def test_a_row_that_cannot_be_an_event_is_given_up_alone(
+async def test_only_the_unmappable_transaction_is_skipped(
     source_of: Callable[..., Awaitable[Source]], tmp_path: Path, major: str
 ) -> None:
-    """By the printed command, and by the place that the message names, too."""
+    """Both the printed command and the commit LSN in the message work."""
     source = await source_of(major)
     await source.create_outbox()
     await source.execute("ALTER TABLE outbox ALTER aggregatetype DROP NOT NULL")
@@ -78,7 +78,7 @@ async def test_a_row_that_cannot_be_an_event_is_given_up_alone(
 
 
 @pytest.mark.parametrize("major", ["15", "18"])
-async def test_a_row_that_the_server_cannot_decode_is_given_up_alone(
+async def test_only_the_undecodable_transaction_is_skipped(
     source_of: Callable[..., Awaitable[Source]], tmp_path: Path, major: str
 ) -> None:
     source = await source_of(major)
@@ -116,14 +116,14 @@ async def test_a_row_that_the_server_cannot_decode_is_given_up_alone(
 
 @pytest.mark.kafka
 @pytest.mark.parametrize("refusal", ["too large", "no key", "illegal topic"])
-async def test_a_record_that_the_broker_refuses_is_given_up_alone(
+async def test_only_the_rejected_transaction_is_skipped(
     source_of: Callable[..., Awaitable[Source]],
     kafka: Any,
     topics: Topics,
     topic: str,
     refusal: str,
 ) -> None:
-    """Also what has gone into one batch with it arrives."""
+    """The other events of its batch arrive."""
     source = await source_of("18")
     await source.create_outbox()
     await source.execute("ALTER TABLE outbox ALTER aggregateid DROP NOT NULL")
@@ -165,13 +165,13 @@ async def test_a_record_that_the_broker_refuses_is_given_up_alone(
 
 
 @pytest.mark.kafka
-async def test_a_command_that_was_printed_gives_up_no_more_when_it_is_typed_again(
+async def test_rerunning_the_printed_command_skips_nothing_more(
     source_of: Callable[..., Awaitable[Source]],
     kafka: Any,
     topics: Topics,
     topic: str,
 ) -> None:
-    """An event that waits for its topic lies before what is given up, and arrives."""
+    """An earlier event that waits for its topic still arrives."""
     source = await source_of("18")
     await source.create_outbox()
     await source.execute("ALTER TABLE outbox ALTER aggregatetype DROP NOT NULL")

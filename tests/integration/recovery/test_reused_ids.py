@@ -1,4 +1,4 @@
-"""A volume that was put back gives out ids and transaction ids a second time."""
+"""A restored volume reuses event ids and transaction ids."""
 
 from __future__ import annotations
 
@@ -98,13 +98,13 @@ async def restored(
 
 
 @pytest.mark.parametrize("kind", IDS)
-async def test_no_row_of_another_history_passes_for_published(
+async def test_row_of_another_history_does_not_count_as_published(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
     tmp_path: Path,
     kind: str,
 ) -> None:
-    """Nothing is answered automatically; the command that is named brings every row."""
+    """Nothing is automatic; the printed command publishes every row."""
     server = private_postgres("18")
     source = await source_of(server=server)
     table = TABLE.format(id=IDS[kind])

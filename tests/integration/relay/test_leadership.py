@@ -1,4 +1,4 @@
-"""One relay of a name leads at a time, whatever slot it reads: the others stand by."""
+"""Only one relay with a given name leads at a time, whichever slot it reads."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def stands_by(relay: RelayProcess, leader: RelayProcess) -> None:
 async def test_a_second_relay_of_a_name_stands_by_and_takes_over(
     shop: FileRelay, ending: str
 ) -> None:
-    """With a slot of its own, which alone would let both publish the same events."""
+    """It has its own slot, so only the lock prevents duplicates."""
     other = shop.settings(**await second_slot(shop))
     async with shop.process() as first:
         await first.streaming()
@@ -96,10 +96,10 @@ async def test_relays_of_two_names_do_not_wait_for_each_other(
         assert await first.stop() == 0
 
 
-async def test_the_lock_goes_with_the_connection_of_its_holder(
+async def test_lock_is_released_with_its_connection(
     source_of: Callable[..., Awaitable[Source]], tmp_path: Path
 ) -> None:
-    """Whoever was cut off has to take it again, and may find it taken."""
+    """A disconnected relay must acquire it again, and may find it taken."""
     source = await source_of()
     await source.create_outbox()
     shop = FileRelay(source=source, path=tmp_path / "events")

@@ -1,4 +1,4 @@
-"""What others do on the same server never ends the relay, and never hides our rows."""
+"""Other applications on the server neither stop the relay nor hide its rows."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ def skipped(metrics: RelayMetrics, kind: str) -> float:
     return value("walferry_changes_skipped_total", {"kind": kind}) or 0.0
 
 
-async def test_a_large_rollback_in_any_table_is_no_end(source: Source) -> None:
-    """Postgres 18 sends an abort for it, although nobody asked for one."""
+async def test_large_rollback_does_not_stop_the_relay(source: Source) -> None:
+    """Postgres 18 sends an abort message for it, although none was requested."""
     await source.create_outbox()
     await source.execute("CREATE TABLE noise (text text)")
     await source.execute(
@@ -49,7 +49,7 @@ async def test_a_large_rollback_in_any_table_is_no_end(source: Source) -> None:
     assert (skipped(metrics, "stream_abort") > 0) == (source.version == "18")
 
 
-async def test_a_message_that_is_no_text_is_no_end(source: Source) -> None:
+async def test_binary_message_does_not_stop_the_relay(source: Source) -> None:
     await source.create_outbox()
     sink = MemorySink()
 
@@ -65,10 +65,10 @@ async def test_a_message_that_is_no_text_is_no_end(source: Source) -> None:
     assert [event.event_id for event in events] == [event_id]
 
 
-async def test_the_time_of_a_replication_origin_is_told_and_not_gone_by(
+async def test_origin_commit_time_is_reported_but_not_relied_on(
     source: Source,
 ) -> None:
-    """It stands still from a session's first transaction on, or is any other."""
+    """It can be arbitrary, or stay at the session's first transaction."""
     await source.create_outbox()
     sink, metrics = MemorySink(), RelayMetrics()
     origin = source.slot
@@ -119,10 +119,10 @@ async def test_rows_of_a_table_with_any_name_are_published(
     assert event.key == b"2"
 
 
-async def test_a_stream_that_is_cancelled_is_no_transaction_that_cannot_be_decoded(
+async def test_cancelled_stream_is_not_a_decoding_failure(
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
-    """Some cancel whatever runs for long, and no event is to be given up for that."""
+    """Some tools cancel long-running queries; no event may be skipped for that."""
     source = await source_of("18")
     await source.create_outbox()
 

@@ -1,4 +1,4 @@
-"""Events that cannot be delivered: parked, and decided about while the relay runs."""
+"""Undeliverable events are parked, and retried or discarded while the relay runs."""
 
 from __future__ import annotations
 
@@ -55,10 +55,10 @@ async def has_parked(shop: FileRelay, count: int) -> list[dict[str, Any]]:
     return await eventually(are_there, what=f"{count} parked events") or []
 
 
-async def test_rows_that_cannot_be_events_are_parked_with_what_comes_behind_them(
+async def test_unmappable_rows_are_parked_with_their_successors(
     source: Source, tmp_path: Path
 ) -> None:
-    """The same from every server and plugin; then one is discarded, one delivered."""
+    """On every server and plugin; one is then discarded, and one delivered."""
     shop = await shop_of(source, tmp_path)
     before = await source.insert_event(key="k")
     await source.execute(f"{ROW} (NULL, 'order', 'k', 't', '{{\"n\": 1}}')")
@@ -104,10 +104,10 @@ async def test_rows_that_cannot_be_events_are_parked_with_what_comes_behind_them
     assert await parked(shop) == []
 
 
-async def test_the_printed_command_lets_the_one_event_go_that_the_relay_stops_at(
+async def test_printed_command_parks_the_event_that_stopped_the_relay(
     source_of: Callable[..., Awaitable[Source]], tmp_path: Path
 ) -> None:
-    """Run as it was printed. It has no id by which it could be named."""
+    """The event has no id, so the command must identify it otherwise."""
     source = await source_of("18")
     shop = await shop_of(source, tmp_path)
     await source.execute(
@@ -153,7 +153,7 @@ async def test_the_printed_command_lets_the_one_event_go_that_the_relay_stops_at
         assert await relay.stop() == 0
 
 
-async def test_what_is_skipped_is_told_and_the_rest_goes_on(
+async def test_skipped_event_is_logged_and_the_stream_continues(
     source_of: Callable[..., Awaitable[Source]], tmp_path: Path
 ) -> None:
     source = await source_of("18")
@@ -170,10 +170,10 @@ async def test_what_is_skipped_is_told_and_the_rest_goes_on(
     assert await parked(shop) == []
 
 
-async def test_a_parked_row_does_not_keep_a_lost_slot_from_being_replaced(
+async def test_parked_row_does_not_block_a_resnapshot(
     source_of: Callable[..., Awaitable[Source]], tmp_path: Path
 ) -> None:
-    """It cannot be an event in a resnapshot either, which leaves it where it is."""
+    """The resnapshot cannot map it either, and leaves it parked."""
     source = await source_of("18")
     await source.create_outbox()
     shop = FileRelay(source=source, path=tmp_path / "events")
@@ -194,7 +194,7 @@ async def test_a_parked_row_does_not_keep_a_lost_slot_from_being_replaced(
     assert [one["id"] for one in await parked(shop)] == [no_topic]
 
 
-async def test_a_parked_row_does_not_keep_given_up_rows_from_being_published(
+async def test_parked_row_does_not_block_an_unproven_replay(
     source_of: Callable[..., Awaitable[Source]], tmp_path: Path
 ) -> None:
     source = await source_of("18")
@@ -219,7 +219,7 @@ async def test_a_parked_row_does_not_keep_given_up_rows_from_being_published(
     assert [one["id"] for one in await parked(shop)] == [no_topic]
 
 
-async def test_a_sink_without_a_place_says_so_at_the_start(
+async def test_missing_parking_store_is_reported_at_startup(
     source_of: Callable[..., Awaitable[Source]], tmp_path: Path
 ) -> None:
     source = await source_of("18")

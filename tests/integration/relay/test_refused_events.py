@@ -1,4 +1,4 @@
-"""What the broker refuses for good is parked, and delivered once it takes it."""
+"""Events that the broker rejects are parked, and delivered once it accepts them."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def ids(topics: Topics, topic: str) -> list[str]:
 
 
 @pytest.mark.parametrize("delivery", ["exactly_once", "at_least_once"])
-async def test_an_event_that_is_too_large_waits_with_its_key_until_the_topic_takes_it(
+async def test_oversized_event_blocks_its_key_until_the_limit_is_raised(
     source_of: Callable[..., Awaitable[Source]],
     kafka: Any,
     topics: Topics,
@@ -82,7 +82,7 @@ async def test_an_event_that_is_too_large_waits_with_its_key_until_the_topic_tak
 async def test_many_refused_events_are_parked_in_seconds(
     source_of: Callable[..., Awaitable[Source]], kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """An application that writes one that is too large writes many."""
+    """An application that writes one oversized event usually writes many."""
     source = await source_of("18")
     await source.create_outbox()
     await topics.create(topic, partitions=3, configs={"max.message.bytes": "10000"})
@@ -112,10 +112,10 @@ async def test_many_refused_events_are_parked_in_seconds(
     assert took_s < 20
 
 
-async def test_the_printed_command_parks_the_one_event_that_the_broker_refuses(
+async def test_printed_command_parks_the_rejected_event(
     source_of: Callable[..., Awaitable[Source]], kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """The place for it is made by the command: nothing was parked before."""
+    """The command creates the parking store, since nothing was parked before."""
     source = await source_of("15", "wal2json")
     await source.create_outbox()
     await topics.create(topic, configs={"max.message.bytes": "10000"})
@@ -146,10 +146,10 @@ async def test_the_printed_command_parks_the_one_event_that_the_broker_refuses(
     assert [one["id"] for one in json.loads(out)] == [large, behind], err
 
 
-async def test_an_event_that_is_too_large_arrives_once_the_printed_limits_are_set(
+async def test_oversized_event_arrives_once_the_printed_limits_are_set(
     source_of: Callable[..., Awaitable[Source]], kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """The relay's own limit and the topic's are both in its way."""
+    """It exceeds both the relay's limit and the topic's."""
     source = await source_of("18")
     await source.create_outbox()
     await topics.create(topic)
@@ -180,10 +180,10 @@ async def test_an_event_that_is_too_large_arrives_once_the_printed_limits_are_se
     assert await ids(topics, topic) == [large, behind]
 
 
-async def test_what_is_delivered_already_is_not_parked_when_the_settings_change(
+async def test_delivered_event_is_not_parked_after_a_settings_change(
     source_of: Callable[..., Awaitable[Source]], kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """Another event waits for its topic: the next start begins before all of them."""
+    """An earlier event waits for its topic, so the restart resends all of them."""
     source = await source_of("18")
     await source.create_outbox()
     await topics.create(f"{topic}.order")
@@ -215,10 +215,10 @@ async def test_what_is_delivered_already_is_not_parked_when_the_settings_change(
     assert await ids(topics, f"{topic}.order") == [delivered, behind]
 
 
-async def test_a_row_of_a_table_that_is_added_is_not_taken_for_a_parked_one(
+async def test_row_of_an_added_table_is_not_mistaken_for_a_parked_one(
     source_of: Callable[..., Awaitable[Source]], kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """It has the position that the parked one had before, and both come again."""
+    """It gets the parked event's former position, and both are redelivered."""
     source = await source_of("18")
     await topics.create(f"{topic}.order")
     settings = environment(
@@ -252,10 +252,10 @@ async def test_a_row_of_a_table_that_is_added_is_not_taken_for_a_parked_one(
         assert record.key == b"added"
 
 
-async def test_thousands_of_parked_events_are_decided_about_in_a_topic_made_by_hand(
+async def test_thousands_of_parked_events_fit_a_topic_with_default_limits(
     source_of: Callable[..., Awaitable[Source]], kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """It takes 1 MB at a time, and what is asked and answered is longer."""
+    """The topic accepts 1 MB per batch, less than the requests and answers need."""
     source = await source_of("18")
     await source.create_outbox()
     await topics.create(f"{topic}x")

@@ -1,4 +1,4 @@
-"""What a relay does while another one of its name leads, and what it leaves alone."""
+"""What a standby relay does, and what it leaves to the leader."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ def told(relay: RelayProcess, event: str) -> list[str]:
     return [str(line.get("alarm")) for line in relay.log if line["event"] == event]
 
 
-async def test_a_standby_costs_vacuum_nothing_and_says_little(shop: FileRelay) -> None:
-    """A line when it begins, a line when it takes over."""
+async def test_standby_does_not_block_vacuum_and_logs_little(shop: FileRelay) -> None:
+    """One line when it starts to wait, and one when it takes over."""
     async with shop.process() as leader:
         await leader.streaming()
         async with shop.process() as standby:
@@ -61,7 +61,7 @@ async def test_a_standby_costs_vacuum_nothing_and_says_little(shop: FileRelay) -
     assert events == ["listening", "starting", "standby", "state"]
 
 
-async def test_an_alarm_for_the_slot_is_raised_by_the_relay_that_leads(
+async def test_only_the_leader_raises_slot_alarms(
     shop: FileRelay,
 ) -> None:
     watched: dict[str, Any] = {
@@ -85,7 +85,7 @@ async def test_an_alarm_for_the_slot_is_raised_by_the_relay_that_leads(
             assert await standby.stop() == 0
 
 
-async def test_old_rows_are_deleted_by_the_relay_that_leads(shop: FileRelay) -> None:
+async def test_only_the_leader_prunes(shop: FileRelay) -> None:
     retention = {"CDC_RETENTION__KEEP_S": "0.01", "CDC_RETENTION__INTERVAL_S": "0.05"}
     async with shop.process() as leader:
         await leader.streaming()
@@ -105,10 +105,10 @@ async def test_old_rows_are_deleted_by_the_relay_that_leads(shop: FileRelay) -> 
             assert await standby.stop() == 0
 
 
-async def test_the_dsn_says_how_soon_a_frozen_leader_is_replaced(
+async def test_dsn_sets_how_soon_a_frozen_leader_is_replaced(
     shop: FileRelay,
 ) -> None:
-    """As docs/operation.md writes it; the server itself would wait for a minute."""
+    """As in docs/operation.md; by default the server would wait for a minute."""
     parts = conninfo_to_dict(shop.source.dsn)
     user, host = (quote(str(parts[name]), "") for name in ("user", "host"))
     address = f"postgresql://{user}@{host}:{parts['port']}/{shop.source.database}"
@@ -130,7 +130,7 @@ async def test_the_dsn_says_how_soon_a_frozen_leader_is_replaced(
         assert await leader.stop() == 0
 
 
-async def test_a_standby_gives_up_after_the_time_that_is_set(shop: FileRelay) -> None:
+async def test_standby_exits_at_the_wait_limit(shop: FileRelay) -> None:
     async with shop.process() as leader:
         await leader.streaming()
         async with shop.process(CDC_SLOT__WAIT_S="2") as standby:
@@ -141,8 +141,8 @@ async def test_a_standby_gives_up_after_the_time_that_is_set(shop: FileRelay) ->
         assert await leader.stop() == 0
 
 
-async def test_a_relay_that_could_not_lead_is_no_standby(shop: FileRelay) -> None:
-    """Or a rolling update would replace every relay that works by one that does not."""
+async def test_relay_that_could_not_lead_is_not_a_standby(shop: FileRelay) -> None:
+    """Otherwise a rolling update would replace working relays with broken ones."""
     async with shop.process() as leader:
         await leader.streaming()
         async with shop.process(CDC_OUTBOX__TABLES="public.outbx") as wrong:
@@ -158,7 +158,7 @@ async def test_a_relay_that_could_not_lead_is_no_standby(shop: FileRelay) -> Non
         assert await leader.stop() == 0
 
 
-async def test_a_command_that_needs_the_lead_says_that_standbys_have_to_stop_too(
+async def test_command_that_needs_the_lock_says_to_stop_standbys_too(
     shop: FileRelay,
 ) -> None:
     async with shop.process() as leader:
@@ -192,10 +192,10 @@ async def test_two_relays_that_start_together_publish_one_first_snapshot(
             assert await relay.stop() == 0
 
 
-async def test_two_relays_answer_a_lost_slot_with_one_resnapshot(
+async def test_two_relays_run_one_resnapshot_for_a_lost_slot(
     shop: FileRelay,
 ) -> None:
-    """The one that has not made it stands by."""
+    """The other one becomes a standby."""
     answer: dict[str, Any] = {"CDC_ON_SLOT_LOSS": "resnapshot"}
     await shop.run_once()
     await shop.source.drop_slot()

@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.postgres, pytest.mark.rabbitmq]
 async def test_a_row_becomes_a_message_after_init(
     rabbitmq: LocalRabbitmq, source_of: Callable[..., Awaitable[Source]], topic: str
 ) -> None:
-    """Each thing that is missing ends the start with the command that mends it."""
+    """Each missing requirement stops the start, with the command that fixes it."""
     source = await source_of()
     settings = environment(
         source,
@@ -63,7 +63,7 @@ async def test_a_row_becomes_a_message_after_init(
     assert message.value == b'{"a": 1}'
 
 
-async def test_rows_may_name_their_exchange_and_hold_a_finished_message(
+async def test_rows_may_name_their_exchange_and_hold_a_prebuilt_message(
     rabbitmq: LocalRabbitmq, source_of: Callable[..., Awaitable[Source]], topic: str
 ) -> None:
     source = await source_of()
@@ -108,7 +108,7 @@ async def test_rows_may_name_their_exchange_and_hold_a_finished_message(
 
 
 @pytest.mark.parametrize("is_stream", [False, True], ids=["queue", "stream"])
-async def test_an_idle_relay_connects_again_before_the_next_event(
+async def test_idle_relay_reconnects_before_the_next_event(
     rabbitmq: LocalRabbitmq,
     proxy: Callable[..., Awaitable[Proxy]],
     source_of: Callable[..., Awaitable[Source]],
@@ -137,13 +137,13 @@ async def test_an_idle_relay_connects_again_before_the_next_event(
         assert await relay.stop() == 0
 
 
-async def test_a_task_waits_for_a_relay_that_publishes_it_as_one(
+async def test_task_waits_for_a_relay_that_supports_tasks(
     rabbitmq: LocalRabbitmq,
     kafka: Any,
     source_of: Callable[..., Awaitable[Source]],
     topic: str,
 ) -> None:
-    """As an event it would be lost: no worker reads those."""
+    """Published as an event it would be lost, since no worker reads events."""
     source = await source_of()
     to_kafka = environment(source, CDC_KAFKA__BOOTSTRAP_SERVERS=kafka.bootstrap_servers)
     settings = environment(
@@ -174,13 +174,13 @@ async def test_a_task_waits_for_a_relay_that_publishes_it_as_one(
     assert (found.value, found.properties.correlation_id) == (b"[]", "c")
 
 
-async def test_a_task_that_stopped_a_relay_to_kafka_gets_to_its_queue(
+async def test_task_that_stopped_a_kafka_relay_reaches_its_queue(
     rabbitmq: LocalRabbitmq,
     kafka: Any,
     source_of: Callable[..., Awaitable[Source]],
     topic: str,
 ) -> None:
-    """By the way that docs/tasks.md describes."""
+    """Follows the procedure in docs/tasks.md."""
     source = await source_of()
     to_kafka = environment(
         source,
@@ -225,7 +225,7 @@ async def test_a_task_that_stopped_a_relay_to_kafka_gets_to_its_queue(
         assert await relay.stop() == 0
 
 
-async def test_a_row_is_in_a_stream_once(
+async def test_stream_gets_each_row_once(
     rabbitmq: LocalRabbitmq, source_of: Callable[..., Awaitable[Source]], topic: str
 ) -> None:
     source = await source_of()
@@ -274,7 +274,7 @@ async def test_a_wrong_password_ends_the_start_and_is_not_shown(
     assert "s3cr3t" not in err
 
 
-async def test_an_event_that_is_too_large_waits_with_its_key_until_it_may_be_sent(
+async def test_oversized_event_blocks_its_key_until_the_limit_is_raised(
     rabbitmq: LocalRabbitmq, source_of: Callable[..., Awaitable[Source]], topic: str
 ) -> None:
     source = await source_of()

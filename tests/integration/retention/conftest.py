@@ -1,4 +1,4 @@
-"""Outboxes to prune: with an index on the age and without, and in partitions."""
+"""Outbox tables to prune: indexed by age, unindexed, and partitioned."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Pruning in tests, and the rows for it."""
+"""Helpers that insert rows and prune them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Pruning beside a relay: bounded by acknowledgements, and never the relay's end."""
+"""Background pruning deletes only acknowledged rows, and never stops the relay."""
 
 from __future__ import annotations
 
@@ -52,8 +52,10 @@ async def pruning(
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def test_it_waits_for_a_horizon_and_survives_a_failure(outbox: Source) -> None:
-    """No horizon; then a table that is missing; then it is there again."""
+async def test_pruning_waits_for_a_horizon_and_survives_a_failure(
+    outbox: Source,
+) -> None:
+    """First there is no horizon, then the table is missing, then it is back."""
     await outbox.execute(INSERT, "2 hours", 50)
     known: list[Position | None] = [None]
     position = await certain(outbox)
@@ -80,7 +82,7 @@ async def test_it_waits_for_a_horizon_and_survives_a_failure(outbox: Source) -> 
     assert told["deleted"] == 50
 
 
-async def test_what_hinders_it_is_told_once_while_it_lasts(plain: Source) -> None:
+async def test_lasting_warning_is_logged_once(plain: Source) -> None:
     await plain.execute("ALTER TABLE outbox ALTER created_at DROP NOT NULL")
     await plain.execute(INSERT, "2 hours", 1)
     await plain.execute("UPDATE outbox SET created_at = NULL")
@@ -98,12 +100,12 @@ async def test_what_hinders_it_is_told_once_while_it_lasts(plain: Source) -> Non
     assert "no age" in told["reason"]
 
 
-async def test_nothing_goes_on_another_server_than_the_relay_streams_from(
+async def test_nothing_is_pruned_on_another_server(
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
-    """A promoted standby, or a restored volume, gives transaction ids out again.
+    """A promoted standby or a restored volume reuses transaction ids.
 
-    A relay that was frozen, or whose address leads there by now, has yet to notice.
+    A relay that was frozen, or whose address now leads there, has not noticed yet.
     """
     source, elsewhere = await source_of("18"), await source_of("15")
     await source.create_outbox()
@@ -120,10 +122,10 @@ async def test_nothing_goes_on_another_server_than_the_relay_streams_from(
 
 
 @pytest.mark.parametrize("major", ["15", "18"])
-async def test_nothing_goes_that_the_broker_has_not_acknowledged(
+async def test_unacknowledged_rows_are_never_pruned(
     source_of: Callable[..., Awaitable[Source]], major: str
 ) -> None:
-    """Acknowledgements come, are withheld for hundreds of rows, and come again."""
+    """Acknowledgements are withheld for hundreds of rows, then resume."""
     source = await source_of(major, "pgoutput")
     await source.create_outbox()
     script = FaultScript()
@@ -170,7 +172,7 @@ async def test_nothing_goes_that_the_broker_has_not_acknowledged(
 async def test_a_table_stays_small_under_a_writer(
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
-    """What passes through it is several times what it grows to."""
+    """Several times its maximum size passes through it."""
     source = await source_of("18", "pgoutput")
     await source.create_outbox()
     await source.execute("CREATE INDEX ON outbox (created_at)")

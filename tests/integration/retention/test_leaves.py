@@ -1,4 +1,4 @@
-"""A right that is missing is named with the statement that gives it."""
+"""A missing privilege is reported with the statement that grants it."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def role(source: Source) -> AsyncIterator[str]:
     await source.execute(f'DROP ROLE "{name}"')
 
 
-async def test_a_role_without_rights_is_given_one_statement_after_the_other(
+async def test_each_missing_privilege_is_reported_with_its_grant(
     plain: Source,
 ) -> None:
     await plain.execute("REVOKE USAGE ON SCHEMA public FROM public")
@@ -54,7 +54,7 @@ async def test_a_role_without_rights_is_given_one_statement_after_the_other(
         assert (await pruned(plain, position, dsn=dsn)).deleted == 2
 
 
-async def test_a_role_that_may_not_lock_leaves_what_is_locked_and_is_told(
+async def test_role_that_cannot_lock_keeps_locked_rows_and_warns(
     outbox: Source,
 ) -> None:
     await outbox.execute(INSERT, "2 hours", 3)

@@ -1,4 +1,4 @@
-"""Whole partitions go when they are past and acknowledged, and nobody is in them."""
+"""A partition is dropped once it is old, fully acknowledged and not in use."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ async def exists(source: Source, name: str = "outbox_old") -> bool:
     return bool(await source.value("SELECT to_regclass(%s) IS NOT NULL", name))
 
 
-async def test_a_partition_that_is_past_and_acknowledged_is_dropped_whole(
+async def test_old_acknowledged_partition_is_dropped(
     partitioned: Source,
 ) -> None:
-    """The one of now and the one for the rest are never dropped, only emptied."""
+    """The current and the default partition are only emptied, never dropped."""
     await partitioned.execute(INSERT, "2 hours", 4)
     await partitioned.execute(
         "INSERT INTO outbox (aggregatetype, aggregateid, type, created_at)"
@@ -71,7 +71,7 @@ async def test_a_partition_with_one_unacknowledged_row_stays_with_it(
     assert await exists(partitioned)
 
 
-async def test_a_partition_with_rows_that_may_never_have_been_published_stays(
+async def test_partition_with_unproven_rows_is_kept(
     partitioned: Source,
 ) -> None:
     before = await gap_until_now(partitioned, 0)
@@ -157,10 +157,10 @@ async def test_a_partition_of_young_rows_stays(partitioned: Source) -> None:
 
 
 @pytest.mark.parametrize("time", ["2001-06-01", "2003-01-01"])
-async def test_beside_an_open_transaction_a_partition_stays_and_no_writer_waits(
+async def test_open_transaction_prevents_the_drop_and_no_writer_waits(
     partitioned: Source, time: str
 ) -> None:
-    """It has written to this partition, or to another one of the table."""
+    """It has written to this partition, or to another one of the same table."""
     position = await certain(partitioned)
     async with (
         await connect(partitioned.dsn) as held,
@@ -180,10 +180,10 @@ async def test_beside_an_open_transaction_a_partition_stays_and_no_writer_waits(
     assert await count(partitioned) == written + 1
 
 
-async def test_a_partition_that_is_detached_meanwhile_is_an_archive_and_stays(
+async def test_partition_detached_during_pruning_is_kept(
     partitioned: Source,
 ) -> None:
-    """Pruning those before it may take hours; here somebody has one of them locked."""
+    """Pruning earlier partitions may take hours; here one of them is locked."""
     await partitioned.execute(
         "CREATE TABLE outbox_first PARTITION OF outbox"
         " FOR VALUES FROM ('2000-01-01') TO ('2001-01-01')"
@@ -202,7 +202,7 @@ async def test_a_partition_that_is_detached_meanwhile_is_an_archive_and_stays(
     assert await count(partitioned, "outbox_old") == 20
 
 
-async def test_a_row_that_comes_in_before_the_lock_is_seen_behind_it(
+async def test_row_committed_before_the_lock_prevents_the_drop(
     partitioned: Source,
 ) -> None:
     """It commits while the drop waits for its transaction."""
@@ -226,10 +226,10 @@ async def test_a_row_that_comes_in_before_the_lock_is_seen_behind_it(
     assert (done.dropped, await count(partitioned)) == ([], 1)
 
 
-async def test_a_bound_that_is_no_time_drops_nothing(
+async def test_partition_bound_that_is_not_a_time_drops_nothing(
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
-    """A text that reads like a day, below a partition by time."""
+    """A text bound that looks like a date, below a partition by time."""
     source = await source_of("18", "pgoutput")
     await source.execute(
         "CREATE TABLE outbox (day text NOT NULL, created_at timestamptz NOT NULL)"
@@ -250,7 +250,7 @@ async def test_a_bound_that_is_no_time_drops_nothing(
     assert (done.dropped, done.deleted, await count(source)) == ([], 0, 1)
 
 
-async def test_leaves_below_leaves_are_dropped_by_their_own_time(
+async def test_subpartitions_are_dropped_by_their_own_bounds(
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
     source = await source_of("15", "pgoutput")
@@ -274,7 +274,7 @@ async def test_leaves_below_leaves_are_dropped_by_their_own_time(
     assert done.dropped == ['Outbox 1 "2001"', 'Outbox 2 "2001"']
 
 
-async def test_a_role_that_owns_nothing_deletes_the_rows_and_is_told(
+async def test_role_without_ownership_deletes_the_rows_and_warns(
     partitioned: Source,
 ) -> None:
     role = f"pruner_{partitioned.slot}"
@@ -303,7 +303,7 @@ async def test_a_role_that_owns_nothing_deletes_the_rows_and_is_told(
 
 
 async def test_a_foreign_key_to_a_partition_is_named(partitioned: Source) -> None:
-    """The partition cannot be dropped, and the row that is referred to not deleted."""
+    """Neither the partition nor the referenced row can be removed."""
     await partitioned.execute("ALTER TABLE outbox ADD PRIMARY KEY (id, created_at)")
     await partitioned.execute(
         "CREATE TABLE receipts (id uuid, at timestamptz,"

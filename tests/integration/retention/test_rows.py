@@ -1,4 +1,4 @@
-"""Rows go when they are old and certainly acknowledged; every other row stays."""
+"""Only rows that are old and known to be acknowledged are deleted."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ if TYPE_CHECKING:
     from tests.servers.postgres import Source
 
 
-async def test_old_rows_below_the_horizon_go_and_young_ones_stay(
+async def test_only_old_rows_below_the_horizon_are_deleted(
     outbox: Source,
 ) -> None:
-    """Many of one transaction, and so of one age; many of ages of their own."""
+    """Many rows share one transaction and age; many others have distinct ages."""
     await outbox.execute(INSERT, "2 hours", 2500)
     for minutes in range(61, 91):
         await outbox.execute(INSERT, f"{minutes} minutes", 5)
@@ -55,7 +55,7 @@ async def test_old_rows_below_the_horizon_go_and_young_ones_stay(
     assert done.warnings == []
 
 
-async def test_a_row_that_is_not_certainly_acknowledged_stays_whatever_its_age(
+async def test_unacknowledged_row_is_kept_whatever_its_age(
     outbox: Source,
 ) -> None:
     await outbox.execute(INSERT, "2 hours", 5)
@@ -72,10 +72,10 @@ async def test_a_row_that_is_not_certainly_acknowledged_stays_whatever_its_age(
     assert done.oldest == await outbox.value("SELECT min(created_at) FROM outbox")
 
 
-async def test_a_row_that_may_never_have_been_published_stays_and_is_counted(
+async def test_unproven_row_is_kept_and_counted(
     outbox: Source,
 ) -> None:
-    """Whether it was there before the relay, or was given up in between."""
+    """It either predates the relay, or was skipped."""
     await outbox.execute(INSERT, "2 hours", 3)
     before = await gap_until_now(outbox, 0)
     await outbox.execute(INSERT, "2 hours", 4)
@@ -95,10 +95,10 @@ async def test_a_row_that_may_never_have_been_published_stays_and_is_counted(
     assert any("cdc replay --unproven" in line for line in done.lines(dry_run=False))
 
 
-async def test_where_no_column_tells_a_time_rows_behind_a_gap_stay_with_it(
+async def test_rows_after_a_gap_are_kept_without_a_time_column(
     outbox: Source,
 ) -> None:
-    """Any of them may have been in it, and been changed since."""
+    """Any of them may be an updated row of the gap."""
     await outbox.execute(INSERT, "2 hours", 3)
     begins = await next_xid(outbox)
     await outbox.execute(INSERT, "2 hours", 4)
@@ -115,7 +115,7 @@ async def test_where_no_column_tells_a_time_rows_behind_a_gap_stay_with_it(
     assert (done.deleted, done.unproven) == (0, 12)
 
 
-async def test_of_a_table_that_the_relay_has_not_covered_nothing_goes(
+async def test_uncovered_table_is_not_pruned(
     outbox: Source,
 ) -> None:
     await outbox.execute(INSERT, "2 hours", 3)
@@ -126,8 +126,8 @@ async def test_of_a_table_that_the_relay_has_not_covered_nothing_goes(
     assert (done.deleted, done.unproven, await count(outbox)) == (0, 3, 3)
 
 
-async def test_times_that_python_cannot_hold_stop_nothing(outbox: Source) -> None:
-    """They are in no calendar, or after its end, or before its beginning."""
+async def test_times_outside_the_datetime_range_are_handled(outbox: Source) -> None:
+    """Infinite times, and years that are too late or too early for Python."""
     await outbox.execute(INSERT, "2 hours", 3)
     for at in ("infinity", "12026-01-01", "-infinity", "0044-03-15 BC"):
         await outbox.execute(
@@ -157,7 +157,7 @@ async def test_times_that_python_cannot_hold_stop_nothing(outbox: Source) -> Non
 
 
 @pytest.mark.parametrize("is_indexed", [True, False])
-async def test_a_name_may_look_like_a_parameter_of_the_driver(
+async def test_name_may_look_like_a_driver_placeholder(
     plain: Source, *, is_indexed: bool
 ) -> None:
     name = TableName("100%s", "out%(box)s")
@@ -177,10 +177,10 @@ async def test_a_name_may_look_like_a_parameter_of_the_driver(
     assert done.deleted == 3
 
 
-async def test_a_savepoints_row_of_a_transaction_that_was_open_stays(
+async def test_savepoint_row_of_an_open_transaction_is_kept(
     outbox: Source,
 ) -> None:
-    """A later transaction has ended by then, and the savepoint has an id of its own."""
+    """A later transaction has already ended, and the savepoint has its own xid."""
     async with await connect(outbox.dsn) as held:
         async with held.transaction():
             await held.execute("SELECT pg_current_xact_id()")
@@ -213,7 +213,7 @@ async def test_rows_of_a_prepared_transaction_stay_when_it_commits(
     assert (done.deleted, await count(outbox)) == (0, 7)
 
 
-async def test_a_dry_run_counts_as_it_would_be_and_deletes_nothing(
+async def test_dry_run_counts_and_deletes_nothing(
     outbox: Source,
 ) -> None:
     await outbox.execute(INSERT, "2 hours", 30)
@@ -226,7 +226,7 @@ async def test_a_dry_run_counts_as_it_would_be_and_deletes_nothing(
     assert would == await pruned(outbox, position)
 
 
-async def test_a_row_without_an_age_stays_and_is_told(outbox: Source) -> None:
+async def test_prune_keeps_and_reports_row_with_null_age(outbox: Source) -> None:
     await outbox.execute("ALTER TABLE outbox ALTER created_at DROP NOT NULL")
     await outbox.execute(INSERT, "2 hours", 3)
     await outbox.execute("UPDATE outbox SET created_at = NULL WHERE aggregateid = '2'")
@@ -237,7 +237,7 @@ async def test_a_row_without_an_age_stays_and_is_told(outbox: Source) -> None:
     assert done.warnings == ["public.outbox: 1 row has no age; it stays"]
 
 
-async def test_locked_rows_are_skipped_and_make_nobody_wait(outbox: Source) -> None:
+async def test_locked_rows_are_skipped_without_blocking(outbox: Source) -> None:
     await outbox.execute(INSERT, "2 hours", 300)
     position = await certain(outbox)
     async with await connect(outbox.dsn) as other, other.transaction():
@@ -277,7 +277,7 @@ async def test_an_age_may_be_a_timestamp_without_a_zone_or_a_date(
     assert await outbox.value("SELECT aggregateid FROM outbox") == "young"
 
 
-async def test_another_column_may_tell_the_age(plain: Source) -> None:
+async def test_age_column_is_configurable(plain: Source) -> None:
     await plain.execute('ALTER TABLE outbox RENAME created_at TO "Written at"')
     await plain.execute('CREATE INDEX ON outbox ("Written at")')
     await plain.execute(INSERT.replace("created_at", '"Written at"'), "2 hours", 3)
@@ -291,7 +291,7 @@ async def test_another_column_may_tell_the_age(plain: Source) -> None:
     assert done.deleted == 3
 
 
-async def test_without_an_age_the_remedies_are_named(plain: Source) -> None:
+async def test_missing_age_column_is_reported_with_remedies(plain: Source) -> None:
     await plain.execute("ALTER TABLE outbox DROP COLUMN created_at")
     with pytest.raises(RequirementMissing) as missing:
         await pruned(plain, await certain(plain))
@@ -299,19 +299,19 @@ async def test_without_an_age_the_remedies_are_named(plain: Source) -> None:
     assert "track_commit_timestamp" in missing.value.hint
 
 
-async def test_without_a_table_its_name_is_said(plain: Source) -> None:
+async def test_missing_table_is_reported(plain: Source) -> None:
     await plain.execute("DROP TABLE outbox")
     with pytest.raises(RequirementMissing, match=r"public\.outbox does not exist"):
         await pruned(plain, await certain(plain))
 
 
 @pytest.mark.parametrize("major", ["15", "18"])
-async def test_a_server_that_remembers_commits_tells_the_age_by_itself(
+async def test_commit_timestamps_replace_the_age_column(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
     major: str,
 ) -> None:
-    """Two seconds lie between the rows, and the limit in their middle."""
+    """The rows are two seconds apart, with the cutoff between them."""
     server = await asyncio.to_thread(
         private_postgres, major, settings={"track_commit_timestamp": "on"}
     )
@@ -336,7 +336,7 @@ async def test_a_server_that_remembers_commits_tells_the_age_by_itself(
     )
 
 
-async def test_a_horizon_ahead_of_the_server_is_another_historys(
+async def test_horizon_ahead_of_the_server_is_refused(
     plain: Source,
 ) -> None:
     await plain.execute(INSERT, "2 hours", 3)
@@ -345,7 +345,7 @@ async def test_a_horizon_ahead_of_the_server_is_another_historys(
     assert await count(plain) == 3
 
 
-async def test_cancelled_in_the_middle_whole_batches_are_gone(outbox: Source) -> None:
+async def test_cancellation_leaves_whole_batches_deleted(outbox: Source) -> None:
     await outbox.execute(INSERT, "2 hours", 2_000)
     position = await certain(outbox)
 
@@ -373,7 +373,7 @@ async def test_cancelled_in_the_middle_whole_batches_are_gone(outbox: Source) ->
     assert (await pruned(outbox, position, HOUR)).deleted == left
 
 
-async def test_a_big_table_without_an_index_is_told_the_statement(
+async def test_large_unindexed_table_gets_an_index_suggestion(
     plain: Source,
 ) -> None:
     await plain.execute(INSERT, "1 minute", 100_001)

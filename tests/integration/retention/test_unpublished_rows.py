@@ -1,6 +1,6 @@
-"""No row is deleted that may never have been published, whatever became of the relay.
+"""A row that may never have been published is never deleted.
 
-Such rows are counted and named, and after the command that is named with them they go.
+Such rows are counted and reported, and can be pruned after the printed remedy is run.
 """
 
 from __future__ import annotations
@@ -89,10 +89,10 @@ async def pruned_to(
     return told
 
 
-async def test_rows_from_before_the_relay_stay_until_its_remedy_has_published_them(
+async def test_rows_from_before_the_relay_are_kept_until_replayed(
     shop: FileRelay,
 ) -> None:
-    """As behind a polling relay that has been replaced."""
+    """For example, after replacing another relay that polled the table."""
     await insert(shop, "pending", 10)
     assert (await shop.cdc("init", "--yes"))[0] == 0
 
@@ -129,13 +129,10 @@ async def test_rows_from_before_the_relay_stay_until_its_remedy_has_published_th
         "ALTER TABLE outbox ALTER COLUMN type TYPE varchar(99)",
     ],
 )
-async def test_a_row_that_is_rewritten_is_not_proven_published_by_that(
-    shop: FileRelay, rewrite: str
-) -> None:
-    """Its transaction id is a new one then, as if it had come while the relay ran.
+async def test_rewritten_row_stays_unproven(shop: FileRelay, rewrite: str) -> None:
+    """Its new xid makes it look as if it was written while the relay ran.
 
-    A polling relay that marks rows does that, and so do migrations. The remedy still
-    finds them, too.
+    Migrations cause this, as do pollers that mark rows. The remedy still finds it.
     """
     await insert(shop, "pending", 10)
     assert (await shop.cdc("init", "--yes"))[0] == 0
@@ -153,7 +150,7 @@ async def test_a_row_that_is_rewritten_is_not_proven_published_by_that(
 
 
 @pytest.mark.parametrize("is_made_again", [False, True])
-async def test_rows_written_between_init_and_the_first_start_go_if_the_slot_has_them(
+async def test_rows_between_init_and_first_start_are_pruned_if_streamed(
     shop: FileRelay, *, is_made_again: bool
 ) -> None:
     assert (await shop.cdc("init", "--yes"))[0] == 0
@@ -169,7 +166,7 @@ async def test_rows_written_between_init_and_the_first_start_go_if_the_slot_has_
     assert [event["key"] for event in shop.events()][:3] == ["first"] * 3
 
 
-async def test_rows_of_a_table_that_is_added_or_put_back_stay(shop: FileRelay) -> None:
+async def test_rows_of_an_added_or_readded_table_are_kept(shop: FileRelay) -> None:
     await shop.source.execute("CREATE TABLE returns (LIKE outbox INCLUDING ALL)")
     await insert(shop, "before", 4, "returns")
     assert (await shop.cdc("init", "--yes"))[0] == 0
@@ -197,8 +194,8 @@ async def test_rows_of_a_table_that_is_added_or_put_back_stay(shop: FileRelay) -
     assert await left(shop, "returns") == {"before": 4, "away": 5}
 
 
-async def test_rows_that_the_publication_leaves_out_stay(shop: FileRelay) -> None:
-    """They may be for another relay, or for one that polls."""
+async def test_rows_excluded_by_the_publication_are_kept(shop: FileRelay) -> None:
+    """Another relay, or a poller, may be responsible for them."""
     await shop.source.execute(
         "CREATE PUBLICATION walferry FOR TABLE outbox WHERE (aggregateid <> 'mail')"
         " WITH (publish = 'insert')"
@@ -215,10 +212,10 @@ async def test_rows_that_the_publication_leaves_out_stay(shop: FileRelay) -> Non
 
 
 @pytest.mark.parametrize("is_gap_accepted", [False, True])
-async def test_rows_that_the_publication_has_left_out_before_stay(
+async def test_rows_excluded_by_an_earlier_row_filter_are_kept(
     shop: FileRelay, *, is_gap_accepted: bool
 ) -> None:
-    """As when the relay takes over what a polling one was for: they lie far behind."""
+    """They are far below the horizon, as when the relay takes over from a poller."""
     await shop.source.execute(
         "CREATE PUBLICATION walferry FOR TABLE outbox WHERE (aggregateid <> 'mail')"
         " WITH (publish = 'insert')"
@@ -239,10 +236,10 @@ async def test_rows_that_the_publication_has_left_out_before_stay(
     await pruned_to(shop, {"mail": 4})
 
 
-async def test_a_row_of_a_transaction_that_is_older_than_its_publication_stays(
+async def test_row_of_a_transaction_older_than_the_publication_is_kept(
     shop: FileRelay,
 ) -> None:
-    """It is not in the stream, and was not to be seen when the relay began."""
+    """It is not in the stream, and was invisible when the relay started."""
     await shop.source.execute("CREATE TABLE returns (LIKE outbox INCLUDING ALL)")
     assert (await shop.cdc("init", "--yes"))[0] == 0
     both: dict[str, Any] = {"CDC_OUTBOX__TABLES": "public.outbox,public.returns"}
@@ -259,10 +256,10 @@ async def test_a_row_of_a_transaction_that_is_older_than_its_publication_stays(
         assert await relay.stop() == 0
 
 
-async def test_a_row_that_commits_during_the_remedy_stays_until_the_next_one(
+async def test_row_committed_during_the_remedy_is_kept_until_the_next(
     shop: FileRelay,
 ) -> None:
-    """Neither the stream nor the snapshot that the remedy publishes has it."""
+    """It is in neither the stream nor the remedy's snapshot."""
     await shop.source.execute("CREATE TABLE returns (LIKE outbox INCLUDING ALL)")
     assert (await shop.cdc("init", "--yes"))[0] == 0
     both: dict[str, Any] = {"CDC_OUTBOX__TABLES": "public.outbox,public.returns"}
@@ -293,10 +290,10 @@ async def test_a_row_that_commits_during_the_remedy_stays_until_the_next_one(
         assert await relay.stop() == 0
 
 
-async def test_a_new_slot_has_the_rows_of_those_who_write_meanwhile(
+async def test_new_slot_covers_concurrent_writers(
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
-    """It was made behind the publication, when all before them had ended."""
+    """It was created after the publication, once all earlier transactions had ended."""
     source = await source_of("18", "pgoutput")
     await source.create_outbox()
     relay, store = relay_source(source), MemoryPositions()
@@ -313,7 +310,7 @@ async def test_a_new_slot_has_the_rows_of_those_who_write_meanwhile(
     assert [table.gaps for table in parse(kept.document).coverage.covered] == [()]
 
 
-async def test_rows_that_were_given_up_stay_and_those_before_them_go(
+async def test_skipped_rows_are_kept_and_earlier_ones_pruned(
     shop: FileRelay,
 ) -> None:
     assert (await shop.cdc("init", "--yes"))[0] == 0
@@ -338,7 +335,9 @@ async def test_rows_that_were_given_up_stay_and_those_before_them_go(
     await pruned_to(shop, {"given up": 5})
 
 
-async def test_behind_a_resnapshot_only_what_it_looked_at_goes(shop: FileRelay) -> None:
+async def test_resnapshot_releases_only_the_rows_that_it_scanned(
+    shop: FileRelay,
+) -> None:
     await insert(shop, "left out", 4)
     await shop.source.execute(
         "UPDATE outbox SET created_at = now() - interval '9 days'"
@@ -356,12 +355,12 @@ async def test_behind_a_resnapshot_only_what_it_looked_at_goes(shop: FileRelay) 
     await pruned_to(shop, {})
 
 
-async def test_of_what_an_older_version_has_stored_nothing_is_taken_for_published(
+async def test_position_of_an_older_release_proves_nothing(
     shop: FileRelay,
 ) -> None:
-    """Its horizon does not say where the tables' coverage began.
+    """It does not record where each table's coverage began.
 
-    What is there already is not published again by the remedy.
+    The remedy does not republish events that the sink already has.
     """
     assert (await shop.cdc("init", "--yes"))[0] == 0
     await shop.run_once()
@@ -380,8 +379,8 @@ async def test_of_what_an_older_version_has_stored_nothing_is_taken_for_publishe
     assert (code, await left(shop)) == (0, {})
 
 
-async def test_a_replay_that_has_lost_its_place_stores_nothing(shop: FileRelay) -> None:
-    """Another relay may have taken it, and be further by now."""
+async def test_replay_that_lost_its_lock_stores_nothing(shop: FileRelay) -> None:
+    """Another relay may have taken over and advanced the position."""
     source = shop.source
     await insert(shop, "pending", 10)
     assert (await shop.cdc("init", "--yes"))[0] == 0

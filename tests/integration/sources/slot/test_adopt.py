@@ -1,4 +1,4 @@
-"""`cdc adopt`: one command, typed by somebody, for each thing the relay stops for."""
+"""`cdc adopt` resolves each kind of mismatch with one manual command."""
 
 from __future__ import annotations
 
@@ -60,8 +60,8 @@ async def carries(shop: FileRelay, *ids: str) -> None:
     assert len(shop.ids()) == len(set(shop.ids()))
 
 
-async def test_a_slot_that_was_moved_goes_on_where_it_is(shop: FileRelay) -> None:
-    """With the position that the message names, and with no other."""
+async def test_advanced_slot_resumes_at_its_position(shop: FileRelay) -> None:
+    """Only the LSN from the error message is accepted."""
     stored = shop.position()
     skipped = await shop.source.insert_event(key="skipped")
     await shop.source.advance_slot()
@@ -82,8 +82,8 @@ async def test_a_slot_that_was_moved_goes_on_where_it_is(shop: FileRelay) -> Non
     assert skipped not in shop.ids()
 
 
-async def test_a_slot_that_is_gone_is_made_anew(shop: FileRelay) -> None:
-    """Streaming goes on with what commits after that."""
+async def test_dropped_slot_is_recreated(shop: FileRelay) -> None:
+    """Streaming resumes with the next commit."""
     stored = shop.position()
     await shop.source.drop_slot()
     given_up = await shop.source.insert_event(key="given up")
@@ -106,10 +106,10 @@ async def test_a_slot_that_is_gone_is_made_anew(shop: FileRelay) -> None:
     assert given_up not in shop.ids()
 
 
-async def test_a_position_ahead_of_the_slot_gives_up_what_commits_before_it(
+async def test_lsn_ahead_of_the_slot_skips_earlier_commits(
     shop: FileRelay,
 ) -> None:
-    """Even where server and position agree: it takes a transaction out of the way."""
+    """It works without a mismatch too, to skip a blocking transaction."""
     given_up = await shop.source.insert_event(key="given up")
     here = await wal_end(shop)
     kept = await shop.source.insert_event(key="kept")
@@ -121,26 +121,26 @@ async def test_a_position_ahead_of_the_slot_gives_up_what_commits_before_it(
     assert given_up not in shop.ids()
 
 
-async def test_a_position_that_is_not_written_yet_is_refused(shop: FileRelay) -> None:
-    """A server takes any, and then skips what is committed before it."""
+async def test_lsn_beyond_the_wal_end_is_refused(shop: FileRelay) -> None:
+    """The server would accept it, and skip future commits before it."""
     beyond = str(Lsn(await wal_end(shop) + (1 << 30)))
     err = await refused(shop, "--accept-gap", beyond)
     assert f"{beyond} is beyond the end of the WAL" in err
 
 
-async def test_what_is_no_position_is_refused(shop: FileRelay) -> None:
+async def test_invalid_lsn_is_refused(shop: FileRelay) -> None:
     err = await refused(shop, "--accept-gap", "yesterday", code=2)
     assert "--accept-gap: " in err
     assert "copy the LSN from the relay's error message" in err
 
 
-async def test_nothing_is_adopted_where_nothing_is_wrong(shop: FileRelay) -> None:
+async def test_nothing_is_adopted_without_a_mismatch(shop: FileRelay) -> None:
     err = await refused(shop)
     assert f"agree ({shop.position().end_lsn}): nothing to adopt" in err
 
 
 async def test_a_gap_on_the_same_history_begins_no_epoch(shop: FileRelay) -> None:
-    """Without the option it says what is wrong, and which command it asks for."""
+    """Without the option, it reports the problem and the command to run."""
     await shop.source.drop_slot()
     err = await refused(shop)
     assert f"cdc adopt --accept-gap {shop.position().end_lsn}" in err
@@ -159,7 +159,7 @@ async def test_a_relay_without_a_position_has_nothing_to_adopt(
 
 
 async def test_a_running_relay_is_left_alone(shop: FileRelay) -> None:
-    """It holds the lock of its name; the command says which process that is."""
+    """It holds the lock; the command names the process."""
     async with shop.process() as relay:
         await relay.streaming()
         row = await shop.source.slot_row()
@@ -192,7 +192,7 @@ async def elsewhere(
 async def test_another_cluster_under_the_same_name_begins_an_epoch(
     shop: FileRelay, elsewhere: FileRelay
 ) -> None:
-    """Nothing is published before it is adopted; then positions still only grow."""
+    """Nothing is published before adoption; afterwards positions keep increasing."""
     stored = shop.position()
     before = await elsewhere.source.insert_event(key="before")
     stderr = await elsewhere.refuses()
@@ -224,7 +224,7 @@ async def test_another_cluster_under_the_same_name_begins_an_epoch(
 async def test_another_cluster_without_the_slot_is_not_adopted(
     elsewhere: FileRelay,
 ) -> None:
-    """Where its epoch begins is for somebody to say, by making the slot."""
+    """The operator decides where the epoch begins, by creating the slot."""
     await elsewhere.source.drop_slot()
     err = await refused(elsewhere, code=3)
     _, named, command = err.partition(": slots ")
@@ -234,10 +234,10 @@ async def test_another_cluster_without_the_slot_is_not_adopted(
     assert "epoch 1 begins at" in await adopted(elsewhere)
 
 
-async def test_a_position_that_nobody_can_read_can_be_given_up(
+async def test_unreadable_position_can_be_discarded(
     shop: FileRelay,
 ) -> None:
-    """By the command that the relay names; positions of events go on growing."""
+    """The printed command works, and event positions keep increasing."""
     text = shop.sidecar.read_text("utf-8")
     shop.sidecar.write_text(text.replace('"version":1', '"version":99'), "utf-8")
     async with shop.process(with_http=False) as relay:
@@ -251,8 +251,8 @@ async def test_a_position_that_nobody_can_read_can_be_given_up(
     await carries(shop)
 
 
-async def test_an_automatic_answer_is_counted_anew_after_it(shop: FileRelay) -> None:
-    """What has been recovered from by itself once may be so again."""
+async def test_adopt_resets_the_automatic_recovery_count(shop: FileRelay) -> None:
+    """The same cause may then be recovered from automatically again."""
     await shop.source.drop_slot()
     out = await adopted(shop, "--accept-gap", str(shop.position().end_lsn))
     assert "new slot" in out
@@ -261,13 +261,13 @@ async def test_an_automatic_answer_is_counted_anew_after_it(shop: FileRelay) -> 
 
 
 @pytest.mark.parametrize("major", ["15", "18"])
-async def test_a_gap_given_up_survives_a_crash_of_the_server(
+async def test_accepted_gap_survives_a_server_crash(
     source_of: Callable[..., Awaitable[Source]],
     private_postgres: Callable[..., LocalPostgres],
     tmp_path: Path,
     major: str,
 ) -> None:
-    """The slot is taken back by a crash: what was given up comes by, and is dropped."""
+    """The crash moves the slot back; the skipped events are resent and dropped."""
     source = await source_of(major, "pgoutput", server=private_postgres(major))
     await source.create_outbox()
     shop = FileRelay(source=source, path=tmp_path / "events")

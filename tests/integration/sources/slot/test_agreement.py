@@ -1,6 +1,6 @@
-"""At each start the server is held against what is stored, before anything is read.
+"""Each start compares the server with the stored position before streaming.
 
-Every case is one of those in which a slot goes on without a word, and rows are missing.
+In each of these cases the slot would otherwise resume silently, with rows missing.
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ async def read_some(source: Source) -> int:
     )
 
 
-async def test_the_check_of_a_lost_slot_offers_no_new_one(newest: FileRelay) -> None:
-    """A slot made by hand would begin behind what is missing."""
+async def test_check_does_not_suggest_recreating_a_lost_slot(newest: FileRelay) -> None:
+    """A manually created slot would begin after the missing events."""
     await newest.source.drop_slot()
 
     code, out, err = await newest.cdc("check")
@@ -68,7 +68,7 @@ async def test_the_check_of_a_lost_slot_offers_no_new_one(newest: FileRelay) -> 
     assert "create_logical_replication_slot" not in out
 
 
-async def test_a_slot_that_was_dropped_and_made_again_is_not_taken_for_ours(
+async def test_recreated_slot_is_detected(
     shop: FileRelay,
 ) -> None:
     stored = shop.position().end_lsn
@@ -87,7 +87,7 @@ async def test_a_slot_that_was_dropped_and_made_again_is_not_taken_for_ours(
     assert "cdc resnapshot" in stderr
 
 
-async def test_a_slot_that_somebody_advanced_is_noticed(shop: FileRelay) -> None:
+async def test_advanced_slot_is_detected(shop: FileRelay) -> None:
     stored = shop.position().end_lsn
     await shop.source.insert_event(key="skipped")
     await shop.source.advance_slot()
@@ -98,7 +98,7 @@ async def test_a_slot_that_somebody_advanced_is_noticed(shop: FileRelay) -> None
     assert accepted_gap(stderr) == str(await shop.slot_at())
 
 
-async def test_a_slot_that_somebody_read_from_is_noticed(shop: FileRelay) -> None:
+async def test_slot_read_by_another_consumer_is_detected(shop: FileRelay) -> None:
     stored = shop.position().end_lsn
     await shop.source.insert_event(key="read by another")
     assert await read_some(shop.source) > 0

@@ -1,7 +1,7 @@
-"""A server that was put back, restored or exchanged is not taken for the one we left.
+"""A restored or replaced server is not mistaken for the original.
 
-Its identifiers are the same ones and its WAL may end behind the stored position; it
-would stream without a word, and what it has committed anew would be skipped.
+It has the same identifiers, and its WAL may end after the stored position. It would
+stream without an error, and its new commits would be skipped.
 """
 
 from __future__ import annotations
@@ -104,10 +104,10 @@ async def doubts(there: FileRelay) -> str:
     return relay.stderr
 
 
-async def test_a_volume_that_was_put_back_and_written_on_publishes_nothing(
+async def test_restored_volume_with_new_writes_publishes_nothing(
     shop: FileRelay,
 ) -> None:
-    """Neither the last event delivered, nor anything in its place; said each time."""
+    """Neither the last event nor its replacement; every start reports it."""
     copy = await copied(shop)
     await shop.run_once(4)
     shop.source.server.stop()
@@ -121,7 +121,7 @@ async def test_a_volume_that_was_put_back_and_written_on_publishes_nothing(
         assert "does not end at" in await there.refuses()
 
 
-async def test_a_volume_that_was_put_back_and_hardly_used_publishes_nothing(
+async def test_restored_volume_with_few_writes_publishes_nothing(
     shop: FileRelay,
 ) -> None:
     copy = await copied(shop)
@@ -135,8 +135,10 @@ async def test_a_volume_that_was_put_back_and_hardly_used_publishes_nothing(
         assert f"before {stored} (the relay's position): it was restored" in stderr
 
 
-async def test_events_in_the_place_of_foreign_wal_are_not_ours(shop: FileRelay) -> None:
-    """The last event is the same; where we had none behind it, the copy has some."""
+async def test_events_where_our_history_had_none_are_a_mismatch(
+    shop: FileRelay,
+) -> None:
+    """The last event is the same, but only the copy has events after it."""
     copy = await copied(shop)
     async with shop.process() as relay:
         await relay.streaming()
@@ -157,10 +159,10 @@ async def test_events_in_the_place_of_foreign_wal_are_not_ours(shop: FileRelay) 
         assert "that this relay has never seen" in await doubts(there)
 
 
-async def test_a_volume_put_back_that_has_had_no_event_since_loses_none(
+async def test_restored_volume_with_all_events_is_accepted(
     shop: FileRelay,
 ) -> None:
-    """A copy of the moment at which the relay was stopped is the history it left."""
+    """A copy taken when the relay stopped has the same history."""
     copy = await copied(shop)
     shop.source.server.stop()
 
@@ -173,10 +175,10 @@ async def test_a_volume_put_back_that_has_had_no_event_since_loses_none(
         assert len(there.ids()) == len(set(there.ids()))
 
 
-async def test_a_restored_backup_has_lost_what_this_relay_knows(
+async def test_restored_backup_is_not_an_ordinary_slot_loss(
     shop: FileRelay,
 ) -> None:
-    """It has no slots and ends before the stored position: no slot loss like others."""
+    """It has no slots, and its WAL ends before the stored position."""
     backup = base_backup(shop.source.server)
     await carried_on(shop)
     shop.source.server.stop()
@@ -191,7 +193,7 @@ async def test_a_restored_backup_has_lost_what_this_relay_knows(
 
 
 async def test_a_gap_is_not_accepted_on_a_restored_backup(shop: FileRelay) -> None:
-    """A gap is on our own history; here the stored horizon would point anywhere."""
+    """A gap presumes the same history; here the stored horizon is meaningless."""
     backup = base_backup(shop.source.server)
     await shop.run_once(4)
     for _ in range(50):
@@ -238,10 +240,10 @@ async def restarted(shop: FileRelay) -> None:
     assert await shop.slot_at() < shop.position().end_lsn
 
 
-async def test_a_table_that_is_not_asked_for_any_more_is_no_other_history(
+async def test_removed_table_is_no_mismatch(
     forgetful: FileRelay,
 ) -> None:
-    """What has been delivered is not repeated, and what came after is not left out."""
+    """Delivered events are not resent, and later ones are not omitted."""
     async with forgetful.process(with_http=True, **BOTH) as relay:
         await relay.streaming()
         first = await forgetful.source.insert_event()
@@ -259,10 +261,10 @@ async def test_a_table_that_is_not_asked_for_any_more_is_no_other_history(
     assert forgetful.position().recovery.doubt == ""
 
 
-async def test_a_table_that_is_asked_for_from_now_on_is_no_other_history(
+async def test_added_table_is_no_mismatch(
     forgetful: FileRelay,
 ) -> None:
-    """It had rows where the relay knows of none."""
+    """It has rows where the relay's history had no events."""
     async with forgetful.process() as relay:
         await relay.streaming()
         await forgetful.has(await forgetful.source.insert_event())

@@ -1,7 +1,7 @@
-"""A publication that left rows out for a while is noticed; one that grew is not.
+"""A publication that temporarily omitted rows is detected; additions are allowed.
 
-The rows committed while a table is outside never arrive, no server says so, and its
-keepalives move on past them.
+Rows committed while a table is outside the publication never arrive. The server gives
+no notice, and its keepalives advance past them.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ async def gap_accepted(shop: FileRelay) -> None:
 async def test_a_gap_in_the_publication_is_noticed_at_the_next_start(
     shop: FileRelay, gap: str
 ) -> None:
-    """Nothing is published, not even what would arrive; a decision goes on from it."""
+    """Nothing is published, not even later rows, until an operator decides."""
     leave, come_back = GAPS[gap]
     await shop.run_once()
     await execute(shop.source, *leave)
@@ -108,10 +108,10 @@ async def test_a_gap_in_the_publication_is_noticed_at_the_next_start(
         assert await relay.stop() == 0
 
 
-async def test_rows_of_a_time_without_the_publication_are_named_and_brought_back(
+async def test_rows_written_without_the_publication_are_recovered(
     shop: FileRelay,
 ) -> None:
-    """The server cannot decode them, however well the publication is made again."""
+    """The server cannot decode them, even after the publication is recreated."""
     await shop.run_once()
     await execute(shop.source, *DROPPED)
     between = await shop.source.insert_event(key="between")
@@ -132,10 +132,10 @@ async def test_rows_of_a_time_without_the_publication_are_named_and_brought_back
     await shop.run_once()
 
 
-async def test_a_slot_that_is_older_than_the_publication_is_found_by_a_check(
+async def test_check_finds_a_slot_older_than_its_publication(
     shop: FileRelay,
 ) -> None:
-    """And what is advised mends it, before the first start of a relay, too."""
+    """The remedy works, even before the relay's first start."""
     await execute(shop.source, *DROPPED, INSERT, *MADE, INSERT)
 
     code, out, _err = await shop.cdc("check", "--json")
@@ -149,8 +149,8 @@ async def test_a_slot_that_is_older_than_the_publication_is_found_by_a_check(
     assert (await shop.cdc("check"))[0] == 0
 
 
-async def test_behind_a_gap_the_slot_keeps_what_only_it_has(on_18: FileRelay) -> None:
-    """Whoever deletes rows at once has them in the WAL alone: a new slot has none."""
+async def test_accepting_a_gap_keeps_the_events_in_the_slot(on_18: FileRelay) -> None:
+    """Rows that are deleted immediately exist only in the old slot's WAL."""
     shop = on_18
     await shop.run_once()
     await execute(shop.source, *TAKEN_OUT, INSERT, *PUT_BACK)
@@ -176,10 +176,10 @@ async def test_behind_a_gap_the_slot_keeps_what_only_it_has(on_18: FileRelay) ->
 
 
 @pytest.mark.parametrize("gap", [gap for gap in GAPS if GAPS[gap][0] is not DROPPED])
-async def test_what_a_slot_lacks_before_the_first_start_is_named_and_brought_back(
+async def test_rows_missed_before_the_first_start_are_recovered(
     shop: FileRelay, gap: str
 ) -> None:
-    """As when a check finds the publication incomplete, and its remedy is typed."""
+    """For example, after running the remedy for an incomplete publication."""
     leave, come_back = GAPS[gap]
     await execute(shop.source, *leave, INSERT, *come_back)
 
@@ -214,13 +214,13 @@ async def test_a_slot_that_is_younger_than_its_publication_lacks_nothing(
 
 
 @pytest.mark.parametrize("gap", GAPS)
-async def test_nothing_is_published_behind_a_gap_under_a_running_relay(
+async def test_running_relay_publishes_nothing_after_a_gap(
     shop: FileRelay, gap: str
 ) -> None:
-    """What was committed before it may still arrive, and nothing of what came after.
+    """Events from before the gap may still arrive.
 
-    A server that finds no publication for a row may say so first, which is exit 3; the
-    next start tells the rest.
+    The server may first report the missing publication, which is exit code 3; the next
+    start then reports the gap.
     """
     leave, come_back = GAPS[gap]
     async with shop.process(with_http=False, CDC_STATUS_INTERVAL_S="10") as relay:
@@ -271,10 +271,10 @@ async def test_a_gap_that_lies_inside_one_transaction_is_noticed_too(
     assert code == 0, err
 
 
-async def test_a_gap_with_no_event_behind_it_is_noticed_by_a_running_relay(
+async def test_running_relay_detects_a_gap_without_later_events(
     shop: FileRelay,
 ) -> None:
-    """The stream says nothing at all of it: the catalog is looked at now and then."""
+    """The stream shows nothing; the periodic catalog check finds it."""
     async with shop.process(with_http=False, CDC_STATUS_INTERVAL_S="10") as relay:
         await relay.logged(event="state", state="streaming")
         await shop.has(await shop.source.insert_event(key="first"))
@@ -285,12 +285,12 @@ async def test_a_gap_with_no_event_behind_it_is_noticed_by_a_running_relay(
     assert "removed and added again" in relay.stderr
 
 
-async def test_what_was_committed_outside_the_publication_is_brought_back(
+async def test_rows_committed_outside_the_publication_are_recovered(
     on_18: FileRelay,
 ) -> None:
-    """By following what is said: the relay ends, the table returns, a resnapshot.
+    """Follows the remedies: the relay exits, the table is added, a resnapshot runs.
 
-    Other transactions go on meanwhile, and the relay's horizon must not pass the gap.
+    Other transactions continue meanwhile, and the horizon must not pass the gap.
     """
     async with on_18.process(with_http=False, CDC_STATUS_INTERVAL_S="10") as relay:
         await relay.logged(event="state", state="streaming")
@@ -320,7 +320,7 @@ async def test_what_was_committed_outside_the_publication_is_brought_back(
     await on_18.run_once(1)
 
 
-async def test_a_table_that_is_unlogged_for_a_while_is_a_gap_and_a_rewrite_is_none(
+async def test_unlogged_period_is_a_gap_but_a_rewrite_is_not(
     on_18: FileRelay,
 ) -> None:
     """The server refuses SET UNLOGGED only where the publication lists the table."""
@@ -348,10 +348,10 @@ async def test_a_table_that_is_unlogged_for_a_while_is_a_gap_and_a_rewrite_is_no
     assert "as SET UNLOGGED and SET LOGGED do" in await on_18.refuses(**all_tables)
 
 
-async def test_rows_of_an_unlogged_partition_arrive_by_what_the_relay_says(
+async def test_printed_remedy_recovers_rows_of_an_unlogged_partition(
     source_of: Callable[..., Awaitable[Source]], tmp_path: Path
 ) -> None:
-    """They are in no WAL, also not when the partition becomes a logged one."""
+    """They are never in the WAL, even after SET LOGGED."""
     source = await source_of("18")
     await source.create_outbox(
         "CREATE TABLE outbox (id uuid DEFAULT gen_random_uuid(), aggregatetype text,"
@@ -384,7 +384,7 @@ async def test_rows_of_an_unlogged_partition_arrive_by_what_the_relay_says(
 async def test_a_start_in_the_middle_of_a_gap_does_not_hide_it(
     shop: FileRelay, gap: str
 ) -> None:
-    """It is refused, as often as it is tried; what it saw is not how it ought to be."""
+    """Every attempt is refused, and none stores the broken state as the baseline."""
     leave, come_back = GAPS[gap]
     await shop.run_once()
     await execute(shop.source, *leave)
@@ -429,7 +429,7 @@ HARMLESS = {
 }
 
 
-async def test_what_leaves_no_row_out_is_no_alarm_under_a_running_relay(
+async def test_harmless_change_raises_no_alarm_while_running(
     shop: FileRelay,
 ) -> None:
     async with shop.process() as relay:
@@ -455,10 +455,10 @@ async def test_what_leaves_no_row_out_is_no_alarm_under_a_running_relay(
     assert len(shop.ids()) == len(set(shop.ids()))
 
 
-async def test_a_table_may_change_to_its_schema_without_an_alarm(
+async def test_table_may_move_to_a_schema_entry_without_an_alarm(
     on_18: FileRelay,
 ) -> None:
-    """Listed by both for a moment that the relay has seen, it was never outside."""
+    """The relay saw both entries at once, so the table was never outside."""
     async with on_18.process() as relay:
         await relay.streaming()
         await on_18.has(await on_18.source.insert_event())
@@ -475,10 +475,10 @@ async def test_a_table_may_change_to_its_schema_without_an_alarm(
     await on_18.run_once(1)
 
 
-async def test_another_publication_that_has_had_every_row_may_be_asked_for(
+async def test_relay_may_switch_to_an_older_complete_publication(
     on_18: FileRelay,
 ) -> None:
-    """One that is younger than the relay's position may lack some."""
+    """One that is newer than the relay's position may lack rows."""
     older = "CREATE PUBLICATION older FOR ALL TABLES WITH (publish = 'insert')"
     await execute(on_18.source, older)
     made_at = int(await on_18.source.value("SELECT pg_current_xact_id()::text::int8"))
@@ -503,7 +503,7 @@ async def test_another_publication_that_has_had_every_row_may_be_asked_for(
     assert missed in on_18.ids()
 
 
-async def test_what_leaves_no_row_out_is_no_alarm_at_the_next_start(
+async def test_harmless_change_raises_no_alarm_at_the_next_start(
     shop: FileRelay,
 ) -> None:
     await shop.run_once()
@@ -517,7 +517,7 @@ async def test_what_leaves_no_row_out_is_no_alarm_at_the_next_start(
 
 
 async def test_a_second_outbox_table_is_no_alarm(shop: FileRelay) -> None:
-    """It is made by `cdc init`, and asked for from the next start on."""
+    """`cdc init` creates it, and the relay publishes it from the next start on."""
     first = await shop.run_once()
     both = {"CDC_OUTBOX__TABLES": "public.outbox,public.returns"}
     table = "CREATE TABLE returns (LIKE outbox INCLUDING ALL)"

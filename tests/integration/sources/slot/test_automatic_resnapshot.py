@@ -1,4 +1,4 @@
-"""A lost slot that is answered without an operator, and what he has to know of it."""
+"""Automatic recovery from a lost slot, and what it reports to the operator."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ async def shows_outage(relay: RelayProcess, begins: str) -> str:
     return remedy
 
 
-async def test_what_could_not_be_brought_back_is_told_until_it_is_accepted(
+async def test_outage_is_reported_until_it_is_accepted(
     source: Source, tmp_path: Path
 ) -> None:
-    """Log, alarm, status and metric have positions and times, after a restart, too."""
+    """Log, alarm, status and metric show its LSNs and times, even after a restart."""
     await source.create_outbox()
     shop = FileRelay(source=source, path=tmp_path / "events")
 
@@ -81,7 +81,7 @@ async def test_what_could_not_be_brought_back_is_told_until_it_is_accepted(
 async def test_a_resnapshot_that_loses_its_lock_ends_at_once(
     source_of: Callable[..., Awaitable[Source]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Another relay may have taken over: it publishes no more, and drops no slot."""
+    """Another relay may have taken over, so it stops publishing and drops no slot."""
     monkeypatch.setattr("cdc.relay.lock.IDLE_LIMIT_S", 2)
     source = await source_of()
     await source.create_outbox()

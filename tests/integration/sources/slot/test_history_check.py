@@ -1,4 +1,4 @@
-"""Whether a stored horizon holds on a server, without a stream that could tell."""
+"""Verifying a stored horizon on a server without the help of a stream."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def now_ms() -> float:
     return time.time() * 1000
 
 
-async def test_rows_older_than_the_last_look_prove_the_horizon(
+async def test_rows_older_than_the_last_sample_prove_the_horizon(
     case_of: Callable[..., Awaitable[Case]],
 ) -> None:
     case = await case_of()
@@ -104,10 +104,10 @@ async def test_rows_older_than_the_last_look_prove_the_horizon(
     assert await case.judged() == (case.position, "")
 
 
-async def test_a_row_younger_than_the_last_look_is_of_another_history(
+async def test_row_newer_than_the_last_sample_reveals_another_history(
     case_of: Callable[..., Awaitable[Case]],
 ) -> None:
-    """All transactions below the horizon had ended by then on ours."""
+    """On our history, all transactions below the horizon had ended by then."""
     case = await case_of()
     await case.source.execute(INSERT)
     await case.passed(at_ms=now_ms() - 60_000)
@@ -116,10 +116,10 @@ async def test_a_row_younger_than_the_last_look_is_of_another_history(
     assert "history has diverged" in doubt
 
 
-async def test_a_server_that_was_put_back_within_a_moment_is_noticed(
+async def test_immediate_restore_is_detected(
     case_of: Callable[..., Awaitable[Case]],
 ) -> None:
-    """What it has written itself cannot have ended before it was started."""
+    """A server's own writes cannot predate its start."""
     case = await case_of()
     started_ms = now_ms()
     await case.source.execute(INSERT)
@@ -138,7 +138,7 @@ async def test_a_server_that_was_put_back_within_a_moment_is_noticed(
         "created_at timestamptz DEFAULT '-infinity'",
     ],
 )
-async def test_a_row_that_tells_no_moment_proves_nothing(
+async def test_row_without_a_time_proves_nothing(
     case_of: Callable[..., Awaitable[Case]], column: str
 ) -> None:
     case = await case_of(column)
@@ -151,10 +151,10 @@ async def test_a_row_that_tells_no_moment_proves_nothing(
     assert await case.judged(started_us=THIS_PROCESS) == (case.position, "")
 
 
-async def test_the_row_of_the_last_event_proves_what_was_before_it(
+async def test_last_event_row_proves_the_history_up_to_it(
     case_of: Callable[..., Awaitable[Case]],
 ) -> None:
-    """Behind that event the histories may part, so a later horizon is not used."""
+    """The histories may diverge after that event, so a later horizon is not used."""
     case = await case_of("made_at timestamptz")
     (row,) = await case.source.fetch(INSERT)
     await case.source.execute(INSERT)
@@ -168,7 +168,7 @@ async def test_the_row_of_the_last_event_proves_what_was_before_it(
     assert [one.lsn for one in position.coverage.samples] == [Lsn(100)]
 
 
-async def test_a_number_is_no_proof_of_a_row(
+async def test_numeric_id_proves_nothing(
     case_of: Callable[..., Awaitable[Case]],
 ) -> None:
     case = await case_of("made_at timestamptz")
@@ -179,7 +179,7 @@ async def test_a_number_is_no_proof_of_a_row(
     assert "cannot verify that" in (await case.judged())[1]
 
 
-async def test_without_an_older_row_nothing_can_be_left_out(
+async def test_horizon_holds_without_older_rows(
     case_of: Callable[..., Awaitable[Case]],
 ) -> None:
     case = await case_of("made_at timestamptz")

@@ -1,4 +1,4 @@
-"""The regular look at the catalog harms nobody, and ends no healthy stream."""
+"""The periodic catalog check blocks nobody, and never ends a healthy stream."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ async def has(sink: MemorySink, identifier: str) -> None:
 
 
 @pytest.mark.parametrize("version", ["15", "18"])
-async def test_a_relay_starts_and_looks_beside_locked_tables(
+async def test_locked_tables_block_neither_startup_nor_checks(
     source_of: Callable[..., Awaitable[Source]], version: str
 ) -> None:
     source = await source_of(version)
@@ -93,7 +93,7 @@ async def test_a_relay_starts_and_looks_beside_locked_tables(
             assert await source.value(WAITING) == 0
 
 
-async def test_a_look_that_fails_is_told_once_and_taken_again(
+async def test_failed_check_is_logged_once_and_retried(
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
     source = await source_of("18")
@@ -123,7 +123,7 @@ async def test_a_look_that_fails_is_told_once_and_taken_again(
     assert len(reasons) == len(set(reasons)) == 2
 
 
-async def test_a_line_that_died_without_a_word_is_left_within_seconds(
+async def test_silently_dropped_connection_is_detected_within_seconds(
     source_of: Callable[..., Awaitable[Source]],
     proxy: Callable[..., Any],
     monkeypatch: pytest.MonkeyPatch,
@@ -165,7 +165,7 @@ class Listener:
         self.told.append(is_stopping)
 
 
-async def test_a_server_without_free_connections_is_no_silent_one(
+async def test_server_without_free_connections_is_not_considered_dead(
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
     source = await source_of("18")
@@ -195,7 +195,7 @@ async def _told(target: Target) -> list[bool]:
     return listener.told
 
 
-async def test_nothing_is_learnt_from_a_server_that_does_not_stream_to_us(
+async def test_no_sample_is_taken_from_another_server(
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
     """A new connection may lead to a promoted standby, which has other transactions."""

@@ -1,4 +1,4 @@
-"""Resnapshot: what was missed is brought back, and nothing else."""
+"""A resnapshot publishes the missed rows, and no others."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ async def test_a_dry_run_counts_and_changes_nothing(outbox: Source) -> None:
     assert await outbox.slot_row() is None
 
 
-async def test_a_slot_that_is_there_is_dropped_only_when_told(outbox: Source) -> None:
+async def test_existing_slot_is_dropped_only_with_confirmation(outbox: Source) -> None:
     relay = relay_source(outbox)
     sink, store = MemorySink(), MemoryPositions()
     await outbox.insert_event()
@@ -107,7 +107,7 @@ async def test_a_slot_that_is_there_is_dropped_only_when_told(outbox: Source) ->
     assert await outbox.slot_row() == row
 
 
-async def test_it_refuses_while_a_relay_streams(
+async def test_resnapshot_is_refused_while_a_relay_streams(
     outbox: Source, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cdc.sources.slot.resnapshot.LOCK_WAIT_S", 0.3)
@@ -119,7 +119,7 @@ async def test_it_refuses_while_a_relay_streams(
     assert await outbox.slot_row() is not None
 
 
-async def test_a_crash_in_the_middle_is_gone_on_with(outbox: Source) -> None:
+async def test_crashed_resnapshot_is_resumed(outbox: Source) -> None:
     relay = relay_source(outbox)
     sink, store = MemorySink(), MemoryPositions()
     await outbox.insert_event()
@@ -143,10 +143,10 @@ async def test_a_crash_in_the_middle_is_gone_on_with(outbox: Source) -> None:
     assert sorted(counts) == sorted(await ids(outbox))
 
 
-async def test_a_new_slot_of_somebody_else_is_not_dropped_unasked(
+async def test_foreign_new_slot_is_not_dropped_without_confirmation(
     outbox: Source,
 ) -> None:
-    """Nobody has read from it yet, and what it keeps is wanted all the same."""
+    """It has never been read, but its owner still needs its WAL."""
     relay = relay_source(outbox)
     sink, store = MemorySink(), MemoryPositions()
     await outbox.insert_event()
@@ -169,7 +169,7 @@ async def test_a_new_slot_of_somebody_else_is_not_dropped_unasked(
     assert await outbox.slot_row() == theirs
 
 
-async def test_without_a_stored_position_bounds_have_to_be_given(
+async def test_bounds_are_required_without_a_stored_position(
     outbox: Source,
 ) -> None:
     await outbox.drop_slot()
@@ -213,7 +213,7 @@ async def test_rows_of_a_savepoint_of_an_open_transaction_are_not_lost(
     assert sorted(event.event_id for event in sink.events) == sorted(await ids(outbox))
 
 
-async def test_open_transactions_that_hold_the_slot_up_are_named(
+async def test_transactions_that_block_slot_creation_are_named(
     outbox: Source,
 ) -> None:
     relay = relay_source(outbox)
@@ -232,8 +232,8 @@ async def test_open_transactions_that_hold_the_slot_up_are_named(
     await resnapshot_of(relay, sink, store).run()
 
 
-async def test_a_slot_is_kept_until_a_new_one_can_be_made(outbox: Source) -> None:
-    """Whoever tries it beside a long transaction still has what the slot holds."""
+async def test_old_slot_is_kept_until_a_new_one_can_be_created(outbox: Source) -> None:
+    """An attempt that a long transaction blocks does not lose the slot's events."""
     relay = relay_source(outbox)
     sink, store = MemorySink(), MemoryPositions()
     await outbox.insert_event()
@@ -254,7 +254,7 @@ async def test_a_slot_is_kept_until_a_new_one_can_be_made(outbox: Source) -> Non
 async def test_snapshot_and_stream_meet_without_gap_or_overlap(
     outbox: Source,
 ) -> None:
-    """Transactions of half a second, with savepoints, run through all of it."""
+    """Half-second transactions with savepoints run throughout."""
     relay = relay_source(outbox)
     sink, store = MemorySink(), MemoryPositions()
     await outbox.insert_event()
@@ -298,12 +298,12 @@ async def grown(source: Source, size: int) -> bool:
 
 
 @pytest.mark.parametrize("version", ["15", "18"])
-async def test_where_no_snapshot_can_be_exported_the_overlap_is_dropped(
+async def test_overlap_is_dropped_if_no_snapshot_can_be_exported(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
     version: str,
 ) -> None:
-    """More savepoints are open at once than the server takes into an exported one."""
+    """More subtransactions are open than an exported snapshot can hold."""
     server = private_postgres(version, settings={"max_connections": "25"})
     source = await source_of(version, "pgoutput", server=server)
     await source.create_outbox()
@@ -347,10 +347,10 @@ async def test_where_no_snapshot_can_be_exported_the_overlap_is_dropped(
     assert sorted(event.event_id for event in sink.events) == sorted(await ids(source))
 
 
-async def test_a_gap_in_the_publication_while_rows_are_published_is_noticed(
+async def test_publication_gap_during_publishing_is_detected(
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
-    """Publishing may take hours; the new slot has nothing of what was left out."""
+    """Publishing may take hours, and the new slot lacks the omitted rows."""
     outbox = await source_of()
     await outbox.create_outbox()
 
@@ -380,10 +380,10 @@ async def test_a_gap_in_the_publication_while_rows_are_published_is_noticed(
     assert sorted(event.event_id for event in sink.events) == sorted(await ids(outbox))
 
 
-async def test_an_id_that_two_tables_may_have_says_nothing_of_a_row(
+async def test_id_shared_by_two_tables_proves_nothing(
     source: Source,
 ) -> None:
-    """The row that is missing has the id of one of another table that is there."""
+    """The missing row has the same id as a published row of another table."""
     names = ("orders_outbox", "bills_outbox")
     for name in names:
         await source.execute(

@@ -1,4 +1,4 @@
-"""Rows that the stream never carries are not brought back from the table."""
+"""A resnapshot omits the rows that the publication's row filter excludes."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def insert_rows(source: Source) -> None:
 
 @pytest.mark.parametrize("major", ["15", "18"])
 @pytest.mark.parametrize("is_partitioned", [False, True])
-async def test_the_publications_row_filter_holds(
+async def test_resnapshot_applies_the_row_filter(
     source_of: Callable[..., Awaitable[Source]], major: str, *, is_partitioned: bool
 ) -> None:
     source = await source_of(major, "pgoutput")
@@ -54,7 +54,7 @@ async def test_the_publications_row_filter_holds(
     assert keys(await replayed(relay_source(source), Bounds(key="other"))) == []
 
 
-async def test_wal2json_knows_no_publication_and_no_filter(
+async def test_wal2json_ignores_the_row_filter(
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
     source = await source_of("15", "wal2json")
@@ -66,7 +66,7 @@ async def test_wal2json_knows_no_publication_and_no_filter(
     assert keys(events) == ["kept", "left-out", "other"]
 
 
-async def test_each_table_has_the_filter_of_its_own(
+async def test_each_table_has_its_own_filter(
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
     source = await source_of("18", "pgoutput")

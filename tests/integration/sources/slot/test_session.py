@@ -1,4 +1,4 @@
-"""Rows of a real server through a real session into a sink that keeps its promises."""
+"""A real session carries rows from a real server to a well-behaved sink."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ async def test_a_committed_row_becomes_an_event_with_its_exact_bytes(
     assert json.loads(event.value or b"") == {"a": [1, 2.5], "b": None}
 
 
-async def test_nothing_of_a_rollback_or_a_lost_savepoint_is_published(
+async def test_rolled_back_transactions_and_savepoints_publish_nothing(
     source: Source,
 ) -> None:
     await source.create_outbox()
@@ -79,7 +79,7 @@ async def test_nothing_of_a_rollback_or_a_lost_savepoint_is_published(
     assert positions[1].endswith(b"-00000001")
 
 
-async def test_the_slot_reaches_the_end_of_what_is_delivered(source: Source) -> None:
+async def test_slot_advances_to_the_last_delivered_event(source: Source) -> None:
     await source.create_outbox()
     sink = MemorySink()
 
@@ -134,12 +134,12 @@ async def test_types_with_names_that_need_quotes_are_carried(source: Source) -> 
     assert dict(event.headers)["kind"] == b"big"
 
 
-async def test_bytes_are_bytes_whatever_becomes_of_their_domain(
+async def test_bytea_domain_is_decoded_even_after_it_is_dropped(
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
-    """One is made while the relay runs, and is gone before its rows are read.
+    """The domain is created while the relay runs, and dropped before decoding.
 
-    Boundary: wal2json does not say what is below a domain.
+    Limitation: wal2json does not report a domain's base type.
     """
     source = await source_of("15", "pgoutput")
     await source.create_outbox()

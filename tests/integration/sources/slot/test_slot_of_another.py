@@ -1,4 +1,4 @@
-"""A slot that somebody else streams from is waited for, and taken over where it is."""
+"""The relay waits for a slot with another consumer, and resumes at its position."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ async def shop(
 async def test_a_first_start_takes_over_where_another_consumer_has_left_off(
     shop: FileRelay,
 ) -> None:
-    """As from Debezium; nothing is stored of a position that is not ours."""
+    """For example, from Debezium. The other consumer's position is never stored."""
     async with AsyncExitStack() as theirs:
         await theirs.enter_async_context(another_consumer(shop.source))
         async with shop.process(**RESNAPSHOT) as relay:
@@ -90,10 +90,10 @@ async def test_a_first_start_takes_over_where_another_consumer_has_left_off(
     await shop.run_once(1)
 
 
-async def test_a_slot_that_another_consumer_has_moved_is_never_dropped_unasked(
+async def test_slot_moved_by_another_consumer_needs_an_operator(
     shop: FileRelay,
 ) -> None:
-    """While it streams it is waited for; when it pauses, an operator has to decide."""
+    """The relay waits while that consumer streams, and never drops the slot."""
     await shop.run_once(1)
     async with AsyncExitStack() as theirs:
         await theirs.enter_async_context(another_consumer(shop.source))

@@ -1,4 +1,4 @@
-"""The replication stream on a real line."""
+"""The replication stream over a real connection."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ if TYPE_CHECKING:
     from tests.servers.proxy import Proxy
 
 
-async def test_a_quiet_server_is_asked_and_a_line_that_swallows_everything_is_left(
+async def test_idle_server_is_pinged_and_a_blackhole_is_detected(
     source_of: Callable[..., Awaitable[Source]],
     proxy: Callable[..., Awaitable[Proxy]],
 ) -> None:
-    """An idle walsender that hears from us says nothing by itself, for hours."""
+    """An idle walsender that receives status updates can stay silent for hours."""
     source = await source_of("18", "pgoutput")
     await source.create_outbox()
     between = await proxy(*source.host_and_port)
@@ -61,10 +61,10 @@ async def test_a_quiet_server_is_asked_and_a_line_that_swallows_everything_is_le
     ("sqlstate", "error"),
     [("53100", StreamLost), ("57014", StreamLost), ("54000", DecodingFailed)],
 )
-async def test_only_what_a_transaction_is_to_blame_for_is_a_failure_to_decode(
+async def test_only_transaction_errors_count_as_decoding_failures(
     source_of: Callable[..., Awaitable[Source]], sqlstate: str, error: type[CdcError]
 ) -> None:
-    """Behind the third one an operator is told how to give that transaction up."""
+    """Only for the last of these is the operator told to skip a transaction."""
     source = await source_of()
     connection = await source.open()
     raising = f"DO $$BEGIN RAISE 'why' USING ERRCODE = '{sqlstate}'; END$$"
@@ -74,7 +74,7 @@ async def test_only_what_a_transaction_is_to_blame_for_is_a_failure_to_decode(
     assert type(server_error(result)) is error
 
 
-async def test_a_line_that_brings_one_byte_at_a_time_brings_everything(
+async def test_stream_survives_single_byte_reads(
     source_of: Callable[..., Awaitable[Source]],
     proxy: Callable[..., Awaitable[Proxy]],
 ) -> None:

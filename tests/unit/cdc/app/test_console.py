@@ -1,4 +1,4 @@
-"""What a person reads on a terminal, for every event that can be logged."""
+"""The terminal output for every log event."""
 
 from __future__ import annotations
 
@@ -73,8 +73,8 @@ def entry(event: str, **facts: Any) -> dict[str, Any]:
     return {"event": event, "timestamp": "2026-01-31T12:00:00Z"} | context | facts
 
 
-def test_what_ends_the_relay_names_its_section_of_the_runbook() -> None:
-    """What is tried again does not: the terminal would be full of it."""
+def test_fatal_error_links_to_the_runbook() -> None:
+    """A retry does not, or the links would flood the terminal."""
     facts: dict[str, Any] = {
         "reason": "no slot",
         "remedy": "cdc init",
@@ -110,7 +110,7 @@ def test_no_event_has_a_field_for_the_content_of_a_row() -> None:
     assert {name for _, fields, _ in calls() for name in fields} <= FIELDS
 
 
-def test_every_state_that_is_logged_is_told_or_followed_by_a_line() -> None:
+def test_every_logged_state_is_announced() -> None:
     logged = {State.STREAMING, State.DRAINING, State.RESNAPSHOT, State.STOPPED}
 
     assert set(STATES) == {state.value for state in logged | OPERATOR}
@@ -134,7 +134,7 @@ def test_the_remedy_has_a_line_of_its_own() -> None:
     ]
 
 
-def test_an_event_without_a_sentence_reads_well_too() -> None:
+def test_event_without_a_template_is_readable() -> None:
     assert shown("cache_cleared") == "Cache cleared"
     assert (
         shown("cache_cleared", reason="it was full", entries=12345, took_s=0.25)
@@ -143,7 +143,7 @@ def test_an_event_without_a_sentence_reads_well_too() -> None:
     assert shown("Unclosed client session") == "Unclosed client session"
 
 
-def test_what_fails_again_for_the_same_reason_is_told_briefly() -> None:
+def test_repeated_failure_is_abbreviated() -> None:
     lines = ConsoleLines(colours=False)
     facts: dict[str, Any] = {
         "reason": "Kafka is away",
@@ -177,11 +177,11 @@ def test_a_first_start_before_init_is_no_alarm() -> None:
 @pytest.mark.parametrize(
     ("events", "said"), [(1, "1 event waits"), (2, "2 events wait"), (21, "21 events")]
 )
-def test_one_event_is_not_several(events: int, said: str) -> None:
+def test_count_of_one_is_singular(events: int, said: str) -> None:
     assert f": {said}" in shown("no_answer", waits_s=9, events=events)
 
 
-def test_an_alarm_of_the_server_names_no_slot() -> None:
+def test_server_alarm_names_no_slot() -> None:
     facts: dict[str, Any] = {
         "alarm": "reading_failed",
         "detail": "slots cannot be read",
@@ -192,7 +192,7 @@ def test_an_alarm_of_the_server_names_no_slot() -> None:
 
 
 @pytest.mark.parametrize("event", [*SENTENCES, "unheard_of"])
-def test_nothing_that_is_logged_moves_the_cursor_or_makes_a_line(event: str) -> None:
+def test_control_characters_and_newlines_are_neutralized(event: str) -> None:
     fields = FIELDS - {"exc_info", "retry_in_s"}
     facts: dict[str, Any] = dict.fromkeys(fields, "a\nb\x1b[2J\rc\u202e")
 
@@ -202,7 +202,7 @@ def test_nothing_that_is_logged_moves_the_cursor_or_makes_a_line(event: str) -> 
     assert all(character.isprintable() for character in text.replace("\n", ""))
 
 
-def test_colours_are_for_terminals_that_want_them() -> None:
+def test_colours_are_optional() -> None:
     assert "\x1b[33mwarning:\x1b[0m" in shown("x", colours=True, level="warning")
     assert "\x1b" not in shown("x", level="warning")
 
@@ -211,7 +211,7 @@ def test_colours_are_for_terminals_that_want_them() -> None:
     ("seconds", "text"),
     [(0, "0 ms"), (0.0123, "12 ms"), (1.52, "1.5 s"), (75, "1 min 15 s")],
 )
-def test_a_time_has_a_unit(seconds: float, text: str) -> None:
+def test_durations_have_units(seconds: float, text: str) -> None:
     assert show_fine(seconds) == text
 
 

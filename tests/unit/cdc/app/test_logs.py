@@ -1,4 +1,4 @@
-"""The log: its form, what gets into it, and what never does."""
+"""The log's format, its filters, and the masking of secrets."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def lines(capsys: pytest.CaptureFixture[str]) -> list[dict[str, Any]]:
     return [json.loads(line) for line in err.splitlines()]
 
 
-def test_a_line_is_json_with_who_where_and_when(
+def test_json_line_has_relay_logger_and_time(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     set_up_logs(settings(), name="shop.walferry")
@@ -78,7 +78,7 @@ def test_a_line_is_json_with_who_where_and_when(
     }
 
 
-def test_on_a_console_it_is_a_sentence(capsys: pytest.CaptureFixture[str]) -> None:
+def test_console_format_prints_sentences(capsys: pytest.CaptureFixture[str]) -> None:
     set_up_logs(settings(format="console"), name="shop.walferry")
 
     structlog.get_logger("cdc.somewhere").warning("it_happened", count=3)
@@ -88,7 +88,7 @@ def test_on_a_console_it_is_a_sentence(capsys: pytest.CaptureFixture[str]) -> No
     assert line.endswith(" warning: It happened (count 3)")
 
 
-def test_what_is_less_than_the_level_is_left_out(
+def test_events_below_the_level_are_dropped(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     set_up_logs(settings(level="warning"), name="x")
@@ -100,7 +100,7 @@ def test_what_is_less_than_the_level_is_left_out(
     assert [line["event"] for line in lines(capsys)] == ["loud"]
 
 
-def test_libraries_are_heard_from_warnings_on(
+def test_libraries_log_from_warning_level_up(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     set_up_logs(settings(level="debug"), name="x")
@@ -126,7 +126,7 @@ def test_a_command_that_answers_on_stdout_logs_errors_only(
 
 @pytest.mark.parametrize("form", ["json", "console"])
 @pytest.mark.parametrize("secret", [RAW, PERCENT, json.dumps(RAW)[1:-1]])
-def test_a_secret_is_blotted_out_wherever_in_a_line_it_stands(
+def test_secret_is_masked_anywhere_in_a_line(
     capsys: pytest.CaptureFixture[str], form: str, secret: str
 ) -> None:
     set_up_logs(settings(format=form), name="x")
@@ -171,7 +171,7 @@ def test_a_traceback_shows_no_local_variables(
         "host=db user=app password='pass-wörd'",
     ],
 )
-def test_the_dsns_password_is_known_in_every_form(dsn: str) -> None:
+def test_dsn_password_is_masked_in_every_form(dsn: str) -> None:
     known = secrets_of(settings(dsn))
 
     assert {"pass-wörd", "pass-w%C3%B6rd", "pass-w\\u00f6rd"} <= set(known)
@@ -191,5 +191,5 @@ def test_the_passwords_for_rabbitmq_are_secrets() -> None:
     assert "guest" not in known("amqp://guest:guest@mq")
 
 
-def test_a_dsn_that_cannot_be_read_is_a_secret_whole() -> None:
+def test_unparsable_dsn_is_masked_entirely() -> None:
     assert "app pass-word" in secrets_of(settings("app pass-word"))

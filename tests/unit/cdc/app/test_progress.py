@@ -1,4 +1,4 @@
-"""How much has been published, as a person at a terminal is told."""
+"""The progress figures that a terminal shows."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_events_rate_and_lag_are_those_since_the_last_line() -> None:
     assert total == {"events": 1005, "rate": 25, "lag_s": lag_s, "lasted_s": 40.0}
 
 
-def test_the_last_minutes_are_kept_with_gaps_where_nothing_came() -> None:
+def test_recent_samples_have_gaps_while_idle() -> None:
     metrics, clock = RelayMetrics(), iter(range(0, 1000, 2))
     recent = RecentProgress(metrics, clock=lambda: float(next(clock)))
 

@@ -1,4 +1,4 @@
-"""Whether rows flow: by how long the sink takes, and not by how old a commit is."""
+"""Readiness depends on the sink's response time, not on the age of a commit."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_a_relay_that_catches_up_with_old_commits_is_ready(
     assert metrics.oldest_unacked_s() >= HOUR_S
 
 
-def test_a_sink_that_does_not_answer_makes_it_not_ready(metrics: RelayMetrics) -> None:
+def test_unresponsive_sink_makes_the_relay_not_ready(metrics: RelayMetrics) -> None:
     metrics.window = window(100, sent_s_ago=70, committed_s_ago=70)
 
     is_ready, reason = service(metrics).ready()
@@ -71,7 +71,7 @@ def test_a_sink_that_does_not_answer_makes_it_not_ready(metrics: RelayMetrics) -
     assert reason == "the sink has not answered for 70 s"
 
 
-def test_a_window_full_of_what_waits_is_said_with_the_reason(
+def test_full_window_is_reported_with_its_cause(
     metrics: RelayMetrics,
 ) -> None:
     subject = service(metrics, TroubledSink())
@@ -88,10 +88,10 @@ def test_a_window_full_of_what_waits_is_said_with_the_reason(
     assert status["window_full_s"] == pytest.approx(5, abs=4)
 
 
-def test_the_age_of_what_waits_goes_on_counting_between_two_sessions(
+def test_unacknowledged_age_keeps_growing_between_sessions(
     metrics: RelayMetrics,
 ) -> None:
-    """A broker that is away ends one session after the other."""
+    """An unavailable broker ends one session after another."""
     left = metrics.window = window(100, sent_s_ago=5, committed_s_ago=HOUR_S)
 
     metrics.leave_window()

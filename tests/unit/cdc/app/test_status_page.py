@@ -75,7 +75,7 @@ def numbers(shown: Page) -> dict[str, str]:
     return {one.label: one.value for one in shown.sections[0].figures}
 
 
-def test_a_relay_that_streams_says_so_and_advises_nothing() -> None:
+def test_streaming_relay_shows_no_advice() -> None:
     shown = page(view=seen(reading(slot("a"), slot("b"))))
 
     assert (shown.level, shown.reason, shown.advice) == ("ok", "", [])
@@ -84,7 +84,7 @@ def test_a_relay_that_streams_says_so_and_advises_nothing() -> None:
 
 
 @pytest.mark.parametrize("state", State)
-def test_every_state_has_a_sentence_and_shows_whether_somebody_is_needed(
+def test_every_state_has_a_sentence_and_a_level(
     state: State,
 ) -> None:
     shown = page(state=state.value, ready=state is State.STREAMING, reason=state.value)
@@ -93,7 +93,7 @@ def test_every_state_has_a_sentence_and_shows_whether_somebody_is_needed(
     assert (shown.level == "critical") == (state in OPERATOR | {State.STUCK})
 
 
-def test_a_broker_that_does_not_answer_is_the_reason_and_has_a_remedy() -> None:
+def test_unresponsive_broker_is_shown_with_a_remedy() -> None:
     silence = "Kafka at k:9092 has acknowledged nothing for 9 s: no answer"
     missing = "topic 'typo' does not exist on Kafka at k:9092: create it"
 
@@ -105,7 +105,7 @@ def test_a_broker_that_does_not_answer_is_the_reason_and_has_a_remedy() -> None:
     assert CHECK in shown.advice[0].remedies[0]
 
 
-def test_an_error_is_said_with_its_remedy() -> None:
+def test_error_is_shown_with_its_remedy() -> None:
     failed: dict[str, Any] = {
         "state": "retrying",
         "ready": False,
@@ -122,7 +122,7 @@ def test_an_error_is_said_with_its_remedy() -> None:
     assert [one.remedies for one in page(**failed).advice] == [[]]
 
 
-def test_a_lost_slot_offers_what_the_operator_report_offers_once() -> None:
+def test_lost_slot_shows_each_recovery_choice_once() -> None:
     error = SlotGone(
         "slot a is lost", cause=MismatchCause.INVALIDATED, position=stored_position(5)
     )
@@ -150,8 +150,8 @@ def test_an_alarm_of_the_slot_needs_attention_while_events_flow() -> None:
     assert "`slots why a`" in shown.advice[0].remedies[0]
 
 
-def test_a_slot_that_cannot_be_read_shows_no_old_numbers() -> None:
-    """That it cannot is news only where the relay can reach the server."""
+def test_unreadable_slot_shows_no_stale_figures() -> None:
+    """The failure is reported separately only if the relay can reach the server."""
     refused = "db:5432: connection refused"
     alarms = Alarms(Limits())
     alarms.failed(refused, at(0))
@@ -172,7 +172,7 @@ def test_a_standby_has_no_numbers_of_its_own() -> None:
     assert shown.sections == []
 
 
-def test_events_have_a_rate_a_latency_and_the_oldest_that_waits() -> None:
+def test_page_shows_rate_latency_and_oldest_event() -> None:
     samples = [(32.0, Sample(0, 1250, 0.012, 0.0)), (2.0, Sample(30, 0.0, None, 31.0))]
 
     shown = page(samples=samples, oldest_unacked_s=33.0)

@@ -1,4 +1,4 @@
-"""Events that the sink refuses are parked in their place, and delivered after all."""
+"""Rejected events are parked in stream order, and retried on request."""
 
 from __future__ import annotations
 
@@ -143,7 +143,7 @@ def no_id(key: str = "k") -> bytes:
     return insert(None, "order", key, "Placed", "{}")
 
 
-async def test_a_row_that_cannot_be_an_event_is_parked_and_the_rest_goes_on() -> None:
+async def test_unmappable_row_is_parked_and_the_stream_continues() -> None:
     shop = Shop()
     async with shop.session() as stream:
         stream.play(*transaction(1000, relation(), event(1), no_id(), event(2)))
@@ -175,8 +175,8 @@ async def test_nothing_is_confirmed_before_the_parked_event_is_durable() -> None
     assert shop.ids() == []
 
 
-async def test_an_event_that_the_sink_refuses_is_parked_by_the_next_session() -> None:
-    """Together with what comes behind it; and again after a crash, without a repeat."""
+async def test_rejected_event_is_parked_by_the_next_session() -> None:
+    """So are its key's later events; a crash causes no duplicate."""
     refusal = RecordRefused("too large", event_position=at(1000))
     shop = Shop(faults=FaultScript(fail={0: refusal}))
     frames = transaction(1000, relation(), event(1), event(2), event(3, "other"))
@@ -196,14 +196,14 @@ async def test_an_event_that_the_sink_refuses_is_parked_by_the_next_session() ->
     assert len(shop.place.records) == 2
 
 
-def test_what_is_no_matter_of_one_event_stops_the_relay() -> None:
+def test_rejection_that_names_no_event_stops_the_relay() -> None:
     known = RecordRefused("too large", event_position=at(1))
     assert not Shop().parking.learn(RecordRefused("the clocks differ"))
     assert not Shop("stop").parking.learn(known)
     assert Shop("skip").parking.learn(known)
 
 
-async def test_what_is_skipped_is_counted_and_confirmed() -> None:
+async def test_skipped_event_is_counted_and_confirmed() -> None:
     shop = Shop("skip")
     async with shop.session() as stream:
         stream.play(*transaction(1000, relation(), no_id()))
@@ -218,9 +218,7 @@ async def test_what_is_skipped_is_counted_and_confirmed() -> None:
     assert refused == 1
 
 
-async def test_a_relay_that_stops_at_an_event_parks_it_when_an_operator_says_so() -> (
-    None
-):
+async def test_stop_policy_parks_an_event_on_request() -> None:
     shop = Shop("stop")
     await shop.ask("park", at(1000))
     async with shop.session() as stream:
@@ -243,8 +241,8 @@ async def parked_shop(*rows: bytes, **changes: Any) -> Shop:
     return shop
 
 
-async def test_parked_events_are_delivered_in_order_while_the_relay_runs() -> None:
-    """And what comes later with their key comes behind them."""
+async def test_retry_delivers_in_order_while_the_relay_runs() -> None:
+    """New events with the same key follow the retried ones."""
     shop = await parked_shop(event(1), event(2), event(3, "other"))
     async with shop.session(1000 + COMMIT_SIZE) as stream:
         name = await shop.ask("retry", at(1000))
@@ -258,8 +256,8 @@ async def test_parked_events_are_delivered_in_order_while_the_relay_runs() -> No
     assert (shop.parked(), shop.log.began_ms) == ([], None)
 
 
-async def test_the_position_waits_for_what_is_delivered_after_all() -> None:
-    """Later events of the key would be behind the position, and it comes again."""
+async def test_position_waits_for_retried_events() -> None:
+    """Otherwise a restart would retry an event after its successors."""
     held = FaultScript(hold={1})
     shop = await parked_shop(event(1), event(2, "other"), faults=held)
     await shop.ask("retry")
@@ -274,7 +272,7 @@ async def test_the_position_waits_for_what_is_delivered_after_all() -> None:
     assert shop.ids() == ["id-2", "id-1", "id-3"]
 
 
-async def test_an_event_that_is_refused_again_stays_and_the_answer_says_why() -> None:
+async def test_failed_retry_stays_parked_and_reports_why() -> None:
     again = RecordRefused("still too large", event_position=at(1000))
     shop = await parked_shop(
         event(1), event(2), event(3, "other"), faults=FaultScript(fail={1: again})
@@ -298,7 +296,7 @@ async def test_an_event_that_is_refused_again_stays_and_the_answer_says_why() ->
     }
 
 
-async def test_a_row_that_still_cannot_be_an_event_stays_parked() -> None:
+async def test_still_unmappable_row_stays_parked() -> None:
     shop = Shop()
     async with shop.session() as stream:
         stream.play(*transaction(1000, relation(), no_id(), event(1), no_id("x")))
@@ -310,7 +308,7 @@ async def test_a_row_that_still_cannot_be_an_event_stays_parked() -> None:
     assert shop.parked() == [None, "id-1", None]
 
 
-async def test_what_is_behind_a_discarded_event_is_delivered() -> None:
+async def test_discard_releases_the_blocked_events() -> None:
     shop = await parked_shop(event(1), event(2), event(3, "other"))
     async with shop.session(1000 + COMMIT_SIZE):
         name = await shop.ask("discard", at(1000))
@@ -322,8 +320,8 @@ async def test_what_is_behind_a_discarded_event_is_delivered() -> None:
     assert shop.parked() == []
 
 
-async def test_what_was_delivered_is_known_where_the_next_start_leaves_it() -> None:
-    """It had no order with an earlier event of its key, and has one for a while."""
+async def test_delivered_retry_is_recognized_after_a_restart() -> None:
+    """Even if the restart temporarily blocks it behind an earlier event."""
     lost = FaultScript(lose_answer={0: SinkUncertain("no answer")})
     shop = await parked_shop(event(1), event(2), faults=lost)
     ordered = shop.config
@@ -348,8 +346,8 @@ def named(event_id: str, key: str = "k") -> bytes:
     return insert(event_id, "order", key, "Placed", "{}")
 
 
-async def test_what_a_broken_attempt_has_delivered_is_not_delivered_again() -> None:
-    """An event counts as parked until its delivery is noted."""
+async def test_interrupted_retry_causes_no_duplicate() -> None:
+    """An event counts as parked until its delivery is recorded."""
     lost = FaultScript(lose_answer={1: SinkUncertain("no answer")})
     shop = await parked_shop(*(named(one) for one in IDS), event(1, "x"), faults=lost)
     await shop.ask("retry")
@@ -365,8 +363,8 @@ async def test_what_a_broken_attempt_has_delivered_is_not_delivered_again() -> N
     assert shop.ids() == ["id-1", *IDS]
 
 
-async def test_what_is_parked_late_comes_before_what_was_parked_already() -> None:
-    """A relay has died before the sink refused an event, with later ones parked."""
+async def test_event_parked_late_is_retried_before_its_successors() -> None:
+    """The relay died before the rejection, with later events already parked."""
     shop = Shop(faults=FaultScript(hold={0}))
     early = transaction(1000, relation(), event(1), event(2))
     late = transaction(2000, no_id(), event(3))
@@ -403,8 +401,8 @@ class WriteOnly(MemorySink):
         yield []
 
 
-async def test_a_relay_that_may_only_write_delivers_parked_events_and_goes_on() -> None:
-    """Once more after a broken attempt: nothing can tell that they are there."""
+async def test_write_only_relay_retries_parked_events() -> None:
+    """Without a read-back, an interrupted retry causes duplicates."""
     lost = FaultScript(lose_answer={1: SinkUncertain("no answer")})
     shop = await parked_shop(event(1), event(2, "other"), faults=lost)
     shop.sink.published_ids = WriteOnly()
@@ -432,8 +430,8 @@ class CountsReads(WriteOnly):
         return super().event_positions(topic, since_ms=since_ms)
 
 
-async def test_topics_are_read_back_only_for_an_attempt_that_has_broken_off() -> None:
-    """One waits for its topic, perhaps for days, when another event is asked for."""
+async def test_topics_are_read_back_only_after_an_interrupted_retry() -> None:
+    """One retry is still waiting for its topic when another is requested."""
     shop = await parked_shop(event(1), no_id("x"), event(2, "x"))
     shop.sink._missing.add("outbox.event.order")
     reader = shop.sink.published_ids = CountsReads()
@@ -448,8 +446,8 @@ async def test_topics_are_read_back_only_for_an_attempt_that_has_broken_off() ->
     assert reader.reads == 0
 
 
-async def test_a_discarded_event_is_not_delivered_by_the_next_start() -> None:
-    """Whose stream brings it again: something before it was not acknowledged."""
+async def test_discarded_event_is_not_delivered_after_a_restart() -> None:
+    """The stream resends it, because an earlier event was unacknowledged."""
     shop = await parked_shop(event(1), faults=FaultScript(hold={0}))
     later = transaction(2000, event(2, "other")) + transaction(3000, event(3))
 
@@ -474,7 +472,7 @@ async def test_a_discarded_event_is_not_delivered_by_the_next_start() -> None:
     assert (shop.parked(), shop.ids()) == ([], ["id-2"])
 
 
-async def test_a_sink_without_a_place_can_stop_and_skip() -> None:
+async def test_stop_and_skip_need_no_parking_store() -> None:
     sink = MemorySink()
     sink.parking = None
     with pytest.raises(SettingsError, match="no place to park"):
@@ -485,7 +483,7 @@ async def test_a_sink_without_a_place_can_stop_and_skip() -> None:
         assert parking.remedy(at(1)) == ""
 
 
-async def test_who_may_not_read_the_place_has_parked_nothing() -> None:
+async def test_unreadable_store_is_ignored_if_nothing_was_parked() -> None:
     shop = Shop("stop")
     shop.place.failing = SinkDenied("no", hint="GRANT it")
 
@@ -499,7 +497,7 @@ async def test_who_may_not_read_the_place_has_parked_nothing() -> None:
             pass
 
 
-async def test_who_may_not_read_any_more_what_it_has_parked_does_not_go_on() -> None:
+async def test_unreadable_store_with_parked_events_stops_the_relay() -> None:
     """Later events would overtake the parked ones of their keys."""
     shop = Shop("skip")
     shop.place.failing = SinkDenied("no", hint="GRANT it")
@@ -512,8 +510,8 @@ async def test_who_may_not_read_any_more_what_it_has_parked_does_not_go_on() -> 
     assert denied.value.hint == "GRANT it"
 
 
-async def test_what_a_promoted_standby_has_not_parked_is_not_taken_for_parked() -> None:
-    """The place is a table, and has gone back with its database; the relay has not."""
+async def test_parking_store_is_reread_after_a_promotion() -> None:
+    """The parking table went back with its database; the relay's memory did not."""
     shop = await parked_shop(event(1), event(2, "other"))
     shop.place.records.clear()
 
@@ -525,8 +523,8 @@ async def test_what_a_promoted_standby_has_not_parked_is_not_taken_for_parked() 
     assert shop.ids() == ["id-2", "id-1", "id-2"]
 
 
-async def test_what_is_refused_together_ends_one_session_and_not_one_each() -> None:
-    """What was sent before each of them would come again each time."""
+async def test_events_rejected_together_end_only_one_session() -> None:
+    """Each additional session would resend the preceding events."""
     first, second = (
         RecordRefused("no", event_position=at(1000, number)) for number in range(2)
     )
@@ -542,10 +540,10 @@ async def test_what_is_refused_together_ends_one_session_and_not_one_each() -> N
     assert shop.ids() == ["id-3"]
 
 
-async def test_a_large_event_is_tried_again_however_long_none_has_come(
+async def test_size_limit_expires_while_idle(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its topic may take it by now."""
+    """The topic's limit may have been raised since."""
     monkeypatch.setattr("cdc.parking.delivery.LIMIT_S", 0.1)
     shop = Shop("skip")
     refusal = RecordTooLarge(
@@ -559,7 +557,7 @@ async def test_a_large_event_is_tried_again_however_long_none_has_come(
         await shop.sink.wait_for(1)
 
 
-async def test_what_arrives_before_one_that_is_refused_again_is_not_parked() -> None:
+async def test_events_delivered_before_a_failed_retry_are_not_parked() -> None:
     """All of them were in one batch, whose delivery failed."""
     again = RecordRefused("still too large", event_position=at(1000, 1))
     rows = *(named(one) for one in IDS), event(1, "x")
@@ -579,8 +577,8 @@ async def test_what_arrives_before_one_that_is_refused_again_is_not_parked() -> 
     assert shop.ids() == [IDS[0]]
 
 
-async def test_a_relay_that_has_parked_too_many_stops_and_loses_none() -> None:
-    """What it has to know of each takes memory."""
+async def test_parking_limit_stops_the_relay_without_loss() -> None:
+    """Each parked event takes memory."""
     shop = Shop()
     shop.parking = Parking(shop.config, shop.sink, shop.metrics, most=2)
     async with shop.session() as stream:
@@ -595,8 +593,8 @@ async def test_a_relay_that_has_parked_too_many_stops_and_loses_none() -> None:
     assert len(shop.parked()) == 2
 
 
-async def test_a_parked_event_waits_for_what_the_stream_has_yet_to_repeat() -> None:
-    """A relay has died with an earlier event of the key on its way."""
+async def test_retry_waits_for_the_stream_to_resend_earlier_events() -> None:
+    """The relay died with an earlier event of the key in flight."""
     shop = Shop(faults=FaultScript(hold={0}))
     before = transaction(1000, relation(), event(1))
     refused = transaction(2000, no_id(), event(2))
@@ -622,8 +620,8 @@ async def test_a_parked_event_waits_for_what_the_stream_has_yet_to_repeat() -> N
     assert shop.ids() == ["id-1", "id-2"]
 
 
-async def test_with_stop_no_event_is_parked_that_nobody_has_asked_for() -> None:
-    """Also while it is known that larger ones are refused."""
+async def test_stop_policy_parks_only_requested_events() -> None:
+    """Even while a size limit is known."""
     shop = Shop("stop")
     refusal = RecordTooLarge(
         "too large", event_position=at(1000), topic="outbox.event.order", limit_bytes=5
@@ -641,8 +639,8 @@ async def test_with_stop_no_event_is_parked_that_nobody_has_asked_for() -> None:
     assert (shop.parked(), shop.ids()) == (["id-1"], ["id-2"])
 
 
-async def test_an_event_that_is_parked_and_comes_again_keeps_its_place() -> None:
-    """Those behind it would be read before it once the older record is cleaned away."""
+async def test_redelivered_parked_event_keeps_its_place() -> None:
+    """Stored again, it would follow its successors after compaction."""
     shop = await parked_shop(event(1), event(2))
     records = list(shop.place.records)
     async with shop.session() as stream:
@@ -652,8 +650,8 @@ async def test_an_event_that_is_parked_and_comes_again_keeps_its_place() -> None
     assert shop.place.records == records
 
 
-async def test_what_is_refused_once_it_is_free_is_tried_again_when_asked_for() -> None:
-    """Each refusal ends a session, and every session would begin with it."""
+async def test_unblocked_event_that_fails_is_retried_only_on_request() -> None:
+    """Each rejection ends a session, so automatic retries would never end."""
     too = RecordRefused("too large, too", event_position=at(1000, 1))
     shop = await parked_shop(
         event(1), event(2), event(3, "other"), faults=FaultScript(fail={1: too})
@@ -676,10 +674,8 @@ async def test_what_is_refused_once_it_is_free_is_tried_again_when_asked_for() -
     assert shop.ids()[-1] == "id-2"
 
 
-async def test_an_event_of_another_relay_at_the_same_position_is_not_taken_for_it() -> (
-    None
-):
-    """Their tables are written to in one transaction, and they share a topic."""
+async def test_read_back_ignores_another_relay_at_the_same_position() -> None:
+    """One transaction writes to both relays' tables, and they share a topic."""
     shop = await parked_shop(event(1), event(2, "other"), faults=FaultScript())
     await shop.ask("retry")
     began_ms = time.time_ns() // 1_000_000
@@ -694,10 +690,10 @@ async def test_an_event_of_another_relay_at_the_same_position_is_not_taken_for_i
     assert shop.ids() == ["id-2", "id-1"]
 
 
-async def test_a_relay_that_leads_again_after_long_forgets_what_was_parked(
+async def test_store_is_reread_after_a_long_time_as_standby(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Another one has delivered it, and the place has been cleaned since."""
+    """Another relay has delivered the event, and its tombstone has expired."""
     shop = await parked_shop(event(1))
     shop.place.records.clear()
     monkeypatch.setattr("cdc.parking.delivery.KNOWN_S", 0.0)

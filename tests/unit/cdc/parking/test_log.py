@@ -1,4 +1,4 @@
-"""A parked event is kept whole, and is the same when it is delivered after all."""
+"""A parked event is stored whole, and restored unchanged for a retry."""
 
 from __future__ import annotations
 
@@ -42,10 +42,10 @@ def refused_by(mapping: EventMapping, **values: Value) -> RefusedEvent:
 
 
 @given(key=BYTES | st.none(), value=BYTES | st.none(), header=BYTES | st.none())
-def test_an_event_is_the_same_when_it_is_delivered_after_all(
+def test_parked_event_round_trips(
     key: bytes | None, value: bytes | None, header: bytes | None
 ) -> None:
-    """But for its timestamp: by that of its commit a topic would delete it at once."""
+    """Except for its timestamp: with the old one, retention might delete it at once."""
     event = make(PLAIN)._replace(key=key, value=value)
     event.headers.insert(1, ("h", header))
 
@@ -56,8 +56,8 @@ def test_an_event_is_the_same_when_it_is_delivered_after_all(
     assert size_bytes >= len(key or b"") + len(value or b"")
 
 
-def test_a_row_becomes_an_event_by_the_settings_of_that_day() -> None:
-    """With the position and the transaction that it had, and its place in that."""
+def test_parked_row_is_mapped_with_the_current_settings() -> None:
+    """It keeps its position, its transaction and its ordinal."""
     values: dict[str, Value] = {
         "id": b"1",
         "aggregatetype": b"a b",
@@ -79,7 +79,7 @@ def test_a_row_becomes_an_event_by_the_settings_of_that_day() -> None:
     assert [name for name, _ in event.headers][-2:] == ["cdc.last", "cdc.committed"]
 
 
-def test_a_row_is_kept_with_every_column_and_the_reason() -> None:
+def test_parked_row_keeps_every_column_and_the_reason() -> None:
     refused = row_refused(
         id=None,
         aggregatetype=b"a",
@@ -105,7 +105,7 @@ def test_a_row_is_kept_with_every_column_and_the_reason() -> None:
     ]
 
 
-def test_a_value_that_was_not_sent_stays_one() -> None:
+def test_value_missing_from_the_wal_stays_missing() -> None:
     values: dict[str, Value] = {
         "id": b"1",
         "aggregatetype": b"a",
@@ -118,7 +118,7 @@ def test_a_value_that_was_not_sent_stays_one() -> None:
         event_in(document_of(refused), PLAIN, now_ms=NOW_MS)
 
 
-def test_the_key_of_a_row_is_that_of_its_event_where_it_can_be_read() -> None:
+def test_parked_row_has_its_event_key_if_readable() -> None:
     values: dict[str, Value] = {
         "id": None,
         "aggregatetype": b"a",
@@ -143,8 +143,8 @@ def event_at(position: str) -> Event:
     return event
 
 
-def test_the_log_tells_what_is_parked_and_what_is_asked_for() -> None:
-    """The latest document of a key counts, and those of other relays do not."""
+def test_log_tracks_parked_events_and_requests() -> None:
+    """The latest document for a key wins; other relays' documents are ignored."""
     log = ParkedLog("shop#1")
     documents = {
         at: document_of(refuse(event_at(at), "no", is_behind=at > "a")) for at in "abc"
@@ -194,7 +194,7 @@ def due(
     return "".join(log.due(left, parks_key=parks_key))
 
 
-def test_what_is_asked_for_is_due_with_all_of_its_key() -> None:
+def test_requested_event_is_due_with_its_whole_key() -> None:
     parked = {"a": "tk", "b": "tk+", "c": "tx", "d": "uk", "e": "tk"}
 
     assert due(["a"], parked) == "abe"
@@ -203,30 +203,30 @@ def test_what_is_asked_for_is_due_with_all_of_its_key() -> None:
     assert due([], {"a": "tk", "b": "tk+"}) == ""
 
 
-def test_an_event_whose_topic_nobody_can_tell_is_in_order_with_any() -> None:
+def test_event_with_unknown_topic_is_ordered_with_every_topic() -> None:
     parked = {"a": "?k", "b": "tk+", "c": "uk+", "d": "tx"}
 
     assert due(["a"], parked) == "abc"
     assert due(["c"], parked) == "abc"
 
 
-def test_nothing_is_due_behind_an_event_that_stays() -> None:
+def test_event_that_stays_parked_blocks_its_successors() -> None:
     parked = {"a": "tk", "b": "tk+", "c": "tk", "d": "tk+"}
 
     assert due(["a"], parked, "a") == ""
     assert due(["a"], parked, "c") == "ab"
 
 
-def test_what_is_behind_no_other_one_any_more_is_due_unasked() -> None:
+def test_unblocked_event_is_due_without_a_request() -> None:
     assert due([], {"b": "tk+", "c": "tk", "d": "tk+", "e": "u?"}) == "b"
 
 
-def test_without_an_order_each_event_is_for_itself() -> None:
+def test_unordered_events_are_retried_independently() -> None:
     assert due(["b"], {"a": "tk", "b": "tk", "c": "tk"}, parks_key=False) == "b"
 
 
-def test_events_of_a_key_have_their_turns_however_they_stand_in_the_log() -> None:
-    """Other keys, and events without one, wait for nobody."""
+def test_retry_follows_key_order_and_not_log_order() -> None:
+    """Other keys, and events without a key, do not wait."""
     log = ("3", b"k"), ("1", b"k"), ("4", None), ("2", b"k"), ("5", b"x")
     due = {name: ParkedHead("t", key, is_behind=False) for name, key in log}
     read = []
@@ -238,7 +238,7 @@ def test_events_of_a_key_have_their_turns_however_they_stand_in_the_log() -> Non
     assert read == [["1", "4", "2", "5"], ["3"]]
 
 
-def test_everything_can_be_asked_for() -> None:
+def test_all_events_can_be_requested() -> None:
     log = ParkedLog("shop", events=heads({"a": "tk", "b": "t?"}))
     log.requests = {"?1": {"ask": "retry", "all": True}}
 
@@ -254,8 +254,8 @@ def test_everything_can_be_asked_for() -> None:
     ],
 )
 @pytest.mark.parametrize("name", [POSITION, "?1", "!", "x"])
-def test_what_no_relay_has_written_says_nothing(name: str, document: bytes) -> None:
-    """Anybody may write to a topic, and a relay that cannot start helps nobody."""
+def test_foreign_records_are_ignored(name: str, document: bytes) -> None:
+    """Anyone may write to a topic, and that must not prevent a start."""
     if (name, document) == ("!", b"1"):
         return
     log = ParkedLog("shop")

@@ -1,4 +1,4 @@
-"""Which events are not delivered: refused ones, and those behind them."""
+"""Which events are withheld: rejected ones, and those that they block."""
 
 from __future__ import annotations
 
@@ -50,19 +50,19 @@ def told(refusals: Refusals, *events: Event) -> dict[int, str | None]:
 BEHIND = "an earlier event with its key is parked"
 
 
-def test_while_nothing_is_refused_nothing_is_looked_at() -> None:
+def test_filter_is_idle_without_rejections() -> None:
     assert not Refusals().is_needed
     assert not Refusals("park", parked={}, refused={}).is_needed
 
 
-def test_a_row_that_cannot_be_an_event_is_an_error_that_names_its_place() -> None:
+def test_unmappable_row_raises_with_its_position() -> None:
     with pytest.raises(MappingError, match="its id is NULL") as error:
         bad_row(Refusals(), 3)
 
     assert error.value.event_position == at(3)
 
 
-def test_what_an_operator_wants_parked_is_and_nothing_else() -> None:
+def test_only_the_requested_event_is_parked() -> None:
     refusals = Refusals(refused={at(3): "an operator has parked it"})
 
     refused = bad_row(refusals, 3)
@@ -73,8 +73,8 @@ def test_what_an_operator_wants_parked_is_and_nothing_else() -> None:
     assert told(refusals, refused, event(4)) == {3: refused.reason, 4: BEHIND}
 
 
-def test_later_events_of_the_key_are_parked_and_no_earlier_or_other_ones() -> None:
-    """A row whose topic nobody can tell may be of any."""
+def test_only_later_events_of_the_key_are_blocked() -> None:
+    """A row with an unknown topic blocks its key in every topic."""
     refusals = Refusals("park")
     refused = bad_row(refusals, 3)
 
@@ -89,7 +89,7 @@ def test_later_events_of_the_key_are_parked_and_no_earlier_or_other_ones() -> No
     assert refusals.is_needed
 
 
-def test_an_event_that_the_sink_refuses_has_a_topic_and_parks_only_there() -> None:
+def test_rejected_event_blocks_its_key_only_in_its_topic() -> None:
     refusals = Refusals("park", refused={at(2): "too large"})
 
     given = event(1), event(2), event(3), event(4, topic="bill")
@@ -99,16 +99,16 @@ def test_an_event_that_the_sink_refuses_has_a_topic_and_parks_only_there() -> No
     assert told(refusals, event(5), event(6, "other")) == {5: BEHIND, 6: None}
 
 
-def test_a_refused_event_has_those_behind_it_that_come_before_parked_ones() -> None:
-    """The later one was parked before a crash, and the stream has begun again."""
+def test_rejection_blocks_events_that_precede_a_parked_one() -> None:
+    """The later event was parked before a crash, and the stream has restarted."""
     later = {at(4): ParkedHead("outbox.event.order", b"k", is_behind=False)}
     refusals = Refusals("park", parked=later, refused={at(2): "too large"})
 
     assert told(refusals, event(2), event(3)) == {2: "too large", 3: BEHIND}
 
 
-def test_an_event_in_the_place_of_a_parked_one_is_not_taken_for_it() -> None:
-    """With another outbox table the events of a transaction are counted anew."""
+def test_other_event_at_a_parked_position_is_delivered() -> None:
+    """Adding an outbox table renumbers a transaction's events."""
     heads = {at(2): ParkedHead("outbox.event.order", b"k", is_behind=False)}
 
     same = Refusals("park", parked=heads, ids={at(2): event(2).event_id})
@@ -120,7 +120,7 @@ def test_an_event_in_the_place_of_a_parked_one_is_not_taken_for_it() -> None:
     assert told(same, event(2, "another key")) == {2: None}
 
 
-def test_keys_are_not_parked_where_that_is_not_wanted() -> None:
+def test_key_blocking_can_be_disabled() -> None:
     refusals = Refusals("park", parks_key=False, refused={at(1): "too large"})
 
     assert told(refusals, event(1), event(2)) == {1: "too large", 2: None}
@@ -128,7 +128,7 @@ def test_keys_are_not_parked_where_that_is_not_wanted() -> None:
     assert not refusals.is_needed
 
 
-def test_an_event_without_a_key_has_nothing_behind_it() -> None:
+def test_event_without_a_key_blocks_nothing() -> None:
     refusals = Refusals("park")
 
     refused = bad_row(refusals, 1, None)
@@ -137,7 +137,7 @@ def test_an_event_without_a_key_has_nothing_behind_it() -> None:
     assert not refusals.is_needed
 
 
-def test_what_is_skipped_is_marked_so_and_parks_nothing() -> None:
+def test_skipped_event_is_marked_and_blocks_nothing() -> None:
     refusals = Refusals("skip", refused={at(2): "too large"})
 
     first, second, third = refusals.sort([bad_row(refusals, 1), event(2), event(3)])
@@ -149,8 +149,8 @@ def test_what_is_skipped_is_marked_so_and_parks_nothing() -> None:
     assert third == event(3)
 
 
-def test_what_is_parked_comes_again_after_a_crash_and_stays_as_it_is() -> None:
-    """Also what has no key; and events before the first of a key are not behind it."""
+def test_redelivered_parked_event_is_not_parked_again() -> None:
+    """Also without a key. Events before a key's first parked one are not blocked."""
     heads: dict[str, Any] = {
         at(2): ParkedHead(None, b"k", is_behind=False),
         at(4): ParkedHead("outbox.event.order", None, is_behind=False),
@@ -166,7 +166,7 @@ def test_what_is_parked_comes_again_after_a_crash_and_stays_as_it_is() -> None:
     assert told(refusals, event(6)) == {6: None}
 
 
-def test_after_one_that_is_too_large_others_are_not_tried_for_a_while() -> None:
+def test_size_limit_temporarily_withholds_large_events() -> None:
     refusals = Refusals("park", limits={"outbox.event.order": 3})
     large, small = event(1)._replace(value=b"123"), event(2, "x")._replace(value=b"12")
 
@@ -178,7 +178,7 @@ def test_after_one_that_is_too_large_others_are_not_tried_for_a_while() -> None:
     assert told(refusals, event(4, "y")._replace(value=b"1234")) == {4: None}
 
 
-def test_a_row_in_such_a_batch_keeps_its_own_reason() -> None:
+def test_unmappable_row_keeps_its_own_reason() -> None:
     refusals = Refusals("park", limits={"outbox.event.order": 3})
     refused = bad_row(refusals, 1)
 
@@ -186,8 +186,8 @@ def test_a_row_in_such_a_batch_keeps_its_own_reason() -> None:
     assert "its id is NULL" in refused.reason
 
 
-def test_what_was_delivered_before_goes_to_the_sink_again_and_is_not_parked() -> None:
-    """Its limit was a larger one then, or later events of a key did not wait."""
+def test_already_delivered_event_goes_to_the_sink_again() -> None:
+    """The limit was higher then, or keys were not blocked."""
     refusals = Refusals(
         "park",
         refused={at(2): "too large"},

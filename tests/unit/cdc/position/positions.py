@@ -1,4 +1,4 @@
-"""Parts for tests of the position: a record, and any record there could be."""
+"""Helpers for position tests: an example record, and a strategy for any record."""
 
 from __future__ import annotations
 

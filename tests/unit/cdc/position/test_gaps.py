@@ -1,4 +1,4 @@
-"""What nothing proves to be published stays in a gap, whatever happens to a relay."""
+"""Rows that are not proven to be published always stay in a gap."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ from tests.unit.cdc.position.positions import position
 OUTBOX, RETURNS = 16400, 16500
 
 
-def test_of_a_table_that_the_position_does_not_know_nothing_is_proven() -> None:
-    """As in a record of an older relay, or one behind another cluster's."""
+def test_uncovered_table_is_entirely_unproven() -> None:
+    """As in a position from an older release, or after adopting another cluster."""
     assert gaps_of(position(), OUTBOX) == EVERYTHING
     assert begins_anew(position(), [OUTBOX]) == [OUTBOX]
 
@@ -51,7 +51,7 @@ def test_a_later_session_changes_nothing() -> None:
     assert covering(begun, [OUTBOX], whole=(), next_xid=900) == begun
 
 
-def test_a_table_that_was_taken_off_and_put_back_begins_anew() -> None:
+def test_removed_and_readded_table_restarts_its_coverage() -> None:
     begun = covering(position(), [OUTBOX, RETURNS], whole={RETURNS}, next_xid=800)
     without = covering(begun, [OUTBOX], whole=(), next_xid=850)
 
@@ -60,7 +60,7 @@ def test_a_table_that_was_taken_off_and_put_back_begins_anew() -> None:
     assert gaps_of(again, RETURNS) == (Gap(0, 900),)
 
 
-def test_what_was_given_up_is_a_gap_from_the_horizon_to_the_next_session() -> None:
+def test_skip_leaves_a_gap_from_the_horizon_to_the_next_session() -> None:
     begun = covering(position(), [OUTBOX], whole=(), next_xid=800)
 
     given_up = interrupted(position(horizon=900, covered=begun.coverage.covered))
@@ -71,14 +71,14 @@ def test_what_was_given_up_is_a_gap_from_the_horizon_to_the_next_session() -> No
     assert gaps_of(goes_on, OUTBOX) == (Gap(0, 800), Gap(900, 950))
 
 
-def test_without_a_horizon_all_of_it_was_given_up() -> None:
+def test_skip_without_a_horizon_leaves_everything_unproven() -> None:
     begun = covering(position(), [OUTBOX], whole={OUTBOX}, next_xid=800)
 
     assert gaps_of(interrupted(begun), OUTBOX) == EVERYTHING
 
 
 def test_rows_published_from_the_table_close_the_gaps_they_were_in() -> None:
-    """Those that were left out had ids up to 849, and a gap below the horizon."""
+    """The omitted rows have xids up to 849, and there is a gap below the horizon."""
     begun = covering(position(), [OUTBOX], whole=(), next_xid=800)
     before = position(horizon=900, covered=begun.coverage.covered)
 
@@ -93,8 +93,8 @@ def test_rows_published_from_the_table_close_the_gaps_they_were_in() -> None:
     assert gaps_of(beyond, OUTBOX) == (Gap(0, 800), Gap(900, 950))
 
 
-def test_rows_that_a_snapshot_does_not_show_yet_stay_in_their_gap() -> None:
-    """Somebody was writing to the one table when it was taken, and not to the other."""
+def test_rows_invisible_to_the_snapshot_stay_in_their_gap() -> None:
+    """Only one of the two tables had an open write when it was taken."""
     begun = covering(position(), [OUTBOX, RETURNS], whole=(), next_xid=800)
 
     proven = looked_through(
@@ -108,10 +108,10 @@ def test_rows_that_a_snapshot_does_not_show_yet_stay_in_their_gap() -> None:
     assert gaps_of(proven, RETURNS) == gaps_of(later, OUTBOX) == ()
 
 
-def test_a_gap_keeps_the_latest_time_that_its_rows_tell() -> None:
-    """That tells them from later ones when they have been changed.
+def test_gap_keeps_the_newest_time_of_its_rows() -> None:
+    """That time identifies its rows after an UPDATE.
 
-    Two are joined at most as exactly as the one that is known less of.
+    A merged gap is only as precise as the less precise of the two.
     """
     noon, one = Latest("created_at", "12:00"), Latest("created_at", "13:00")
     begun = covering(
@@ -162,7 +162,7 @@ def test_a_partition_that_is_attached_later_brings_unpublished_rows() -> None:
     pairs=st.lists(st.tuples(st.integers(0, 60), st.integers(0, 60)), max_size=30),
     xid=st.integers(0, 60),
 )
-def test_joined_gaps_are_few_and_leave_out_nothing(
+def test_merged_gaps_are_few_and_cover_everything(
     pairs: list[tuple[int, int]], xid: int
 ) -> None:
     known = position(
@@ -177,7 +177,7 @@ def test_joined_gaps_are_few_and_leave_out_nothing(
     assert not is_missing or any(gap.first <= xid < gap.end for gap in found)
 
 
-def test_of_too_many_gaps_the_latest_become_one() -> None:
+def test_newest_gaps_are_merged_at_the_limit() -> None:
     given_up = tuple(Gap(xid, xid + 10) for xid in range(0, 1000, 100))
     known = position(covered=(Covered(OUTBOX, 0, given_up),), horizon=2000)
 

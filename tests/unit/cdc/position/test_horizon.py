@@ -1,4 +1,4 @@
-"""No row that may be unpublished lies below the horizon, whatever history it has."""
+"""No row that may be unpublished lies below the horizon, in any history."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ STEPS = st.lists(
 
 
 @given(STEPS)
-def test_rows_of_transactions_that_are_not_acknowledged_are_candidates(
+def test_unacknowledged_transactions_stay_above_the_horizon(
     steps: list[tuple[str, int]],
 ) -> None:
     history, position = History(), stored_position(0)
@@ -115,7 +115,7 @@ def test_the_horizon_never_goes_back() -> None:
     assert acknowledged(position, Lsn(11)).coverage.horizon == 50
 
 
-def test_a_sample_of_a_moment_before_is_left_out() -> None:
+def test_outdated_sample_is_ignored() -> None:
     position = sampled(stored_position(0), TransactionSample(50, 60, Lsn(10), 1))
     assert sampled(position, TransactionSample(40, 60, Lsn(10), 2)) == position
 
@@ -153,7 +153,7 @@ def test_an_overlap_is_forgotten_once_it_has_been_passed() -> None:
     assert acknowledged(position, Lsn(50)).recovery.overlap is None
 
 
-def test_all_below_a_horizon_had_ended_with_the_first_sample_that_says_so() -> None:
+def test_end_time_of_a_horizon_is_that_of_its_first_sample() -> None:
     samples = [
         TransactionSample(xmin, xmin, Lsn(xmin), xmin * 10) for xmin in (5, 7, 7, 9)
     ]

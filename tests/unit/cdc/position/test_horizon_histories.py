@@ -1,4 +1,4 @@
-"""A server's transactions, step by step: what the horizon promises holds at each."""
+"""The horizon's guarantee holds at every step of a simulated server."""
 
 from __future__ import annotations
 
@@ -169,7 +169,7 @@ Server.TestCase.settings = settings(
 TestServer = Server.TestCase
 
 
-def test_samples_are_fine_near_the_end_and_reach_back_to_the_first() -> None:
+def test_samples_are_thinned_out_but_keep_the_first() -> None:
     subject = position()
     for number in range(1000):
         subject = sampled(

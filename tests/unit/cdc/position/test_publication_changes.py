@@ -1,4 +1,4 @@
-"""Rows that a publication has left out are noticed, and nothing else is an alarm."""
+"""Publication changes that omit rows are detected, without false alarms."""
 
 from __future__ import annotations
 
@@ -52,22 +52,22 @@ def test_a_gap_is_noticed_however_the_table_comes_back(gap: str) -> None:
     assert changed_parts(before, now(after)) in ([ITSELF], [TABLE])
 
 
-def test_what_carried_the_table_throughout_is_enough() -> None:
+def test_one_unchanged_entry_for_the_table_is_enough() -> None:
     both = BY_TABLE | BY_SCHEMA
     assert changed_parts(BY_TABLE, now(both)) == []
     assert changed_parts(both, now(BY_SCHEMA)) == []
     assert changed_parts(both, now(BY_TABLE)) == []
 
 
-def test_a_table_that_is_new_or_not_wanted_any_more_is_no_gap() -> None:
+def test_added_or_removed_table_is_no_gap() -> None:
     both = BY_TABLE | {"table public.returns": "7:7"}
     assert changed_parts(BY_TABLE, now(both, "public.outbox", "public.returns")) == []
     assert changed_parts(both, now(BY_TABLE)) == []
     assert remembered(both, now(BY_TABLE)) == BY_TABLE
 
 
-def test_what_has_changed_since_a_transaction_is_known_without_a_look_before() -> None:
-    """Of storage and filters no version tells when they were made."""
+def test_changes_since_an_xid_need_no_earlier_fingerprint() -> None:
+    """The versions of storage and row filters contain no xid."""
     parts = BY_TABLE | {f"{STORAGE}public.outbox 1": "77", f"{ROW_FILTER}x": "abc"}
 
     assert changed_since(now(parts), 5) == []
@@ -75,8 +75,8 @@ def test_what_has_changed_since_a_transaction_is_known_without_a_look_before() -
     assert changed_since(now(parts), 2) == [ITSELF, TABLE]
 
 
-def test_another_publication_has_to_be_older_than_what_has_been_delivered() -> None:
-    """Then it has had every row since; its table may have joined it later."""
+def test_other_publication_must_predate_the_horizon() -> None:
+    """Only then has it had every row since; its table may have been added later."""
     other = {"publication other": "8:50", TABLE: "9:60"}
     assert changed_parts(BY_TABLE, now(other), horizon=61) == []
     assert changed_parts(BY_TABLE, now(other), horizon=(7 << 32) + 61) == []
@@ -90,8 +90,8 @@ def test_another_publication_has_to_be_older_than_what_has_been_delivered() -> N
     ]
 
 
-def test_a_gap_is_not_forgotten_by_looks_that_fall_into_it() -> None:
-    """The table may be outside, then the publication gone, then both made again."""
+def test_checks_during_a_gap_do_not_erase_it() -> None:
+    """The table is removed, then the publication dropped, then both recreated."""
     outside, gone = now({ITSELF: "1:2"}), now({})
     assert changed_parts(BY_TABLE, outside) == changed_parts(BY_TABLE, gone) == []
 
@@ -107,8 +107,8 @@ def test_storage_counts_while_the_columns_are_the_same() -> None:
     assert changed_parts({old: "1"}, now({other: "2"})) == []
 
 
-def test_a_table_of_which_other_rows_are_sent_is_noticed() -> None:
-    """Those that were left out before are proven by no horizon."""
+def test_changed_row_filter_is_detected() -> None:
+    """The horizon proves nothing about the rows that the old filter excluded."""
     filtered = BY_TABLE | {ROW_FILTER + "public.outbox": "md5"}
 
     assert has_same_filters(filtered, now(filtered))

@@ -1,4 +1,4 @@
-"""The record survives being stored, and nothing that is none is taken for one."""
+"""A position round-trips through JSON, and malformed records are rejected."""
 
 from __future__ import annotations
 
@@ -85,11 +85,11 @@ def parsed(members: object) -> Position:
 
 
 @given(subject=positions)
-def test_every_position_survives_being_stored(subject: Position) -> None:
+def test_every_position_round_trips(subject: Position) -> None:
     assert parse(subject.document()) == subject
 
 
-def test_a_record_with_everything_in_it_survives_being_stored() -> None:
+def test_position_with_every_field_round_trips() -> None:
     assert parse(FULL.document()) == FULL
 
 
@@ -102,7 +102,7 @@ def test_a_record_stays_small_enough_for_a_message() -> None:
     assert len(position(samples=samples).document()) < 4096
 
 
-def test_members_that_an_older_relay_did_not_write_mean_that_nothing_is_known() -> None:
+def test_missing_optional_members_default_to_unknown() -> None:
     members = document_of(FULL)
 
     found = parsed({name: members[name] for name in OLDEST})
@@ -110,8 +110,8 @@ def test_members_that_an_older_relay_did_not_write_mean_that_nothing_is_known() 
     assert found == position(fingerprint={})
 
 
-def test_what_the_first_relays_have_stored_is_read_to_the_last_member() -> None:
-    """As such a relay wrote it. Nothing of its tables is proven to be published."""
+def test_earliest_format_is_read_completely() -> None:
+    """A record as first written, which proves nothing about its tables."""
     stored = (
         b'{"version":1,"name":"shop","term":4,"epoch":1,"system_id":"73","timeline":2,'
         b'"database":"shop","slot":"walferry","plugin":"pgoutput","end_lsn":"0/16B3748",'
@@ -153,7 +153,7 @@ def test_what_the_first_relays_have_stored_is_read_to_the_last_member() -> None:
     )
 
 
-def test_members_of_a_later_relay_are_left_alone() -> None:
+def test_unknown_members_are_ignored() -> None:
     assert parsed(document_of(FULL) | {"of_tomorrow": [1]}) == FULL
 
 
@@ -164,7 +164,7 @@ def test_a_record_of_another_version_is_refused(version: object) -> None:
 
 
 @pytest.mark.parametrize("member", OLDEST)
-def test_a_record_without_a_member_that_all_have_is_refused(member: str) -> None:
+def test_record_without_a_required_member_is_refused(member: str) -> None:
     members = document_of(FULL)
     del members[member]
 
@@ -173,7 +173,7 @@ def test_a_record_without_a_member_that_all_have_is_refused(member: str) -> None
 
 
 @given(data=st.data())
-def test_a_record_that_was_cut_off_is_refused(data: st.DataObject) -> None:
+def test_truncated_record_is_refused(data: st.DataObject) -> None:
     whole = FULL.document()
     length = data.draw(st.integers(0, len(whole) - 1))
 
@@ -185,7 +185,7 @@ def test_a_record_that_was_cut_off_is_refused(data: st.DataObject) -> None:
 @example(b"[" * 100_000)
 @example(b"\xff\xfe")
 @example(b"null")
-def test_what_is_no_record_is_refused_and_raises_nothing_else(junk: bytes) -> None:
+def test_garbage_raises_only_value_error(junk: bytes) -> None:
     with pytest.raises(ValueError):  # noqa: PT011 - any text will do
         parse(junk)
 
@@ -237,7 +237,7 @@ def test_a_member_of_the_wrong_type_is_refused(wrong: str) -> None:
 
 
 @given(data=st.data(), value=json_values)
-def test_whatever_a_member_is_it_is_read_as_stored_or_refused(
+def test_any_member_value_is_read_exactly_or_refused(
     data: st.DataObject, value: object
 ) -> None:
     member = data.draw(st.sampled_from(sorted(document_of(FULL))))
@@ -257,10 +257,10 @@ def test_whatever_a_member_is_it_is_read_as_stored_or_refused(
     since_xmin=st.integers(0, 1 << 20),
     data=st.data(),
 )
-def test_an_overlap_shows_what_its_snapshot_shows(
+def test_overlap_matches_snapshot_visibility(
     xmax: int, since_xmin: int, data: st.DataObject
 ) -> None:
-    """Told by 32 bits of the id, as the stream has it."""
+    """Using the 32-bit xids of the stream."""
     xmin = xmax - since_xmin
     running = (
         data.draw(st.sets(st.integers(xmin, xmax - 1), max_size=5))

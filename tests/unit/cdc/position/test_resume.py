@@ -1,4 +1,4 @@
-"""At the start of a stream: repeats are dropped, another history is refused."""
+"""At the start of a stream, duplicates are dropped and divergence is detected."""
 
 from __future__ import annotations
 
@@ -57,10 +57,10 @@ HISTORY = st.lists(st.booleans(), min_size=1, max_size=20).map(
 
 
 @given(HISTORY, st.data())
-def test_on_our_history_exactly_what_is_behind_the_stored_position_passes(
+def test_only_events_after_the_stored_position_pass(
     history: list[Transaction], data: st.DataObject
 ) -> None:
-    """The slot may have forgotten any part of what is stored."""
+    """The slot may lag behind the stored position by any amount."""
     known = data.draw(st.integers(0, len(history)))
     first = data.draw(st.integers(0, known))
     end = 100 + 20 * known - data.draw(st.sampled_from([0, 10])) if known else 100
@@ -78,10 +78,10 @@ def test_on_our_history_exactly_what_is_behind_the_stored_position_passes(
 
 
 @given(HISTORY, st.integers(1, 1000))
-def test_on_another_history_nothing_passes_before_it_is_refused(
+def test_diverged_history_is_refused_before_any_event_passes(
     history: list[Transaction], shift: int
 ) -> None:
-    """The same positions, other transactions: a volume that was put back."""
+    """A restored volume has other transactions at the same LSNs."""
     last_transaction = Transaction(
         history[-1].at, history[-1].xid + shift, has_rows=True
     )
@@ -95,7 +95,7 @@ def test_on_another_history_nothing_passes_before_it_is_refused(
         passes(resume_filter, Transaction(end + 5, 5000, has_rows=True))
 
 
-def test_a_keepalive_beyond_a_missing_anchor_is_a_mismatch() -> None:
+def test_keepalive_past_a_missing_last_transaction_is_a_mismatch() -> None:
     last_transaction = Transaction(100, 7, has_rows=True)
     resume_filter = ResumeFilter(
         position_at(200, last_transaction), start=Lsn(50), end_lsn=Lsn(200)
@@ -105,8 +105,8 @@ def test_a_keepalive_beyond_a_missing_anchor_is_a_mismatch() -> None:
         resume_filter.passed(Lsn(110))
 
 
-def test_the_anchor_is_known_by_its_place_and_time_and_not_by_its_rows() -> None:
-    """Its table may have been taken off the settings since."""
+def test_last_transaction_is_recognized_without_its_rows() -> None:
+    """Its table may have been removed from the settings since."""
     last_transaction = Transaction(100, 7, has_rows=True)
     resume_filter = ResumeFilter(
         position_at(200, last_transaction), start=Lsn(50), end_lsn=Lsn(200)
@@ -116,7 +116,7 @@ def test_the_anchor_is_known_by_its_place_and_time_and_not_by_its_rows() -> None
     assert resume_filter.is_open
 
 
-def test_events_between_anchor_and_stored_position_are_a_mismatch() -> None:
+def test_events_between_last_transaction_and_position_are_a_mismatch() -> None:
     last_transaction = Transaction(100, 7, has_rows=True)
     resume_filter = ResumeFilter(
         position_at(200, last_transaction), start=Lsn(50), end_lsn=Lsn(200)
@@ -127,8 +127,8 @@ def test_events_between_anchor_and_stored_position_are_a_mismatch() -> None:
         passes(resume_filter, Transaction(140, 9, has_rows=True))
 
 
-def test_rows_of_a_table_that_was_not_asked_for_before_are_published() -> None:
-    """Ours had none there; whose they are is not known, and nothing may be lost."""
+def test_rows_of_a_newly_configured_table_are_published() -> None:
+    """Our history had no events there, but dropping them could lose data."""
     last_transaction = Transaction(100, 7, has_rows=True)
     resume_filter = ResumeFilter(
         position_at(200, last_transaction),
@@ -140,8 +140,8 @@ def test_rows_of_a_table_that_was_not_asked_for_before_are_published() -> None:
     assert passes(resume_filter, Transaction(140, 9, has_rows=True))
 
 
-def test_what_an_operator_has_given_up_is_dropped_and_no_mismatch() -> None:
-    """A server that crashes may forget that the slot was moved past it."""
+def test_skipped_range_is_dropped_without_a_mismatch() -> None:
+    """A server crash may undo the advance of the slot."""
     last_transaction = Transaction(100, 7, has_rows=True)
     position = position_at(200, last_transaction)
     resume_filter = ResumeFilter(
@@ -153,8 +153,8 @@ def test_what_an_operator_has_given_up_is_dropped_and_no_mismatch() -> None:
         passes(resume_filter, Transaction(150, 9, has_rows=True))
 
 
-def test_a_transaction_that_was_given_up_is_dropped_and_no_other() -> None:
-    """Also when what was before it has to be sent once more."""
+def test_only_the_skipped_transaction_is_dropped() -> None:
+    """Even if the transactions before it have to be resent."""
     position = position_at(100, None).with_recovery(skipped=(Lsn(140),))
     resume_filter = ResumeFilter(position, start=Lsn(100), end_lsn=Lsn(100))
     history = [Transaction(at, at, has_rows=True) for at in (120, 140, 160, 180)]
@@ -163,7 +163,7 @@ def test_a_transaction_that_was_given_up_is_dropped_and_no_other() -> None:
     assert resume_filter.is_open
 
 
-def test_it_opens_when_the_stored_position_has_been_passed() -> None:
+def test_filter_opens_after_the_stored_position() -> None:
     resume_filter = ResumeFilter(
         position_at(200, None), start=Lsn(50), end_lsn=Lsn(200)
     )
@@ -175,14 +175,14 @@ def test_it_opens_when_the_stored_position_has_been_passed() -> None:
     assert not resume_filter.is_already_published()
 
 
-def test_it_is_open_from_the_start_when_there_is_nothing_to_meet() -> None:
+def test_filter_starts_open_if_there_is_nothing_to_verify() -> None:
     last_transaction = Transaction(100, 7, has_rows=True)
     assert ResumeFilter(
         position_at(200, last_transaction), start=Lsn(200), end_lsn=Lsn(200)
     ).is_open
 
 
-def test_a_row_before_any_transaction_is_the_assemblers_to_refuse() -> None:
+def test_row_outside_a_transaction_is_left_to_the_assembler() -> None:
     resume_filter = ResumeFilter(
         position_at(200, None), start=Lsn(50), end_lsn=Lsn(200)
     )
@@ -190,7 +190,7 @@ def test_a_row_before_any_transaction_is_the_assemblers_to_refuse() -> None:
     resume_filter.commit(Commit(commit_lsn=Lsn(60), end_lsn=Lsn(70)))
 
 
-def test_what_a_resnapshot_has_published_is_dropped_until_it_is_passed() -> None:
+def test_resnapshot_overlap_is_dropped_until_it_is_passed() -> None:
     position = stored_position(100, overlap=Overlap("700:703:701", Lsn(300)))
     resume_filter = ResumeFilter(position, start=Lsn(100), end_lsn=Lsn(100))
     assert not resume_filter.is_open

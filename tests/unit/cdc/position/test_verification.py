@@ -1,4 +1,4 @@
-"""Each way in which a server may disagree is named, and its commands with it."""
+"""Each mismatch between server and position is reported with its remedies."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def disagreement(stored: Position, found: ServerState) -> SourceMismatch:
     return refused.value
 
 
-def test_a_server_as_it_was_left_is_agreed_with() -> None:
+def test_unchanged_server_passes() -> None:
     verify(position(), seen())
     verify(position(), seen(slot=slot(10)))  # it has forgotten
     verify(position(), seen(slot=slot(None)))
@@ -136,7 +136,7 @@ def test_a_server_as_it_was_left_is_agreed_with() -> None:
         ),
     ],
 )
-def test_every_disagreement_has_its_name(
+def test_every_mismatch_has_its_cause(
     changes: dict[str, Any], cause: MismatchCause, words: str
 ) -> None:
     found = disagreement(position(), seen(**changes))
@@ -148,7 +148,7 @@ def test_every_disagreement_has_its_name(
     assert found.hint
 
 
-def test_an_idle_position_beyond_the_switch_concerns_nobody() -> None:
+def test_position_past_the_switch_without_events_passes() -> None:
     promoted = seen(timeline=2, switches={1: Lsn(950)}, slot=slot(940))
     verify(position(), promoted)
     assert history_end(position(), promoted) == Lsn(950)
@@ -156,7 +156,7 @@ def test_an_idle_position_beyond_the_switch_concerns_nobody() -> None:
     assert disagreement(position(), moved).cause is MismatchCause.MOVED
 
 
-def test_a_slot_that_a_promoted_standby_never_had_is_no_drop() -> None:
+def test_slot_missing_after_a_promotion_names_the_promotion() -> None:
     promoted = seen(timeline=2, switches={1: Lsn(950)}, slot=None)
     found = disagreement(position(), promoted)
     assert found.cause is MismatchCause.DROPPED
@@ -172,7 +172,7 @@ def test_a_slot_that_a_promoted_standby_never_had_is_no_drop() -> None:
         ({"slot": slot(9, synced=True)}, "cannot be read"),
     ],
 )
-def test_a_standby_is_waited_for_until_it_can_be_judged(
+def test_standby_is_awaited_until_it_can_be_verified(
     changes: dict[str, Any], said: str
 ) -> None:
     assert said in waits_for_promotion(position(), seen(is_standby=True, **changes))
@@ -203,7 +203,7 @@ def test_an_unfinished_resnapshot_and_a_doubt_stop_a_start() -> None:
     assert not doubted.is_same_history
 
 
-def test_what_goes_on_across_a_promotion_forgets_what_was_behind_the_switch() -> None:
+def test_promotion_discards_samples_after_the_switch() -> None:
     samples = (
         TransactionSample(10, 12, Lsn(800), 1),
         TransactionSample(20, 22, Lsn(990), 2),
@@ -224,8 +224,8 @@ def test_what_goes_on_across_a_promotion_forgets_what_was_behind_the_switch() ->
     assert (same.identity.slot, same.identity.plugin) == ("new", "wal2json")
 
 
-def test_what_was_to_be_left_out_behind_a_promotion_is_somebody_elses_now() -> None:
-    """Another transaction may commit at the same place, and under the same number."""
+def test_promotion_discards_skips_after_the_switch() -> None:
+    """Another transaction may commit at the same LSN, with the same xid."""
     stored = position(
         skipped=(Lsn(940), Lsn(980)), overlap=Overlap("700:710:", Lsn(990))
     )
@@ -238,8 +238,8 @@ def test_what_was_to_be_left_out_behind_a_promotion_is_somebody_elses_now() -> N
         assert goes_on(stored, same).recovery.skipped == stored.recovery.skipped
 
 
-def test_a_standby_that_was_promoted_while_it_was_streamed_from_is_the_same() -> None:
-    """As long as it is the same process."""
+def test_standby_promoted_while_streaming_keeps_its_history() -> None:
+    """As long as the postmaster has not restarted."""
     stored, promoted = position(server_started_us=7), seen(timeline=2, started_us=7)
 
     assert on_own_timeline(stored, promoted).identity.timeline == 2
@@ -247,8 +247,8 @@ def test_a_standby_that_was_promoted_while_it_was_streamed_from_is_the_same() ->
     assert on_own_timeline(position(), seen(timeline=2)) == position()
 
 
-def test_what_is_not_acknowledged_makes_no_horizon_across_a_promotion() -> None:
-    """Both histories have it, but it was never delivered."""
+def test_promotion_keeps_unacknowledged_events_above_the_horizon() -> None:
+    """Both histories have the event, but it was never delivered."""
     samples = (
         TransactionSample(10, 12, Lsn(800), 1),
         TransactionSample(20, 22, Lsn(1100), 2),
@@ -259,7 +259,7 @@ def test_what_is_not_acknowledged_makes_no_horizon_across_a_promotion() -> None:
     assert after.end_lsn == Lsn(1000)
 
 
-def test_a_changed_publication_was_last_seen_whole_with_the_newest_sample() -> None:
+def test_publication_gap_begins_at_the_newest_sample() -> None:
     stored = position(samples=(TransactionSample(1, 1, Lsn(0x900), 1),))
     found = changed(stored, CHANGED)
     assert "since 0/900" in str(found)
@@ -267,15 +267,15 @@ def test_a_changed_publication_was_last_seen_whole_with_the_newest_sample() -> N
     verify_publication(stored, publication(), goes_on_at=None)
 
 
-def test_a_table_that_was_unlogged_for_a_while_is_named_with_what_was_done() -> None:
+def test_temporarily_unlogged_table_is_reported() -> None:
     part = "storage of public.outbox 1234"
     stored = position(fingerprint={part: "7"})
     found = changed(stored, publication(**{part: "8"}))
     assert str(found).startswith("storage of public.outbox: rewritten")
 
 
-def test_an_error_names_the_position_that_the_session_has_come_to() -> None:
-    """What was in flight when it was made is acknowledged by the time it is shown."""
+def test_mismatch_names_the_final_position() -> None:
+    """Events in flight are acknowledged between raising and reporting it."""
     found = changed(position(), CHANGED)
     shown = found.at(replace(position(), end_lsn=Lsn(0x2000)))
     assert (str(shown), shown.cause) == (str(found), found.cause)
@@ -287,7 +287,7 @@ def test_an_error_names_the_position_that_the_session_has_come_to() -> None:
 
 
 @pytest.mark.parametrize("cause", list(MismatchCause))
-def test_one_screen_says_what_happened_and_what_to_choose_from(
+def test_report_shows_the_facts_and_the_choices(
     cause: MismatchCause,
 ) -> None:
     found = SourceMismatch(
@@ -306,7 +306,7 @@ def test_one_screen_says_what_happened_and_what_to_choose_from(
         assert "cdc adopt --accept-gap 0/2000" in shown
 
 
-def test_a_screen_without_an_event_and_without_a_rate() -> None:
+def test_report_without_a_last_event_or_a_wal_rate() -> None:
     found = SlotGone(
         "gone", cause=MismatchCause.DROPPED, position=position(last_transaction=None)
     )

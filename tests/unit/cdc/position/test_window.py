@@ -1,4 +1,4 @@
-"""The window: room for what is acknowledged, a position for its prefix only."""
+"""Acknowledgements free the window in any order, but advance the position in order."""
 
 from __future__ import annotations
 
@@ -146,8 +146,8 @@ def test_a_batch_inside_a_transaction_moves_nothing_until_its_end() -> None:
     assert window.position == 50
 
 
-def test_the_transaction_is_that_of_the_position_and_not_of_a_later_batch() -> None:
-    """A start looks for it in the stream; a later one would not come by again."""
+def test_last_transaction_matches_the_position() -> None:
+    """A restart looks for it in the stream, so it must not be a later one."""
     window = Window(LIMIT_BYTES)
     first, second, third = sent(50), sent(60), sent(70)
     for batch in (first, second, third):
@@ -161,7 +161,7 @@ def test_the_transaction_is_that_of_the_position_and_not_of_a_later_batch() -> N
     assert (window.position, window.last) == (70, transaction(70))
 
 
-def test_an_offer_made_while_something_was_in_flight_counts_afterwards() -> None:
+def test_offer_applies_once_nothing_is_in_flight() -> None:
     window, batch = Window(LIMIT_BYTES), sent(50)
     window.add(batch)
 
@@ -172,7 +172,7 @@ def test_an_offer_made_while_something_was_in_flight_counts_afterwards() -> None
     assert window.position == 70
 
 
-def test_a_transaction_that_ends_before_one_already_known_is_refused() -> None:
+def test_transaction_out_of_order_is_refused() -> None:
     window = Window(LIMIT_BYTES, Lsn(10))
     window.add(sent(50))
     window.add(sent())

@@ -149,7 +149,7 @@ SIZES = st.lists(st.lists(st.integers(1, 300), max_size=5), max_size=12)
 def test_bytes_in_flight_never_exceed_the_window_plus_one_piece(
     sizes: list[list[int]], window_bytes: int, known: set[int]
 ) -> None:
-    """And the window is used: nothing is awaited while there is room."""
+    """The window is also used fully: nothing is awaited while there is room."""
     numbers = iter(range(1000))
     pieces = [
         [one for size in piece for one in rows(next(numbers), size_bytes=size)]
@@ -241,7 +241,7 @@ async def test_full_window_pauses_reading() -> None:
 async def test_failed_delivery_is_raised_and_not_counted(
     window_bytes: int,
 ) -> None:
-    """At once where the window is full, else behind the last row."""
+    """Immediately if the window is full, otherwise after the last row."""
     sink = MemorySink(FaultScript(fail={1: SinkUncertain("gone")}))
     pieces = Pieces(rows(1, 2), rows(3), rows(4), rows(5))
     subject = Subject(sink, window_bytes=window_bytes)
@@ -312,7 +312,7 @@ def test_rate_is_averaged_since_the_start() -> None:
 async def test_unacknowledged_event_times_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It may be of a topic that does not exist; the snapshot must not stay open."""
+    """Its topic may not exist, and the snapshot must not stay open forever."""
     monkeypatch.setattr("cdc.recovery.publisher.DELIVERY_LIMIT_S", 0.01)
     subject = Subject(MemorySink(FaultScript(hold={1})), window_bytes=1)
     with pytest.raises(SinkUncertain, match="nothing was acknowledged for"):

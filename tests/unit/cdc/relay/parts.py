@@ -1,4 +1,4 @@
-"""Parts for unit tests of the relay: frames as pgoutput sends them, routes, a relay."""
+"""Helpers for the relay's unit tests: pgoutput frames, routes and a relay."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Messages become batches of events; what was published before is left out."""
+"""Messages become batches of events, without those that were already published."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def filter_at(
     )
 
 
-async def test_repeats_are_dropped_and_counted_until_the_stored_position() -> None:
+async def test_duplicates_are_dropped_and_counted_until_the_stored_position() -> None:
     played = Played(filter_at(2500, start=500, last_transaction=2000))
 
     await played.play(*transaction(1000, relation(), event(1), event(2)))
@@ -108,7 +108,7 @@ async def test_repeats_are_dropped_and_counted_until_the_stored_position() -> No
     assert played.skipped(SkipKind.REPEAT) == 3
 
 
-async def test_the_anchor_at_the_stored_position_opens_the_way_by_itself() -> None:
+async def test_last_transaction_at_the_stored_position_opens_the_filter() -> None:
     played = Played(filter_at(1000 + COMMIT_SIZE, start=500, last_transaction=1000))
 
     await played.play(*transaction(1000, relation(), event(1)))
@@ -116,8 +116,8 @@ async def test_the_anchor_at_the_stored_position_opens_the_way_by_itself() -> No
     assert played.subject.is_on_our_history
 
 
-async def test_a_transaction_of_repeats_leads_to_no_position_of_its_own() -> None:
-    """Until the history is known to be ours, they may be something else."""
+async def test_duplicate_transaction_does_not_advance_the_position() -> None:
+    """Until the history is verified, apparent duplicates may be new events."""
     played = Played(filter_at(2500, start=500, last_transaction=2000))
 
     await played.play(*transaction(1000, relation(), event(1)))
@@ -127,7 +127,7 @@ async def test_a_transaction_of_repeats_leads_to_no_position_of_its_own() -> Non
     assert (batch.events, batch.position, batch.last_transaction) == ([], None, None)
 
 
-async def test_on_another_history_it_ends_before_the_first_event() -> None:
+async def test_diverged_history_fails_before_the_first_event() -> None:
     played = Played(filter_at(2500, start=500, last_transaction=2000, xid=7))
     await played.play(*transaction(1000, relation(), event(1), xid=6))
     await played.play(*transaction(2000, event(2), xid=8))
@@ -140,7 +140,7 @@ async def test_on_another_history_it_ends_before_the_first_event() -> None:
     assert not played.subject.is_on_our_history
 
 
-async def test_an_event_where_our_history_had_none_ends_it() -> None:
+async def test_event_missing_from_our_history_is_a_mismatch() -> None:
     played = Played(filter_at(2500, start=500, last_transaction=1000))
     await played.play(*transaction(1000, relation(), event(1)))
 
@@ -150,7 +150,7 @@ async def test_an_event_where_our_history_had_none_ends_it() -> None:
     assert played.events() == []
 
 
-async def test_other_tables_where_our_history_had_no_event_are_no_matter() -> None:
+async def test_rows_of_other_tables_are_no_mismatch() -> None:
     played = Played(filter_at(2500, start=500, last_transaction=1000))
 
     await played.play(*transaction(1000, relation(), event(1)))
@@ -162,7 +162,7 @@ async def test_other_tables_where_our_history_had_no_event_are_no_matter() -> No
     assert played.skipped(SkipKind.FOREIGN_INSERT) == 1
 
 
-async def test_a_keepalive_beyond_the_stored_position_opens_the_way() -> None:
+async def test_keepalive_past_the_stored_position_opens_the_filter() -> None:
     played = Played(filter_at(2500, start=1500, last_transaction=1000))
 
     await played.play(keepalive(2499))
@@ -172,7 +172,7 @@ async def test_a_keepalive_beyond_the_stored_position_opens_the_way() -> None:
     await played.play(keepalive(2600))
 
 
-async def test_a_keepalive_beyond_the_anchor_that_has_not_come_ends_it() -> None:
+async def test_keepalive_past_a_missing_last_transaction_is_a_mismatch() -> None:
     played = Played(filter_at(2500, start=500, last_transaction=1000))
 
     await played.play(keepalive(1000))
@@ -180,7 +180,7 @@ async def test_a_keepalive_beyond_the_anchor_that_has_not_come_ends_it() -> None
         await played.play(keepalive(1000 + COMMIT_SIZE))
 
 
-async def test_without_anything_stored_everything_is_new() -> None:
+async def test_everything_is_new_without_a_stored_position() -> None:
     played = Played()
 
     await played.play(*transaction(1000, relation(), event(1)))
@@ -191,7 +191,7 @@ async def test_without_anything_stored_everything_is_new() -> None:
     assert played.skipped(SkipKind.REPEAT) == 0
 
 
-async def test_a_row_of_an_unknown_relation_waits_inside_until_it_is_known() -> None:
+async def test_row_of_an_unknown_relation_waits_for_the_lookup() -> None:
     played = Played()
     begin, described, first, commit = transaction(1000, relation(), event(1))
     await played.play(begin, described)
@@ -206,9 +206,7 @@ async def test_a_row_of_an_unknown_relation_waits_inside_until_it_is_known() -> 
     assert played.events() == ["id-1"]
 
 
-async def test_the_publication_is_looked_at_before_the_first_row_of_each_telling() -> (
-    None
-):
+async def test_publication_is_checked_after_each_relation_message() -> None:
     played = Played()
 
     await played.play(*transaction(1000, relation(), event(1), event(2)))
@@ -222,7 +220,7 @@ async def test_the_publication_is_looked_at_before_the_first_row_of_each_telling
     assert played.looks == 2
 
 
-async def test_rows_find_their_own_however_often_their_table_is_told_anew() -> None:
+async def test_rows_keep_their_mapper_across_relation_messages() -> None:
     played = Played()
     tellings = [part for n in range(MANY) for part in (relation(), event(n))]
 
@@ -247,8 +245,8 @@ async def test_an_event_that_is_held_back_outlives_any_number_of_other_tables() 
     assert played.skipped(SkipKind.FOREIGN_INSERT) == MANY
 
 
-async def test_a_time_that_a_replication_origin_gave_does_not_time_an_event() -> None:
-    """It may stand still for hours, and so would the record's time and the latency."""
+async def test_origin_commit_time_is_not_used_as_the_event_time() -> None:
+    """It may stand still for hours, which would distort timestamps and latency."""
     played = Played()
     begin, *rest = transaction(1000, relation(), event(1), event(2))
 
@@ -279,7 +277,7 @@ async def test_a_batch_is_timed_by_the_transaction_of_its_first_event() -> None:
     assert played.subject.flush().committed_at_us == PG_EPOCH_US + 77
 
 
-async def test_changes_that_are_no_inserts_are_counted() -> None:
+async def test_changes_other_than_inserts_are_counted() -> None:
     played = Played()
     await played.play(*transaction(1000, relation(), event(1)))
 
@@ -290,7 +288,7 @@ async def test_changes_that_are_no_inserts_are_counted() -> None:
 
 
 @pytest.mark.parametrize("values", [("1",), ("1",) * 9])
-async def test_a_row_that_is_not_of_its_layout_is_no_message(
+async def test_row_that_does_not_match_its_layout_is_rejected(
     values: tuple[str, ...],
 ) -> None:
     played = Played()
@@ -301,8 +299,8 @@ async def test_a_row_that_is_not_of_its_layout_is_no_message(
         await played.play(insert(*values))
 
 
-async def test_a_first_row_beyond_the_limit_fills_nothing_that_could_be_sent() -> None:
-    """It stays until another one or the commit follows, and is not full again."""
+async def test_oversized_first_row_fills_the_batch_only_once() -> None:
+    """It is held back until another row or the commit follows."""
     played = Played(batch_bytes=1)
     begin, *rest = transaction(2000, relation(), event(1), event(2), event(3))
     await played.play(begin, rest.pop(0), rest.pop(0))
@@ -325,10 +323,10 @@ CUTS = st.lists(st.lists(st.booleans(), min_size=1, max_size=6), max_size=12)
 
 
 @given(CUTS)
-def test_every_event_comes_once_in_order_and_only_the_last_is_marked(
+def test_events_come_once_in_order_and_only_the_last_is_marked(
     transactions: list[list[bool]],
 ) -> None:
-    """All but the newest may go, however large its transaction gets."""
+    """All but the newest event are released, however large the transaction."""
 
     async def flushed() -> list[EventBatch]:
         played, batches = Played(), []
@@ -368,7 +366,7 @@ def test_every_event_comes_once_in_order_and_only_the_last_is_marked(
             assert batch.end_lsn == batch.position == end_lsn
 
 
-async def test_the_beginning_of_a_transaction_can_be_dropped() -> None:
+async def test_open_transaction_can_be_dropped() -> None:
     played = Played()
     await played.play(*transaction(1000, relation(), event(1)))
     await played.play(*transaction(2000, event(2), event(3))[:-1])
@@ -381,7 +379,7 @@ async def test_the_beginning_of_a_transaction_can_be_dropped() -> None:
     assert played.subject.transaction is not None
 
 
-async def test_a_position_is_news_once() -> None:
+async def test_position_is_reported_once() -> None:
     played = Played()
     assert not played.subject.has_news
     assert played.subject.flush().position == ZERO
@@ -393,7 +391,7 @@ async def test_a_position_is_news_once() -> None:
     assert not played.subject.has_news
 
 
-async def test_a_keepalive_inside_a_transaction_tells_nothing_of_its_end() -> None:
+async def test_keepalive_inside_a_transaction_is_ignored() -> None:
     played = Played()
     begin, commit = transaction(1000)
 
@@ -408,8 +406,8 @@ MESSAGES = st.sampled_from(["begin", "row", "row", "commit", "commit elsewhere"]
 
 
 @given(st.lists(MESSAGES, max_size=30))
-def test_any_order_of_messages_is_a_transaction_or_refused(kinds: list[str]) -> None:
-    """And a refused message changes nothing: what comes after is judged as before."""
+def test_any_message_order_is_accepted_or_rejected_cleanly(kinds: list[str]) -> None:
+    """A rejected message leaves the state unchanged."""
 
     async def judged() -> list[str]:
         played, at, rows = Played(), 0, 0
@@ -454,14 +452,14 @@ def test_any_order_of_messages_is_a_transaction_or_refused(kinds: list[str]) -> 
         ),
     ],
 )
-async def test_any_other_order_than_begin_rows_commit_is_refused(
+async def test_messages_out_of_sequence_are_rejected(
     frames: list[Frame], refused: str
 ) -> None:
     with pytest.raises(DecodeError, match=refused):
         await Played().play(*frames)
 
 
-async def test_an_origin_outside_of_a_transaction_times_nothing() -> None:
+async def test_origin_outside_a_transaction_is_ignored() -> None:
     played = Played()
 
     await played.play(b"O\0\0\0\0\0\0\0\0name\0", *transaction(1000)[:1])
@@ -477,7 +475,7 @@ async def test_an_origin_outside_of_a_transaction_times_nothing() -> None:
         ({"no_key": 2}, {"no_key"}),
     ],
 )
-async def test_what_is_peculiar_about_a_tables_rows_is_noted(
+async def test_row_anomalies_are_recorded(
     peculiar: dict[str, int], ignored: set[str]
 ) -> None:
     played = Played()

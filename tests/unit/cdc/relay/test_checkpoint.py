@@ -1,4 +1,4 @@
-"""Acknowledged, then stored, then confirmed; and not written more often than wanted."""
+"""A position is acknowledged, stored and confirmed in turn, at a limited rate."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ async def test_a_position_is_stored_before_it_is_confirmed() -> None:
     assert there.confirmations == there.stored == [Lsn(n) for n in range(200, 1000, 50)]
 
 
-async def test_what_is_not_stored_yet_is_not_confirmed() -> None:
+async def test_unstored_position_is_not_confirmed() -> None:
     store = Held()
     there = Watched(store)
 
@@ -134,7 +134,7 @@ async def test_a_foreign_advance_is_stored_before_it_is_confirmed_too() -> None:
     assert there.written[-1].last_transaction is None
 
 
-async def test_what_is_written_has_all_that_the_next_start_needs() -> None:
+async def test_stored_position_has_all_that_a_restart_needs() -> None:
     there = watched()
     sample = TransactionSample(7, 9, Lsn(150), 1_700_000_000_000)
     there.subject.add_sample(sample, PARTS)
@@ -156,7 +156,7 @@ async def test_what_is_written_has_all_that_the_next_start_needs() -> None:
     )
 
 
-async def test_while_events_flow_writes_wait_for_the_pace_and_take_the_newest() -> None:
+async def test_writes_are_paced_and_store_the_newest_position() -> None:
     there = watched(pace=WriteInterval(events_s=LONG_S, idle_s=0.0, idle_bytes=0))
 
     async with there.running():
@@ -172,7 +172,7 @@ async def test_while_events_flow_writes_wait_for_the_pace_and_take_the_newest() 
     assert there.written[-1].last_transaction == last_transaction(290)
 
 
-async def test_no_more_is_written_than_the_pace_allows() -> None:
+async def test_write_rate_is_limited() -> None:
     pace_s = 0.05
     there = watched(pace=WriteInterval(events_s=pace_s, idle_s=LONG_S, idle_bytes=0))
     began_at = time.monotonic()
@@ -191,7 +191,7 @@ async def test_no_more_is_written_than_the_pace_allows() -> None:
     assert len(there.stored) <= 1 + (time.monotonic() - began_at) / pace_s
 
 
-async def test_foreign_wal_is_no_reason_to_write_before_there_is_enough_of_it() -> None:
+async def test_little_foreign_wal_causes_no_write() -> None:
     there = watched(pace=WriteInterval(events_s=0.0, idle_s=0.0, idle_bytes=1000))
 
     async with there.running():
@@ -204,7 +204,7 @@ async def test_foreign_wal_is_no_reason_to_write_before_there_is_enough_of_it() 
         await eventually(lambda: there.confirmations == [1100])
 
 
-async def test_foreign_wal_waits_for_its_own_pace_and_an_event_does_not() -> None:
+async def test_foreign_wal_is_stored_at_the_idle_pace_and_events_sooner() -> None:
     there = watched(pace=WriteInterval(events_s=0.0, idle_s=LONG_S, idle_bytes=10))
 
     async with there.running():
@@ -218,7 +218,7 @@ async def test_foreign_wal_waits_for_its_own_pace_and_an_event_does_not() -> Non
         await eventually(lambda: there.stored == [200, 90_048])
 
 
-async def test_the_end_stores_what_is_left_whatever_the_pace() -> None:
+async def test_finish_stores_the_position_immediately() -> None:
     there = watched(
         pace=WriteInterval(events_s=LONG_S, idle_s=LONG_S, idle_bytes=1 << 30)
     )
@@ -230,7 +230,7 @@ async def test_the_end_stores_what_is_left_whatever_the_pace() -> None:
     assert there.stored == there.confirmations == [101]
 
 
-async def test_the_end_writes_nothing_when_all_is_stored() -> None:
+async def test_finish_writes_nothing_if_up_to_date() -> None:
     there = watched()
 
     there.subject.add_sample(TransactionSample(7, 9, Lsn(90), 1), PARTS)
@@ -240,7 +240,7 @@ async def test_the_end_writes_nothing_when_all_is_stored() -> None:
     assert there.stored == []
 
 
-async def test_a_sample_is_no_reason_to_write() -> None:
+async def test_sample_alone_causes_no_write() -> None:
     there = watched()
 
     async with there.running():
@@ -253,7 +253,7 @@ async def test_a_sample_is_no_reason_to_write() -> None:
     )
 
 
-async def test_a_sample_that_comes_during_a_write_is_kept_for_the_next() -> None:
+async def test_sample_during_a_write_is_kept_for_the_next() -> None:
     store = Held()
     there = Watched(store)
     first, second = (
@@ -278,7 +278,7 @@ async def test_a_sample_that_comes_during_a_write_is_kept_for_the_next() -> None
     assert there.written[1].coverage.horizon == 8
 
 
-async def test_what_is_acknowledged_during_a_write_is_in_the_next_one() -> None:
+async def test_acknowledgement_during_a_write_is_in_the_next() -> None:
     store = Held()
     there = Watched(store)
 
@@ -296,7 +296,7 @@ async def test_what_is_acknowledged_during_a_write_is_in_the_next_one() -> None:
     ]
 
 
-async def test_a_slot_that_has_forgotten_follows_without_a_write() -> None:
+async def test_lagging_slot_is_confirmed_without_a_write() -> None:
     there = watched()
 
     async with there.running():
@@ -308,7 +308,7 @@ async def test_a_slot_that_has_forgotten_follows_without_a_write() -> None:
     assert there.stored == []
 
 
-async def test_a_store_that_fails_ends_it_and_nothing_is_confirmed() -> None:
+async def test_failed_write_raises_and_confirms_nothing() -> None:
     there = watched()
     there.store.failing = SinkUncertain("no answer")
 
@@ -326,8 +326,8 @@ async def test_a_store_that_fails_ends_it_and_nothing_is_confirmed() -> None:
     assert there.confirmations == [200]
 
 
-async def test_a_write_that_was_cut_off_is_made_again_at_the_end() -> None:
-    """Whether it is stored is not known, so it is not confirmed."""
+async def test_interrupted_write_is_repeated_at_the_end() -> None:
+    """Its outcome is unknown, so it is not confirmed."""
     store = Held()
     there = Watched(store)
 
@@ -342,8 +342,8 @@ async def test_a_write_that_was_cut_off_is_made_again_at_the_end() -> None:
     assert there.stored == there.confirmations == [200]
 
 
-async def test_it_is_stored_whether_events_are_parked() -> None:
-    """A relay that may not read them any more has to know that there are some."""
+async def test_position_records_whether_events_are_parked() -> None:
+    """A relay that loses access to the store must know that it had events."""
     there = watched()
     async with there.running():
         for number, parked in enumerate([0, 2, 0], start=2):

@@ -1,4 +1,4 @@
-"""What is said of an error that ended a session."""
+"""How the error that ended a session is classified and logged."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ GONE = SlotGone(
         (KeyError("a bug"), False),
     ],
 )
-def test_what_may_pass_by_itself_is_told_from_what_may_not(
+def test_transient_errors_are_distinguished_from_permanent_ones(
     exc: Exception,
     passes: bool,  # noqa: FBT001 - a column of the table
 ) -> None:
@@ -74,9 +74,7 @@ def test_what_may_pass_by_itself_is_told_from_what_may_not(
         (SlotMissing(), State.PARKED),
     ],
 )
-def test_each_decision_is_waited_for_in_a_state_of_its_own(
-    exc: Exception, state: State
-) -> None:
+def test_each_operator_error_has_its_own_state(exc: Exception, state: State) -> None:
     assert state_of(exc) is state
     assert state in OPERATOR
 
@@ -91,13 +89,11 @@ def test_each_decision_is_waited_for_in_a_state_of_its_own(
         (KeyError("a bug"), "bug"),
     ],
 )
-def test_an_error_has_a_word_for_the_metrics(exc: Exception, kind: str) -> None:
+def test_error_has_a_metric_label(exc: Exception, kind: str) -> None:
     assert kind_of(exc) == kind
 
 
-def test_a_disagreement_is_told_with_its_position_and_the_commands_to_choose_from() -> (
-    None
-):
+def test_mismatch_is_logged_with_its_position_and_choices() -> None:
     assert facts_of(MOVED) == {
         "kind": "position_mismatch",
         "reason": "slot walferry stands at 0/9",
@@ -108,14 +104,14 @@ def test_a_disagreement_is_told_with_its_position_and_the_commands_to_choose_fro
     }
 
 
-def test_what_the_server_cannot_decode_is_told_with_its_commit() -> None:
+def test_decoding_failure_is_logged_with_its_commit_lsn() -> None:
     known = DecodingFailed("cannot", commit_lsn=Lsn(0x20))
 
     assert facts_of(known)["commit_lsn"] == "0/20"
     assert "commit_lsn" not in facts_of(DecodingFailed("cannot"))
 
 
-def test_an_error_of_nobody_is_told_without_a_remedy() -> None:
+def test_unknown_error_is_logged_without_a_remedy() -> None:
     assert facts_of(ValueError("what")) == {
         "kind": "bug",
         "reason": "what",

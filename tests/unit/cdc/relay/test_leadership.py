@@ -1,4 +1,4 @@
-"""What the relay that leads tells its sink."""
+"""The history identifier that the leader passes to its sink."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ SERVER = ServerState(
 OUTBOX, OTHER = TableName("public", "outbox"), TableName("public", "other")
 
 
-def test_where_a_position_can_belong_to_another_event_the_history_is_another() -> None:
-    """A sink that goes by positions would take the other event for a repeat."""
+def test_history_changes_whenever_positions_can_be_reused() -> None:
+    """A sink that deduplicates by position would drop the new event."""
     ours = history_of(SERVER, [OUTBOX])
 
     assert history_of(SERVER, [OUTBOX, OTHER]) != ours

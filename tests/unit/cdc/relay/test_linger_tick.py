@@ -1,4 +1,4 @@
-"""The end of a linger is not slept through."""
+"""A linger's timer does not fire early."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from cdc.relay.source import TICK_S
 TIMERS = 200
 
 
-def test_a_timer_of_uvloop_a_tick_late_is_never_early() -> None:
-    """It rounds to milliseconds: without the tick one in twelve was."""
+def test_uvloop_timer_with_an_extra_tick_is_never_early() -> None:
+    """Timers round to milliseconds; without the tick, one in twelve is early."""
 
     async def wake_ups() -> list[float]:
         loop = asyncio.get_running_loop()

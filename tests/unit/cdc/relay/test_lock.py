@@ -1,4 +1,4 @@
-"""The lock of a relay's name: the same in every version, another for another name."""
+"""The lock key is stable across versions, and differs between relay names."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from cdc.relay.lock import key_of
 _MAX = (1 << 63) - 1
 
 
-def test_two_versions_of_walferry_agree_on_a_lock() -> None:
-    """A number that changed would let both stream during an upgrade."""
+def test_lock_key_is_stable_across_versions() -> None:
+    """A changed key would let both versions stream during an upgrade."""
     assert key_of("shop.walferry") == -2748401307087405438
 
 

@@ -1,4 +1,4 @@
-"""A batch frees the room of its durable events while others of it wait."""
+"""A batch's durable events leave the window while its others wait."""
 
 from cdc.position.window import SentBatch, Window
 from slots.lsn import ZERO, Lsn

@@ -1,4 +1,4 @@
-"""What happens to a frame, and what is confirmed when."""
+"""How frames are published, and when positions are confirmed."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ async def test_a_transaction_is_confirmed_at_its_end_and_not_at_its_commit() -> 
     assert stream.is_finished
 
 
-async def test_only_the_last_event_of_a_transaction_says_so() -> None:
+async def test_only_the_last_event_of_a_transaction_is_marked() -> None:
     stream, sink = ScriptedStream(), MemorySink()
 
     async with running(relay(stream, sink)):
@@ -86,7 +86,7 @@ async def test_only_the_last_event_of_a_transaction_says_so() -> None:
     assert last == [False, False, False, True, True]
 
 
-async def test_nothing_is_confirmed_past_a_batch_that_is_not_acknowledged() -> None:
+async def test_nothing_is_confirmed_past_an_unacknowledged_batch() -> None:
     stream, sink = ScriptedStream(Lsn(100)), MemorySink(FaultScript(hold={0}))
 
     async with running(relay(stream, sink)):
@@ -147,7 +147,7 @@ async def test_reading_pauses_while_the_window_is_full() -> None:
         await sink.wait_for(3)
 
 
-async def test_a_failed_delivery_ends_the_run_and_confirms_nothing_of_it() -> None:
+async def test_failed_delivery_ends_the_run_unconfirmed() -> None:
     stream = ScriptedStream(Lsn(100))
     sink = MemorySink(FaultScript(fail={0: SinkUncertain("no answer")}))
 
@@ -160,7 +160,7 @@ async def test_a_failed_delivery_ends_the_run_and_confirms_nothing_of_it() -> No
     assert stream.confirmed == 100
 
 
-async def test_what_came_before_a_row_that_cannot_be_mapped_is_delivered() -> None:
+async def test_events_before_an_unmappable_row_are_delivered() -> None:
     stream, sink = ScriptedStream(Lsn(100)), MemorySink()
     no_topic = insert("id-2", None, "k", "Placed", "{}")
 
@@ -178,7 +178,7 @@ async def test_what_came_before_a_row_that_cannot_be_mapped_is_delivered() -> No
     assert stream.confirmed == 1000 + COMMIT_SIZE
 
 
-async def test_stopping_waits_for_what_is_in_flight() -> None:
+async def test_stop_waits_for_events_in_flight() -> None:
     stream, sink = ScriptedStream(Lsn(100)), MemorySink(FaultScript(hold={0}))
     subject = relay(stream, sink)
     task = asyncio.create_task(subject.run(grace_s=5.0))
@@ -192,8 +192,8 @@ async def test_stopping_waits_for_what_is_in_flight() -> None:
     assert stream.confirmed == 1048
 
 
-async def test_what_is_acknowledged_is_stored_whatever_ends_the_relay() -> None:
-    """A look at the catalog may end it while a batch is on its way to the broker."""
+async def test_acknowledged_position_is_stored_on_any_failure() -> None:
+    """A catalog check may end the relay while a batch is in flight."""
     stream, sink = ScriptedStream(Lsn(100)), MemorySink(FaultScript(hold={0}))
     subject = relay(stream, sink)
     task = asyncio.create_task(subject.run(grace_s=5.0))
@@ -208,7 +208,7 @@ async def test_what_is_acknowledged_is_stored_whatever_ends_the_relay() -> None:
     assert subject.position.end_lsn == stream.confirmed == 1048
 
 
-async def test_a_stop_that_is_not_acknowledged_in_time_says_how_much_is_open() -> None:
+async def test_timed_out_stop_reports_the_unacknowledged_events() -> None:
     stream, sink = ScriptedStream(Lsn(100)), MemorySink(FaultScript(hold={0}))
     subject = relay(stream, sink)
     task = asyncio.create_task(subject.run(grace_s=0.05))
@@ -236,7 +236,7 @@ async def test_a_lost_stream_ends_the_run_even_while_the_window_is_full() -> Non
         await run
 
 
-async def test_what_is_acknowledged_before_a_decoding_failure_is_known() -> None:
+async def test_events_before_a_decoding_failure_are_confirmed() -> None:
     stream, sink = ScriptedStream(Lsn(100)), MemorySink()
     subject = relay(stream, sink)
 
@@ -251,7 +251,7 @@ async def test_what_is_acknowledged_before_a_decoding_failure_is_known() -> None
 
 
 async def test_a_stop_before_a_decoding_failure_blames_no_other_transaction() -> None:
-    """The remedy gives up the transaction that is being read when it is raised."""
+    """The remedy skips the transaction that is open when the error is raised."""
     stream, sink = ScriptedStream(Lsn(100)), MemorySink(FaultScript(hold={0}))
     subject = relay(stream, sink, window_bytes=1)
     run = asyncio.create_task(subject.run(grace_s=5.0))
@@ -270,7 +270,7 @@ async def test_a_stop_before_a_decoding_failure_blames_no_other_transaction() ->
     assert subject._source.assembler.transaction is not None
 
 
-async def test_what_waits_to_be_sent_goes_before_a_decoding_failure() -> None:
+async def test_pending_events_are_sent_before_a_decoding_failure() -> None:
     stream, sink = ScriptedStream(Lsn(100)), MemorySink(FaultScript(hold={0}))
     subject = relay(stream, sink)
     run = asyncio.create_task(subject.run(grace_s=5.0))
@@ -291,7 +291,7 @@ async def test_what_waits_to_be_sent_goes_before_a_decoding_failure() -> None:
 
 
 async def test_a_busy_sink_is_given_fewer_and_larger_batches() -> None:
-    """What comes while batches are in flight is gathered, and no keepalive cuts it."""
+    """Events accumulate while batches are in flight, even across keepalives."""
     stream, sink = ScriptedStream(), MemorySink(FaultScript(hold={0}))
     async with running(relay(stream, sink)):
         stream.play(*transaction(1000, relation(), event(0)))

@@ -1,4 +1,4 @@
-"""The slot follows what is stored, and not before the history is known to be ours."""
+"""The slot follows the stored position, once the WAL history is verified."""
 
 from __future__ import annotations
 
@@ -58,8 +58,8 @@ def resume_filter(
 
 
 @pytest.mark.parametrize("seed", range(30))
-async def test_no_position_passes_an_event_that_is_not_acknowledged(seed: int) -> None:
-    """Whatever comes together, is cut in the middle, is held back or interrupted."""
+async def test_position_never_passes_an_unacknowledged_event(seed: int) -> None:
+    """However batches are merged, split, held back or interrupted."""
     chance = random.Random(seed)  # noqa: S311 - repeatable
     held = {number for number in range(400) if chance.random() < 0.3}
     sink = MemorySink(FaultScript(hold=held))
@@ -123,7 +123,7 @@ async def test_the_slot_waits_for_the_store() -> None:
     assert stream.confirmations == [1048, 2048]
 
 
-async def test_the_anchor_is_the_last_transaction_that_is_acknowledged() -> None:
+async def test_last_acknowledged_transaction_is_stored() -> None:
     stream, store = ScriptedStream(Lsn(100)), MemoryPositions()
     sink = MemorySink(FaultScript(hold={1}))
 
@@ -147,10 +147,10 @@ async def test_the_anchor_is_the_last_transaction_that_is_acknowledged() -> None
 @pytest.mark.parametrize(
     "failing", [SinkUncertain("no answer"), ServerUnavailable("away")]
 )
-async def test_a_store_that_fails_ends_the_run_and_the_slot_stays(
+async def test_failed_store_ends_the_run_without_moving_the_slot(
     failing: SinkUncertain | SlotError,
 ) -> None:
-    """What is delivered is delivered again, with the same ids."""
+    """The events are redelivered with the same ids."""
 
     class Failing(MemoryPositions):
         async def write(self, kept: StoredPosition) -> None:
@@ -167,7 +167,7 @@ async def test_a_store_that_fails_ends_the_run_and_the_slot_stays(
     assert stream.confirmations == []
 
 
-async def test_a_store_that_fails_at_the_end_does_not_hide_what_ended_it() -> None:
+async def test_failed_final_write_does_not_hide_the_first_error() -> None:
     stream, sink, store = ScriptedStream(Lsn(100)), MemorySink(), MemoryPositions(LONG)
     run = asyncio.create_task(relay(stream, sink, store=store).run(grace_s=5.0))
     stream.play(*transaction(1000, relation(), event(1)))
@@ -183,7 +183,7 @@ async def test_a_store_that_fails_at_the_end_does_not_hide_what_ended_it() -> No
     assert stream.confirmed == 1048
 
 
-async def test_a_stop_whose_last_position_is_not_stored_says_so() -> None:
+async def test_stop_reports_a_failed_final_write() -> None:
     stream, sink, store = ScriptedStream(Lsn(100)), MemorySink(), MemoryPositions(LONG)
     subject = relay(stream, sink, store=store)
     run = asyncio.create_task(subject.run(grace_s=5.0))
@@ -200,7 +200,7 @@ async def test_a_stop_whose_last_position_is_not_stored_says_so() -> None:
     assert stream.confirmed == 1048
 
 
-async def test_a_store_that_is_silent_at_the_end_is_not_waited_for_for_ever() -> None:
+async def test_final_write_times_out() -> None:
     class Silent(MemoryPositions):
         async def write(self, kept: StoredPosition) -> None:
             del kept
@@ -219,9 +219,7 @@ async def test_a_store_that_is_silent_at_the_end_is_not_waited_for_for_ever() ->
     assert stream.confirmations == []
 
 
-async def test_a_slot_that_has_forgotten_publishes_what_is_new_and_nothing_again() -> (
-    None
-):
+async def test_lagging_slot_causes_no_duplicates() -> None:
     stream, sink = ScriptedStream(Lsn(500)), MemorySink()
     subject = relay(stream, sink, resume_filter=resume_filter(2000, 2500, start=500))
 
@@ -238,8 +236,8 @@ async def test_a_slot_that_has_forgotten_publishes_what_is_new_and_nothing_again
     assert [event.event_id for event in sink.events] == ["id-3"]
 
 
-async def test_nothing_is_let_go_of_before_the_history_is_known_to_be_ours() -> None:
-    """What was dropped as a repeat may be something else."""
+async def test_nothing_is_confirmed_before_the_history_is_verified() -> None:
+    """An event dropped as a duplicate may turn out to be new."""
     stream, sink, store = ScriptedStream(Lsn(500)), MemorySink(), MemoryPositions()
     subject = relay(
         stream, sink, store=store, resume_filter=resume_filter(2000, 2500, start=500)
@@ -283,7 +281,7 @@ async def test_on_another_history_nothing_is_published_stored_or_confirmed() -> 
     assert stream.confirmations == []
 
 
-async def test_a_keepalive_beyond_an_anchor_that_has_not_come_ends_the_run() -> None:
+async def test_keepalive_past_a_missing_last_transaction_ends_the_run() -> None:
     stream, sink, store = ScriptedStream(Lsn(500)), MemorySink(), MemoryPositions()
     subject = relay(
         stream, sink, store=store, resume_filter=resume_filter(2000, 2500, start=500)

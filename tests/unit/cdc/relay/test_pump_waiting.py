@@ -1,4 +1,4 @@
-"""What waits holds up nothing else, and a sink that does not answer ends in time."""
+"""A waiting event blocks no others, and an unresponsive sink times out."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class SilentSink(MemorySink):
 
 
 async def test_events_flow_while_one_waits_for_its_topic() -> None:
-    """What is acknowledged behind it takes no room; only the position waits."""
+    """Acknowledged later events leave the window; only the position waits."""
     stream, sink = ScriptedStream(Lsn(100)), MemorySink(missing_topics=[MISSING])
 
     async with running(relay(stream, sink, window_bytes=WINDOW_BYTES)):
@@ -89,10 +89,8 @@ async def test_events_flow_while_one_waits_for_its_topic() -> None:
     assert [event.event_id for event in sink.events[-2:]] == ["id-49", "typo-0"]
 
 
-async def test_a_few_events_that_wait_do_not_take_the_room_of_those_beside_them() -> (
-    None
-):
-    """Each transaction has one; the ten others of it are acknowledged."""
+async def test_waiting_events_do_not_keep_their_batch_in_the_window() -> None:
+    """Each transaction has one waiting event and ten acknowledged ones."""
     stream, sink = ScriptedStream(), MemorySink(missing_topics=[MISSING])
     subject = relay(stream, sink, window_bytes=80_000)
 
@@ -145,8 +143,8 @@ async def test_a_full_window_is_shown() -> None:
         await eventually(lambda: metrics.registry.get_sample_value(full_s) == 0)
 
 
-async def test_a_sink_that_takes_nothing_does_not_keep_a_server_waiting() -> None:
-    """Postgres cannot stop before the relay has let go of it."""
+async def test_stalled_sink_does_not_block_a_server_shutdown() -> None:
+    """Postgres cannot stop until the relay disconnects."""
     stream, sink = ScriptedStream(Lsn(100)), SilentSink()
     run = asyncio.create_task(relay(stream, sink).run(grace_s=60.0))
     stream.play(*transaction(1000, relation(), event(1)))
@@ -163,10 +161,10 @@ async def test_a_sink_that_takes_nothing_does_not_keep_a_server_waiting() -> Non
 
 
 @pytest.mark.parametrize("is_accepting", [True, False])
-async def test_a_delivery_that_the_sink_cancels_ends_the_run_with_its_name(
+async def test_delivery_cancelled_by_the_sink_is_reported(
     is_accepting: bool,  # noqa: FBT001 - drawn by name
 ) -> None:
-    """A task that ends as cancelled is no failure to asyncio, and nobody would know."""
+    """A cancelled task does not count as failed, so it would go unnoticed."""
     stream, sink = ScriptedStream(Lsn(100)), CancellingSink(is_accepting=is_accepting)
     run = asyncio.create_task(relay(stream, sink).run(grace_s=5.0))
 
@@ -178,8 +176,8 @@ async def test_a_delivery_that_the_sink_cancels_ends_the_run_with_its_name(
     assert stream.confirmed == 100
 
 
-async def test_a_write_of_the_position_that_is_cancelled_ends_the_run() -> None:
-    """Without positions the slot would keep the WAL, until the disk is full."""
+async def test_cancelled_position_write_ends_the_run() -> None:
+    """Otherwise the slot would retain WAL until the disk is full."""
 
     class Cancelling(MemoryPositions):
         async def write(self, kept: StoredPosition) -> None:
@@ -196,8 +194,8 @@ async def test_a_write_of_the_position_that_is_cancelled_ends_the_run() -> None:
             await run
 
 
-async def test_what_broke_the_sink_first_is_what_is_told() -> None:
-    """And not what it says of everything that was in flight then."""
+async def test_first_sink_error_is_reported() -> None:
+    """Not the follow-up errors of the other batches in flight."""
     faults = FaultScript(hold={0}, refuse={1: RecordRefused("event id-2 is too large")})
     stream, sink = ScriptedStream(), MemorySink(faults)
     subject = relay(stream, sink)

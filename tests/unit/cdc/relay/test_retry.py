@@ -1,4 +1,4 @@
-"""Pauses between sessions, and the failure that no pause helps against."""
+"""Backoff between sessions, and the detection of a recurring failure."""
 
 from itertools import islice
 
@@ -13,7 +13,7 @@ from cdc.relay.retry import RepeatedFailure, delays
     maximum=st.floats(5, 60),
     chances=st.lists(st.floats(0, 0.999), min_size=12, max_size=12),
 )
-def test_pauses_grow_to_the_maximum_and_never_beyond(
+def test_backoff_grows_up_to_the_maximum(
     initial: float, maximum: float, chances: list[float]
 ) -> None:
     draws = iter(chances)

@@ -28,7 +28,7 @@ def is_free(slot: HeldSlot) -> bool:
     return False
 
 
-def test_a_closed_connection_is_noticed_behind_what_is_still_unread(
+def test_closed_connection_is_detected_despite_unread_data(
     line: tuple[socket.socket, socket.socket],
 ) -> None:
     ours, servers = line
@@ -42,10 +42,10 @@ def test_a_closed_connection_is_noticed_behind_what_is_still_unread(
         slot.check()
 
 
-async def test_a_slot_is_free_when_the_server_has_heard_nothing_for_too_long(
+async def test_slot_is_lost_after_the_sender_timeout(
     line: tuple[socket.socket, socket.socket],
 ) -> None:
-    """A word that comes after that does not bring it back."""
+    """A late status update does not regain it."""
     slot = HeldSlot(line[0].fileno(), 0.05)
 
     await eventually(lambda: is_free(slot))
@@ -55,7 +55,7 @@ async def test_a_slot_is_free_when_the_server_has_heard_nothing_for_too_long(
         slot.check()
 
 
-async def test_a_word_in_time_keeps_the_slot(
+async def test_timely_status_update_keeps_the_slot(
     line: tuple[socket.socket, socket.socket],
 ) -> None:
     spoken, silent = (HeldSlot(line[0].fileno(), limit_s) for limit_s in (60, 0.05))

@@ -109,7 +109,7 @@ def supervised(script: Script, patience: RetryPolicy = QUICK) -> Supervisor:
         (KeyError("a bug"), ExitCode.FAILED),
     ],
 )
-async def test_a_start_ends_with_the_code_of_the_fault_table(
+async def test_startup_error_has_its_documented_exit_code(
     end: Exception, code: ExitCode
 ) -> None:
     script = Script((False, end))
@@ -118,8 +118,8 @@ async def test_a_start_ends_with_the_code_of_the_fault_table(
     assert script.count == 1
 
 
-async def test_a_session_that_something_else_cancels_is_tried_again() -> None:
-    """It is no stop, which would be exit code 0 and a relay that nobody misses."""
+async def test_externally_cancelled_session_is_retried() -> None:
+    """Treated as a stop, it would exit with code 0 and go unnoticed."""
     script = Script((True, asyncio.CancelledError()), (True, None))
     subject = supervised(script)
     run = asyncio.create_task(subject.run())
@@ -144,7 +144,7 @@ async def test_a_session_that_something_else_cancels_is_tried_again() -> None:
         (RecordRefused(), ExitCode.UNACKNOWLEDGED),
     ],
 )
-async def test_a_run_ends_with_the_code_of_the_fault_table(
+async def test_runtime_error_has_its_documented_exit_code(
     end: Exception, code: ExitCode
 ) -> None:
     assert await supervised(Script((True, end))).run() is code
@@ -164,7 +164,7 @@ async def test_a_run_ends_with_the_code_of_the_fault_table(
         BadConnectionSettings(),
     ],
 )
-async def test_what_may_pass_is_tried_again_while_running(end: Exception) -> None:
+async def test_transient_errors_are_retried(end: Exception) -> None:
     script = Script((True, end), (True, end), (True, None))
     subject = supervised(script)
     run = asyncio.create_task(subject.run())
@@ -176,7 +176,7 @@ async def test_what_may_pass_is_tried_again_while_running(end: Exception) -> Non
     assert await run is ExitCode.CLEAN
 
 
-async def test_a_remedy_is_known_while_its_error_is_the_reason() -> None:
+async def test_remedy_is_shown_while_its_error_is_current() -> None:
     end = SinkUnavailable("k:9092: connection refused", hint="start the broker")
     patient = replace(QUICK, backoff_initial_s=60.0, backoff_max_s=60.0)
     subject = supervised(Script((True, end)), patient)
@@ -193,7 +193,7 @@ async def test_a_remedy_is_known_while_its_error_is_the_reason() -> None:
     assert await run is ExitCode.CLEAN
 
 
-async def test_a_start_waits_for_a_server_only_so_long() -> None:
+async def test_startup_timeout_limits_the_wait_for_the_server() -> None:
     script = Script((False, ServerUnavailable("db:5432: nobody there")))
     patience = RetryPolicy(
         startup_timeout_s=0.05, backoff_initial_s=0.001, backoff_max_s=0.01
@@ -228,7 +228,7 @@ async def test_a_standby_survives_an_outage_however_long_it_has_waited(
     assert await run is ExitCode.CLEAN
 
 
-async def test_a_long_first_snapshot_does_not_use_up_the_time_to_start() -> None:
+async def test_long_first_snapshot_does_not_hit_the_startup_timeout() -> None:
     class Snapshot(Attempt):
         async def run(self) -> None:
             await asyncio.sleep(patience.startup_timeout_s)
@@ -257,7 +257,7 @@ async def test_a_long_first_snapshot_does_not_use_up_the_time_to_start() -> None
     assert await run is ExitCode.CLEAN
 
 
-async def test_a_slot_in_use_is_waited_for_without_limit_unless_one_is_set() -> None:
+async def test_wait_for_a_busy_slot_is_unlimited_by_default() -> None:
     busy = SlotBusy("slot s is in use by pid 7")
     script = Script(*[(False, busy)] * 20, (True, None))
     subject = supervised(script)
@@ -269,7 +269,7 @@ async def test_a_slot_in_use_is_waited_for_without_limit_unless_one_is_set() -> 
     assert await run is ExitCode.CLEAN
 
 
-async def test_a_slot_in_use_is_given_up_at_the_limit() -> None:
+async def test_wait_for_a_busy_slot_ends_at_the_limit() -> None:
     patience = RetryPolicy(
         slot_wait_s=0.05, backoff_initial_s=0.001, backoff_max_s=0.01
     )
@@ -279,8 +279,8 @@ async def test_a_slot_in_use_is_given_up_at_the_limit() -> None:
     assert "pid 7" in subject.reason
 
 
-async def test_an_outage_does_not_use_up_the_time_to_wait_for_a_slot() -> None:
-    """Nobody has used the slot meanwhile, and who has it now may let go soon."""
+async def test_outage_does_not_count_as_waiting_for_the_slot() -> None:
+    """The slot was idle meanwhile, and its current consumer may leave soon."""
     busy, away = SlotBusy("in use by pid 7"), ServerUnavailable("nobody there")
     script = Script((False, busy), *[(False, away)] * 30, (False, busy), (True, None))
     patience = RetryPolicy(
@@ -295,7 +295,7 @@ async def test_an_outage_does_not_use_up_the_time_to_wait_for_a_slot() -> None:
     assert await run is ExitCode.CLEAN
 
 
-async def test_where_an_operator_decides_it_parks_if_it_can_be_seen() -> None:
+async def test_relay_with_an_endpoint_waits_for_an_operator() -> None:
     patience = RetryPolicy(backoff_initial_s=0.001, parks=True)
     subject = supervised(Script((False, SlotLost("slot s is lost"))), patience)
     run = asyncio.create_task(subject.run())
@@ -307,7 +307,7 @@ async def test_where_an_operator_decides_it_parks_if_it_can_be_seen() -> None:
     assert await run is ExitCode.OPERATOR
 
 
-async def test_the_same_decoding_failure_at_the_same_place_is_called_stuck() -> None:
+async def test_repeated_decoding_failure_is_reported_as_stuck() -> None:
     failure = DecodingFailed("invalid memory alloc request size (SQLSTATE XX000)")
     script = Script((True, failure))
     subject = supervised(script)
@@ -322,7 +322,7 @@ async def test_the_same_decoding_failure_at_the_same_place_is_called_stuck() -> 
     assert await run is ExitCode.CLEAN
 
 
-async def test_a_stop_before_anything_flows_is_clean_and_quick() -> None:
+async def test_stop_before_streaming_is_clean_and_quick() -> None:
     subject = supervised(Script((False, None)))
     run = asyncio.create_task(subject.run())
     await eventually(lambda: subject._task is not None)
@@ -333,7 +333,7 @@ async def test_a_stop_before_anything_flows_is_clean_and_quick() -> None:
         assert await run is ExitCode.CLEAN
 
 
-async def test_a_stop_that_leaves_events_open_says_so() -> None:
+async def test_stop_reports_unacknowledged_events() -> None:
     class Open(Attempt):
         async def run(self) -> None:
             self._on_state(State.STREAMING, "")
@@ -387,7 +387,7 @@ class Resnapshot(Attempt):
 
 
 async def test_one_signal_in_a_resnapshot_is_a_clean_stop() -> None:
-    """It is gone on with at the next start; nobody has asked twice."""
+    """It resumes at the next start; only a second signal forces a stop."""
     made = Resnapshot()
     subject = Supervisor(
         Script((False, FirstStart())).attempt,
@@ -405,8 +405,8 @@ async def test_one_signal_in_a_resnapshot_is_a_clean_stop() -> None:
         assert await run is ExitCode.CLEAN
 
 
-async def test_transactions_that_hold_a_new_slot_up_are_waited_for() -> None:
-    """However long a start may take: they are named, and end sometime."""
+async def test_transactions_that_block_a_new_slot_are_awaited() -> None:
+    """The startup timeout does not apply: they are reported, and end eventually."""
     blocked = SlotNotReady("not ready", hint="pid 17 has been open for an hour")
     ends: list[Exception | None] = [blocked, blocked, blocked, None]
     seen: list[str] = []
@@ -470,7 +470,7 @@ async def test_a_standby_is_shown_as_one_and_logged_once() -> None:
     assert shown == ["standby", "state"]
 
 
-async def test_a_standby_is_given_up_at_the_limit() -> None:
+async def test_standby_exits_at_the_wait_limit() -> None:
     patience = replace(QUICK, slot_wait_s=0.05)
     subject = Supervisor(
         lambda on_state: Waiting(False, None, on_state),  # noqa: FBT003 - does not stream
@@ -482,8 +482,8 @@ async def test_a_standby_is_given_up_at_the_limit() -> None:
     assert subject.reason == "led by pid 7; waited 0.05 s"
 
 
-async def test_a_standby_that_loses_its_server_waits_for_it_for_ever() -> None:
-    """However long it has stood by: its time to start is long over."""
+async def test_standby_retries_a_lost_server_indefinitely() -> None:
+    """The startup timeout no longer applies."""
     sessions: list[Attempt] = []
 
     def attempt(on_state: Callable[[State, str], None]) -> Attempt:

@@ -1,4 +1,4 @@
-"""Where an operator has to decide: parked, looking again, recovering by itself."""
+"""Errors that need an operator: pausing, rechecking and automatic recovery."""
 
 from __future__ import annotations
 
@@ -123,9 +123,7 @@ class Running:
         (OperatorNeeded("unreadable"), State.PARKED),
     ],
 )
-async def test_it_parks_in_the_state_that_names_the_decision(
-    end: Exception, state: State
-) -> None:
+async def test_paused_state_names_the_problem(end: Exception, state: State) -> None:
     running = Running((False, end))
 
     await running.comes_to(state)
@@ -139,14 +137,14 @@ async def test_it_parks_in_the_state_that_names_the_decision(
     assert await running.stopped() is ExitCode.OPERATOR
 
 
-async def test_where_nobody_could_see_it_parked_it_ends_at_once() -> None:
+async def test_relay_without_an_endpoint_exits_instead_of_pausing() -> None:
     running = Running((False, moved()), patience=RetryPolicy())
 
     assert await running.task is ExitCode.OPERATOR
     assert running.script.count == 1
 
 
-async def test_a_parked_relay_streams_by_itself_once_somebody_has_decided(
+async def test_paused_relay_resumes_once_the_problem_is_resolved(
     told: list[MutableMapping[str, Any]],
 ) -> None:
     running = Running(*[(False, moved())] * 3, STREAMS)
@@ -160,7 +158,7 @@ async def test_a_parked_relay_streams_by_itself_once_somebody_has_decided(
     assert await running.stopped() is ExitCode.CLEAN
 
 
-async def test_a_running_relay_parks_and_comes_back_too() -> None:
+async def test_running_relay_pauses_and_resumes() -> None:
     running = Running((True, gone()), (False, gone()), STREAMS)
 
     await running.comes_to(State.STREAMING)
@@ -170,7 +168,7 @@ async def test_a_running_relay_parks_and_comes_back_too() -> None:
     assert await running.stopped() is ExitCode.CLEAN
 
 
-async def test_the_same_disagreement_is_told_once_and_another_one_anew(
+async def test_each_distinct_mismatch_is_logged_once(
     told: list[MutableMapping[str, Any]],
 ) -> None:
     running = Running(*[(False, moved())] * 5, (False, gone()))
@@ -183,7 +181,7 @@ async def test_the_same_disagreement_is_told_once_and_another_one_anew(
     assert states(told) == ["position_mismatch", "slot_lost", "stopped"]
 
 
-async def test_a_disagreement_that_comes_back_after_streaming_is_told_again(
+async def test_mismatch_is_logged_again_after_streaming(
     told: list[MutableMapping[str, Any]],
 ) -> None:
     running = Running((False, moved()), (True, moved()), (False, moved()))
@@ -205,10 +203,10 @@ async def test_a_disagreement_that_comes_back_after_streaming_is_told_again(
         AuthenticationRefused(),
     ],
 )
-async def test_what_may_pass_is_no_news_of_a_parked_relay(
+async def test_transient_error_leaves_a_paused_relay_paused(
     passing: Exception, told: list[MutableMapping[str, Any]]
 ) -> None:
-    """An operator's command has the lock meanwhile; a server restarts."""
+    """For example, an operator's command holds the lock, or the server restarts."""
     running = Running((False, moved()), *[(False, passing)] * 5, (False, moved()))
 
     await running.looks(12)
@@ -220,8 +218,8 @@ async def test_what_may_pass_is_no_news_of_a_parked_relay(
     assert [line["event"] for line in told] == ["giving_up", "state", "state"]
 
 
-async def test_a_parked_relay_stands_by_once_another_one_leads() -> None:
-    """Somebody has decided. Who only has the lock may be the command that decides."""
+async def test_paused_relay_stands_by_once_another_one_leads() -> None:
+    """Holding the lock is not enough: the holder may be the operator's command."""
     sessions: list[Attempt] = []
 
     class Told(Attempt):
@@ -246,7 +244,7 @@ async def test_a_parked_relay_stands_by_once_another_one_leads() -> None:
     assert await run is ExitCode.CLEAN
 
 
-async def test_a_parked_relay_ends_when_a_requirement_is_not_met_any_more() -> None:
+async def test_paused_relay_exits_on_a_missing_requirement() -> None:
     running = Running((False, moved()), (False, RequirementMissing("no publication")))
 
     assert await running.task is ExitCode.REQUIREMENT
@@ -287,7 +285,7 @@ class Recovering(Attempt):
             raise
 
 
-async def test_a_loss_that_may_be_answered_is_and_a_session_follows(
+async def test_automatic_recovery_is_followed_by_a_session(
     told: list[MutableMapping[str, Any]],
 ) -> None:
     recovery, lost = Recovery(None), gone()
@@ -304,7 +302,7 @@ async def test_a_loss_that_may_be_answered_is_and_a_session_follows(
     assert await running.stopped() is ExitCode.CLEAN
 
 
-async def test_while_it_recovers_it_says_what_for() -> None:
+async def test_recovery_shows_its_cause() -> None:
     running = Running((True, gone()), recovery=Recovery(None, waits=True))
 
     await running.comes_to(State.RESNAPSHOT)
@@ -313,7 +311,7 @@ async def test_while_it_recovers_it_says_what_for() -> None:
     assert await running.stopped() is ExitCode.CLEAN
 
 
-async def test_what_may_not_be_answered_again_is_for_an_operator() -> None:
+async def test_second_loss_needs_an_operator() -> None:
     recovery = Recovery(None)
     running = Running((True, gone()), (False, gone()), recovery=recovery)
 
@@ -323,7 +321,7 @@ async def test_what_may_not_be_answered_again_is_for_an_operator() -> None:
     assert await running.stopped() is ExitCode.OPERATOR
 
 
-async def test_a_recovery_that_fails_in_passing_is_paused_for_and_asked_for_again(
+async def test_transient_recovery_failure_is_retried_with_backoff(
     told: list[MutableMapping[str, Any]],
 ) -> None:
     recovery = Recovery(ServerUnavailable("away"), None)
@@ -345,7 +343,7 @@ async def test_a_recovery_that_fails_in_passing_is_paused_for_and_asked_for_agai
     assert await running.stopped() is ExitCode.CLEAN
 
 
-async def test_a_recovery_that_needs_an_operator_parks() -> None:
+async def test_recovery_that_needs_an_operator_pauses() -> None:
     history = OperatorNeeded("on another history")
     running = Running((True, gone()), (False, history), recovery=Recovery(history))
 
@@ -355,7 +353,7 @@ async def test_a_recovery_that_needs_an_operator_parks() -> None:
     assert await running.stopped() is ExitCode.OPERATOR
 
 
-async def test_a_recovery_beside_another_relay_waits_for_it() -> None:
+async def test_recovery_waits_for_another_relay() -> None:
     recovery = Recovery(SlotBusy("relay runs already: pid 7"))
     running = Running((True, gone()), STREAMS, recovery=recovery)
 
@@ -365,10 +363,10 @@ async def test_a_recovery_beside_another_relay_waits_for_it() -> None:
     assert await running.stopped() is ExitCode.CLEAN
 
 
-async def test_a_parked_relay_may_recover_by_itself_too(
+async def test_paused_relay_can_recover_automatically(
     told: list[MutableMapping[str, Any]],
 ) -> None:
-    """What it finds when it looks again may be what the settings have an answer for."""
+    """A recheck may find a problem that the settings allow it to fix."""
     recovery = Recovery(None)
     running = Running((False, moved()), (False, gone()), STREAMS, recovery=recovery)
 
@@ -379,7 +377,7 @@ async def test_a_parked_relay_may_recover_by_itself_too(
     assert await running.stopped() is ExitCode.CLEAN
 
 
-async def test_a_stop_lets_a_recovery_end_in_order() -> None:
+async def test_stop_ends_a_recovery_cleanly() -> None:
     recovery = Recovery(None, waits=True)
     running = Running((True, gone()), recovery=recovery)
     await running.comes_to(State.RESNAPSHOT)
@@ -393,7 +391,7 @@ async def test_a_stop_lets_a_recovery_end_in_order() -> None:
     assert running.script.count == 1
 
 
-async def test_a_stop_ends_with_the_code_of_what_goes_wrong_while_it_drains() -> None:
+async def test_error_during_the_drain_sets_the_exit_code() -> None:
     class Unknown(Attempt):
         async def run(self) -> None:
             self._on_state(State.STREAMING, "")

@@ -1,4 +1,4 @@
-"""A standby is promoted, and the relay goes on by itself."""
+"""After a promotion, the relay resumes without an operator."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.postgres
 
 
-async def test_a_relay_goes_on_by_itself_on_the_promoted_standby(
+async def test_relay_resumes_on_the_promoted_standby(
     pair_of: Callable[..., Awaitable[StandbyPair]],
 ) -> None:
-    """Nothing that was stored is repeated, and the next start finds nothing amiss."""
+    """Nothing before the position is resent, and the next start finds no mismatch."""
     pair = await pair_of()
     shop = pair.shop
     async with shop.process() as relay:
@@ -48,10 +48,10 @@ async def test_a_relay_goes_on_by_itself_on_the_promoted_standby(
     assert shop.ids() == before + after + more
 
 
-async def test_what_a_lagging_copy_of_the_slot_sends_again_is_dropped(
+async def test_duplicates_from_a_lagging_slot_copy_are_dropped(
     pair_of: Callable[..., Awaitable[StandbyPair]],
 ) -> None:
-    """What is published again is what had not been acknowledged, and nothing else."""
+    """Only unacknowledged events are published again."""
     pair = await pair_of()
     shop = pair.shop
     async with shop.process() as relay:
@@ -76,10 +76,10 @@ async def test_what_a_lagging_copy_of_the_slot_sends_again_is_dropped(
 
 
 @pytest.mark.parametrize("plugin", ["pgoutput", "wal2json"])
-async def test_a_slot_that_a_tool_carried_over_by_hand_is_gone_on_with(
+async def test_manually_copied_slot_is_resumed(
     pair_of: Callable[..., Awaitable[StandbyPair]], plugin: str
 ) -> None:
-    """Before 17 tools copy the slot's file to the standby; it may be an old one."""
+    """Before Postgres 17, tools copy the slot's file, which may be outdated."""
     pair = await pair_of("15", plugin)
     shop = pair.shop
     await pair.carry_slot()
@@ -98,10 +98,10 @@ async def test_a_slot_that_a_tool_carried_over_by_hand_is_gone_on_with(
     assert (position.identity.timeline, position.epoch) == (2, 0)
 
 
-async def test_lost_wal_without_events_concerns_nobody(
+async def test_lost_wal_without_events_is_harmless(
     pair_of: Callable[..., Awaitable[StandbyPair]],
 ) -> None:
-    """What commits after the promotion arrives, below the old position too."""
+    """Commits after the promotion arrive, even at LSNs below the old position."""
     pair = await pair_of()
     shop = pair.shop
     async with shop.process() as relay:
@@ -138,10 +138,10 @@ async def test_lost_wal_without_events_concerns_nobody(
     assert position.coverage.horizon != left.coverage.horizon
 
 
-async def test_a_standby_that_is_streamed_from_may_be_promoted(
+async def test_standby_may_be_promoted_while_streaming(
     pair_of: Callable[..., Awaitable[StandbyPair]],
 ) -> None:
-    """What it sends behind its promotion is its own history, also at the next start."""
+    """What it sends after the promotion is the same history, also after a restart."""
     pair = await pair_of()
     shop = pair.shop
     dsn = pair.dsn_of(pair.standby)

@@ -1,4 +1,4 @@
-"""What a standby does to a relay before it is promoted."""
+"""How a standby server affects a relay before it is promoted."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.postgres
 
 
-async def test_a_standby_that_holds_delivery_up_is_named_in_the_status(
+async def test_standby_that_delays_delivery_is_named_in_the_status(
     pair_of: Callable[..., Awaitable[StandbyPair]], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The lag grows, nothing is delivered, and the server's own words say why."""
+    """The lag grows, nothing is delivered, and the server's notice explains why."""
     pair = await pair_of()
     shop = pair.shop
     async with shop.process() as relay:
@@ -68,10 +68,10 @@ async def test_a_standby_that_holds_delivery_up_is_named_in_the_status(
     assert shop.ids() == [first, held]
 
 
-async def test_a_copy_on_a_standby_is_shown_as_one_and_not_read(
+async def test_synchronized_slot_on_a_standby_is_reported_and_not_read(
     pair_of: Callable[..., Awaitable[StandbyPair]], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Whoever asks the standby is sent to the primary."""
+    """The remedy points to the primary."""
     pair = await pair_of()
     shop = pair.shop
     async with shop.process() as relay:
@@ -102,7 +102,7 @@ async def test_a_copy_on_a_standby_is_shown_as_one_and_not_read(
 async def test_a_standby_that_is_about_to_be_promoted_is_waited_for(
     pair_of: Callable[..., Awaitable[StandbyPair]], *, has_copy: bool
 ) -> None:
-    """An address may lead to it before the failover is over: nothing is lost yet."""
+    """The address may reach it before the failover is complete; nothing is lost."""
     pair = await pair_of()
     shop = pair.shop
     async with shop.process() as relay:

@@ -1,4 +1,4 @@
-"""A standby is promoted, and the relay says why it must not go on."""
+"""After a promotion that may have lost events, the relay stops and explains why."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.postgres
 async def test_a_promoted_standby_without_the_slot_stops_the_relay(
     pair_of: Callable[..., Awaitable[StandbyPair]], major: str
 ) -> None:
-    """The rows since then are in no stream: which of two ways to go is asked for."""
+    """No stream has the rows since then, so the operator gets two choices."""
     pair = await pair_of(major)
     shop = pair.shop
     before = await shop.run_once()
@@ -46,12 +46,12 @@ async def test_a_promoted_standby_without_the_slot_stops_the_relay(
     assert (position.identity.timeline, position.epoch) == (2, 0)
 
 
-async def test_a_resnapshot_goes_by_what_both_histories_have_in_common(
+async def test_resnapshot_uses_the_horizon_of_the_shared_history(
     pair_of: Callable[..., Awaitable[StandbyPair]],
 ) -> None:
-    """Transaction ids that were lost with the old primary are given out again.
+    """The new primary reuses the xids that were lost with the old one.
 
-    The horizon that the lost WAL led to would leave out the rows that have them now.
+    A horizon derived from the lost WAL would omit the rows that now have them.
     """
     pair = await pair_of("15")
     shop = pair.shop
@@ -84,7 +84,7 @@ async def test_a_resnapshot_goes_by_what_both_histories_have_in_common(
 async def test_events_that_the_promoted_standby_never_had_stop_the_relay(
     pair_of: Callable[..., Awaitable[StandbyPair]],
 ) -> None:
-    """Consumers have seen what does not exist any more: a new epoch is asked for."""
+    """Consumers have seen events that no longer exist, so a new epoch is required."""
     pair = await pair_of()
     shop = pair.shop
     async with shop.process() as relay:
@@ -119,7 +119,7 @@ async def test_events_that_the_promoted_standby_never_had_stop_the_relay(
 async def test_the_old_primary_that_comes_back_is_refused(
     pair_of: Callable[..., Awaitable[StandbyPair]],
 ) -> None:
-    """It takes writes, and what it has of the slot looks whole."""
+    """It accepts writes, and its slot looks intact."""
     pair = await pair_of()
     shop = pair.shop
     async with shop.process() as relay:

@@ -1,4 +1,4 @@
-"""Which transaction a position is of that somebody gives up."""
+"""Which transaction an LSN given to ``--accept-gap`` identifies."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ AT, COMMIT, OTHER = Lsn(96), Lsn(160), Lsn(240)
         (AT - 7, None, None),
     ],
 )
-def test_a_printed_position_is_of_the_same_transaction_whatever_came_later(
+def test_printed_lsn_always_identifies_the_same_transaction(
     lsn: int, failed: FailedTransaction | None, named: Lsn | None
 ) -> None:
     known = position(end_lsn=AT, failed=failed)
@@ -35,7 +35,7 @@ def test_a_printed_position_is_of_the_same_transaction_whatever_came_later(
     assert _commit_named(known, Lsn(lsn)) == named
 
 
-def test_a_transaction_that_was_given_up_is_known_by_its_place() -> None:
+def test_skipped_transaction_is_recognized_by_its_commit_lsn() -> None:
     known = position(end_lsn=AT, skipped=(COMMIT,))
 
     assert (

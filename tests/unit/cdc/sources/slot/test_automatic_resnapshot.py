@@ -1,4 +1,4 @@
-"""What is answered automatically: a lost slot, once for each cause; nothing else."""
+"""Only a lost slot triggers an automatic resnapshot, once per cause."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def mismatch(known: Position, cause: MismatchCause, message: str) -> SourceMisma
     return SourceMismatch(message, cause=cause, position=known)
 
 
-def test_a_lost_slot_is_answered_once_for_each_cause() -> None:
+def test_lost_slot_is_recovered_once_per_cause() -> None:
     request = automatic_request(RESNAPSHOT, lost())
     assert request is not None
     assert request.is_automatic
@@ -44,7 +44,7 @@ def test_a_lost_slot_is_answered_once_for_each_cause() -> None:
     assert automatic_request(RESNAPSHOT, lost("idle_timeout", recovered=answered))
 
 
-def test_one_that_was_cut_off_goes_on_and_is_not_counted_anew() -> None:
+def test_interrupted_resnapshot_resumes_without_counting_again() -> None:
     answered = ("dropped:", "invalidated:wal_removed")
     known = LOST.with_recovery(unfinished=BEGUN, recovered=answered)
     request = automatic_request(
@@ -54,7 +54,7 @@ def test_one_that_was_cut_off_goes_on_and_is_not_counted_anew() -> None:
     assert request.answers == "invalidated:wal_removed"
 
 
-def test_a_first_snapshot_that_was_cut_off_goes_on_where_one_is_wanted() -> None:
+def test_interrupted_first_snapshot_resumes_if_configured() -> None:
     begun = replace(BEGUN, bounds={FIRST: ""})
     cut = mismatch(
         LOST.with_recovery(unfinished=begun), MismatchCause.UNFINISHED, "cut"
@@ -78,11 +78,11 @@ def test_a_first_snapshot_that_was_cut_off_goes_on_where_one_is_wanted() -> None
         OperatorNeeded("a question"),
     ],
 )
-def test_a_slot_that_is_not_lost_is_an_operators_matter(exc: Exception) -> None:
-    """It may be in use: nobody drops it without a word."""
+def test_slot_that_is_not_lost_needs_an_operator(exc: Exception) -> None:
+    """It may be in use, so it is never dropped without confirmation."""
     assert automatic_request(RESNAPSHOT, exc) is None
 
 
-def test_nothing_is_answered_where_nothing_is_set() -> None:
+def test_nothing_is_automatic_by_default() -> None:
     found: SourceMismatch = lost()
     assert automatic_request(Settings(), found) is None

@@ -1,4 +1,4 @@
-"""A relation of the WAL finds its outbox table, and the publication is looked at."""
+"""WAL relations are mapped to outbox tables, and the publication is rechecked."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ async def test_an_outbox_table_is_known_by_its_oid_and_by_its_name(
     assert subject.is_outbox(relation)
 
 
-async def test_any_other_table_is_none_and_that_is_remembered() -> None:
+async def test_other_table_is_cached_as_none() -> None:
     publication = Publication()
     subject, other = routes(publication), described(oid=99, name="noise")
 
@@ -101,10 +101,8 @@ async def test_a_layout_without_a_mapped_column_is_refused() -> None:
     assert subject.mappers == {}
 
 
-async def test_the_publication_is_looked_at_for_every_layout_that_is_told_anew() -> (
-    None
-):
-    """A table that was taken out and put back is told anew, with the same columns."""
+async def test_publication_is_checked_for_every_relation_message() -> None:
+    """A table that was removed and added again is described with the same columns."""
     publication = Publication()
     subject = routes(publication)
 
@@ -124,7 +122,7 @@ async def test_one_check_serves_all_tables_described_in_one_read() -> None:
     assert publication.looks == 1
 
 
-async def test_no_row_is_bound_while_the_publication_is_not_as_it_was() -> None:
+async def test_changed_publication_prevents_mapping() -> None:
     publication = Publication()
     subject, again = routes(publication), described()
     await subject.find(described())
@@ -138,7 +136,7 @@ async def test_no_row_is_bound_while_the_publication_is_not_as_it_was() -> None:
     assert again not in subject.mappers
 
 
-async def test_a_plugin_without_a_publication_has_none_to_look_at() -> None:
+async def test_plugin_without_a_publication_checks_none() -> None:
     publication = Publication()
 
     await routes(publication).find(described(oid=None))
@@ -146,8 +144,8 @@ async def test_a_plugin_without_a_publication_has_none_to_look_at() -> None:
     assert publication.looks == 0
 
 
-async def test_a_table_that_is_described_anew_keeps_its_binding() -> None:
-    """After each VACUUM it is; what is known of topics stays known."""
+async def test_redescribed_table_keeps_its_mapper() -> None:
+    """Every VACUUM causes this, and the mapper's cached topics should survive."""
     subject = routes()
     binding = await subject.find(described())
 
@@ -158,7 +156,7 @@ async def test_a_table_that_is_described_anew_keeps_its_binding() -> None:
 
 
 @pytest.mark.parametrize("oid", [OUTBOX_OID, None])
-async def test_a_table_with_another_layout_has_another_binding(
+async def test_changed_layout_gets_a_new_mapper(
     oid: int | None,
 ) -> None:
     subject = routes()
@@ -171,8 +169,8 @@ async def test_a_table_with_another_layout_has_another_binding(
     assert subject.mappers == {newest: other}
 
 
-async def test_a_name_that_has_passed_to_an_outbox_table_is_looked_up_anew() -> None:
-    """And the other way round: another oid has the name now."""
+async def test_name_reused_by_an_outbox_table_is_looked_up_again() -> None:
+    """And vice versa: the name now belongs to another oid."""
     subject = routes()
     old, new = described(), described(99, "outbox_new")
     binding = await subject.find(old)
@@ -184,8 +182,8 @@ async def test_a_name_that_has_passed_to_an_outbox_table_is_looked_up_anew() -> 
     assert subject.mappers[old] is binding
 
 
-async def test_a_name_that_the_decoder_has_forgotten_is_not_asked_for_again() -> None:
-    """wal2json names a partition; by now it may be dropped, and nobody could tell."""
+async def test_name_evicted_by_the_decoder_is_not_looked_up_again() -> None:
+    """wal2json names a partition, which may have been dropped since."""
     subject = routes()
     leaf = described(None, "outbox_2026_12")
     binding = subject._mapping.bind(leaf, OUTBOX)
@@ -194,8 +192,8 @@ async def test_a_name_that_the_decoder_has_forgotten_is_not_asked_for_again() ->
     assert await subject.find(described(None, "outbox_2026_12")) is binding
 
 
-async def test_what_is_remembered_does_not_grow_with_other_tables() -> None:
-    """And ours stay: a partition that is gone could not be asked for again."""
+async def test_cache_does_not_grow_with_other_tables() -> None:
+    """Outbox entries are kept: a dropped partition cannot be looked up again."""
     subject, ours = routes(), described()
     binding = await subject.find(ours)
 

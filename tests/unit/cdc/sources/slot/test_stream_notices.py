@@ -1,4 +1,4 @@
-"""What a server says beside the stream, in whatever language."""
+"""Server notices on the stream, in any language."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def test_a_skipped_publication_ends_the_stream_in_every_language(
     assert (await stream_that_hears(text, publication=None)).failure is None
 
 
-async def test_a_standby_that_is_waited_for_ends_nothing() -> None:
+async def test_wait_for_a_standby_does_not_end_the_stream() -> None:
     text = (
         "im Parameter »synchronized_standby_slots« angegebener Replikations-Slot"
         " »walferry« hat keine active_pid"
