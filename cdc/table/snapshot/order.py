@@ -21,10 +21,15 @@ if TYPE_CHECKING:
 _STATEMENT: Final = sql.SQL("cmin::text::int8")  # cid itself has no order
 _PLACE: Final = (sql.SQL("tableoid"), sql.SQL("ctid"))
 _TXID: Final = sql.SQL("NULLIF(txid, '0')")  # rows from before the column have 0
-# A txid from before its table or after its row was copied there, as by a restore. This
-# server's commit timestamp for that id may be that of an unrelated transaction.
+# A restored row keeps its txid, but this server's commit timestamp for that id is that
+# of an unrelated transaction. Such a txid may predate the table or follow the row. It
+# also committed at another time than the row's xmin, which otherwise takes an UPDATE.
 _COMMITTED: Final = sql.SQL("""
-CASE WHEN pg_catalog.bool_and({txid}::text::int8 BETWEEN {created_by} AND {xid}) OVER ()
+CASE WHEN pg_catalog.bool_and(
+              {txid}::text::int8 BETWEEN {created_by} AND {xid}
+              AND ({was_updated}
+                   OR pg_catalog.pg_xact_commit_timestamp({txid}::xid) = {written_at})
+          ) OVER ()
      THEN pg_catalog.pg_xact_commit_timestamp({txid}::xid) END NULLS FIRST""")
 _TRAITS: Final = sql.SQL("""
 SELECT ARRAY(SELECT a.attname::text FROM pg_catalog.pg_attribute a
@@ -102,7 +107,13 @@ def publishing_order(
     if traits.is_sequenced:
         if tracks_commits:
             keys.append(
-                _COMMITTED.format(txid=_TXID, created_by=traits.created_by, xid=ROW_XID)
+                _COMMITTED.format(
+                    txid=_TXID,
+                    created_by=traits.created_by,
+                    xid=ROW_XID,
+                    was_updated=traits.was_updated,
+                    written_at=COMMIT_TIME,
+                )
             )
         keys.append(sql.SQL("pg_catalog.max(seq) OVER (PARTITION BY txid), seq"))
         if all_sequenced:

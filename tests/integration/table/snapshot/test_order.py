@@ -10,6 +10,7 @@ from cdc.table.snapshot.bounds import Bounds, parse_since
 from tests.integration.table.snapshot.snapshots import keys, opened, replayed
 from tests.relays.in_process import relay_source
 from tests.servers.postgres import connect
+from tests.waiting import eventually
 
 if TYPE_CHECKING:
     from psycopg import AsyncConnection
@@ -68,6 +69,8 @@ async def test_commit_timestamp_of_a_txid_counts_only_in_its_own_table(
         await insert(slow, "a1")
         await tracking.insert_event("order", "b1")
     await tracking.execute("UPDATE outbox SET type = type")
+    updates = "SELECT pg_stat_get_tuples_updated('outbox'::regclass)"
+    await eventually(lambda: tracking.value(updates), what="the update is counted")
     if is_restored:
         await tracking.execute(
             "ALTER TABLE outbox RENAME TO dumped; CREATE TABLE outbox AS TABLE dumped"
@@ -158,3 +161,20 @@ async def test_sequence_numbers_keep_the_order_of_updated_rows(
     async with opened(relay) as snapshot:
         survey = await snapshot.survey(relay.source, relay.mapping, Bounds())
     assert bool(survey.disorder) == ("txid" not in change)
+
+
+async def test_rows_copied_into_an_older_table_are_ordered_by_seq(tracking):
+    """As after a restore whose txids happen to look plausible on the new server."""
+    await tracking.execute(
+        "ALTER TABLE outbox ADD txid xid8 DEFAULT pg_current_xact_id(),"
+        " ADD seq bigserial; CREATE TABLE restored (LIKE outbox)"
+    )
+    async with await connect(tracking.dsn) as slow, slow.transaction():
+        await insert(slow, "a1")
+        await tracking.insert_event("order", "b1")
+    await tracking.execute(
+        "INSERT INTO restored TABLE outbox; ALTER TABLE outbox RENAME TO dumped;"
+        " ALTER TABLE restored RENAME TO outbox"
+    )
+
+    assert keys(await replayed(relay_source(tracking))) == ["a1", "b1"]
