@@ -31,6 +31,11 @@ CASE WHEN pg_catalog.bool_and(
                    OR pg_catalog.pg_xact_commit_timestamp({txid}::xid) = {written_at})
           ) OVER ()
      THEN pg_catalog.pg_xact_commit_timestamp({txid}::xid) END NULLS FIRST""")
+# A new cluster reuses the txids of restored rows. Those rows are the ones whose txid is
+# newer than their xmin, and they are not part of the transaction that has it now.
+_LAST_INSERT: Final = sql.SQL(
+    "pg_catalog.max(seq) OVER (PARTITION BY txid, txid::text::int8 > {}), seq"
+).format(ROW_XID)
 _TRAITS: Final = sql.SQL("""
 SELECT ARRAY(SELECT a.attname::text FROM pg_catalog.pg_attribute a
               WHERE a.attrelid = %(oid)s::oid AND a.attnum > 0 AND NOT a.attisdropped
@@ -115,7 +120,7 @@ def publishing_order(
                     written_at=COMMIT_TIME,
                 )
             )
-        keys.append(sql.SQL("pg_catalog.max(seq) OVER (PARTITION BY txid), seq"))
+        keys.append(_LAST_INSERT)
         if all_sequenced:
             return [*keys, *_PLACE]
     if tracks_commits and not traits.was_updated:

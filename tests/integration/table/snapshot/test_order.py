@@ -178,3 +178,28 @@ async def test_rows_copied_into_an_older_table_are_ordered_by_seq(tracking):
     )
 
     assert keys(await replayed(relay_source(tracking))) == ["a1", "b1"]
+
+
+async def test_restored_row_does_not_join_the_transaction_that_reuses_its_txid(plain):
+    await plain.execute(
+        "ALTER TABLE outbox ADD txid xid8 DEFAULT pg_current_xact_id(),"
+        " ADD seq bigserial"
+    )
+    reused = await plain.value(
+        "INSERT INTO outbox (aggregatetype, aggregateid, type, txid) VALUES ('order',"
+        " 'restored', 'Placed', (pg_current_xact_id()::text::int8 + 500)::text::xid8)"
+        " RETURNING txid::text::int8"
+    )
+    await plain.insert_event("order", "between")
+    async with await connect(plain.dsn) as connection:
+        current = 0
+        while current < reused:
+            async with connection.transaction():
+                cursor = await connection.execute("SELECT txid_current()")
+                current = (await cursor.fetchone())["txid_current"]
+                if current >= reused:
+                    await insert(connection, "new")
+
+    events = await replayed(relay_source(plain))
+
+    assert keys(events) == ["restored", "between", "new"]
