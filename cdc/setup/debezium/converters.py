@@ -32,17 +32,19 @@ class ConverterUnknown(SettingsError):
     """The connector inherits a converter from its worker.
 
     Attributes:
-        side: ``key`` or ``value``.
+        side: ``key`` or ``value``; ``key`` if both are unknown.
         choices: what the user may answer.
 
     """
 
     choices = tuple(FORMATS)
 
-    def __init__(self, side: str) -> None:
+    def __init__(self, side: str, *others: str) -> None:
+        options = " and ".join(f"{one}.converter" for one in (side, *others))
+        flags = " and ".join(f"--{one}-converter" for one in (side, *others))
         super().__init__(
-            f"the connector inherits {side}.converter from its Kafka Connect worker",
-            hint=f"pass the worker's file with --worker FILE, or --{side}-converter"
+            f"the connector inherits {options} from its Kafka Connect worker",
+            hint=f"pass the worker's file with --worker FILE, or {flags}"
             " with one of: string (StringConverter), json (JsonConverter with"
             " schemas.enable=false), json_schema (JsonConverter's default), bytes",
         )
@@ -55,7 +57,22 @@ def is_class(value: str, java_class: str) -> bool:
     return value in (java_class, simple, simple.removesuffix("Connector"))
 
 
-def converter_of(
+def translate_converters(
+    report: Report, worker: dict[str, str], answers: dict[str, str | None]
+) -> dict[str, str]:
+    """Translate the converter of each side; one error names all unknown ones."""
+    kinds, unknown = {}, []
+    for side, answer in answers.items():
+        try:
+            kinds[side] = _converter_of(report, side, worker, answer)
+        except ConverterUnknown:
+            unknown.append(side)
+    if unknown:
+        raise ConverterUnknown(*unknown)
+    return kinds
+
+
+def _converter_of(
     report: Report, side: str, worker: dict[str, str], answer: str | None
 ) -> str:
     """Translate the converter of keys or values; return its name in FORMATS."""

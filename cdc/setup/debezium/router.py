@@ -72,6 +72,11 @@ class Router:
         """Return the option that names a column."""
         return self.prefix + _COLUMNS[role][0]
 
+    def option_naming(self, column: str) -> str:
+        """Return the option, without its prefix, that requires a column."""
+        role = next(role for role, name in self.columns.items() if name == column)
+        return _COLUMNS[role][0]
+
 
 def translate_router(report: Report) -> Router:
     """Translate columns and topic, and reject every other transformation."""
@@ -184,6 +189,8 @@ def translate_payload(report: Report, router: Router, converter: str) -> None:
             f"with this value.converter Debezium {effect} for each payload; only"
             " JsonConverter with schemas.enable=false is supported",
         )
+    else:
+        report.reject(expand, "it depends on value.converter")
     if report.choice(nulls, "ignore", "optional_bytes") == "optional_bytes":
         report.translate(nulls, CDC_RECORD__KEEP_NULLS=True)
     else:

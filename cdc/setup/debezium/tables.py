@@ -74,7 +74,11 @@ def _outboxes(report: Report, router: Router, tables: Sequence[Table]) -> list[T
         if not missing and _is_routed(report, router, table):
             outboxes.append(table)
         elif not _is_housekeeping(report, table):
-            why = f"no column {missing[0]}" if missing else "not routed"
+            why = (
+                f"no column {missing[0]} for {router.option_naming(missing[0])}"
+                if missing
+                else "not routed"
+            )
             others.append(f"{table.name} ({why})")
     if others:
         listed = ", ".join(others[:5])

@@ -8,7 +8,11 @@ from typing import TYPE_CHECKING, Final
 from cdc.errors import SettingsError
 from cdc.setup.debezium import servers
 from cdc.setup.debezium.columns import check_columns
-from cdc.setup.debezium.converters import check_header_converter, converter_of, is_class
+from cdc.setup.debezium.converters import (
+    check_header_converter,
+    is_class,
+    translate_converters,
+)
 from cdc.setup.debezium.debezium_server import server_report
 from cdc.setup.debezium.files import (
     CLASS,
@@ -175,10 +179,9 @@ def translate(
     report = _outbox_connector(read_connectors(connector_text))
     worker = read_worker(worker_text or "")
     router = translate_router(report)
-    converters = {
-        "key": converter_of(report, "key", worker, key_converter),
-        "value": converter_of(report, "value", worker, value_converter),
-    }
+    converters = translate_converters(
+        report, worker, {"key": key_converter, "value": value_converter}
+    )
     check_header_converter(report, worker, accepts_plain=plain_headers)
     servers.translate_database(report)
     servers.translate_slot(report)

@@ -309,6 +309,33 @@ def test_inherited_converter_is_asked_for_and_ignores_the_connectors_properties(
         assert settings["CDC_RECORD__KEY_FORMAT"] == "json_schema"
 
 
+@pytest.mark.parametrize("value_converter", [None, "string"])
+def test_every_unknown_converter_is_named_at_once(value_converter):
+    changes = {"key.converter": None, "value.converter": None}
+
+    with pytest.raises(ConverterUnknown) as error:
+        translated(changes, value_converter=value_converter)
+
+    assert "--key-converter" in error.value.hint
+    assert ("--value-converter" in error.value.hint) == (value_converter is None)
+
+
+def test_expansion_is_not_called_unknown_with_an_unsupported_converter():
+    with pytest.raises(Unsupported) as error:
+        translated(EXPANDED | {"value.converter": "example.AvroConverter"})
+
+    (line,) = (one for one in error.value.lines if "expand.json" in one)
+    assert "value.converter" in line
+
+
+def test_missing_column_names_the_option_that_requires_it():
+    outbox = table()
+    del outbox.columns["aggregatetype"]
+
+    with pytest.raises(Unsupported, match=r"aggregatetype for route\.by\.field"):
+        translated({}, [outbox])
+
+
 def test_connector_overrides_its_worker():
     worker = """bootstrap.servers=PLAINTEXT://localhost:1, localhost:2
         producer.compression.type=gzip
