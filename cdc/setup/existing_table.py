@@ -35,6 +35,7 @@ _SETTINGS: Final = {
     role: f"CDC_OUTBOX__COLUMNS__{role.upper()}"
     for role in (*_ALWAYS, "headers", "partition_key")
 } | {"age": "CDC_RETENTION__AGE_COLUMN", "topic": "CDC_OUTBOX__TOPIC"}
+_HEADERS: Final = "CDC_RECORD__HEADERS"
 _ANY_SCHEMA: Final = "*"
 
 
@@ -138,10 +139,22 @@ def settings_for(
             for name, value in sink.table_defaults.items()
             if name not in given
         }
+    proposed |= _extra_columns(current, given)
     # A view, or a column that the user has mapped wrongly, must not be saved.
     source = relay_of(validated({**given, **proposed})).source
     refuse_failures(table_requirements([table], source))
     return proposed
+
+
+def _extra_columns(
+    current: Mapping[str, Any], given: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the user's settings that publish columns for which nothing is proposed."""
+    names = ["CDC_OUTBOX__COLUMNS__PARTITION", "CDC_OUTBOX__COLUMNS__TIMESTAMP"]
+    # A header with constant text can hold a secret.
+    if all(re.fullmatch(r"\{[^{}]+\}", one) for one in current[_HEADERS].values()):
+        names.append(_HEADERS)
+    return {name: current[name] for name in names if name in given and current[name]}
 
 
 def left_out(table: Table, settings: Settings) -> list[Unmapped]:
@@ -166,7 +179,8 @@ def _roles(
         if (answer := ask(names[role], list(choices))) is not None:
             return choices[answer]
         options = (f"{names[role]}={shell_command(one)}" for one in choices)
-        problems.append(f"the {role} column is ambiguous: set {' or '.join(options)}")
+        doubt = "ambiguous" if columns[1:] else "only a guess"
+        problems.append(f"the {role} column is {doubt}: set {' or '.join(options)}")
         return ""
 
     decided = {

@@ -15,11 +15,12 @@ TEXT_TYPES: Final = frozenset({"text", "character varying", "character", "citext
 PAYLOAD_TYPES: Final = JSON_TYPES | TEXT_TYPES | {"bytea", "xml"}
 REQUIRED: Final = ("id", "payload")
 HEADER_NAMES: Final = (
-    "(event|message|kafka|trace)?(headers|meta(data)?|context|options|properties"
-    "|attributes)(json)?"
+    "(event|message|kafka|trace|custom|extra)?"
+    "(headers|meta(data)?|context|options|properties|attributes)(json)?"
 )
 _NO_ID: Final = (
     "(?!.*(attempt|retr(y|ies)|tries|count|version|priority|status|error|partition))"
+    f"(?!{HEADER_NAMES}$)"
 )
 
 

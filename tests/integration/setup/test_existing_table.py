@@ -135,6 +135,40 @@ async def test_ambiguous_columns_name_their_settings(project):
     )
 
 
+async def test_settings_listed_for_unpublished_columns_are_saved(project, tmp_path):
+    await project.sql(
+        "CREATE TABLE events (id serial, payload jsonb, partition int, owner text)"
+    )
+    command = "init", "--table", "events"
+    listed = re.findall(r"CDC_\w+=.+", await project.cdc(*command, code=2))
+    settings = dict(shlex.split(one)[0].split("=", 1) for one in listed)
+
+    await project.cdc(*command, "--yes", **settings)
+
+    saved = tomllib.loads((tmp_path / "cdc.toml").read_text())
+    assert saved["outbox"]["columns"]["partition"] == "partition"
+    assert saved["record"]["headers"] == {"owner": "{owner}"}
+    assert "nothing was missing" in await project.cdc(*command)
+
+
+async def test_constant_header_is_not_saved(project, tmp_path):
+    await project.sql(SIMPLE)
+
+    await project.cdc(
+        "init", "--table", "events", "--yes", CDC_RECORD__HEADERS='{"key": "hunter2"}'
+    )
+
+    assert "hunter2" not in (tmp_path / "cdc.toml").read_text()
+
+
+async def test_single_candidate_is_called_a_guess(project):
+    await project.sql("CREATE TABLE events (token uuid, payload jsonb)")
+
+    refusal = await project.cdc("init", "--table", "events", "--yes", code=2)
+
+    assert "is only a guess: set CDC_OUTBOX__COLUMNS__ID=token" in refusal
+
+
 async def test_ambiguous_columns_are_asked_on_a_terminal(project):
     await project.sql(TWO_IDS)
 

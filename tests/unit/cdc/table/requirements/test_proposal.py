@@ -17,6 +17,7 @@ TIME = "timestamp with time zone"
         ({"metadata": "jsonb", "doc": "jsonb"}, "payload", "doc"),
         ({"payload": "text", "metadata": "jsonb"}, "headers", "metadata"),
         ({"data": "text", "context": "json", "options": "json"}, "headers", None),
+        ({"data": "text", "custom_headers": "json"}, "headers", "custom_headers"),
         ({"payload_type": "text"}, "type", "payload_type"),
         ({"payload": "jsonb", "body": "text"}, "payload", "ask: payload body"),
         ({"tenant_id": "uuid", "trace_id": "text"}, "key", "ask: tenant_id"),
@@ -34,6 +35,12 @@ def test_role_gets_its_column(types, role, expected):
 
 def test_counter_is_never_offered_as_the_id():
     types = {"payload": "jsonb", "attempts": "integer", "retry_count": "bigint"}
+
+    assert "id" not in propose(types, {}, lambda _, names: names[0])
+
+
+def test_headers_are_never_offered_as_the_id():
+    types = {"payload": "jsonb", "message_headers": "text", "metadata": "text"}
 
     assert "id" not in propose(types, {}, lambda _, names: names[0])
 
