@@ -409,6 +409,10 @@ class ReplicationStream:
                 self._read_all()
             except Exception as exc:  # noqa: BLE001 - raised by the task
                 self._read_error = exc
+                # libpq may have closed the socket. By the time the task runs, another
+                # connection can have its descriptor, which uvloop would refuse to
+                # unregister.
+                self._watch(is_reading=False)
             else:
                 is_on_time = (
                     time.monotonic() + self._sleep_s() > self._wakes_at - TICK_S

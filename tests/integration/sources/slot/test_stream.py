@@ -134,3 +134,31 @@ async def test_commits_of_other_tables_delay_neither_an_event_nor_the_position(
         await eventually(is_idle_after_another_commit)
         await source.insert_event()
         await read_until(lambda frame: frame[:1] == b"C")
+
+
+async def test_broken_socket_is_unwatched_before_its_descriptor_can_be_reused(
+    source_of,
+):
+    source = await source_of("18", "pgoutput")
+    await source.create_outbox()
+    loop, was_watched = asyncio.get_running_loop(), []
+
+    class Observed(ReplicationStream):
+        def _on_readable(self):
+            super()._on_readable()
+            if self._read_error is not None:
+                was_watched.append(loop.remove_reader(self._descriptor))
+
+    connection = await connect(Target(dsn=SecretStr(source.dsn)), replication=True)
+    async with Observed(connection, publication="walferry") as stream:
+        await stream.start(source.slot, pgoutput.options("walferry"), at=ZERO)
+        await source.insert_event("order", "1")
+        await stream.read()
+        await source.execute(
+            "SELECT pg_terminate_backend(%s)", connection.info.backend_pid
+        )
+        await eventually(stream.ended.is_set, what="the stream ends")
+
+    # Empty if a timed read, which runs in the task, met the error first.
+    assert True not in was_watched
+    assert isinstance(stream.failure, StreamLost)
