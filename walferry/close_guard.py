@@ -238,5 +238,8 @@ def _unflushed(connection: Any) -> set[str]:
     """Return the kinds of table that a session's next flush would write to."""
     if not _is_session(connection):
         return set()
-    changed = [*connection.new, *connection.dirty, *connection.deleted]
+    # `dirty` includes objects whose attributes were set to the values they had.
+    session = getattr(connection, "sync_session", connection)
+    modified = filter(session.is_modified, session.dirty)
+    changed = [*session.new, *modified, *session.deleted]
     return {"outbox" if isinstance(one, PendingRow) else "other" for one in changed}

@@ -79,6 +79,17 @@ async def test_endpoint_sends_after_its_commit(database, engine, task):
     assert await database.value(STORED) == 0
 
 
+def test_assignment_that_changes_nothing_does_not_hide_a_lost_task(engine, task):
+    session = Session(engine)
+    with tasks_in(session):
+        order = commit_order(session)
+        task(order_id := order.id)
+        order.id = order_id
+
+    with pytest.raises(NoTransaction):
+        session.close()
+
+
 async def test_task_of_an_abandoned_write_is_never_stored(database, engine, task):
     session = Session(engine)
     with tasks_in(session):
