@@ -25,6 +25,7 @@ from cdc.position import (
     Unfinished,
     parse,
 )
+from cdc.position.record import PollId
 from slots.lsn import Lsn
 from tests.unit.cdc.position.positions import PARTS, position, positions
 
@@ -309,3 +310,13 @@ def test_resumed_resnapshot_remembers_that_its_bounds_have_changed():
 
     assert not first.resumed({"all": ""}).had_other_bounds
     assert second.resumed({}).had_other_bounds
+
+
+def test_changing_one_group_stores_that_field_and_keeps_all_others():
+    before = position().with_polling(poll=PollId(2, 1_000_000))
+
+    after = before.with_polling(recounts=3)
+
+    old, new = (json.loads(one.document()) for one in (before, after))
+    assert new == old | {"recounts": 3}
+    assert old != new
