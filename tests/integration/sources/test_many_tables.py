@@ -79,6 +79,9 @@ async def test_catalog_queries_read_few_rows_per_table(source_of, version):
             )
             + f"CREATE PUBLICATION {source.slot} FOR TABLE {','.join(map(str, tables))}"
         )
+        # A reused database may have been analyzed while this catalog was empty. Until
+        # autovacuum corrects that, the planner scans its few pages for each table.
+        await connection.run("ANALYZE pg_catalog.pg_publication_rel")
         await connection.rows(
             "SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", [source.slot]
         )

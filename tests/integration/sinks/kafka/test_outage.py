@@ -317,7 +317,7 @@ async def test_library_warnings_repeat_at_most_every_half_minute(
         await (await sink.publish(batch(event(topic, b"key", b"a secret"))))
         await kafka_proxy.cut()
         await sink.publish(batch(event(topic)))
-        failure = "Unable connect to node with id %s: %s"
+        failure = "Unable to connect to broker %s: %s"
         await eventually(lambda: attempts.count(failure) > 3, what="several attempts")
 
     said = [r.msg for r in caplog.records if r.name.startswith("aiokafka")]

@@ -18,10 +18,15 @@ async def test_rows_arrive_in_order_with_key_value_headers_and_commit_time(
 ) -> None:
     await source.create_outbox()
     await topics.create(topic, partitions=3)
-    # Its positions are in memory, where nothing is kept beside them.
-    sink = KafkaSink(options(kafka.bootstrap_servers, delivery="at_least_once"))
+    sink = KafkaSink(
+        options(
+            kafka.bootstrap_servers,
+            delivery="at_least_once",
+            state_topic=f"{topic}.positions",
+        )
+    )
 
-    async with running(relay_source(source, topic=topic), sink):
+    async with running(relay_source(source, topic=topic), sink, store=sink.positions):
         ids = [
             await source.insert_event("order", f"k-{n % 5}", payload={"n": n})
             for n in range(50)
