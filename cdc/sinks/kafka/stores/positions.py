@@ -78,6 +78,7 @@ class KafkaPositions(KeptTopic):
         self._latest = "", 0  # name and term of the position last read or written
         self._offsets_term = 0
         self._offsets_due_at = 0.0
+        self._stored_topic_ids: dict[str, str] = {}
         self.offsets = PublishedOffsets()
 
     async def read(self, name: str) -> StoredPosition | None:
@@ -157,9 +158,13 @@ class KafkaPositions(KeptTopic):
             return []
         self.offsets.stored(transaction_of(*end_of(kept.document)).encode())
         now = time.monotonic()
-        if kept.term == self._offsets_term and now < self._offsets_due_at:
+        # Stale offsets are harmless. A stale topic id would hide a loss, or repeat it.
+        topic_ids = self.offsets.topic_ids
+        is_same = (kept.term, topic_ids) == (self._offsets_term, self._stored_topic_ids)
+        if is_same and now < self._offsets_due_at:
             return []
         document = self.offsets.document()
+        self._stored_topic_ids = dict(topic_ids)
         self._offsets_term = kept.term
         self._offsets_due_at = now + len(document) / _OFFSETS_BYTES_S
         return [(_key(kept.name, kept.term, _OFFSETS), document)]

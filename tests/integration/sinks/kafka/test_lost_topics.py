@@ -29,7 +29,11 @@ async def publish(relay, topic, lsn):
     await relay.store(lsn + 1)
 
 
-async def test_topic_recreated_while_stopped_is_reported_once(settings, topics, topic):
+async def test_topic_recreated_while_stopped_is_reported_once(
+    settings, topics, topic, monkeypatch
+):
+    # A relay with many partitions stores its offsets this rarely.
+    monkeypatch.setattr("cdc.sinks.kafka.stores.positions._OFFSETS_BYTES_S", 1)
     async with (first := Relay(settings)).leading():
         await publish(first, topic, 100)
     await topics.create_again(topic)
