@@ -145,7 +145,7 @@ class Kafka(Broker):
     async def records(self):
         """Return all that was ever read, even if compaction has removed it since."""
         return [
-            Record(topic, one.key.decode(), one.value, _decoded(one.headers.items()))
+            Record(topic, one.key.decode(), one.value, decoded(one.headers.items()))
             for topic, log in self._logs.items()
             for one in await log.read(PATIENCE_S)
             if one.key not in {None, b"foreign"}
@@ -174,8 +174,7 @@ class Rabbitmq(Broker):
         }
 
     async def stored_position(self, database):
-        query = "SELECT position FROM walferry_position WHERE name = %s"
-        return next(iter(await database.sql(query, self.name)), None)
+        return await position_in_table(database, self.name)
 
     async def create_topic(self, topic):
         await self._queues.bind(self.name, f"{topic}.*")
@@ -197,7 +196,7 @@ class Rabbitmq(Broker):
                 one.routing_key.partition(".")[0],
                 one.key.decode(),
                 one.value,
-                _decoded(one.headers),
+                decoded(one.headers),
             )
             for one in self._tail.received
         ]
@@ -220,8 +219,10 @@ def _is_probe(record, number):
     return record.key in {"probe", b"probe"} and json.loads(record.value)["n"] == number
 
 
-def _decoded(headers):
+def decoded(headers):
     return {name: value.decode() for name, value in headers}
 
 
-BROKERS = {"jsonl": JsonLines, "kafka": Kafka, "rabbitmq": Rabbitmq, "stream": Stream}
+async def position_in_table(database, name):
+    query = "SELECT position FROM walferry_position WHERE name = %s"
+    return next(iter(await database.sql(query, name)), None)

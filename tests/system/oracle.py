@@ -53,6 +53,8 @@ class Record(NamedTuple):
     key: str
     value: bytes | str
     headers: dict[str, str]
+    # False if the broker kept it, but the relay may not have learned that.
+    is_acknowledged: bool = True
 
     @property
     def number(self):
@@ -192,12 +194,14 @@ def _duplicate(history, number, records):
     sink = history.settings["sink"]
     records = [record for record in records if record.run not in history.replays]
     streamed = [record for record in records if not record.run]
-    if len(records) <= 1:
-        return Exemption.REPLAY
-    if sink in {"jsonl", "rabbitmq"} and _may_be_resent(history, number, streamed):
+    if not any(record.is_acknowledged for record in records[:-1]):
+        return Exemption.AT_LEAST_ONCE if len(records) > 1 else Exemption.REPLAY
+    if sink in {"jsonl", "rabbitmq", "http"} and _may_be_resent(
+        history, number, streamed
+    ):
         recovered = [record for record in records[1:] if record.run]
-        # Recovery cannot read RabbitMQ back, but has to omit what a file holds.
-        if sink == "rabbitmq" or not recovered:
+        # Recovery has to omit what a file holds; it cannot read the others back.
+        if sink != "jsonl" or not recovered:
             return Exemption.AT_LEAST_ONCE
         records = [records[0], *recovered]
     if sink == "stream" and (len(streamed) <= 1 or number in history.renumbered):

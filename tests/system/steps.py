@@ -15,9 +15,10 @@ from typing import Any, NamedTuple
 from tests.servers.proxy import Direction
 from tests.system import diagnostics, remedies
 from tests.system.brokers import COMPACTED
+from tests.system.http_receiver import FAILURES
 from tests.system.waiting import until
 
-_BROKERS = ("kafka", "rabbitmq", "stream")
+_BROKERS = ("kafka", "rabbitmq", "stream", "http")
 _NOT_POLLED = (
     "NOT EXISTS (SELECT FROM walferry_poll WHERE pg_visible_in_snapshot(o.txid, now))"
 )
@@ -49,7 +50,7 @@ def step(group, weight=1, **needs):
     return register
 
 
-@step("condition", 3, sink=("kafka", "rabbitmq"))
+@step("condition", 3, sink=("kafka", "rabbitmq", "http"))
 async def missing_topic(system):
     if not system.missing_topics:
         topic = f"late{len(system.application.topics)}"
@@ -183,6 +184,15 @@ async def cut_broker(system):
     await system.write()
     await asyncio.sleep(system.rng.choice([0, 0.5]))
     await system.broker.proxy.restore()
+
+
+@step("fault", 4, sink=("http",))
+async def failing_receiver(system):
+    """Respond to the next few requests with errors that must lose and park nothing."""
+    system.broker.failures.extend(system.rng.choices(FAILURES, k=4))
+    await system.write()
+    while system.broker.failures:
+        await system.settle()
 
 
 @step("fault", 2)

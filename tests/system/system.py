@@ -14,13 +14,21 @@ from typing import NamedTuple
 
 from tests.relays import warm
 from tests.system.application import Application
-from tests.system.brokers import BROKERS
+from tests.system.brokers import JsonLines, Kafka, Rabbitmq, Stream
 from tests.system.database import Database
+from tests.system.http_receiver import HttpReceiver
 from tests.system.oracle import History, anomalies
 from tests.system.relay import Relay
 from tests.system.remedies import Undecided, apply_remedy
 from tests.system.waiting import PATIENCE_S, Violation, until
 
+_BROKERS = {
+    "jsonl": JsonLines,
+    "kafka": Kafka,
+    "rabbitmq": Rabbitmq,
+    "stream": Stream,
+    "http": HttpReceiver,
+}
 _BLOCKED_S = 3.0
 _ALL_POLLS_CONFIRMED = (
     "SELECT max(confirmed) >= max(first + events) FROM walferry_poll WHERE name = %s"
@@ -57,7 +65,7 @@ class System(contextlib.AsyncExitStack):
         self._began = time.monotonic()
 
     async def open(self, servers):
-        self.broker = await self.enter_async_context(BROKERS[self.settings["sink"]]())
+        self.broker = await self.enter_async_context(_BROKERS[self.settings["sink"]]())
         await self.broker.open(servers)
         await self.broker.create_topic("orders")
         version = self.settings["server"].partition("-")[0]

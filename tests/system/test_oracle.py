@@ -54,6 +54,13 @@ def test_duplicate_needs_both_an_at_least_once_sink_and_an_interruption():
     assert violations([1, 1, 2], interrupted={1}) == [("duplicated", 1)]
 
 
+def test_lost_response_excuses_one_more_request():
+    unanswered = record(1)._replace(is_acknowledged=False)
+
+    assert violations([unanswered, 1, 2], "sink=http") == []
+    assert violations([unanswered, 1, 1, 2], "sink=http") == [("duplicated", 1)]
+
+
 def test_interruption_excuses_no_copy_from_before_the_stored_position():
     restarted = {"settings": "sink=jsonl", "interrupted": {1, 2}}
 

@@ -1,0 +1,96 @@
+"""The endpoint of the HTTP sink: it verifies each request and records its event."""
+
+from __future__ import annotations
+
+import base64
+import secrets
+from collections import deque
+
+from aiohttp import web
+
+from tests.servers.receiver import Receiver
+from tests.system.application import SIZE_LIMIT
+from tests.system.brokers import Broker, decoded, position_in_table
+from tests.system.oracle import Record
+from tests.system.servers import RunProxy
+from walferry.webhook import read_request
+
+# The receiver applies the event before it responds with this status.
+_FAILS_AFTER_COMMIT = 500
+FAILURES = (_FAILS_AFTER_COMMIT, _FAILS_AFTER_COMMIT, 307, 401, 409, 429, 503)
+
+
+class _Proxy(RunProxy):
+    def __init__(self, port, after_cut):
+        super().__init__("127.0.0.1", port)
+        self._after_cut = after_cut
+
+    async def restore(self):
+        self._after_cut()
+        await super().restore()
+
+
+class HttpReceiver(Broker):
+    """Has a path for each topic. ``failures`` are the statuses of the next requests."""
+
+    def __init__(self):
+        super().__init__()
+        self.failures = deque()
+        self._secret = "whsec_" + base64.b64encode(secrets.token_bytes(32)).decode()
+        self._paths = set()
+        self._has_size_limit = True
+        self._rejected_headers = {}
+        self._records = []
+
+    async def open(self, _servers):
+        receiver = await self.enter_async_context(Receiver().listening())
+        receiver.respond = self._respond
+        proxy = _Proxy(receiver.port, self._note_lost_responses)
+        self.proxy = await self.enter_async_context(proxy)
+        self.settings = {
+            "CDC_SINK": "http",
+            "CDC_OUTBOX__TOPIC": "{aggregatetype}",
+            "CDC_HTTP_SINK__URL": f"http://{proxy.address}/{{topic}}",
+            "CDC_HTTP_SINK__SIGNING_SECRETS": self._secret,
+        }
+
+    async def create_topic(self, topic):
+        self._paths.add(f"/{topic}")
+
+    async def accept_large_events(self):
+        self._has_size_limit = False
+
+    async def stored_position(self, database):
+        return await position_in_table(database, self.name)
+
+    async def records(self):
+        return list(self._records)
+
+    async def _respond(self, seen):
+        message = read_request(seen.headers, seen.body, secrets=self._secret)
+        headers = decoded(message.headers)
+        if seen.target not in self._paths:
+            return web.Response(status=404)
+        if len(seen.body) > SIZE_LIMIT and self._rejects_large(headers):
+            return web.Response(status=413)
+        status = self.failures.popleft() if self.failures else 204
+        if status in {204, _FAILS_AFTER_COMMIT}:
+            record = Record(message.topic, message.key.decode(), message.value, headers)
+            self._records.append(record._replace(is_acknowledged=status == 204))
+        return web.Response(status=status)
+
+    def _rejects_large(self, headers):
+        """The relay repeats a rejected request at once, without the detected headers.
+
+        Both get the same response, even if the limit is lifted between them.
+        """
+        rejected = self._rejected_headers.setdefault(headers["id"], set())
+        if self._has_size_limit:
+            rejected.update(name for name in headers if not name.startswith("cdc."))
+        return self._has_size_limit or not rejected <= headers.keys()
+
+    def _note_lost_responses(self):
+        """A key has one request in flight, so only its last response can be lost."""
+        last = {record.key: at for at, record in enumerate(self._records)}
+        for at in last.values():
+            self._records[at] = self._records[at]._replace(is_acknowledged=False)
