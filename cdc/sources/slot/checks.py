@@ -110,7 +110,7 @@ async def check_replication(
     if may_decode and is_free and not server.is_standby:
         yield await _plugin_loads(connection, config)
         if slot is not None and config.uses_publication and not slot.is_lost:
-            yield await _publication_age(connection, config, slot)
+            yield await publication_age(connection, config, slot)
 
 
 def _standbys(reading: Reading, slot: Slot) -> CheckResult:
@@ -209,7 +209,7 @@ def plugin_refused(exc: SlotError, plugin: str, server_version: int) -> CheckRes
     )
 
 
-async def _publication_age(
+async def publication_age(
     connection: Connection, config: SourceConfig, slot: Slot
 ) -> CheckResult:
     """Check that the publication existed at the time of the slot's next change.

@@ -102,8 +102,10 @@ class ReplicationSetup:
         with_slot = slot is not None or not config.first_snapshot
         done = await init(config.target, source, with_slot=with_slot)
         is_new = slot is None and with_slot
-        if slot and not known and source.uses_publication and not first.has_publication:
-            advanced = await skip_undecodable(config.target, source)
+        if slot and not known and source.uses_publication:
+            advanced = await skip_undecodable(
+                config.target, source, is_publication_new=not first.has_publication
+            )
             done, is_new = done + advanced, bool(advanced)
         if is_new:
             # Best effort: without this record, retention merely keeps more rows.
