@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 READING_FAILED: Final = Threshold(0.0, 5 * MINUTE_S)
 """One failure may be a restart or a dropped connection; five minutes is an outage."""
 
-_SHOWN_S: Final = 1 * HOUR_S
+_ONE_OFF_ALARM_S: Final = 1 * HOUR_S
 """How long the alarm for a one-off event, such as a dropped slot, stays active."""
 
 _SERVER: Final = ""
@@ -198,7 +198,7 @@ class Alarms:
                 self._events[name, Kind.REPLACED] = (now, slot, _replaced(before, slot))
         self._known |= present
         for (name, kind), (happened_at, _, _) in list(self._events.items()):
-            if (now - happened_at).total_seconds() >= _SHOWN_S:
+            if (now - happened_at).total_seconds() >= _ONE_OFF_ALARM_S:
                 del self._events[name, kind]
                 if kind is Kind.MISSING:
                     self._known.pop(name, None)

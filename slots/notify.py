@@ -35,11 +35,11 @@ QUEUE_LIMIT: Final = 100
 
 RETRY_DELAYS_S: Final = (1.0, 5.0, 15.0)
 TIMEOUT_S: Final = 5.0
-LEAVE_S: Final = 5.0
+SHUTDOWN_GRACE_S: Final = 5.0
 """How long shutdown waits for queued alarms to be sent."""
 
-_TOO_MANY: Final = 429
-_SERVERS_FAULT: Final = 500
+_TOO_MANY_REQUESTS: Final = 429
+_SERVER_ERROR: Final = 500
 
 _log = structlog.get_logger("slots.alarms")
 
@@ -47,7 +47,7 @@ _log = structlog.get_logger("slots.alarms")
 class AlarmSink(Protocol):
     """A destination for alarm changes."""
 
-    def tell(self, change: Change, server: str) -> None:
+    def deliver(self, change: Change, server: str) -> None:
         """Accept an alarm change; must neither block nor raise."""
         ...
 
@@ -86,7 +86,7 @@ def document(change: Change, server: str) -> dict[str, Any]:
 class AlarmLog:
     """Writes alarm changes to the log."""
 
-    def tell(self, change: Change, server: str) -> None:
+    def deliver(self, change: Change, server: str) -> None:
         """Log the change at a level that matches its severity."""
         alarm = change.alarm
         facts = {
@@ -123,7 +123,7 @@ class Webhook:
 
     async def __aexit__(self, *_exc: object) -> None:
         try:
-            async with asyncio.timeout(LEAVE_S):
+            async with asyncio.timeout(SHUTDOWN_GRACE_S):
                 await self._queue.join()
         except TimeoutError:
             _log.warning("webhook_not_delivered", changes=self._queue.qsize() + 1)
@@ -131,7 +131,7 @@ class Webhook:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
 
-    def tell(self, change: Change, server: str) -> None:
+    def deliver(self, change: Change, server: str) -> None:
         """Queue a change, or drop it if the queue is full."""
         try:
             self._queue.put_nowait(document(change, server))
@@ -169,7 +169,7 @@ class Webhook:
                 return "", False
         except urllib.error.HTTPError as exc:
             exc.close()
-            may_pass = exc.code == _TOO_MANY or exc.code >= _SERVERS_FAULT
+            may_pass = exc.code == _TOO_MANY_REQUESTS or exc.code >= _SERVER_ERROR
             return f"HTTP status {exc.code}", may_pass
         except urllib.error.URLError as exc:
             return type(exc.reason).__name__, True

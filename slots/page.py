@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 SPAN_S: Final = 5 * MINUTE_S
 """The time span of a chart."""
 
-_FAR_S: Final = 7 * DAY_S
+_MAX_FORECAST_S: Final = 7 * DAY_S
 """Forecasts beyond this are noise that any healthy slot can produce."""
 
 VERSION: Final = version("walferry")
@@ -323,7 +323,7 @@ def _end(found: Diagnosis) -> Figure:
     note = ""
     if found.budget is None:
         value = "unknown"
-    elif seconds is None or seconds > _FAR_S:
+    elif seconds is None or seconds > _MAX_FORECAST_S:
         value = "not expected"
     else:
         value = f"in {show_seconds(seconds)}" if seconds else "now"

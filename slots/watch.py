@@ -130,13 +130,13 @@ class Watch:
             self._metrics.update(reading, self._history, alarms)
         for change in changes:
             for sink in self._sinks:
-                sink.tell(change, self.server)
+                sink.deliver(change, self.server)
         self.latest = View(
             reading=reading, error=error, history=self._history, alarms=alarms
         )
         return self.latest
 
-    async def rest(self) -> None:
+    async def stand_down(self) -> None:
         """Hand over to another watch: clear alarms and metrics without notifying."""
         await self.close()
         self._alarms, self._history = self._new_alarms(), History()

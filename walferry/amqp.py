@@ -29,7 +29,7 @@ MOST_MS: Final = 2**32 - 1
 """The longest message expiration that RabbitMQ accepts, about 49 days."""
 
 _NOT_IN_A_TOPIC: Final = re.compile(r"[^A-Za-z0-9._-]")
-_MOST_BYTES: Final = 255
+_MAX_SHORT_STRING_BYTES: Final = 255
 _TEXTS: Final = (
     "content_type",
     "content_encoding",
@@ -151,7 +151,7 @@ def _problems(message: Message, properties: Mapping[str, Any]) -> Iterator[str]:
     for name, text in texts.items():
         if (
             isinstance(text, (int, float))
-            or len(str(text).encode(errors="replace")) > _MOST_BYTES
+            or len(str(text).encode(errors="replace")) > _MAX_SHORT_STRING_BYTES
         ):
             yield f"{name} must be a string of up to 255 bytes, not {text!r:.40}"
     if "/" in message.exchange:
@@ -163,21 +163,21 @@ def _problems(message: Message, properties: Mapping[str, Any]) -> Iterator[str]:
     expiration = str(properties.get("expiration", 0))
     if not expiration.isdecimal() or int(expiration) > MOST_MS:
         yield f"expiration must be from 0 to {MOST_MS} ms, not {expiration}"
-    yield from _unfit(properties.get("headers", {}))
+    yield from _encoding_problems(properties.get("headers", {}))
 
 
-def _unfit(value: object) -> Iterator[str]:
+def _encoding_problems(value: object) -> Iterator[str]:
     """Yield a problem for each part of a header that AMQP cannot encode."""
     if isinstance(value, int) and not -(2**63) <= value < 2**63:
         yield f"a header has a number of more than 64 bits: {value}"
     elif isinstance(value, Mapping):
         for name, one in value.items():
-            if len(str(name).encode()) > _MOST_BYTES:
+            if len(str(name).encode()) > _MAX_SHORT_STRING_BYTES:
                 yield f"a header's name is longer than 255 bytes: {name!r:.40}..."
-            yield from _unfit(one)
+            yield from _encoding_problems(one)
     elif isinstance(value, (list, tuple)):
         for one in value:
-            yield from _unfit(one)
+            yield from _encoding_problems(one)
 
 
 def _as_text(body: bytes) -> tuple[str, str]:

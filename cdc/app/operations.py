@@ -10,7 +10,7 @@ from cdc.parking.log import DETAILED
 from cdc.retention import prune
 from cdc.retention.prune import require_same_server
 from cdc.sources.registry import source_of
-from cdc.sources.slot.history_check import PROVES_ITSELF
+from cdc.sources.slot.history_check import START_TO_VERIFY
 from cdc.wiring import relay_of, retention_of, sink_of
 from slots.postgres import connect
 
@@ -32,7 +32,7 @@ async def prune_once(
         probe = source_of(settings).probe()
         known = await probe.position(sink.positions, stored_only=True)
     except OperatorNeeded as exc:
-        hint = PROVES_ITSELF if type(exc) is OperatorNeeded else exc.hint
+        hint = START_TO_VERIFY if type(exc) is OperatorNeeded else exc.hint
         raise OperatorNeeded(f"{exc}; nothing is deleted", hint=hint) from exc
     if known is None or known.coverage.horizon is None:
         raise RequirementMissing(

@@ -248,7 +248,7 @@ class Service:
                 # This may become a standby, and only the leader sends alarms.
                 return False
             case State.STANDBY:
-                await watch.rest()
+                await watch.stand_down()
             case _:
                 await watch.poll()
         return True

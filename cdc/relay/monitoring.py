@@ -44,7 +44,7 @@ class SourceWatch(Protocol):
     def sections(self) -> list[Section]:
         """Return what the status page shows of the source."""
 
-    async def rest(self) -> None:
+    async def stand_down(self) -> None:
         """Forget all alarms: another relay leads, and reports them."""
 
     async def close(self) -> None:

@@ -149,7 +149,7 @@ class Destroy:
         position: Position | None,
         teardown: Teardown,
     ) -> None:
-        if position is not None and not await self._is_here(
+        if position is not None and not await self._describes_this_database(
             connection, position, teardown
         ):
             position = None
@@ -171,7 +171,7 @@ class Destroy:
             direct = await stack.enter_async_context(await connect(self._slot.target))
             await slot_part.plan_removal(direct, self._slot, position, teardown)
 
-    async def _is_here(
+    async def _describes_this_database(
         self, connection: PooledConnection, position: Position, teardown: Teardown
     ) -> bool:
         """Tell whether a position describes this database; raise if it is another's."""

@@ -79,7 +79,7 @@ async def to_polling(slot: RelayConfig, polling: RelayConfig, sink: Sink) -> lis
         first = await state.polls.insert(
             replace(await state.present(), prev=cut, now=cut)
         )
-        position = _succeeding(stored, state.position_at(first.first, first))
+        position = _successor_position(stored, state.position_at(first.first, first))
         await PollLease(state, lock, sink.positions).write(position)
         return [
             *done,
@@ -133,12 +133,12 @@ async def _hand_over_to_slot(
     overlap = Overlap(str(last.now), (await _cut(connection)).until)
     first = first_position(slot.name, server, slot=source.slot, plugin=source.plugin)
     position = await lease.write(
-        _succeeding(stored, first.with_recovery(overlap=overlap))
+        _successor_position(stored, first.with_recovery(overlap=overlap))
     )
     return [f"slot {source.slot} is ready", f"epoch {position.epoch} begins"]
 
 
-def _succeeding(old: Position, new: Position) -> Position:
+def _successor_position(old: Position, new: Position) -> Position:
     """Return the new source's first position, keeping source-independent state."""
     return replace(
         new,
@@ -154,7 +154,7 @@ def _succeeding(old: Position, new: Position) -> Position:
     )
 
 
-class _Present:
+class _CutoffAtLock:
     """A cutoff after everything committed by the time the session gets the lock."""
 
     filter: CutoffFilter
@@ -181,7 +181,7 @@ class _SlotDrain(Draining, Session):
     def __init__(self, config: RelayConfig, sink: Sink) -> None:
         super().__init__(config, sink, RelayMetrics(), on_state=self._refuse_standby)
         self._lock_deadline = 0.0
-        self.cutoff = self.present = _Present()
+        self.cutoff = self.present = _CutoffAtLock()
 
     async def drain(self) -> None:
         while True:

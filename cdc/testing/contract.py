@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager
     from pathlib import Path
 
-_LIFE: Final = ("Placed", "Changed", "Paid", "Changed", "Shipped")
+_EVENT_TYPES: Final = ("Placed", "Changed", "Paid", "Changed", "Shipped")
 _PUBLISHED: Final = "walferry_events_published_total"
 _INSERT: Final = """
 INSERT INTO outbox (aggregatetype, aggregateid, type, payload)
@@ -67,10 +67,10 @@ class _Outbox:
 
     async def commit(self, *keys: str) -> list[str]:
         """Commit events of several types for each key; return their ids."""
-        of_events = [key for key in keys for _ in _LIFE]
+        of_events = [key for key in keys for _ in _EVENT_TYPES]
         about = self._destination.aggregate_type
         ids = await self._deployment.sql(
-            _INSERT, about, 1, of_events, [*_LIFE] * len(keys)
+            _INSERT, about, 1, of_events, [*_EVENT_TYPES] * len(keys)
         )
         self.expected.update(zip(ids, of_events, strict=True))
         return ids

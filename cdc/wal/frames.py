@@ -35,7 +35,7 @@ CONFIRM_PAUSE_S: Final = 0.1
 Unconfirmed events are redelivered after a crash, and an update costs only 34 bytes.
 """
 
-ASKING_PAUSE_S: Final = 0.5
+SHUTDOWN_REQUEST_GAP_S: Final = 0.5
 """Reply requests that are closer together than this indicate a server shutdown."""
 
 WalData: TypeAlias = bytes
@@ -103,17 +103,20 @@ class StatusSchedule:
     def __init__(self, interval_s: float, *, now: float) -> None:
         self._interval_s = interval_s
         self._sent_at = now
-        self._asked_at: float | None = None
-        self._asking_since = now
-        self._is_asked = False
+        self._requested_at: float | None = None
+        self._requesting_since = now
+        self._is_reply_requested = False
         self._has_moved = False
 
     def asked(self, *, now: float) -> None:
         """Record a keepalive that requests a reply."""
-        if self._asked_at is None or now - self._asked_at > ASKING_PAUSE_S:
-            self._asking_since = now
-        self._asked_at = now
-        self._is_asked = True
+        if (
+            self._requested_at is None
+            or now - self._requested_at > SHUTDOWN_REQUEST_GAP_S
+        ):
+            self._requesting_since = now
+        self._requested_at = now
+        self._is_reply_requested = True
 
     def moved(self) -> None:
         """Record that the confirmed position has changed."""
@@ -122,7 +125,7 @@ class StatusSchedule:
     def sent(self, *, now: float) -> None:
         """Record that a status update was sent."""
         self._sent_at = now
-        self._is_asked = False
+        self._is_reply_requested = False
         self._has_moved = False
 
     def wait_s(self, *, now: float) -> float:
@@ -130,15 +133,18 @@ class StatusSchedule:
         pause = self._interval_s
         if self._has_moved:
             pause = min(pause, CONFIRM_PAUSE_S)
-        if self._is_asked:
+        if self._is_reply_requested:
             pause = min(pause, REPLY_PAUSE_S)
-            if self._asking_since == self._asked_at:
+            if self._requesting_since == self._requested_at:
                 # Answer the first request at once; throttle only repeated ones.
                 pause = 0.0
         return max(0.0, self._sent_at + pause - now)
 
-    def asked_for_s(self, *, now: float) -> float:
+    def reply_requested_for_s(self, *, now: float) -> float:
         """Return how long the server has been requesting replies nonstop, or 0."""
-        if self._asked_at is None or now - self._asked_at > ASKING_PAUSE_S:
+        if (
+            self._requested_at is None
+            or now - self._requested_at > SHUTDOWN_REQUEST_GAP_S
+        ):
             return 0.0
-        return now - self._asking_since
+        return now - self._requesting_since

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from slots.catalog.wal_directory import WalDirectory
 from slots.errors import ServerRefused, ServerUnavailable
 from slots.lsn import Lsn
-from slots.state import Blocker, Reading, Server, Slot, WalStatus, is_relays
+from slots.state import Blocker, Reading, Server, Slot, WalStatus, belongs_to_relay
 from slots.state.slot import RELAY_SESSION
 
 if TYPE_CHECKING:
@@ -159,7 +159,7 @@ async def read(
     row = await connection.row(statement)
     if row is None:
         raise ServerUnavailable("the slot query returned no result")
-    with _understood():
+    with _rejecting_unknown_values():
         found = row[0]
         return Reading(
             server=Server(
@@ -177,12 +177,12 @@ async def get_slot(connection: Connection, name: str) -> Slot | None:
     query = _slots_query(connection) + " WHERE s.slot_name::text = %s"
     statement = f"SELECT pg_catalog.to_jsonb(r) FROM ({query}) AS r"  # noqa: S608 - no input
     row = await connection.row(statement, (name,))
-    with _understood():
+    with _rejecting_unknown_values():
         return None if row is None else _slot(row[0])
 
 
 @contextmanager
-def _understood() -> Iterator[None]:
+def _rejecting_unknown_values() -> Iterator[None]:
     """Raise ServerRefused for a result that no supported version returns."""
     try:
         yield
@@ -204,7 +204,7 @@ def _slots_query(connection: Connection) -> str:
 
 def _slot(row: Mapping[str, Any], relay_slots: Collection[str] = ()) -> Slot:
     slot = Slot(**_typed(row))
-    return replace(slot, is_walferry=is_relays(slot, relay_slots))
+    return replace(slot, is_walferry=belongs_to_relay(slot, relay_slots))
 
 
 def _typed(row: Mapping[str, Any]) -> dict[str, Any]:
@@ -222,13 +222,13 @@ def _names(listed: str) -> tuple[str, ...]:
 
 
 _LSNS: Final = ("restart_lsn", "confirmed_flush_lsn", "two_phase_at", "wal_position")
-_MOMENTS: Final = (
+_TIMESTAMPS: Final = (
     *("at", "started_at"),
     *("active_since", "active_reply_at", "inactive_since", "statistics_reset_at"),
 )
 _TYPES: Final[Mapping[str, Callable[[str], object]]] = {
     **dict.fromkeys(_LSNS, Lsn.parse),
-    **dict.fromkeys(_MOMENTS, datetime.fromisoformat),
+    **dict.fromkeys(_TIMESTAMPS, datetime.fromisoformat),
     "wal_status": WalStatus,
     "synchronized_standby_slots": _names,
 }

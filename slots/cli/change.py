@@ -14,7 +14,7 @@ import typer
 
 from slots import catalog
 from slots.catalog.change import terminate_consumer
-from slots.cli.options import Name, UsageMistake, Yes, command, read_seconds
+from slots.cli.options import BadUsage, Name, Yes, command, read_seconds
 from slots.cli.show import existing
 from slots.errors import SlotBusy
 from slots.lsn import ZERO, Lsn
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from slots.postgres import Connection
     from slots.state import Slot
 
-_FREE_LOOKS: Final = 50
+_FREE_POLLS: Final = 50
 _FREE_POLL_S: Final = 0.1
 _LISTING_AFTER_S: Final = 1.0
 _NOW: Final = "now"
@@ -150,7 +150,7 @@ def _advance(
             end = reading.server.wal_position or ZERO
             to = end if position == _NOW else min(_lsn(position), end)
             if slot.position is not None and to <= slot.position:
-                raise UsageMistake(
+                raise BadUsage(
                     f"slot {name} is already at {slot.position}",
                     hint="a slot cannot be moved backwards",
                 )
@@ -203,7 +203,7 @@ async def _list_blockers(target: Target) -> None:
 
 
 async def _until_free(connection: Connection, name: str) -> None:
-    for _ in range(_FREE_LOOKS):
+    for _ in range(_FREE_POLLS):
         slot = await catalog.get_slot(connection, name)
         if slot is None or not slot.active:
             return
@@ -226,7 +226,7 @@ def _lsn(text: str) -> Lsn:
     try:
         return Lsn.parse(text)
     except ValueError as exc:
-        raise UsageMistake(str(exc)) from None
+        raise BadUsage(str(exc)) from None
 
 
 def _confirm(question: str, *, yes: bool) -> None:
@@ -235,7 +235,7 @@ def _confirm(question: str, *, yes: bool) -> None:
         echo(question.partition("?")[0], err=True)
         return
     if not sys.stdin.isatty():
-        raise UsageMistake(
+        raise BadUsage(
             f"not confirmed: {question.rstrip('.')}", hint="pass --yes to confirm"
         )
     typer.confirm(printable(question), abort=True)

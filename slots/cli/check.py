@@ -14,9 +14,9 @@ import typer
 from pydantic import SecretStr
 
 from slots.cli.options import (
+    BadUsage,
     LimitTexts,
     Names,
-    UsageMistake,
     command,
     read_limits,
     read_seconds,
@@ -101,7 +101,7 @@ def _check(
         checking = _failover(target, standby or [], names or [], limit_s=limit_s)
         raise typer.Exit(_report(*asyncio.run(checking)))
     if standby:
-        raise UsageMistake("--standby requires --failover")
+        raise BadUsage("--standby requires --failover")
     sample_s = read_seconds(sample, "--sample")
     reading, history = asyncio.run(look(target, sample_s=sample_s, limit_s=limit_s))
     slots = diagnoses(reading, history, limits, names or ())
@@ -109,7 +109,7 @@ def _check(
     found += [(_missing(name), name) for name in names or () if not reading.slot(name)]
     found += [(one, slot.slot.name) for slot in slots for one in slot.findings]
     numbers = " ".join(_numbers(slot, limits) for slot in slots)
-    raise typer.Exit(_report(found, _all_well(slots), numbers))
+    raise typer.Exit(_report(found, _healthy_summary(slots), numbers))
 
 
 def _limits(
@@ -131,7 +131,7 @@ def _limits(
             for name, levels in given.items()
         }
     except ValueError as exc:
-        raise UsageMistake(f"-w, -c: {exc}") from None
+        raise BadUsage(f"-w, -c: {exc}") from None
     return replace(limits, **thresholds)
 
 
@@ -157,7 +157,7 @@ def _report(found: Iterable[_Found], well: str, numbers: str = "") -> int:
     return int(level)
 
 
-def _all_well(slots: Sequence[Diagnosis]) -> str:
+def _healthy_summary(slots: Sequence[Diagnosis]) -> str:
     if not slots:
         return "there are no replication slots"
     most = max(slots, key=lambda one: one.retained_bytes or 0)

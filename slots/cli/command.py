@@ -20,7 +20,7 @@ from slots.program import echo
 from slots.cli import show, check, watch, change  # noqa: F401
 
 # isort: on
-from slots.cli.options import UsageMistake, app
+from slots.cli.options import BadUsage, app
 from slots.errors import SlotError
 from slots.program import buffer_stdout, debugging, open_streams, usage_error
 from slots.redaction import print_exception, redacted
@@ -56,7 +56,7 @@ def run(arguments: Sequence[str]) -> int:
     except Exception as exc:
         if debugging["on"]:
             raise
-        text, code = _in_words(exc)
+        text, code = _message_and_code(exc)
     if list(arguments[:1]) == [check.COMMAND]:
         echo(f"{check.TITLE} UNKNOWN - {text}")
         return check.UNKNOWN
@@ -65,12 +65,12 @@ def run(arguments: Sequence[str]) -> int:
     return code
 
 
-def _in_words(exc: Exception) -> tuple[str, int]:
+def _message_and_code(exc: Exception) -> tuple[str, int]:
     """Return an error's one-line message, without secrets, and its exit code."""
     text, code = usage_error(exc), USAGE
     if isinstance(exc, SlotError):
         text = f"{exc}; {exc.hint}" if exc.hint else str(exc)
-        code = USAGE if isinstance(exc, UsageMistake) else FAILED
+        code = USAGE if isinstance(exc, BadUsage) else FAILED
     elif text is None:
         # Omit the message of an unexpected exception: it may contain a secret.
         text = (

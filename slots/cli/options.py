@@ -48,7 +48,7 @@ _KUBERNETES: Final = re.compile(r"SLOTS_(\w+_)?(SERVICE_HOST|SERVICE_PORT\w*|POR
 """Variables that Kubernetes injects for any service whose name starts with "slots"."""
 
 
-class UsageMistake(SlotError):
+class BadUsage(SlotError):
     """The command line or a SLOTS_ variable is wrong."""
 
     hint = "see --help"
@@ -183,7 +183,7 @@ def _from_files(target: Target) -> Target:
         values = _file_values()
     except BadSettingsFile as exc:
         if is_named:
-            raise UsageMistake(str(exc), hint=exc.hint) from None
+            raise BadUsage(str(exc), hint=exc.hint) from None
         doubt = str(exc)
     if dsn := next(filter(None, map(values.get, _DSN_VARIABLES)), ""):
         saved = _with_password(replace(target, dsn=SecretStr(dsn)), values)
@@ -221,7 +221,7 @@ def read_limits(
 ) -> Limits:
     """Read the thresholds from options, then SLOTS_ variables, then ``defaults``.
 
-    The first source that sets a threshold wins. Raises UsageMistake for invalid ones.
+    The first source that sets a threshold wins. Raises BadUsage for invalid ones.
     """
     _refuse_unknown_variables()
     given = dict(defaults or {})
@@ -231,12 +231,12 @@ def read_limits(
     for text in texts or []:
         name, equals, value = text.partition("=")
         if not equals:
-            raise UsageMistake(f"--limit {text}: write NAME=WARNING:CRITICAL")
+            raise BadUsage(f"--limit {text}: write NAME=WARNING:CRITICAL")
         given[name.strip().replace("-", "_")] = value.strip()
     try:
         return Limits.of(given)
     except ValueError as exc:
-        raise UsageMistake(f"limit {exc}") from None
+        raise BadUsage(f"limit {exc}") from None
 
 
 def relay_slots() -> tuple[str, ...]:
@@ -248,11 +248,11 @@ def relay_slots() -> tuple[str, ...]:
 
 
 def read_seconds(text: str, option: str) -> float:
-    """Parse an option's duration; raise UsageMistake if it is invalid."""
+    """Parse an option's duration; raise BadUsage if it is invalid."""
     try:
         return parse_seconds(text)
     except ValueError as exc:
-        raise UsageMistake(f"{option}: {exc}") from None
+        raise BadUsage(f"{option}: {exc}") from None
 
 
 def _refuse_unknown_variables() -> None:
@@ -263,4 +263,4 @@ def _refuse_unknown_variables() -> None:
         if is_ours and name not in known:
             near = difflib.get_close_matches(name, known, n=1)
             meant = f": did you mean {near[0]}?" if near else ""
-            raise UsageMistake(f"unknown variable {name}{meant}")
+            raise BadUsage(f"unknown variable {name}{meant}")

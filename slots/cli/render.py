@@ -15,15 +15,22 @@ from rich.table import Table
 from rich.text import Text
 
 from slots.lsn import Lsn
-from slots.state import Diagnosis, Level, causes, diagnoses, server_health, stake
+from slots.state import (
+    Diagnosis,
+    Level,
+    causes,
+    describe_risk,
+    diagnoses,
+    server_health,
+)
 from slots.state.causes import describe_consumer
 from slots.state.limits import (
-    show_briefly,
     show_bytes,
     show_count,
     show_rate,
     show_seconds,
     show_share,
+    show_short_seconds,
 )
 from slots.text import printable, sql_identifier
 
@@ -46,7 +53,7 @@ _PIPE_WIDTH: Final = 200
 _BARS: Final = "▁▂▃▄▅▆▇█"
 _LONGEST_PLOT: Final = 60
 _SHORTEST_PLOT: Final = 8
-_BESIDE_PLOTS: Final = 26
+_PLOT_LABELS_WIDTH: Final = 26
 """The width needed for the numbers next to the two plots."""
 
 
@@ -134,7 +141,7 @@ def slot_details(found: Diagnosis) -> RenderableType:
 
 def cause_lines(found: Diagnosis) -> list[Text]:
     """Return why a slot retains WAL, what is at risk, and the remedies."""
-    lines = [_text(f"{found.slot.name}: {stake(found)}", style="bold")]
+    lines = [_text(f"{found.slot.name}: {describe_risk(found)}", style="bold")]
     holders = causes(found.reading, found.slot, found.trend)
     for cause in holders:
         held = f"{show_bytes(cause.held_bytes)}: " if cause.held_bytes else ""
@@ -247,7 +254,7 @@ def explanation(found: Diagnosis) -> dict[str, Any]:
     return {
         "schema_version": SCHEMA_VERSION,
         "slot": one_slot(found),
-        "stake": stake(found),
+        "stake": describe_risk(found),
         "causes": [_record(one) for one in causes(reading, found.slot, found.trend)],
         "blockers": [_record(one) for one in reading.blockers],
     }
@@ -295,7 +302,7 @@ def _consumer(found: Diagnosis) -> str:
     slot, inactive_s = found.slot, found.trend.inactive_s
     if slot.active:
         return slot.active_application or f"pid {slot.active_pid}"
-    return "none" if inactive_s is None else f"none {show_briefly(inactive_s)}"
+    return "none" if inactive_s is None else f"none {show_short_seconds(inactive_s)}"
 
 
 def _consumer_and_place(found: Diagnosis) -> str:
@@ -307,7 +314,7 @@ def _consumer_and_place(found: Diagnosis) -> str:
 
 
 def _status(slot: Slot) -> str:
-    if slot.is_being_made:
+    if slot.is_being_created:
         return "creating"
     return "lost" if slot.is_lost else slot.wal_status or "-"
 
@@ -328,7 +335,7 @@ _COLUMNS: Final[dict[str, Callable[[Diagnosis], str]]] = {
     "left": lambda one: show_bytes(one.budget.safe_bytes if one.budget else None),
     "xmin age": lambda one: show_count(one.slot.catalog_xmin_age),
     "growth": lambda one: show_rate(one.trend.growth_bytes_s),
-    "loss in": lambda one: show_briefly(one.time_to_loss_s),
+    "loss in": lambda one: show_short_seconds(one.time_to_loss_s),
     "verdict": lambda one: one.level.word,
 }
 _NARROW: Final = (
@@ -342,8 +349,8 @@ _NUMBERS: Final = frozenset(
 def _plots(found: Sequence[Diagnosis], history: History, width: int) -> Table:
     kept = {one.slot.name: history.samples(one.slot.name) for one in found}
     spans = [one[-1].at_s - one[0].at_s for one in kept.values() if one]
-    over = show_briefly(max(spans, default=0.0))
-    room = (width - max(map(len, kept)) - _BESIDE_PLOTS) // 2
+    over = show_short_seconds(max(spans, default=0.0))
+    room = (width - max(map(len, kept)) - _PLOT_LABELS_WIDTH) // 2
     bars = max(_SHORTEST_PLOT, min(_LONGEST_PLOT, room))
     table = _table(gap=1)
     for title in ("slot", f"retained, {over}", "", f"growth, {over}", ""):

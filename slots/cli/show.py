@@ -22,7 +22,7 @@ from slots.cli.options import (
 )
 from slots.errors import ServerUnavailable, SlotMissing
 from slots.postgres import address, connect
-from slots.state import History, Slot, diagnoses, is_relays, neediest
+from slots.state import History, Slot, belongs_to_relay, diagnoses, most_urgent
 from slots.state.slot import LOGICAL
 
 if TYPE_CHECKING:
@@ -108,7 +108,7 @@ def _why(
     _, slots, _ = _look(target, [name] if name else None, sample, limit)
     if not slots:
         raise SlotMissing("there are no replication slots", hint=_RELAYS)
-    found = neediest(slots)
+    found = most_urgent(slots)
     if as_json:
         render.print_json(render.explanation(found))
         return
@@ -163,7 +163,7 @@ def existing(reading: Reading, name: str) -> Slot:
     if slot is None:
         there = ", ".join(one.name for one in reading.slots) or "none"
         hint = f"existing slots: {there}"
-        if is_relays(Slot(name=name, slot_type=LOGICAL), relay_slots()):
+        if belongs_to_relay(Slot(name=name, slot_type=LOGICAL), relay_slots()):
             hint += f"; {_RELAYS}"
         raise SlotMissing(f"slot {name} does not exist", hint=hint)
     return slot

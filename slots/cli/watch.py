@@ -20,9 +20,9 @@ from rich.live import Live
 
 from slots.cli import render
 from slots.cli.options import (
+    BadUsage,
     LimitTexts,
     Names,
-    UsageMistake,
     command,
     read_limits,
     read_seconds,
@@ -78,7 +78,7 @@ def _watch(
     """Monitor slots continuously, with alarms, metrics and a status page."""
     interval_s = read_seconds(interval, "--interval")
     if interval_s < _SHORTEST_INTERVAL_S:
-        raise UsageMistake(f"--interval: must be at least {_SHORTEST_INTERVAL_S} s")
+        raise BadUsage(f"--interval: must be at least {_SHORTEST_INTERVAL_S} s")
     webhook = SecretStr(notify) if notify else None
     limits = read_limits(limit)
     watch(target, names, limits, interval_s, once=once, listen=listen, notify=webhook)
@@ -129,7 +129,7 @@ def watch(
                     page=lambda: slots_page(watch.latest, limits, names, watch.server),
                 )
                 await stack.enter_async_context(endpoint)
-            show = _show_picture if is_live else _print_lines
+            show = _show_live_view if is_live else _print_lines
             pause_s = None if once else max(interval_s, _SHORTEST_INTERVAL_S)
             sample_s = min(_BASELINE_S, interval_s)
             await watch.take_baseline(sample_s, is_continuous=not once)
@@ -145,7 +145,7 @@ def watch(
     asyncio.run(until_signal())
 
 
-async def _show_picture(
+async def _show_live_view(
     watch: Watch, limits: Limits, names: Collection[str], interval_s: float | None
 ) -> None:
     console = render.console()

@@ -6,7 +6,7 @@ that are reread for each connection, and errors that never contain a secret. Sta
 reading at ``connecting.py``.
 """
 
-from slots.postgres.connecting import PINS, connect
+from slots.postgres.connecting import PINNED_SETTINGS, connect
 from slots.postgres.connection import (
     SCAN_LIMIT_S,
     Connection,
@@ -16,7 +16,7 @@ from slots.postgres.driver_errors import translated
 from slots.postgres.target import Target, address
 
 __all__ = [
-    "PINS",
+    "PINNED_SETTINGS",
     "SCAN_LIMIT_S",
     "Connection",
     "Target",

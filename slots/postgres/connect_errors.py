@@ -25,7 +25,7 @@ from slots.errors import (
     ServerUnavailable,
     SlotError,
 )
-from slots.postgres.driver_errors import NO_ROOM
+from slots.postgres.driver_errors import TOO_MANY_CONNECTIONS_REMEDY
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -46,8 +46,8 @@ _CONNECT: Final = (
     " DSN's options and PGOPTIONS"
 )
 _OPTIONS: Final = "check options in the DSN, and PGOPTIONS"
-_SOON: Final = "the server is starting, stopping or recovering"
-_PASSED: Final = "the failure was transient: try again"
+_NOT_READY: Final = "the server is starting, stopping or recovering"
+_TRY_AGAIN: Final = "the failure was transient: try again"
 _ROLE: Final = (
     "no host in the DSN matches target_session_attrs; during a failover this is"
     " temporary"
@@ -84,8 +84,8 @@ _CODES: Final[tuple[tuple[str, type[SlotError], str | None], ...]] = (
     ("55P02", BadConnectionSettings, _OPTIONS),
     ("08P01", ServerRefused, _POOLER),
     ("0A", ServerRefused, _POOLER),
-    ("53300", ServerUnavailable, NO_ROOM),
-    ("57P", ServerUnavailable, _SOON),
+    ("53300", ServerUnavailable, TOO_MANY_CONNECTIONS_REMEDY),
+    ("57P", ServerUnavailable, _NOT_READY),
 )
 _SEVERITY: Final = re.compile(r"\b(FATAL|PANIC): +(?:[0-9A-Z]{5}: )?")
 _PREFIX: Final = re.compile(
@@ -113,7 +113,7 @@ This avoids connecting twice on every retry. psycopg also leaks memory per trace
 """
 
 
-class _Meaning(NamedTuple):
+class _Classification(NamedTuple):
     """The classification of one host's failure."""
 
     error_class: type[SlotError]
@@ -136,7 +136,7 @@ def refusal(
 
     """
     attempts = _attempts(text)
-    said_by_libpq = [_by_words(said) for _, said in attempts]
+    said_by_libpq = [_by_message(said) for _, said in attempts]
     known = [one for one in said_by_libpq if one is not None]
     if not any(one.error_class.retryable for one in known):
         answers = [_by_code(code, replication=replication) for code in codes()]
@@ -144,7 +144,7 @@ def refusal(
         poolers = [one for one in known if one.hint == _POOLER]
         known = [*poolers, *answers] if answers else known
     worth_retry = [one for one in known if one.error_class.retryable]
-    found = next(iter(worth_retry or known), _Meaning(ServerUnavailable))
+    found = next(iter(worth_retry or known), _Classification(ServerUnavailable))
     if len(attempts) == 1:
         said = attempts[0][1]
     else:
@@ -165,24 +165,24 @@ def _attempts(text: str) -> list[tuple[str, str]]:
     return [(f"{host}:{port}", _bare(said)) for host, port, said in attempts]
 
 
-def _by_words(text: str) -> _Meaning | None:
+def _by_message(text: str) -> _Classification | None:
     nameless = _QUOTED.sub('""', text)
     for words, error_class, hint in _WORDS:
         if re.search(words, nameless):
-            return _Meaning(error_class, hint)
+            return _Classification(error_class, hint)
     return None
 
 
-def _by_code(code: str, *, replication: bool) -> _Meaning:
+def _by_code(code: str, *, replication: bool) -> _Classification:
     if code == CONNECTED:
-        return _Meaning(ServerUnavailable, _PASSED)
+        return _Classification(ServerUnavailable, _TRY_AGAIN)
     for beginning, error_class, hint in _CODES:
         if code.startswith(beginning):
             is_for_walsender = replication and error_class is PermissionDenied
-            return _Meaning(
+            return _Classification(
                 error_class, _REPLICATION if is_for_walsender else hint, code
             )
-    return _Meaning(ServerUnavailable, None, code)
+    return _Classification(ServerUnavailable, None, code)
 
 
 def _bare(text: str) -> str:

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from slots.postgres.target import Target
 
-PINS: Final = {
+PINNED_SETTINGS: Final = {
     "DateStyle": "ISO",
     "TimeZone": "UTC",
     "IntervalStyle": "postgres",
@@ -62,13 +62,13 @@ _SESSION_ONLY: Final = frozenset(
 )
 """Settings that have no effect inside a transaction."""
 
-_SENT_BEHIND: Final = {
+_LIBPQ_OVERRIDES: Final = {
     "PGDATESTYLE": "SET DateStyle = 'ISO'",
     "PGTZ": "SET TimeZone = 'UTC'",
 }
 """Variables that libpq sends as start-up settings, which override ``options``."""
 
-ORDINARY: Final = {
+DEFAULT_TIMEOUTS: Final = {
     "statement_timeout": f"{STATEMENT_LIMIT_S:g}s",
     "lock_timeout": f"{LOCK_LIMIT_S * 1000:g}ms",
 }
@@ -160,7 +160,7 @@ async def connect(
         for name in _TEXTS:
             connection.adapters.register_loader(name, _AnyText)
         set_json_loads(lambda data: json.loads(_decoded(data)), connection)
-        await _set_later(connection, replication=replication, limit_s=timeout_s)
+        await _set_after_startup(connection, replication=replication, limit_s=timeout_s)
         return connection
     raise await asyncio.to_thread(
         refusal,
@@ -173,14 +173,17 @@ async def connect(
 
 def _options(given: str, *, replication: bool) -> str:
     """Return the start-up options: the user's, followed by ours."""
-    limits = REPLICATION if replication else ORDINARY
+    limits = REPLICATION if replication else DEFAULT_TIMEOUTS
     # Options end at a space, unless it is escaped.
-    pinned = {name: text.replace(" ", "\\ ") for name, text in (PINS | limits).items()}
+    pinned = {
+        name: text.replace(" ", "\\ ")
+        for name, text in (PINNED_SETTINGS | limits).items()
+    }
     settings = [f"-c {name}={text}" for name, text in pinned.items()]
     return " ".join([given, *settings]).strip()
 
 
-async def _set_later(
+async def _set_after_startup(
     connection: Connection, *, replication: bool, limit_s: float
 ) -> None:
     """Apply the settings that cannot go in the start-up packet.
@@ -189,13 +192,13 @@ async def _set_later(
     """
     version = connection.info.server_version
     if isinstance(connection, PooledConnection):
-        settings = {k: v for k, v in PINS.items() if k not in _SESSION_ONLY}
+        settings = {k: v for k, v in PINNED_SETTINGS.items() if k not in _SESSION_ONLY}
         if version >= _TRANSACTION_TIMEOUT_SINCE:
             settings["transaction_timeout"] = "0"
-        await connection.configure(settings | ORDINARY)
+        await connection.configure(settings | DEFAULT_TIMEOUTS)
         return
     try:
-        for variable, statement in _SENT_BEHIND.items():
+        for variable, statement in _LIBPQ_OVERRIDES.items():
             if variable in os.environ:
                 await connection.run(statement, limit_s=limit_s)
         if version >= _TRANSACTION_TIMEOUT_SINCE:

@@ -57,7 +57,7 @@ SELECT name, pg_catalog.current_setting(name), pg_catalog.set_config(name, value
   FROM ROWS FROM (pg_catalog.unnest(%s::text[]), pg_catalog.unnest(%s::text[]))
        AS wanted(name, value)
 """
-_AT_REST: Final = (
+_NO_QUERY_RUNNING: Final = (
     psycopg.pq.TransactionStatus.IDLE,
     psycopg.pq.TransactionStatus.INTRANS,
 )
@@ -233,6 +233,6 @@ async def statement_limit(
             yield
     finally:
         # If the connection breaks here, its next user gets the error.
-        if connection.pgconn.transaction_status in _AT_REST:
+        if connection.pgconn.transaction_status in _NO_QUERY_RUNNING:
             with contextlib.suppress(SlotError):
                 await connection.configure(before)

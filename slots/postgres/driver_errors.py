@@ -22,7 +22,9 @@ from slots.errors import (
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-NO_ROOM: Final = "raise max_connections or max_wal_senders, or close connections"
+TOO_MANY_CONNECTIONS_REMEDY: Final = (
+    "raise max_connections or max_wal_senders, or close connections"
+)
 _LIMIT: Final = "raise that limit, for this role or on the server"
 _NO_PLUGIN: Final = (
     "install the plugin on the server, or use pgoutput, which is built in"
@@ -39,7 +41,7 @@ _BY_SQLSTATE: Final[tuple[tuple[str, type[SlotError], str | None], ...]] = (
     ("55006", SlotBusy, None),
     ("08", ServerUnavailable, None),
     ("57P", ServerUnavailable, None),
-    ("53300", ServerUnavailable, NO_ROOM),
+    ("53300", ServerUnavailable, TOO_MANY_CONNECTIONS_REMEDY),
     ("53400", ServerRefused, _LIMIT),
     ("53", ServerUnavailable, None),
     ("58030", ServerUnavailable, None),
@@ -55,7 +57,7 @@ _REFUSED_BY_DRIVER: Final = (
     psycopg.NotSupportedError,
     psycopg.ProgrammingError,
 )
-_SUPPOSED: Final = " This probably means"
+_LIBPQ_GUESS: Final = " This probably means"
 
 
 @contextmanager
@@ -76,7 +78,7 @@ def _translate(exc: psycopg.Error) -> SlotError:
         if isinstance(exc, _REFUSED_BY_DRIVER):
             return ServerRefused(f"{type(exc).__name__}: {text}")
         # libpq's guess at the cause adds nothing to "connection lost".
-        return ServerUnavailable(f"connection lost: {text.partition(_SUPPOSED)[0]}")
+        return ServerUnavailable(f"connection lost: {text.partition(_LIBPQ_GUESS)[0]}")
     error_class, hint = next(
         (error_class, hint)
         for prefix, error_class, hint in _BY_SQLSTATE

@@ -5,14 +5,14 @@ successive readings, ``health`` compares them with the thresholds in ``limits``,
 ``causes`` explains why WAL is retained.
 """
 
-from slots.state.causes import Cause, causes, stake
+from slots.state.causes import Cause, causes, describe_risk
 from slots.state.health import (
     Diagnosis,
     Finding,
     Kind,
     diagnose,
     diagnoses,
-    neediest,
+    most_urgent,
     server_health,
 )
 from slots.state.limits import LIMIT_NAMES, Level, Limits, Threshold
@@ -23,7 +23,7 @@ from slots.state.slot import (
     Slot,
     WalStatus,
     Written,
-    is_relays,
+    belongs_to_relay,
 )
 from slots.state.trend import (
     Budget,
@@ -52,14 +52,14 @@ __all__ = [
     "Trend",
     "WalStatus",
     "Written",
+    "belongs_to_relay",
     "budget",
     "causes",
+    "describe_risk",
     "diagnose",
     "diagnoses",
-    "is_relays",
     "is_replaced",
-    "neediest",
+    "most_urgent",
     "server_health",
-    "stake",
     "time_to_loss_s",
 ]

@@ -12,7 +12,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from slots.state.health import DISK_HINT, inactivity, keep_more, loss
+from slots.state.health import DISK_HINT, inactivity, loss, raise_wal_limit_sql
 from slots.state.limits import (
     MB,
     show_bytes,
@@ -46,7 +46,7 @@ _HEARTBEAT: Final = (
     " heartbeat, a periodic write to a captured table (Debezium: heartbeat.interval.ms"
     " with heartbeat.action.query)"
 )
-_WORTH_A_WORD: Final = 1 * MB
+_MIN_REPORTED_BYTES: Final = 1 * MB
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,12 +73,12 @@ def causes(reading: Reading, slot: Slot, trend: Trend) -> tuple[Cause, ...]:
     """Return why a slot retains WAL; empty if the amount is insignificant."""
     if slot.is_lost:
         return (_lost(slot),)
-    if slot.is_being_made:
+    if slot.is_being_created:
         return (_creation(slot), *_blocking(reading, None))
     return (*_of_lag(reading, slot, trend), *_of_gap(reading, slot))
 
 
-def stake(found: Diagnosis) -> str:
+def describe_risk(found: Diagnosis) -> str:
     """Describe the retained WAL, the remaining budget and how long that will last."""
     if found.slot.is_lost:
         return "the slot is invalidated, retains no WAL and cannot be resumed"
@@ -98,7 +98,7 @@ def stake(found: Diagnosis) -> str:
             return used_up  # the user's own limit, which the server does not enforce
         return (
             f"{used_up}: the next checkpoint removes the WAL; to prevent that, if the"
-            f" disk has room: {keep_more(found.retained_bytes or 0)}"
+            f" disk has room: {raise_wal_limit_sql(found.retained_bytes or 0)}"
         )
     return f"{held}; {safe} left of {left.source} ({show_share(left.share)} used){end}"
 
@@ -166,7 +166,7 @@ def _of_lag(reading: Reading, slot: Slot, trend: Trend) -> Iterator[Cause]:
     if late := _late_standbys(reading, slot, is_moving=not trend.still_s):
         yield Cause("standby", lag, *waits_for_standbys(reading, late))
         return
-    if lag >= _WORTH_A_WORD:
+    if lag >= _MIN_REPORTED_BYTES:
         yield _slow_consumer(reading, slot, trend, lag)
 
 
@@ -230,7 +230,7 @@ def _late_standbys(reading: Reading, slot: Slot, *, is_moving: bool) -> dict[str
     ):
         standby, problem = reading.slot(name), standby_problem(reading, name)
         behind = reading.retained_bytes(standby) or 0 if standby else 0
-        if problem is None and behind >= (1 if is_held else _WORTH_A_WORD):
+        if problem is None and behind >= (1 if is_held else _MIN_REPORTED_BYTES):
             problem = f"is {show_bytes(behind)} behind"
         elif standby and not standby.is_lost and standby.inactive_since:
             problem = f"{problem} since {show_moment(standby.inactive_since)}"
@@ -245,7 +245,7 @@ def _of_gap(reading: Reading, slot: Slot) -> Iterator[Cause]:
         return
     blocking = tuple(_blocking(reading, gap))
     yield from blocking
-    if not blocking and gap >= _WORTH_A_WORD:
+    if not blocking and gap >= _MIN_REPORTED_BYTES:
         yield Cause(
             "ended_transaction",
             gap,
@@ -261,7 +261,7 @@ def _blocking(reading: Reading, gap: int | None) -> Iterator[Cause]:
     old = [
         one for one in reading.blockers if one.open_s is None or one.open_s >= _SHORT_S
     ]
-    if not old and (gap or 0) >= _WORTH_A_WORD:
+    if not old and (gap or 0) >= _MIN_REPORTED_BYTES:
         old = list(reading.blockers)
     for number, blocker in enumerate(old[:_SHOWN]):
         gid = blocker.gid

@@ -99,7 +99,7 @@ _Measured = tuple[Kind, float | None, str, str]
 WAL_LIMIT: Final = "50GB"
 """The suggested max_slot_wal_keep_size: a starting point for a 100 GB disk."""
 
-_NOTHING_WAS: Final[Mapping[Kind, Level]] = {}
+_NO_PREVIOUS_LEVELS: Final[Mapping[Kind, Level]] = {}
 _RELAY_PLUGINS: Final = ("pgoutput", "wal2json")
 _LOSS_REASONS: Final = {
     "wal_removed": "it needed more WAL than max_slot_wal_keep_size allows",
@@ -157,7 +157,7 @@ RESNAPSHOT: Final = (
 """The remedy for a relay's lost slot, shared with `cdc run`."""
 
 
-def keep_more(retained_bytes: int) -> str:
+def raise_wal_limit_sql(retained_bytes: int) -> str:
     """Return the SQL that raises the limit to twice the currently retained WAL."""
     size_gb = max(1, -(-2 * retained_bytes // GB))
     return wal_limit(f"{size_gb}GB")
@@ -173,7 +173,7 @@ def diagnose(
     slot: Slot,
     trend: Trend,
     limits: Limits,
-    was: Mapping[Kind, Level] = _NOTHING_WAS,
+    was: Mapping[Kind, Level] = _NO_PREVIOUS_LEVELS,
 ) -> Diagnosis:
     """Diagnose a slot; ``was`` holds the previous levels, for hysteresis."""
     found = Diagnosis(reading, slot, trend, budget(reading, slot, limits))
@@ -198,22 +198,22 @@ def diagnoses(
     ]
 
 
-def neediest(found: Iterable[Diagnosis]) -> Diagnosis:
+def most_urgent(found: Iterable[Diagnosis]) -> Diagnosis:
     """Return the most urgent slot: the most severe, then the soonest to be lost.
 
     Raises ValueError if there are no slots.
     """
-    return max(found, key=_need)
+    return max(found, key=_urgency)
 
 
-def _need(found: Diagnosis) -> tuple[Level, bool, float, int]:
+def _urgency(found: Diagnosis) -> tuple[Level, bool, float, int]:
     seconds = math.inf if found.time_to_loss_s is None else found.time_to_loss_s
     # A slot that can still be saved is more urgent than one that is already lost.
     return found.level, not found.slot.is_lost, -seconds, found.retained_bytes or 0
 
 
 def server_health(
-    reading: Reading, limits: Limits, was: Mapping[Kind, Level] = _NOTHING_WAS
+    reading: Reading, limits: Limits, was: Mapping[Kind, Level] = _NO_PREVIOUS_LEVELS
 ) -> tuple[Finding, ...]:
     """Return the server-wide findings."""
     server, used = reading.server, len(reading.slots)
@@ -297,8 +297,8 @@ def _states(found: Diagnosis, limits: Limits) -> Iterator[Finding]:
             Level.CRITICAL,
             "exceeds max_slot_wal_keep_size: the next checkpoint removes its WAL",
             "raise the limit now, if the disk has room:"
-            f" {keep_more(found.retained_bytes or 0)} or resume its consumer: it can"
-            " still catch up until that checkpoint",
+            f" {raise_wal_limit_sql(found.retained_bytes or 0)} or resume its consumer:"
+            " it can still catch up until that checkpoint",
         )
     if ahead := found.reading.ahead_bytes(slot):
         yield Finding(
@@ -360,7 +360,7 @@ def _transactions(found: Diagnosis) -> Iterator[_Measured]:
     gap = found.gap_bytes
     text = f"{show_bytes(gap)} of WAL retained for open write transactions"
     yield Kind.TRANSACTION_GAP, gap, text, remedy
-    if gap or found.slot.is_being_made:
+    if gap or found.slot.is_being_created:
         ages = [one.open_s for one in found.reading.blockers if one.open_s is not None]
         oldest = max(ages, default=None)
         text = (

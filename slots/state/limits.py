@@ -90,7 +90,7 @@ def show_seconds(seconds: float | None) -> str:
     return f"{whole} s"
 
 
-def show_briefly(seconds: float | None) -> str:
+def show_short_seconds(seconds: float | None) -> str:
     """Format a duration in one unit, for narrow tables: ``74 s``, ``12 min``."""
     if seconds is None:
         return "-"

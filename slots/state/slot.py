@@ -110,7 +110,7 @@ class Slot:
         )
 
     @property
-    def is_being_made(self) -> bool:
+    def is_being_created(self) -> bool:
         """Whether its creation is still waiting for older write transactions.
 
         Such a slot has no confirmed position yet, but already retains WAL.
@@ -123,7 +123,7 @@ class Slot:
         return self.confirmed_flush_lsn if self.is_logical else self.restart_lsn
 
 
-def is_relays(slot: Slot, relay_slots: Collection[str] = ()) -> bool:
+def belongs_to_relay(slot: Slot, relay_slots: Collection[str] = ()) -> bool:
     """Whether a slot appears to belong to a walferry relay.
 
     Slots have no owner. A running relay is recognized by its sessions. Otherwise only

@@ -101,7 +101,7 @@ class Sample:
 
 
 @dataclass(slots=True)
-class _Past:
+class _SlotHistory:
     """The recorded history of one slot."""
 
     samples: deque[Sample]
@@ -123,7 +123,7 @@ class History:
 
     def __init__(self, *, is_continuous: bool = True) -> None:
         self._is_continuous = is_continuous
-        self._past: dict[str, _Past] = {}
+        self._past: dict[str, _SlotHistory] = {}
         self._at: datetime | None = None
         self._wal = ZERO
         self._written: deque[Sample] = deque()
@@ -188,8 +188,10 @@ class History:
         is_young = len(past.samples) < _DETAILED
         return tuple(past.recent if is_young else past.samples)
 
-    def _remember(self, slot: Slot, reading: Reading) -> _Past:
-        past = self._past.get(slot.name) or _Past(deque(), deque(maxlen=_DETAILED))
+    def _remember(self, slot: Slot, reading: Reading) -> _SlotHistory:
+        past = self._past.get(slot.name) or _SlotHistory(
+            deque(), deque(maxlen=_DETAILED)
+        )
         now = reading.server.at
         if slot.active:
             past.inactive_from = None
@@ -311,15 +313,15 @@ def _rate(samples: deque[Sample], window_s: float, step_s: float) -> float | Non
     oldest = next(one for one in samples if newest.at_s - one.at_s <= window_s)
     if step_s and newest.at_s - oldest.at_s >= 2 * step_s:
         first_s, last_s = oldest.at_s, newest.at_s
-        newest = _least(samples, last_s - step_s, last_s)
-        oldest = _least(samples, first_s, first_s + step_s)
+        newest = _smallest_sample(samples, last_s - step_s, last_s)
+        oldest = _smallest_sample(samples, first_s, first_s + step_s)
     span_s = newest.at_s - oldest.at_s
     if span_s < _SHORTEST_S:
         return None
     return (newest.size - oldest.size) / span_s
 
 
-def _least(samples: deque[Sample], from_s: float, to_s: float) -> Sample:
+def _smallest_sample(samples: deque[Sample], from_s: float, to_s: float) -> Sample:
     found = (one for one in samples if from_s <= one.at_s <= to_s)
     return min(found, key=lambda one: one.size)
 

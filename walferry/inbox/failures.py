@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from walferry.connections import Query
 from walferry.errors import UsageError
 from walferry.inbox.message import Arrival, Message, ordering_keys, require_content
-from walferry.inbox.tables import DURABLY
+from walferry.inbox.tables import FORCE_DURABLE_COMMIT
 from walferry.inbox.transient import is_permanent, is_transient
 
 if TYPE_CHECKING:
@@ -51,13 +51,13 @@ SELECT {_VALUES}, 1, CAST($8 AS text), CAST($9 AS int) <= 1 WHERE {_IS_OPEN}
 ON CONFLICT (consumer, event_id) DO UPDATE SET
     attempts = f.attempts + 1, error = EXCLUDED.error, failed_at = now(),
     is_parked = f.is_parked OR f.attempts + 1 >= CAST($9 AS int)
-RETURNING is_parked, {DURABLY}
+RETURNING is_parked, {FORCE_DURABLE_COMMIT}
 """
 _PARK: Final = f"""
 INSERT INTO {{failed}} ({_COLUMNS}, attempts, is_parked)
 SELECT {_VALUES}, 0, true WHERE {_IS_OPEN}
 ON CONFLICT (consumer, event_id) DO UPDATE SET is_parked = true
-RETURNING {DURABLY}
+RETURNING {FORCE_DURABLE_COMMIT}
 """
 # now() is the time at which the transaction began.
 _IS_TAKEN_HERE: Final = """
@@ -67,7 +67,7 @@ WHERE consumer = $1 AND event_id = $2 AND taken_at = pg_catalog.now()
 # Returns the first parked message of each key, then the rows of the given events. The
 # former is locked, to wait for a retry in progress. Applied events are ignored: a
 # consumer can park an event that another consumer has just applied.
-_IN_THE_WAY: Final = f"""
+_BLOCKING_EVENTS: Final = f"""
 WITH heads AS MATERIALIZED (
     SELECT given.key, number FROM unnest(CAST($3 AS text[])) AS given (key), LATERAL (
         SELECT number FROM {{failed}} AS f
@@ -180,7 +180,7 @@ def park_behind(
     """Park the messages whose key is blocked, and return the others."""
     ids = [arrival.event_id for arrival in arrivals]
     rows = yield Query(
-        _IN_THE_WAY.format(**tables._asdict()),
+        _BLOCKING_EVENTS.format(**tables._asdict()),
         (consumer, ids, keys_of(arrivals, by_key=by_key)),
     )
     heads = {key: number for key, number, is_parked in rows if is_parked is None}

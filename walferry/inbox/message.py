@@ -15,7 +15,7 @@ from uuid import UUID
 from walferry.errors import UsageError
 
 _PIKA: Final = 3
-_MOST_INDEXED: Final = 500
+_MAX_INDEXED_LENGTH: Final = 500
 _SEPARATORS: Final = str.maketrans("-:/", "___")
 
 
@@ -226,7 +226,7 @@ def _text(value: Any) -> str:
     """Convert any key to text that Postgres can store and index."""
     key = _bytes(value) or b""
     # A B-tree index entry is limited to 2704 bytes.
-    if len(key) > _MOST_INDEXED:
+    if len(key) > _MAX_INDEXED_LENGTH:
         return f"sha256 {sha256(key).hexdigest()}"
     return _storable(key)
 

@@ -210,7 +210,7 @@ class OffsetInbox:
             return False
         epoch = self._epochs[place]
         values = (self._consumer, *place, epoch, offset, own_id, previous)
-        take = _TAKE.format(durably=tables.DURABLY, **self._tables)
+        take = _TAKE.format(durably=tables.FORCE_DURABLE_COMMIT, **self._tables)
         if rows := (yield Query(take, values)):
             self._offered[place].stored(offset, rows[0][0])
             return True

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from walferry.outbox import quoted
 
 SCHEMA: Final = "public"
-DURABLY: Final = """CASE WHEN current_setting('synchronous_commit') = 'off'
+FORCE_DURABLE_COMMIT: Final = """CASE WHEN current_setting('synchronous_commit') = 'off'
     THEN set_config('synchronous_commit', 'on', true) END"""
 """A RETURNING expression for a durable commit, since the broker is acked next."""
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from walferry.connections import Query
 from walferry.inbox.failures import ParkedMessage, keys_of, park_behind, release
-from walferry.inbox.tables import DURABLY
+from walferry.inbox.tables import FORCE_DURABLE_COMMIT
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -24,8 +24,8 @@ ORDER BY id COLLATE "C"
 ON CONFLICT DO NOTHING
 RETURNING event_id, {durably}
 """
-_USUALLY: Final = _TAKE.format(
-    durably=DURABLY,
+_TAKE_NORMALLY: Final = _TAKE.format(
+    durably=FORCE_DURABLE_COMMIT,
     before="",
     condition="""WHERE NOT EXISTS (
     SELECT FROM {failed} WHERE consumer = $1 AND event_id = ANY (CAST($2 AS text[]))
@@ -35,7 +35,7 @@ _USUALLY: Final = _TAKE.format(
 )
 # Also deletes the events' failure counts, which takes effect only on commit.
 _AFTER_FAILURES: Final = _TAKE.format(
-    durably=DURABLY,
+    durably=FORCE_DURABLE_COMMIT,
     before="""
 WITH tried AS (
     DELETE FROM {failed}
@@ -70,7 +70,7 @@ def take(
     """
     ids = [arrival.event_id for arrival in arrivals]
     keys = keys_of(arrivals, by_key=by_key)
-    rows = yield Query(_USUALLY.format(**tables._asdict()), (consumer, ids, keys))
+    rows = yield Query(_TAKE_NORMALLY.format(**tables._asdict()), (consumer, ids, keys))
     if not rows:
         # Either all are duplicates, or an event or key has a recorded failure.
         free = yield from park_behind(tables, consumer, arrivals, by_key=by_key)

@@ -24,7 +24,7 @@ from slots.errors import ServerUnavailable, SlotError
 if TYPE_CHECKING:
     from slots.postgres.pooled import PooledConnection
 
-TURN_S: Final = 1.0
+TRANSACTION_S: Final = 1.0
 """How long each transaction lasts, at most a third of the lease."""
 
 POOL_WAIT_S: Final = 3.0
@@ -83,7 +83,7 @@ class TransactionLock:
     async def keep(self) -> None:
         """Renew the lock until cancelled; raise ServerUnavailable if that fails."""
         while True:
-            await asyncio.sleep(min(TURN_S, self._lease_s / 3))
+            await asyncio.sleep(min(TRANSACTION_S, self._lease_s / 3))
             await self.confirm()
 
     async def confirm(self) -> None:
@@ -93,7 +93,7 @@ class TransactionLock:
             # The lease runs from the moment of sending, but only an answer proves it.
             extended = HeldSlot(self._spare.pgconn.socket, self._lease_s)
             try:
-                await self._pass_on()
+                await self._rotate()
             except BaseException as exc:
                 # Closing ends the transaction at once, whatever else is still blocked.
                 self._loss = str(exc) or "its renewal was interrupted"
@@ -136,7 +136,7 @@ class TransactionLock:
             self._wait_s = POOL_WAIT_S
         return bool(is_free)
 
-    async def _pass_on(self) -> None:
+    async def _rotate(self) -> None:
         await self._spare.run(_BEGIN, limit_s=self._wait_s)
         row = await self._spare.row(self._share, limit_s=_ANSWER_LIMIT_S)
         # Only if the previous transaction is still alive was there no interruption.

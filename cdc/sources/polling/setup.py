@@ -67,14 +67,16 @@ class PollingSetup:
             return results
         name = "position.agreement"
         try:
-            agreement = await self._agreement(name, positions)
+            agreement = await self._check_stored_position(name, positions)
         except (CdcError, SlotError) as exc:
             if any(one.detail == str(exc) for one in results):
                 return results
             agreement = failure(name, str(exc), exc.hint)
         return [*results, agreement]
 
-    async def _agreement(self, name: str, positions: PositionStore) -> CheckResult:
+    async def _check_stored_position(
+        self, name: str, positions: PositionStore
+    ) -> CheckResult:
         relay = f"relay {self._config.name}"
         async with inspect(self._config, positions) as state:
             stored = state.stored

@@ -223,16 +223,16 @@ class PollStream:
         framer.restart()
         if tables := self._state.outbox.of(poll):
             async with aclosing(self._reader.rows(poll, tables, framer.done)) as pieces:
-                if not await self._pass_on_directly(pieces, framer):
+                if not await self._stream_directly(pieces, framer):
                     async with aclosing(spooled(pieces)) as rest:
                         async for rows in rest:
                             await self._taken.wait()
-                            self._pass_on(rows, framer)
+                            self._enqueue_rows(rows, framer)
                     return
         if framer.done < poll.events:
             raise rows_changed(poll, 0)
 
-    async def _pass_on_directly(
+    async def _stream_directly(
         self, pieces: AsyncIterator[list[memoryview]], framer: Framer
     ) -> bool:
         """Follow the sink's pace for a while; tell whether the query has ended."""
@@ -247,12 +247,12 @@ class PollStream:
                     await self._taken.wait()
             except TimeoutError:
                 is_late = True
-            self._pass_on(rows, framer)
+            self._enqueue_rows(rows, framer)
             if is_late or (deadline and asyncio.get_running_loop().time() > deadline):
                 return False
         return True
 
-    def _pass_on(self, rows: list[memoryview], framer: Framer) -> None:
+    def _enqueue_rows(self, rows: list[memoryview], framer: Framer) -> None:
         self._frames += framer.frames(rows)
         self.statistics.note_lead(framer.savepoint_lead)
         rows.clear()

@@ -79,7 +79,7 @@ class BacklogWatch:
         name, now = self._config.source.slot, datetime.now(UTC)
         for change in self._alarms.report(name, found, now):
             for sink in self._sinks:
-                sink.tell(change, address(self._config.target))
+                sink.deliver(change, address(self._config.target))
         self._alarm_metrics.show_alarms(
             self._alarms.up, succeeded=self._backlog is not None
         )
@@ -103,7 +103,7 @@ class BacklogWatch:
         note = f"polling every {self._config.polling.interval_s:g} s"
         return [Section(title="Backlog", note=note, figures=figures)]
 
-    async def rest(self) -> None:
+    async def stand_down(self) -> None:
         """Leave the alarms to the leader."""
         await self.close()
         self._alarms, self._backlog, self.latest = Alarms(Limits()), None, None

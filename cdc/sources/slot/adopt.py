@@ -58,7 +58,10 @@ async def adopt(
             if accept_gap is not None:
                 raise
             position = _new_epoch(lease, term=exc.term, epoch=exc.epoch)
-            done = [f"the stored position is discarded: {exc}", *_begun(position)]
+            done = [
+                f"the stored position is discarded: {exc}",
+                *_new_epoch_lines(position),
+            ]
         else:
             if known is None:
                 raise RequirementMissing(
@@ -122,7 +125,7 @@ def _other_server(
     position = _new_epoch(lease, term=known.term, epoch=known.epoch)
     cluster = known.identity.system_id
     ended = f"epoch {known.epoch} ended at {known.end_lsn} on cluster {cluster}"
-    return position, [ended, *_begun(position)]
+    return position, [ended, *_new_epoch_lines(position)]
 
 
 def _has_shared_history(lease: Lease, known: Position, found: SourceMismatch) -> bool:
@@ -148,7 +151,7 @@ def _new_epoch(lease: Lease, *, term: int, epoch: int) -> Position:
     return replace(lease.first_position(), term=term + 1, epoch=epoch + 1)
 
 
-def _begun(position: Position) -> list[str]:
+def _new_epoch_lines(position: Position) -> list[str]:
     now = (
         f"cluster {position.identity.system_id}, timeline {position.identity.timeline}"
     )
@@ -169,7 +172,7 @@ async def _gap(
         named = _named(lease.resumed(known), lsn) if is_written else None
         if named is not None:
             return named
-        lsn = _behind(known.recovery.failed, lsn)
+        lsn = _past_failed_commit(known.recovery.failed, lsn)
     # This can fail, so it runs before anything is changed.
     position, doubt = await check_history(lease, known)
     if doubt:
@@ -203,7 +206,7 @@ def _named(position: Position, lsn: Lsn) -> tuple[Position, list[str]] | None:
     outage = position.recovery.outage
     if outage is not None and lsn == outage.until_lsn:
         return position.with_recovery(outage=None), [f"accepted: {outage.text}"]
-    commit_lsn = _commit_named(position, lsn)
+    commit_lsn = _identified_commit(position, lsn)
     if commit_lsn is None:
         return None
     transaction = f"the transaction that commits at {commit_lsn}"
@@ -214,14 +217,14 @@ def _named(position: Position, lsn: Lsn) -> tuple[Position, list[str]] | None:
     return interrupted(position), [f"{transaction} is skipped, and nothing else"]
 
 
-def _commit_named(position: Position, lsn: Lsn) -> Lsn | None:
+def _identified_commit(position: Position, lsn: Lsn) -> Lsn | None:
     """Return the commit LSN of the single transaction that ``lsn`` identifies.
 
     The relay may have failed at another transaction since. A printed command must still
     skip only the one it was printed for, however late or often it is run.
     """
     failed = position.recovery.failed
-    if failed is not None and _behind(failed, lsn) == failed.commit_lsn + 1:
+    if failed is not None and _past_failed_commit(failed, lsn) == failed.commit_lsn + 1:
         return failed.commit_lsn if failed.is_decodable else None
     if lsn in position.recovery.skipped:
         return lsn
@@ -231,7 +234,7 @@ def _commit_named(position: Position, lsn: Lsn) -> Lsn | None:
     return Lsn(lsn - 1) if is_ours else None
 
 
-def _behind(failed: FailedTransaction | None, lsn: Lsn) -> Lsn:
+def _past_failed_commit(failed: FailedTransaction | None, lsn: Lsn) -> Lsn:
     """Return the LSN just past the failed commit if ``lsn`` names it, else ``lsn``."""
     is_its_place = failed is not None and lsn == failed.commit_lsn
     return Lsn(lsn + 1) if is_its_place else lsn

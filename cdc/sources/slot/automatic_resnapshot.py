@@ -39,7 +39,7 @@ def automatic_request(settings: Settings, exc: Exception) -> ResnapshotRequest |
     if not isinstance(exc, SourceMismatch):
         return None
     if exc.cause is MismatchCause.UNFINISHED:
-        return _rest_of(settings, exc.position)
+        return _resuming_request(settings, exc.position)
     if not isinstance(exc, SlotGone) or not exc.is_same_history:
         return None
     answers = f"{exc.cause}:{exc.reason}"
@@ -52,7 +52,9 @@ def automatic_request(settings: Settings, exc: Exception) -> ResnapshotRequest |
     return ResnapshotRequest(bounds={}, is_automatic=True, answers=answers)
 
 
-def _rest_of(settings: Settings, position: Position) -> ResnapshotRequest | None:
+def _resuming_request(
+    settings: Settings, position: Position
+) -> ResnapshotRequest | None:
     """Return the request that resumes an interrupted resnapshot, if allowed."""
     begun = position.recovery.unfinished
     is_first = begun is not None and FIRST in begun.bounds

@@ -81,7 +81,7 @@ async def check_replication(
     that the plugin loads.
     """
     results = [_pooler(connection, server), *decoding_requirements(server, config)]
-    results.append(await _replication_right(target, server))
+    results.append(await _replication_privilege(target, server))
     may_decode = all(each.status is not Status.FAILURE for each in results)
 
     slot = await get_slot(connection, config.slot)
@@ -138,7 +138,7 @@ def _pooler(connection: Connection, server: ServerInfo) -> CheckResult:
     )
 
 
-async def _replication_right(target: Target, server: ServerInfo) -> CheckResult:
+async def _replication_privilege(target: Target, server: ServerInfo) -> CheckResult:
     """Test the replication privilege by opening a replication connection."""
     name = "postgres.replication"
     try:

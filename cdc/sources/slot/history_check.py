@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from cdc.sources.slot.lease import RelayState
     from slots.postgres import Connection
 
-PROVES_ITSELF: Final = (
+START_TO_VERIFY: Final = (
     "start the relay: it verifies the WAL history from the stream, and reports any"
     " mismatch"
 )

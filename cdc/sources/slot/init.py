@@ -178,7 +178,7 @@ async def _slot_step(
 
     async def run(connection: Connection) -> list[str]:
         older = [table for table in config.tables if await has_rows(connection, table)]
-        await _make_slot(connection, config, server, timeout_s)
+        await _create_slot(connection, config, server, timeout_s)
         return [
             f"slot {config.slot} created ({config.plugin})",
             *(
@@ -194,7 +194,7 @@ async def _slot_step(
     return Step(sql, run, creates=f"slot {config.slot}", obstacles=obstacles)
 
 
-async def _make_slot(
+async def _create_slot(
     connection: Connection, config: SourceConfig, server: ServerInfo, timeout_s: float
 ) -> None:
     try:

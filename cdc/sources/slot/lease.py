@@ -412,7 +412,7 @@ async def lead(
 
 
 @asynccontextmanager
-async def lead_in_turn(
+async def hold_leadership(
     config: RelayConfig,
     positions: PositionStore,
     on_state: Callable[[State, str], None],

@@ -36,7 +36,7 @@ loss, rows from about this long before it are examined again.
 
 _ANSWER_LIMIT_S: Final = 5.0
 
-_LOOKS: Final = 2
+_MISSED_POLLS: Final = 2
 """The walsender counts as gone once this many consecutive polls miss it."""
 
 _log = structlog.get_logger("cdc.relay")
@@ -64,7 +64,7 @@ class PublicationMonitor:
         self._checkpointer = checkpointer
         self._interval_s = interval_s
         self._connection: Connection | None = None
-        self._looked_at = time.monotonic()
+        self._polled_at = time.monotonic()
         self._missing = 0
 
     async def check(
@@ -93,10 +93,10 @@ class PublicationMonitor:
         try:
             while True:
                 try:
-                    await self._look(stream, walsender)
+                    await self._poll(stream, walsender)
                     answered_at = time.monotonic()
                 except SlotError as exc:
-                    if _is_answer(exc):
+                    if _is_from_running_server(exc):
                         answered_at = time.monotonic()
                     else:
                         stream.unanswered(
@@ -111,14 +111,14 @@ class PublicationMonitor:
             if self._connection is not None:
                 await self._connection.close()
 
-    async def _look(self, stream: ReplicationStream, walsender: Walsender) -> None:
+    async def _poll(self, stream: ReplicationStream, walsender: Walsender) -> None:
         if self._connection is None or self._connection.closed:
             self._connection = await connect(self._target, timeout_s=_ANSWER_LIMIT_S)
         connection = self._connection
         async with connection.within(_ANSWER_LIMIT_S):
             is_there = await has_walsender(connection, self._source.slot, walsender)
         self._missing = 0 if is_there is not False else self._missing + 1
-        if self._missing >= _LOOKS:
+        if self._missing >= _MISSED_POLLS:
             stream.abandoned()
         if not is_there:
             # A new connection may lead to a promoted standby, or to one that lags: its
@@ -127,10 +127,10 @@ class PublicationMonitor:
             return
         async with connection.within(_ANSWER_LIMIT_S):
             await self._sample(connection)
-        if time.monotonic() - self._looked_at >= self._interval_s:
+        if time.monotonic() - self._polled_at >= self._interval_s:
             async with connection.within(_ANSWER_LIMIT_S):
                 await still_covered(connection, self._source, self._info)
-            self._looked_at = time.monotonic()
+            self._polled_at = time.monotonic()
 
     async def _sample(self, connection: Connection) -> None:
         # Sample first: a sample may become a horizon only if a later check shows that
@@ -144,7 +144,7 @@ class PublicationMonitor:
             self._checkpointer.add_sample(taken, now.parts)
 
 
-def _is_answer(exc: SlotError) -> bool:
+def _is_from_running_server(exc: SlotError) -> bool:
     """Return whether the error came from a server that is up and not shutting down."""
     is_stopping = (exc.sqlstate or "").startswith("57P")
     return exc.sqlstate is not None and not is_stopping

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from cdc.errors import RequirementMissing
 from cdc.outbox import TableName
-from cdc.table.catalog.tables import may_have_left, partition_root
+from cdc.table.catalog.tables import may_have_been_partition, partition_root
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -158,7 +158,7 @@ class RelationCache:
             ours = self._tables.get(oid) or (table if table in self._names else None)
             if ours is not None:
                 return ours
-        if self._could_be_ours(relation) and await may_have_left(*place, xid):
+        if self._could_be_ours(relation) and await may_have_been_partition(*place, xid):
             fate = "the table is gone" if root is None else "the table was detached"
             raise RequirementMissing(
                 f"rows of {_name(relation)} are in the WAL, {fate}, and it has every"

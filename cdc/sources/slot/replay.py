@@ -10,7 +10,7 @@ from cdc.errors import OperatorNeeded, RequirementMissing
 from cdc.position import verify
 from cdc.recovery.unproven import publish_unproven
 from cdc.sources.slot.backlog import read_backlog
-from cdc.sources.slot.history_check import PROVES_ITSELF, check_history
+from cdc.sources.slot.history_check import START_TO_VERIFY, check_history
 from cdc.sources.slot.lease import lead
 from cdc.sources.slot.requirements import require
 
@@ -51,5 +51,5 @@ async def _verified(lease: Lease) -> Position:
     verify(known, lease.server)
     position, doubt = await check_history(lease, known)
     if doubt:
-        raise OperatorNeeded(f"{doubt}; nothing is published", hint=PROVES_ITSELF)
+        raise OperatorNeeded(f"{doubt}; nothing is published", hint=START_TO_VERIFY)
     return position

@@ -160,7 +160,7 @@ class Resnapshot:
                 dry_run=self._request.dry_run,
             )
             await stack.enter_async_context(run)
-            plan = plan.reaching_back(run.accounted(plan.position))
+            plan = plan.with_lower_horizon(run.accounted(plan.position))
             stack.enter_context(offering_to_park(plan.command))
             if run.dry_run:
                 async with open_snapshot(lease.connection, None) as snapshot:
@@ -206,7 +206,7 @@ class Resnapshot:
         is_whole = slot is not None and not slot.is_lost
         if is_whole and plan.position.recovery.unfinished is None:
             await wait_for_transactions(lease, timeout_s=self._request.slot_timeout_s)
-        position, begun = self._begun(plan, run.run_id)
+        position, begun = self._marked_unfinished(plan, run.run_id)
         run.run_id = begun.run_id
         position = await lease.write(position)
         await lease.confirm()
@@ -282,7 +282,9 @@ class Resnapshot:
         since_s = (time.time_ns() // _NS_PER_MS - begun.began_at_ms) / 1000
         return min(max(limit_s, since_s), _LONGEST_WAIT_S)
 
-    def _begun(self, plan: Plan, run_id: str) -> tuple[Position, Unfinished]:
+    def _marked_unfinished(
+        self, plan: Plan, run_id: str
+    ) -> tuple[Position, Unfinished]:
         """Return the position with this resnapshot marked unfinished, and that mark."""
         known, request = plan.position, self._request
         begun = known.recovery.unfinished or Unfinished(

@@ -63,7 +63,7 @@ class Plan:
                 words += [f"--{name}", value] if value else [f"--{name}"]
         return shell_command(*words, "--yes")
 
-    def reaching_back(self, position: Position) -> Plan:
+    def with_lower_horizon(self, position: Position) -> Plan:
         """Return the plan for a position whose horizon may be lower."""
         horizon = self.bounds.horizon
         if (
@@ -81,7 +81,7 @@ class Plan:
         # A slot that a killed attempt is still creating counts as ours. A finished one
         # does only if its LSN was stored and it has not moved since.
         is_ours = begun is not None and (
-            slot.is_being_made or slot.confirmed_flush_lsn == begun.slot_at
+            slot.is_being_created or slot.confirmed_flush_lsn == begun.slot_at
         )
         if not may_drop and not is_ours:
             raise OperatorNeeded(

@@ -19,7 +19,7 @@ from cdc.table.catalog.statements import (
 from cdc.table.requirements.server import common_requirements
 from slots.state import WalStatus
 from slots.state.causes import describe_consumer
-from slots.state.health import WAL_LIMIT, keep_more, wal_limit
+from slots.state.health import WAL_LIMIT, raise_wal_limit_sql, wal_limit
 from slots.state.limits import MB
 from slots.text import counted
 
@@ -235,7 +235,9 @@ def _slot_wal(slot: Slot, server: ServerInfo) -> CheckResult:
             f"slot {slot.name} exceeds max_slot_wal_keep_size: the next checkpoint may"
             " remove its WAL",
             "start the relay now, or, if the disk has room: "
-            + keep_more(server.slot_wal_keep_mb * MB - (slot.safe_wal_bytes or 0)),
+            + raise_wal_limit_sql(
+                server.slot_wal_keep_mb * MB - (slot.safe_wal_bytes or 0)
+            ),
         )
     return ok(SLOT_WAL, f"the WAL of slot {slot.name} is retained")
 

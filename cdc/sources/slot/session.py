@@ -25,7 +25,7 @@ from cdc.relay.checkpoint import Checkpointer
 from cdc.relay.leadership import ANSWER_LIMIT_S
 from cdc.sinks import remedies_of
 from cdc.sources.slot.backfill import Backfill
-from cdc.sources.slot.lease import lead_in_turn, slot_in_use
+from cdc.sources.slot.lease import hold_leadership, slot_in_use
 from cdc.sources.slot.publication_monitor import PublicationMonitor
 from cdc.sources.slot.relations import RelationCache
 from cdc.sources.slot.requirements import require
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from cdc.sources.slot.lease import Lease
     from cdc.table.catalog.source_config import SourceInfo
 
-_STATUS_SHARE: Final = 3
+_MIN_UPDATES_PER_TIMEOUT: Final = 3
 """The minimum number of status updates per ``wal_sender_timeout``."""
 
 _log = structlog.get_logger("cdc.relay")
@@ -101,7 +101,9 @@ class Session(Attempt):
         """Relay events until stopped; raise the error that ends the session early."""
         async with (
             remedies_of(self._sink),
-            lead_in_turn(self._config, self._sink.positions, self._on_state) as lease,
+            hold_leadership(
+                self._config, self._sink.positions, self._on_state
+            ) as lease,
         ):
             connection, source = lease.connection, self._config.source
             position = lease.next_position()
@@ -229,7 +231,11 @@ class Session(Attempt):
             self._config.status_interval_s,
             info.wal_sender_timeout_s,
         )
-        return min(interval_s, timeout_s / _STATUS_SHARE) if timeout_s else interval_s
+        return (
+            min(interval_s, timeout_s / _MIN_UPDATES_PER_TIMEOUT)
+            if timeout_s
+            else interval_s
+        )
 
     def _options(self, info: SourceInfo) -> dict[str, str]:
         source = self._config.source

@@ -62,7 +62,7 @@ class ReplicationSetup:
             # A mismatch may only be a symptom of these failures. Still, their remedies
             # must not suggest creating a slot when a position is stored.
             return [await _with_position(config, positions, one) for one in results]
-        agreement = await _agreement(config, positions)
+        agreement = await _check_stored_position(config, positions)
         if not failures:
             return [*results, agreement]
         (missing,) = failures
@@ -141,7 +141,7 @@ async def _with_position(
 ) -> CheckResult:
     """Adjust a result's remedy for a relay that may have run before."""
     if found == missing_slot(config.source):
-        return await _judged_missing(config, positions, found)
+        return await _missing_slot_failure(config, positions, found)
     if found.name == PUBLICATION_AGE and found.status is Status.FAILURE and positions:
         with suppress(CdcError, SlotError):  # reported by another check
             async with positions:
@@ -151,7 +151,7 @@ async def _with_position(
     return found
 
 
-async def _judged_missing(
+async def _missing_slot_failure(
     config: RelayConfig, positions: PositionStore | None, missing: CheckResult
 ) -> CheckResult:
     """Return the failure for a missing slot; the remedy depends on the position.
@@ -186,7 +186,9 @@ def _slot_gone(config: RelayConfig, known: Position) -> SlotGone | WrongSource:
     )
 
 
-async def _agreement(config: RelayConfig, positions: PositionStore) -> CheckResult:
+async def _check_stored_position(
+    config: RelayConfig, positions: PositionStore
+) -> CheckResult:
     """Compare the server with the stored position, as the next start will."""
     name = "position.agreement"
     try:

@@ -14,7 +14,7 @@ These pitfalls shape the module:
   the status requests a reply. A dead connection is detected by TCP keepalive and, much
   later, by ``silence_timeout_s``.
 - A server that is shutting down keeps requesting replies until everything it sent is
-  confirmed. We disconnect after ``shutdown_patience_s`` so that it can stop. While
+  confirmed. We disconnect after ``shutdown_grace_s`` so that it can stop. While
   reading is paused those requests go unseen, so a shutdown is detected on a second
   connection instead.
 
@@ -73,7 +73,7 @@ About what a backlog delivers during one pause of :mod:`cdc.wal.pacing`, so that
 socket is emptied in one go. More is no faster.
 """
 
-_READS_AT_ONCE: Final = 3
+_READS_PER_WAKEUP: Final = 3
 """This many reads empty OpenSSL's buffer: a TLS record holds 16 KiB, and libpq reads at
 least 8 KiB per call.
 """
@@ -96,10 +96,10 @@ with a row is larger, so it is not delayed: its Begin and Commit alone take 107.
 _COMMITS: Final = (b"C", b'{"action":"C')
 _BOUNDARIES: Final = (*_COMMITS, b"B", b'{"action":"B')
 
-_QUESTIONS: Final = 10
+_REPLY_REQUESTS_PER_TIMEOUT: Final = 10
 """A silent server is asked for a reply after this fraction (1/n) of the timeout."""
 
-DEAF_S: Final = 30.0
+UNREACHABLE_AFTER_S: Final = 30.0
 """A server that is silent this long on both connections is considered unreachable."""
 
 _OBJECT_NOT_IN_STATE: Final = "55000"
@@ -143,7 +143,7 @@ class ReplicationStream:
         status_interval_s: the longest time between status updates.
         sender_timeout_s: the server's ``wal_sender_timeout``; 0 means none.
         silence_timeout_s: the connection counts as dead after this much silence.
-        shutdown_patience_s: how long the stream may delay a server shutdown.
+        shutdown_grace_s: how long the stream may delay a server shutdown.
 
     Attributes:
         ended: set once no more frames will arrive.
@@ -160,14 +160,14 @@ class ReplicationStream:
         status_interval_s: float = 10.0,
         sender_timeout_s: float = 0.0,
         silence_timeout_s: float = 300.0,
-        shutdown_patience_s: float = 5.0,
+        shutdown_grace_s: float = 5.0,
     ) -> None:
         self._connection = connection
         self._pgconn = connection.pgconn
         self._descriptor = connection.pgconn.socket
         self._publication = publication
         self._silence_timeout_s = silence_timeout_s
-        self._shutdown_patience_s = shutdown_patience_s
+        self._shutdown_grace_s = shutdown_grace_s
         self._sender_timeout_s = sender_timeout_s
         self._slot = ""
         self._held_slot: HeldSlot | None = None
@@ -308,21 +308,23 @@ class ReplicationStream:
         """
         if not self._is_watched:
             why = "this connection is not read because the sink is stalled"
-            limit_s = self._shutdown_patience_s if is_stopping else DEAF_S
+            limit_s = self._shutdown_grace_s if is_stopping else UNREACHABLE_AFTER_S
         else:
             why = "no data arrives on this connection"
-            limit_s = DEAF_S
+            limit_s = UNREACHABLE_AFTER_S
             seconds = min(seconds, self._silent_s(time.monotonic()))
         if seconds > limit_s:
-            self._leave(f"no answer from the server for {seconds:.0f} s, and {why}")
+            self._end_stream(
+                f"no answer from the server for {seconds:.0f} s, and {why}"
+            )
 
     def abandoned(self) -> None:
         """End the stream because its walsender no longer exists."""
-        self._leave(
+        self._end_stream(
             "the server has ended this stream, and the connection did not show it"
         )
 
-    def _leave(self, reason: str) -> None:
+    def _end_stream(self, reason: str) -> None:
         if not self._is_finishing:
             self.failure = self.failure or StreamLost(reason)
             self._wake.set()
@@ -472,7 +474,7 @@ class ReplicationStream:
         """Read frames; tell whether that has emptied the socket, or nearly."""
         silent_reads, uses_tls = 0, self._pgconn.ssl_in_use
         self._has_leftover = self._take_frames()
-        while not self._has_leftover and silent_reads < _READS_AT_ONCE:
+        while not self._has_leftover and silent_reads < _READS_PER_WAKEUP:
             self._pgconn.consume_input()
             count = len(self._frames)
             self._has_leftover = self._take_frames()
@@ -502,15 +504,17 @@ class ReplicationStream:
             # The server sends one after almost every commit; only the last matters.
             routine = (len(self._frames), other) if frames.is_routine(other) else None
             if routine is None:
-                self._frames.append(self._take_note(frames.parse(other)))
+                self._frames.append(self._note_keepalive(frames.parse(other)))
         if routine is not None:
-            self._frames.insert(routine[0], self._take_note(frames.parse(routine[1])))
+            self._frames.insert(
+                routine[0], self._note_keepalive(frames.parse(routine[1]))
+            )
         self._buffered = BUFFER_BYTES - room
         if other == COPY_ENDED:
             self._raise_end()
         return room <= 0
 
-    def _take_note(self, frame: Frame) -> Frame:
+    def _note_keepalive(self, frame: Frame) -> Frame:
         """Record a keepalive's WAL end and reply request."""
         if isinstance(frame, Keepalive):
             self._received = max(self._received, frame.wal_end)
@@ -529,7 +533,7 @@ class ReplicationStream:
         now = time.monotonic()
         if self._schedule.wait_s(now=now) <= 0:
             self._send_status()
-        if self._schedule.asked_for_s(now=now) > self._shutdown_patience_s:
+        if self._schedule.reply_requested_for_s(now=now) > self._shutdown_grace_s:
             raise StreamLost(
                 "the server is shutting down and waits for this relay to disconnect"
             )
@@ -547,7 +551,7 @@ class ReplicationStream:
             received=self._received,
             confirmed=self._confirmed,
             now_us=time.time_ns() // 1000,
-            asks=silent_s > self._silence_timeout_s / _QUESTIONS,
+            asks=silent_s > self._silence_timeout_s / _REPLY_REQUESTS_PER_TIMEOUT,
         )
         self._pgconn.put_copy_data(status)
         if self._pgconn.flush() == 0 and self._held_slot is not None:

@@ -282,7 +282,7 @@ async def is_empty(connection: Connection, table: TableName) -> bool:
     query = sql.SQL("SELECT NOT EXISTS (SELECT FROM {})").format(
         sql.Identifier(table.schema, table.name)
     )
-    return bool(await _look_at_rows(connection, query))
+    return bool(await _value_or_none(connection, query))
 
 
 async def has_rows(connection: Connection, table: TableName) -> bool:
@@ -290,7 +290,7 @@ async def has_rows(connection: Connection, table: TableName) -> bool:
     query = sql.SQL("SELECT EXISTS (SELECT FROM {})").format(
         sql.Identifier(table.schema, table.name)
     )
-    return bool(await _look_at_rows(connection, query))
+    return bool(await _value_or_none(connection, query))
 
 
 async def latest_of(
@@ -307,11 +307,11 @@ async def latest_of(
         table=sql.Identifier(table.schema, table.name),
         column=sql.Identifier(column),
     )
-    time = await _look_at_rows(connection, query)
+    time = await _value_or_none(connection, query)
     return None if time is None else Latest(column, time)
 
 
-async def _look_at_rows(connection: Connection, query: sql.Composed) -> Any:
+async def _value_or_none(connection: Connection, query: sql.Composed) -> Any:
     """Run a single-value query; return None if it is denied or times out."""
     try:
         async with statement_limit(connection, _ROWS_LIMIT_S):

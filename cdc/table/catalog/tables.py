@@ -172,7 +172,7 @@ SELECT COALESCE(pg_catalog.bool_and({changed} > {written}), true)
 """).format(
     changed=full_xid(sql.SQL("a.xmin")), written=full_xid(sql.Placeholder("xid"))
 )
-_RIGHTS: Final = """
+_PRIVILEGES: Final = """
 SELECT n.nspname::text, c.relname::text, CURRENT_USER::text,
        pg_catalog.has_schema_privilege(n.oid, 'USAGE'),
        ARRAY(SELECT a.attname::text FROM pg_catalog.pg_attribute a
@@ -319,7 +319,7 @@ async def partition_root(
     return None if row is None else (TableName(row[0], row[1]), row[2])
 
 
-async def may_have_left(
+async def may_have_been_partition(
     connection: Connection, schema: str, name: str, xid: int
 ) -> bool:
     """Return whether a table may have been a partition when ``xid`` wrote to it.
@@ -349,7 +349,7 @@ async def require_rights(
         "columns": list(columns),
         "privileges": list(privileges),
     }
-    for row in await connection.rows(_RIGHTS, asked):
+    for row in await connection.rows(_PRIVILEGES, asked):
         schema, name, role, is_open, unreadable, is_granted, has_policies = row
         table, grantee = TableName(schema, name), sql.Identifier(role)
         if not is_open:

@@ -75,7 +75,7 @@ async def check(
 def _tls(connection: Connection) -> CheckResult:
     pgconn = connection.pgconn
     sslmode = next((one.val for one in pgconn.info if one.keyword == b"sslmode"), None)
-    return judge_tls(
+    return check_tls(
         connection.info.hostaddr or connection.info.host,
         sslmode=(sslmode or b"prefer").decode(),
         is_encrypted=pgconn.ssl_in_use,
@@ -84,7 +84,7 @@ def _tls(connection: Connection) -> CheckResult:
     )
 
 
-def judge_tls(
+def check_tls(
     host: str, *, sslmode: str, is_encrypted: bool, is_known: bool = False
 ) -> CheckResult:
     """Check TLS: over a network, only verify-full authenticates the server."""

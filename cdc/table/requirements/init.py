@@ -16,7 +16,11 @@ from cdc.table.catalog.statements import (
 from cdc.table.catalog.tables import read_candidates
 from cdc.table.requirements.plan import Step
 from cdc.table.requirements.require import refuse_failures
-from cdc.table.requirements.tables import is_table, is_twin, table_requirements
+from cdc.table.requirements.tables import (
+    equal_ignoring_case,
+    is_table,
+    table_requirements,
+)
 from cdc.table.requirements.upgrade import pending_upgrade, run_upgrade
 from slots.errors import PermissionDenied, ServerRefused
 from slots.postgres import statement_limit
@@ -103,7 +107,9 @@ async def refuse_unfit_tables(catalog: Catalog, config: SourceConfig) -> None:
     existing = await read_candidates(catalog.connection, catalog.tables)
     for table in catalog.missing:
         # A name that differs only in case is probably a typo.
-        twin = next((other for other in existing if is_twin(table, other)), None)
+        twin = next(
+            (other for other in existing if equal_ignoring_case(table, other)), None
+        )
         if twin is not None:
             raise RequirementMissing(
                 f"table {table} does not exist, but {twin} does",

@@ -25,7 +25,7 @@ _NO_ID: Final = (
 
 
 class _Rule(NamedTuple):
-    """Columns that fit a role: by :func:`letters` of the name, and by type if given."""
+    """Columns that fit a role: by normalized name, and by type if one is given."""
 
     role: str
     names: str
@@ -84,7 +84,7 @@ _RULES: Final = (
 )
 
 
-def letters(name: str) -> str:
+def normalized_name(name: str) -> str:
     """Return a name without case and separators: ``eventId`` is ``event_id``."""
     return "".join(letter for letter in name.casefold() if letter.isalnum())
 
@@ -120,9 +120,11 @@ def candidates(role: str, types: Mapping[str, str]) -> list[str]:
 
 def looks_like_outbox(table: str, types: Mapping[str, str]) -> bool:
     """Return whether a table is probably an application's outbox."""
-    if not candidates("payload", types) or re.search("inbox|^walferry", letters(table)):
+    if not candidates("payload", types) or re.search(
+        "inbox|^walferry", normalized_name(table)
+    ):
         return False
-    return "outbox" in letters(table) or all(
+    return "outbox" in normalized_name(table) or all(
         candidates(role, types) for role in ("id", "key", "type")
     )
 
@@ -131,6 +133,6 @@ def _matches(rule: _Rule, types: Mapping[str, str]) -> list[str]:
     return [
         name
         for name, kind in types.items()
-        if re.fullmatch(rule.names, letters(name))
+        if re.fullmatch(rule.names, normalized_name(name))
         and (not rule.types or kind in rule.types)
     ]

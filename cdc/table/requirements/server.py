@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 _OLDEST: Final = 140000
 
-_CLOCKS_APART_S: Final = 60
+_MAX_CLOCK_SKEW_S: Final = 60
 """Kafka rejects timestamps an hour ahead, but a minute of skew is already a fault."""
 
 
@@ -48,7 +48,7 @@ def clock(server: ServerInfo, now: datetime) -> CheckResult:
     """Compare the server's clock with ours."""
     name = "postgres.clock"
     apart_s = (server.clock - now).total_seconds()
-    if abs(apart_s) < _CLOCKS_APART_S:
+    if abs(apart_s) < _MAX_CLOCK_SKEW_S:
         return ok(name, "the server's clock agrees with this host's")
     return warning(
         name,

@@ -10,7 +10,7 @@ from cdc.outbox import Columns
 from cdc.table.catalog.statements import (
     fits_default_columns,
 )
-from cdc.table.requirements.proposal import REQUIRED, candidates, letters
+from cdc.table.requirements.proposal import REQUIRED, candidates, normalized_name
 from slots.text import shell_command
 
 if TYPE_CHECKING:
@@ -113,9 +113,11 @@ def near_match(name: str, existing: Iterable[str]) -> str | None:
     for other in names:
         if other.casefold() == name.casefold():
             return other
-    by_letters = {letters(other): other for other in reversed(names)}
-    close = get_close_matches(letters(name), by_letters, n=1, cutoff=_SIMILAR)
-    return by_letters[close[0]] if close else None
+    by_normalized_name = {normalized_name(other): other for other in reversed(names)}
+    close = get_close_matches(
+        normalized_name(name), by_normalized_name, n=1, cutoff=_SIMILAR
+    )
+    return by_normalized_name[close[0]] if close else None
 
 
 def near_table(name: TableName, existing: Collection[TableName]) -> TableName | None:
@@ -124,16 +126,18 @@ def near_table(name: TableName, existing: Collection[TableName]) -> TableName | 
     Prefers a qualified name that differs only in case, then the same name in another
     schema, then a similar name in the same schema.
     """
-    tables = sorted(existing, key=lambda table: (not is_twin(name, table), table))
+    tables = sorted(
+        existing, key=lambda table: (not equal_ignoring_case(name, table), table)
+    )
     for table in tables:
-        if is_twin(name, table) or name.name == table.name:
+        if equal_ignoring_case(name, table) or name.name == table.name:
             return table
     siblings = {table.name: table for table in tables if table.schema == name.schema}
     near = near_match(name.name, siblings)
     return None if near is None else siblings[near]
 
 
-def is_twin(name: TableName, other: TableName) -> bool:
+def equal_ignoring_case(name: TableName, other: TableName) -> bool:
     """Return whether two names are equal, ignoring case."""
     return (name.schema.casefold(), name.name.casefold()) == (
         other.schema.casefold(),

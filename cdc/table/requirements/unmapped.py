@@ -11,7 +11,7 @@ from cdc.table.requirements.proposal import (
     HEADER_NAMES,
     JSON_TYPES,
     TEXT_TYPES,
-    letters,
+    normalized_name,
 )
 from slots.text import shell_command
 
@@ -59,7 +59,7 @@ def unmapped_columns(
         Unmapped(
             name,
             _setting(name, kind, mapping, topic_setting),
-            kind in TIME_TYPES and bool(_SCHEDULE.fullmatch(letters(name))),
+            kind in TIME_TYPES and bool(_SCHEDULE.fullmatch(normalized_name(name))),
         )
         for name, kind in types.items()
         if name not in used
@@ -67,7 +67,7 @@ def unmapped_columns(
 
 
 def _setting(name: str, kind: str, mapping: EventMapping, topic_setting: str) -> str:
-    plain = letters(name)
+    plain = normalized_name(name)
     if _PARTITION.fullmatch(plain) and kind in _INTEGERS:
         setting, value = "CDC_OUTBOX__COLUMNS__PARTITION", name
     elif _DESTINATION.fullmatch(plain):

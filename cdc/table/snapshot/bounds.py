@@ -119,7 +119,7 @@ def parse_since(text: str) -> Since:
         try:
             return Since(Lsn.parse(given))
         except ValueError as exc:
-            raise _neither(given, "an LSN") from exc
+            raise _invalid_bound(given, "an LSN") from exc
     return Since(EventId(given.removeprefix(_ID_PREFIX)))
 
 
@@ -158,10 +158,10 @@ def _time(text: str) -> datetime:
             time = time.replace(tzinfo=UTC)
         return time.astimezone(UTC)
     except (ValueError, OverflowError) as exc:
-        raise _neither(text, "a time") from exc
+        raise _invalid_bound(text, "a time") from exc
 
 
-def _neither(text: str, what: str) -> SettingsError:
+def _invalid_bound(text: str, what: str) -> SettingsError:
     shown = text if len(text) <= _SHOWN else text[:_SHOWN] + "..."
     return SettingsError(
         f"{shown!r} looks like {what}, but is not a valid one", hint=_HINT

@@ -405,7 +405,7 @@ def _side(
     operator: LiteralString,
 ) -> sql.Composed:
     if isinstance(end.value, datetime):
-        return _side_of_time(table, selection, end.value, operator)
+        return _time_condition(table, selection, end.value, operator)
     if event is None:
         raise AssertionError(f"{end} was not looked up")
     order, rank = bounding_order(tracks_commits=selection.tracks_commits), event.rank
@@ -416,7 +416,7 @@ def _side(
     )
 
 
-def _side_of_time(
+def _time_condition(
     table: OutboxTable, selection: Selection, at: datetime, operator: LiteralString
 ) -> sql.Composed:
     moment, compare = (

@@ -267,7 +267,7 @@ class Snapshot:
         try:
             return await self._connection.row(query)
         except ServerRefused as exc:
-            if not _is_of_data(exc):
+            if not _is_data_exception(exc):
                 raise
             undo = "ROLLBACK TO SAVEPOINT event"
             await self._connection.run(undo, limit_s=_ANSWER_LIMIT_S)
@@ -289,7 +289,7 @@ class Snapshot:
             exc.hint = exc.hint or grant(table.name, self._role)
             raise
         except ServerRefused as exc:
-            if key is None or not _is_of_data(exc):
+            if key is None or not _is_data_exception(exc):
                 raise
             raise SettingsError(
                 f"key {key!r} is not a valid key of {table.name}: {exc}",
@@ -357,6 +357,6 @@ def _piece_of(rows: list[Values], mapper: RowMapper, run_id: str) -> Piece:
     return piece
 
 
-def _is_of_data(exc: ServerRefused) -> bool:
+def _is_data_exception(exc: ServerRefused) -> bool:
     """Return whether a literal was invalid for its column (SQLSTATE class 22)."""
     return (exc.sqlstate or "").startswith("22")

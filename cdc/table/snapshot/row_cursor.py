@@ -32,8 +32,8 @@ _FETCHES: Final = 64
 """Sent as one query, so that the server produces rows while earlier ones are processed.
 One large FETCH would be materialized first, and share one statement timeout."""
 
-_MOST_ROWS: Final = 10_000
-_READS_AT_ONCE: Final = 3
+_MAX_FETCH_ROWS: Final = 10_000
+_READS_PER_WAKEUP: Final = 3
 """Enough reads to drain a TLS record from OpenSSL's buffer, which polling the socket
 would not detect.
 """
@@ -80,7 +80,7 @@ async def _piece(pgconn: pq.abc.PGconn, room: int) -> tuple[list[Values], bool]:
     rows: list[Values] = []
     is_busy, get_result, first = pgconn.is_busy, pgconn.get_result, repeat(0)
     single_tuple = int(pq.ExecStatus.SINGLE_TUPLE)
-    for _ in range(_MOST_ROWS):
+    for _ in range(_MAX_FETCH_ROWS):
         if is_busy():
             await _filled(pgconn)
         if (result := get_result()) is None:
@@ -99,7 +99,7 @@ async def _piece(pgconn: pq.abc.PGconn, room: int) -> tuple[list[Values], bool]:
 async def _filled(pgconn: pq.abc.PGconn) -> None:
     """Return once libpq holds a whole result."""
     while True:
-        for _ in range(_READS_AT_ONCE):
+        for _ in range(_READS_PER_WAKEUP):
             pgconn.consume_input()
             if not pgconn.is_busy():
                 return

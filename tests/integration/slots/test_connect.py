@@ -15,9 +15,9 @@ import pytest
 from pydantic import SecretStr
 
 from slots import errors
-from slots.postgres import PINS, Target, connect, translated
+from slots.postgres import PINNED_SETTINGS, Target, connect, translated
 from slots.postgres import target as password
-from slots.postgres.connecting import ORDINARY, REPLICATION
+from slots.postgres.connecting import DEFAULT_TIMEOUTS, REPLICATION
 from tests.servers.postgres_template import TemplatePostgres
 from tests.waiting import eventually
 
@@ -81,7 +81,12 @@ async def settings_of(wanted: Target, *, replication: bool) -> dict[str, str]:
             name: (
                 await (await connection.execute(f"SHOW {name}".encode())).fetchall()
             )[0][0]
-            for name in (*PINS, *ORDINARY, "client_encoding", "application_name")
+            for name in (
+                *PINNED_SETTINGS,
+                *DEFAULT_TIMEOUTS,
+                "client_encoding",
+                "application_name",
+            )
         }
 
 
@@ -94,8 +99,8 @@ async def test_pinned_settings_override_role_defaults(
     )
 
     assert found == {
-        **PINS,
-        **(REPLICATION if replication else ORDINARY),
+        **PINNED_SETTINGS,
+        **(REPLICATION if replication else DEFAULT_TIMEOUTS),
         "DateStyle": found["DateStyle"],
         "client_encoding": "UTF8",
         "application_name": "walferry",

@@ -106,7 +106,7 @@ async def test_transaction_begun_during_the_wait_is_not_listed(
 
     async def waits() -> bool:
         slot = await catalog.get_slot(stage.admin, "orders")
-        return slot is not None and slot.is_being_made
+        return slot is not None and slot.is_being_created
 
     making = asyncio.create_task(make(stage, line, timeout_s=3))
     await eventually(waits, what="the creation waits")
@@ -129,7 +129,7 @@ async def test_cancellation_leaves_no_slot(stage: Stage) -> None:
 
     async def waits() -> bool:
         slot = await catalog.get_slot(stage.admin, "orders")
-        return slot is not None and slot.is_being_made
+        return slot is not None and slot.is_being_created
 
     making = asyncio.create_task(make(stage, line))
     await eventually(waits, what="the creation waits")

@@ -62,7 +62,7 @@ def no_delays(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_credentials_in_url_become_basic_authentication(receiver, login, sent):
     url = receiver.url.replace("://", f"://{login}@") + "?room=Büro 1\n"
     async with Webhook(SecretStr(url)) as webhook:
-        webhook.tell(change(), SERVER)
+        webhook.deliver(change(), SERVER)
 
     assert receiver.logins == [f"Basic {base64.b64encode(sent).decode()}"]
 
@@ -76,7 +76,7 @@ async def test_change_is_posted_as_one_body_with_text(
     receiver: WebhookReceiver,
 ) -> None:
     async with Webhook(SecretStr(receiver.url)) as webhook:
-        webhook.tell(change(), SERVER)
+        webhook.deliver(change(), SERVER)
 
     (body,) = receiver.bodies
     assert body == {
@@ -101,7 +101,7 @@ async def test_change_is_posted_as_one_body_with_text(
 async def test_changes_arrive_in_order(receiver: WebhookReceiver) -> None:
     async with Webhook(SecretStr(receiver.url)) as webhook:
         for number in range(5):
-            webhook.tell(change(name=f"s{number}"), SERVER)
+            webhook.deliver(change(name=f"s{number}"), SERVER)
 
     assert [body["slot_name"] for body in receiver.bodies] == [
         "s0",
@@ -119,7 +119,7 @@ async def test_transient_failure_is_retried(
     receiver.answers = [code, code]
 
     async with Webhook(SecretStr(receiver.url)) as webhook:
-        webhook.tell(change(), SERVER)
+        webhook.deliver(change(), SERVER)
 
     assert len(receiver.bodies) == 3
     assert webhook.failed == 0
@@ -135,7 +135,7 @@ async def test_retries_are_bounded(
     receiver.answers = [code] * 10
 
     async with Webhook(SecretStr(receiver.url)) as webhook:
-        webhook.tell(change(), SERVER)
+        webhook.deliver(change(), SERVER)
 
     assert len(receiver.bodies) == tries
     assert webhook.failed == 1
@@ -146,7 +146,7 @@ async def test_unreachable_webhook_is_counted_without_logging_its_url(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     async with Webhook(SecretStr(f"http://127.0.0.1:1/{SECRET}")) as webhook:
-        webhook.tell(change(), SERVER)
+        webhook.deliver(change(), SERVER)
 
     assert webhook.failed == 1
     shown = "".join(capsys.readouterr())
@@ -157,13 +157,13 @@ async def test_unreachable_webhook_is_counted_without_logging_its_url(
 async def test_slow_webhook_never_blocks_and_drops_overflow(
     receiver: WebhookReceiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(notify, "LEAVE_S", 0.05)
+    monkeypatch.setattr(notify, "SHUTDOWN_GRACE_S", 0.05)
     receiver.resume_filter.clear()
 
     async with Webhook(SecretStr(receiver.url)) as webhook:
         begun = time.monotonic()
         for _ in range(notify.QUEUE_LIMIT + 10):
-            webhook.tell(change(), SERVER)
+            webhook.deliver(change(), SERVER)
         assert time.monotonic() - begun < 1
         assert webhook.failed == 10
         receiver.resume_filter.set()
@@ -174,7 +174,7 @@ async def test_shutdown_waits_for_queued_changes(
 ) -> None:
     async with Webhook(SecretStr(receiver.url)) as webhook:
         for _ in range(20):
-            webhook.tell(change(), SERVER)
+            webhook.deliver(change(), SERVER)
 
     await eventually(lambda: len(receiver.bodies) == 20)
 
@@ -189,7 +189,7 @@ async def test_malformed_response_is_retried_and_not_logged(
     server = await asyncio.start_server(nonsense, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     async with server, Webhook(SecretStr(f"http://127.0.0.1:{port}/")) as webhook:
-        webhook.tell(change(), SERVER)
+        webhook.deliver(change(), SERVER)
 
     assert webhook.failed == 1
     assert SECRET not in "".join(capsys.readouterr())
@@ -211,9 +211,9 @@ def test_cleared_alarm_is_posted_as_cleared(capsys: pytest.CaptureFixture[str]) 
     assert sentence(cleared, SERVER) == f"CLEARED lag: slot orders at {SERVER}"
     assert "replication slots at" in sentence(change(name=""), SERVER)
     log = AlarmLog()
-    log.tell(cleared, SERVER)
-    log.tell(change(), SERVER)
-    log.tell(change(level=Level.WARNING), SERVER)
+    log.deliver(cleared, SERVER)
+    log.deliver(change(), SERVER)
+    log.deliver(change(level=Level.WARNING), SERVER)
     said = "".join(capsys.readouterr())
     assert said.count("alarm_raised") == 2
     assert said.count("alarm_cleared") == 1

@@ -17,7 +17,7 @@ from cdc.table.requirements import check as checking
 from slots.errors import SlotLost
 from slots.lsn import Lsn
 from slots.postgres import connect
-from slots.postgres.connecting import ORDINARY
+from slots.postgres.connecting import DEFAULT_TIMEOUTS
 from tests.integration.table.requirements.stage import Stage
 from tests.servers.postgres_copies import promote, standby_of
 
@@ -303,7 +303,7 @@ async def test_check_times_out_on_unresponsive_server(
 ) -> None:
     """Earlier results are kept, and one failure replaces the rest."""
     monkeypatch.setattr(checking, "_LIMIT_S", 1.0)
-    monkeypatch.setitem(ORDINARY, "lock_timeout", "0")
+    monkeypatch.setitem(DEFAULT_TIMEOUTS, "lock_timeout", "0")
     async with await psycopg.AsyncConnection.connect(stage.source.dsn) as holder:
         await holder.execute("LOCK TABLE pg_catalog.pg_publication")
 

@@ -3,9 +3,9 @@
 import pytest
 
 from cdc.wal.frames import (
-    ASKING_PAUSE_S,
     CONFIRM_PAUSE_S,
     REPLY_PAUSE_S,
+    SHUTDOWN_REQUEST_GAP_S,
     StatusSchedule,
 )
 
@@ -62,13 +62,15 @@ def test_short_interval_is_never_exceeded() -> None:
 
 def test_continuous_reply_requests_are_timed_until_they_stop() -> None:
     schedule = StatusSchedule(10.0, now=0.0)
-    assert schedule.asked_for_s(now=0.0) == 0.0
+    assert schedule.reply_requested_for_s(now=0.0) == 0.0
 
     schedule.asked(now=10.0)
     for step in range(1, 20):
         schedule.asked(now=10.0 + step * 0.1)
 
-    assert schedule.asked_for_s(now=11.9) > 1.8
-    assert schedule.asked_for_s(now=11.9 + ASKING_PAUSE_S + 0.01) == 0.0
+    assert schedule.reply_requested_for_s(now=11.9) > 1.8
+    assert (
+        schedule.reply_requested_for_s(now=11.9 + SHUTDOWN_REQUEST_GAP_S + 0.01) == 0.0
+    )
     schedule.asked(now=30.0)
-    assert schedule.asked_for_s(now=30.0) == 0.0
+    assert schedule.reply_requested_for_s(now=30.0) == 0.0

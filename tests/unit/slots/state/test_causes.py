@@ -18,8 +18,8 @@ from slots.state import (
     WalStatus,
     Written,
     causes,
+    describe_risk,
     diagnose,
-    stake,
 )
 from slots.state.causes import absent_standbys, describe_blocker
 from slots.state.health import DISK_HINT
@@ -337,14 +337,14 @@ GROWING = Trend(growth_bytes_s=1.0 * MB, is_settled=True)
 def test_stake_describes_retained_wal_and_budget(
     one: Slot, trend: Trend, limits: Limits, said: str
 ) -> None:
-    assert stake(diagnose(reading(one), one, trend, limits)) == said
+    assert describe_risk(diagnose(reading(one), one, trend, limits)) == said
 
 
 def test_stake_is_free_disk_space_without_a_limit() -> None:
     one = replace(behind(100 * MB), safe_wal_bytes=None)
     look = reading(one, free_disk_bytes=900 * MB)
 
-    growing = stake(diagnose(look, one, GROWING, Limits()))
+    growing = describe_risk(diagnose(look, one, GROWING, Limits()))
 
     assert growing.endswith(f"{UNLIMITED}, and its disk has 900 MB left, {SOON}")
 

@@ -19,12 +19,12 @@ from slots.state import (
     Threshold,
     Trend,
     WalStatus,
+    belongs_to_relay,
     diagnose,
-    is_relays,
-    neediest,
+    most_urgent,
     server_health,
 )
-from slots.state.health import keep_more
+from slots.state.health import raise_wal_limit_sql
 from slots.state.limits import GB, MB
 from tests.unit.slots.readings import BEGIN, at, behind, idle, reading, slot
 
@@ -99,7 +99,7 @@ def test_unreserved_slot_can_still_be_saved() -> None:
     ("retained", "size"), [(0, "1GB"), (512 * MB, "1GB"), (6 * GB + 1, "13GB")]
 )
 def test_suggested_limit_leaves_headroom(retained: int, size: str) -> None:
-    assert f"max_slot_wal_keep_size = '{size}';" in keep_more(retained)
+    assert f"max_slot_wal_keep_size = '{size}';" in raise_wal_limit_sql(retained)
 
 
 def test_slot_ahead_of_primarys_wal_is_critical() -> None:
@@ -278,10 +278,10 @@ def test_most_urgent_slot_is_the_worst_that_can_be_saved() -> None:
     soon = diagnose(reading(late), late, GROWING, limits)
     large = diagnose(reading(later), later, Trend(), limits)
 
-    assert neediest([well, gone]) is gone
-    assert neediest([well, gone, slow]) is slow
-    assert neediest([well, slow, large]) is large
-    assert neediest([soon, large]) is soon
+    assert most_urgent([well, gone]) is gone
+    assert most_urgent([well, gone, slow]) is slow
+    assert most_urgent([well, slow, large]) is large
+    assert most_urgent([soon, large]) is soon
 
 
 def test_remedy_for_relay_slot_uses_cdc_commands() -> None:
@@ -312,7 +312,7 @@ def test_relay_slot_is_recognized_by_consumer_or_name(
     one: Slot,
     expected: bool,  # noqa: FBT001 - a table's column
 ) -> None:
-    assert is_relays(one, ["known"]) is expected
+    assert belongs_to_relay(one, ["known"]) is expected
 
 
 def test_unsettled_forecast_is_shown_without_an_alarm() -> None:

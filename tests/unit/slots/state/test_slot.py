@@ -25,10 +25,12 @@ def test_each_of_three_columns_marks_a_slot_as_lost(changes: dict[str, Any]) -> 
 
 
 def test_slot_without_confirmed_position_is_being_created() -> None:
-    assert slot(confirmed_flush_lsn=None).is_being_made
-    assert not slot().is_being_made
-    assert not slot(slot_type="physical", confirmed_flush_lsn=None).is_being_made
-    assert not slot(confirmed_flush_lsn=None, wal_status=WalStatus.LOST).is_being_made
+    assert slot(confirmed_flush_lsn=None).is_being_created
+    assert not slot().is_being_created
+    assert not slot(slot_type="physical", confirmed_flush_lsn=None).is_being_created
+    assert not slot(
+        confirmed_flush_lsn=None, wal_status=WalStatus.LOST
+    ).is_being_created
 
 
 def test_physical_slot_position_is_its_restart_lsn() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cdc.position import FailedTransaction
-from cdc.sources.slot.adopt import _commit_named
+from cdc.sources.slot.adopt import _identified_commit
 from slots.lsn import Lsn
 from tests.unit.cdc.position.positions import position
 
@@ -32,12 +32,14 @@ def test_printed_lsn_always_identifies_the_same_transaction(
 ) -> None:
     known = position(end_lsn=AT, failed=failed)
 
-    assert _commit_named(known, Lsn(lsn)) == named
+    assert _identified_commit(known, Lsn(lsn)) == named
 
 
 def test_skipped_transaction_is_recognized_by_its_commit_lsn() -> None:
     known = position(end_lsn=AT, skipped=(COMMIT,))
 
     assert (
-        _commit_named(known, COMMIT) == _commit_named(known, Lsn(COMMIT + 1)) == COMMIT
+        _identified_commit(known, COMMIT)
+        == _identified_commit(known, Lsn(COMMIT + 1))
+        == COMMIT
     )

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from cdc.check_result import Status
-from cdc.table.requirements.check import judge_tls
+from cdc.table.requirements.check import check_tls
 
 
 @pytest.mark.parametrize(
@@ -19,7 +19,7 @@ from cdc.table.requirements.check import judge_tls
     ],
 )
 def test_unverified_server_warns(host: str, connection: dict[str, Any]) -> None:
-    found = judge_tls(host, **connection)
+    found = check_tls(host, **connection)
 
     assert found.status is Status.WARNING
     assert connection["sslmode"] in found.detail
@@ -41,4 +41,4 @@ def test_unverified_server_warns(host: str, connection: dict[str, Any]) -> None:
 def test_verified_or_local_connection_is_ok(
     host: str, connection: dict[str, Any]
 ) -> None:
-    assert judge_tls(host, **connection).status is Status.OK
+    assert check_tls(host, **connection).status is Status.OK

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from cdc.outbox import TableName
-from cdc.table.requirements.tables import is_twin, near_match, near_table
+from cdc.table.requirements.tables import equal_ignoring_case, near_match, near_table
 
 
 @pytest.mark.parametrize(
@@ -52,6 +52,6 @@ def test_dissimilar_names_are_not_suggested() -> None:
 def test_twins_differ_only_in_case() -> None:
     outbox = TableName("public", "outbox")
 
-    assert is_twin(outbox, TableName("Public", "OutBox"))
-    assert not is_twin(outbox, TableName("public", "out_box"))
-    assert not is_twin(outbox, TableName("shop", "outbox"))
+    assert equal_ignoring_case(outbox, TableName("Public", "OutBox"))
+    assert not equal_ignoring_case(outbox, TableName("public", "out_box"))
+    assert not equal_ignoring_case(outbox, TableName("shop", "outbox"))
