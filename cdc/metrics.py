@@ -231,13 +231,13 @@ class RelayMetrics:
             ages_s.append(self._backlog_s)
         return max(ages_s)
 
-    def leave_window(self) -> None:
+    def detach_window(self) -> None:
         """Drop an ended session's window, but remember its oldest unacked commit."""
         if self._left_since_s is None and self.window and self.window.oldest:
             self._left_since_s = self.window.oldest.committed_at_s
         self.window = None
 
-    def unanswered_s(self) -> float:
+    def oldest_unacknowledged_s(self) -> float:
         """Return how long ago the oldest unacknowledged batch was sent; 0 if none.
 
         The commit's age would not do, because every commit is old during a catch-up.

@@ -66,7 +66,7 @@ def column_names(text: str) -> tuple[str, ...]:
     return names
 
 
-def _some_column(text: str) -> None:
+def _require_a_column(text: str) -> None:
     if not column_names(text):
         raise ValueError("must not be empty")
 
@@ -254,7 +254,7 @@ Bytes: TypeAlias = Annotated[int, Field(gt=0), _SIZE]
 RelayName: TypeAlias = Annotated[str, checked(_relay_name)]
 SlotName: TypeAlias = Annotated[str, checked(_slot_name)]
 Columns: TypeAlias = Annotated[str, LIST, checked(column_names)]
-RequiredColumns: TypeAlias = Annotated[str, LIST, checked(_some_column)]
+RequiredColumns: TypeAlias = Annotated[str, LIST, checked(_require_a_column)]
 Tables: TypeAlias = Annotated[str, LIST, checked(parse_tables)]
 Topic: TypeAlias = Annotated[str, checked(_template)]
 TopicName: TypeAlias = Annotated[str, checked(_topic_name)]

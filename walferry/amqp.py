@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from walferry.event import OutboxRow
 
-FINISHED: Final = "amqp.message"
+PREBUILT_HEADER: Final = "amqp.message"
 MOST_MS: Final = 2**32 - 1
 """The longest message expiration that RabbitMQ accepts, about 49 days."""
 
@@ -98,11 +98,11 @@ def message_row(
             header["typed_headers"] = typed
     # The row gets a new id, because a retry reuses the task's id.
     return outbox_row(
-        FINISHED,
+        PREBUILT_HEADER,
         task_id,
         _NOT_IN_A_TOPIC.sub("_", task)[:_TYPE_LENGTH],
         body,
-        {FINISHED: header},
+        {PREBUILT_HEADER: header},
         None,
     )
 

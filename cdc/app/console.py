@@ -29,7 +29,7 @@ STATES: Final[Mapping[str, str]] = {
 }
 """Sentences for the event ``state``; one that is empty is not shown."""
 
-_TRIED_AGAIN: Final = "{reason}; retrying in {retry_in_s}"
+_RETRY_SENTENCE: Final = "{reason}; retrying in {retry_in_s}"
 
 SENTENCES: Final[Mapping[str, str]] = {
     # The run
@@ -42,8 +42,8 @@ SENTENCES: Final[Mapping[str, str]] = {
     "stopping_at_once": "Stopping immediately",
     "ended": "Stopped after {lasted_s}: {events} events published, {rate}/s,"
     " lag {lag_s}",
-    "retrying": _TRIED_AGAIN,
-    "stuck": _TRIED_AGAIN,
+    "retrying": _RETRY_SENTENCE,
+    "stuck": _RETRY_SENTENCE,
     "waiting": "Waiting: {reason}",
     "standby": "Standing by: {reason}",
     "recovering": "Recovering automatically: {reason}",
@@ -99,7 +99,7 @@ SENTENCES: Final[Mapping[str, str]] = {
 }
 """Templates by event name. An event that lacks a field is rendered without one."""
 
-_CALM: Final = {"position_store_made", "parking_place_made"}
+_EXPECTED_AT_FIRST_START: Final = {"position_store_made", "parking_place_made"}
 """Warnings that are expected at a first start, and so are not highlighted."""
 
 _CONTEXT: Final = frozenset(
@@ -109,17 +109,17 @@ _CONTEXT: Final = frozenset(
 _PLAIN_NUMBERS: Final = frozenset({"port", "partition", "exit_code", "xid"})
 _NAME: Final = re.compile(r"[a-z][a-z0-9]*(_[a-z0-9]+)*")
 _ERROR_CLASS: Final = re.compile(r"\b\w+Error: (\[Errno -?\d+\] )?")
-_ONE: Final = re.compile(r"(?<![\d.,])1 (event|row|alarm)s\b( wait\b)?")
+_SINGULAR_COUNT: Final = re.compile(r"(?<![\d.,])1 (event|row|alarm)s\b( wait\b)?")
 _INDENT: Final = " " * 9
 _DIM, _RED, _YELLOW, _CYAN = "2", "1;31", "33", "36"
-_ALARMING: Final[Mapping[str, tuple[str, str]]] = {
+_HIGHLIGHTED_LEVELS: Final[Mapping[str, tuple[str, str]]] = {
     "warning": ("warning", _YELLOW),
     "error": ("error", _RED),
     "critical": ("error", _RED),
 }
 
 
-_GRAVE: Final = {"error", "critical"}
+_ERROR_LEVELS: Final = {"error", "critical"}
 
 
 def is_shown(event: object) -> bool:
@@ -147,30 +147,35 @@ class ConsoleLines:
         words = sentence(event)
         trouble = (name, str(event.get("reason")))
         if "retry_in_s" in event and trouble == self._trouble:
-            words = f"Still failing; retrying in {show_fine(event['retry_in_s'])}"
+            delay = show_precise_seconds(event["retry_in_s"])
+            words = f"Still failing; retrying in {delay}"
             remedy = ""
         if "retry_in_s" in event or name == "state":
             self._trouble = trouble
         # Overwrite the ^C that the terminal echoes.
         start = "\r" if self._colours and name.startswith("stopping") else ""
-        lines = [f"{start}{self._in(_DIM, _clock(event))} {self._alarm(event)}{words}"]
+        lines = [
+            f"{start}{self._coloured(_DIM, _clock(event))} {self._alarm(event)}{words}"
+        ]
         if remedy:
             # A shell would execute backticks if the line were pasted.
-            lines.append(f"{_INDENT}{self._in(_CYAN, '-> ' + remedy.replace('`', ''))}")
-        if event.get("runbook") and event.get("level") in _GRAVE:
+            lines.append(
+                f"{_INDENT}{self._coloured(_CYAN, '-> ' + remedy.replace('`', ''))}"
+            )
+        if event.get("runbook") and event.get("level") in _ERROR_LEVELS:
             more = f"more: {_text(event['runbook'])}"
-            lines.append(f"{_INDENT}{self._in(_DIM, more)}")
+            lines.append(f"{_INDENT}{self._coloured(_DIM, more)}")
         if traceback := event.get("exception"):
             lines.append(str(traceback))
         return "\n".join(lines)
 
     def _alarm(self, event: Mapping[str, Any]) -> str:
-        if event.get("event") in _CALM or is_first_start(event):
+        if event.get("event") in _EXPECTED_AT_FIRST_START or is_first_start(event):
             return ""
-        word, colour = _ALARMING.get(str(event.get("level")), ("", ""))
-        return f"{self._in(colour, word + ':')} " if word else ""
+        word, colour = _HIGHLIGHTED_LEVELS.get(str(event.get("level")), ("", ""))
+        return f"{self._coloured(colour, word + ':')} " if word else ""
 
-    def _in(self, colour: str, text: str) -> str:
+    def _coloured(self, colour: str, text: str) -> str:
         return f"\x1b[{colour}m{text}\x1b[0m" if self._colours else text
 
 
@@ -182,12 +187,14 @@ def sentence(event: Mapping[str, Any]) -> str:
     if is_first_start(event):
         return f"There is nothing to read from yet: {_text(event.get('reason'))}"
     if name in SENTENCES and _is_complete(SENTENCES[name], event):
-        text = SENTENCES[name].format_map(_Shown(event))
-        return _ONE.sub(lambda one: f"1 {one[1]}{' waits' if one[2] else ''}", text)
+        text = SENTENCES[name].format_map(_DisplayFields(event))
+        return _SINGULAR_COUNT.sub(
+            lambda one: f"1 {one[1]}{' waits' if one[2] else ''}", text
+        )
     # Leave messages from libraries unchanged.
     words = name.replace("_", " ").capitalize() if _NAME.fullmatch(name) else name
     reason = f": {_text(event['reason'])}" if event.get("reason") else ""
-    shown = _Shown(event)
+    shown = _DisplayFields(event)
     facts = [
         f"{field.removesuffix('_s').replace('_', ' ')} {shown[field]}"
         for field in event
@@ -211,14 +218,14 @@ def is_first_start(event: Mapping[str, Any]) -> bool:
     return facts == ["giving_up", "SlotMissing", 3]
 
 
-def show_fine(seconds: float) -> str:
+def show_precise_seconds(seconds: float) -> str:
     """Format a duration: ``12 ms``, ``1.5 s``, ``3 h 20 min``."""
     if seconds < 1:
         return f"{seconds * 1000:.0f} ms"
     return f"{seconds:.2g} s" if seconds < 10 else show_seconds(seconds)  # noqa: PLR2004
 
 
-class _Shown(dict[str, Any]):
+class _DisplayFields(dict[str, Any]):
     """An event's fields, formatted for display."""
 
     def __getitem__(self, name: str) -> str:
@@ -228,7 +235,7 @@ class _Shown(dict[str, Any]):
             return f"Slot {_text(self['slot'])}: " if self.get("slot") else ""
         if isinstance(value, int | float) and not isinstance(value, bool):
             if name.endswith("_s") and not name.endswith("_per_s"):
-                return show_fine(value)
+                return show_precise_seconds(value)
             if name.endswith("bytes"):
                 return show_bytes(value)
             return (

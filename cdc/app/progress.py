@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from cdc.metrics import RelayMetrics
 
-_WHOLE_FROM: Final = 10
+_ROUND_RATES_FROM: Final = 10
 """Lower rates are shown with one decimal place."""
 
 _SAMPLE_S: Final = 2.0
@@ -69,7 +69,7 @@ class Progress:
         rate = events / max(now.at_s - before.at_s, 1e-3)
         return {
             "events": events,
-            "rate": round(rate) if rate >= _WHOLE_FROM else round(rate, 1),
+            "rate": round(rate) if rate >= _ROUND_RATES_FROM else round(rate, 1),
             "lag_s": max(self.latency_s, self._metrics.oldest_unacked_s()),
         }
 

@@ -146,25 +146,25 @@ class Service:
                 )
                 host, port = endpoint.address
                 _log.info("listening", host=host, port=port)
-            self._introduce()
+            self._log_start()
             async with asyncio.TaskGroup() as group:
-                beside = [
+                background = [
                     group.create_task(self._keep_watching(watch), name="slot watch")
                 ]
                 secrets = secrets_of(self._settings)
                 beating = send_heartbeats(self._config, self.status, secrets)
-                beside.append(group.create_task(beating, name="heartbeat"))
+                background.append(group.create_task(beating, name="heartbeat"))
                 if self._settings.http.listen is not None:
                     sampling = self._recent.run()
-                    beside.append(group.create_task(sampling, name="sampling"))
+                    background.append(group.create_task(sampling, name="sampling"))
                 if self._settings.retention.keep_s is not None:
                     pruning = self._pruning(self._settings.retention.keep_s)
-                    beside.append(group.create_task(pruning.run(), name="pruning"))
+                    background.append(group.create_task(pruning.run(), name="pruning"))
                 if self._is_console:
-                    telling = self._tell(progress)
-                    beside.append(group.create_task(telling, name="progress"))
+                    telling = self._log_progress(progress)
+                    background.append(group.create_task(telling, name="progress"))
                 code = await self.supervisor.run()
-                for task in beside:
+                for task in background:
                     task.cancel()
             await self._record_late_stop()
             if self._is_console and self._has_streamed():
@@ -190,11 +190,11 @@ class Service:
         if (session := self._session) and session.term is not None:
             self._open_term = None if session.has_recorded_stop else session.term
 
-    async def _tell(self, progress: Progress) -> NoReturn:
+    async def _log_progress(self, progress: Progress) -> NoReturn:
         """Periodically log progress, or a stalled sink; stay quiet while idle."""
         while True:
             await asyncio.sleep(_PROGRESS_S)
-            facts, waits_s = progress.step(), self._metrics.unanswered_s()
+            facts, waits_s = progress.step(), self._metrics.oldest_unacknowledged_s()
             if facts is not None:
                 _log.info("progress", **facts)
             elif waits_s >= _SILENT_S and (window := self._metrics.window):
@@ -211,11 +211,12 @@ class Service:
             retention_of(self._settings, keep_s),
             interval_s=self._settings.retention.interval_s,
             outcomes=lambda: Outcomes(
-                self._session.certain if self._session else None, self._parking.log
+                self._session.trusted_position if self._session else None,
+                self._parking.log,
             ),
         )
 
-    def _introduce(self) -> None:
+    def _log_start(self) -> None:
         settings = self._settings
         _log.info(
             "starting",
@@ -233,7 +234,7 @@ class Service:
             while True:
                 pause_s = interval_s = self._settings.alarms.interval_s
                 try:
-                    if not await self._look(watch):
+                    if not await self._poll_source(watch):
                         pause_s = min(_START_S, interval_s)
                 except Exception as exc:  # noqa: BLE001 - shown, and tried again
                     _log.error("slot_watch_failed", exc_info=exc)
@@ -241,7 +242,7 @@ class Service:
         finally:
             await watch.close()
 
-    async def _look(self, watch: SourceWatch) -> bool:
+    async def _poll_source(self, watch: SourceWatch) -> bool:
         """Poll the source unless this is a standby; return False during startup."""
         match self.supervisor.state:
             case State.STARTING:
@@ -253,7 +254,7 @@ class Service:
                 await watch.poll()
         return True
 
-    def _has_begun(self) -> bool:
+    def _source_must_exist(self) -> bool:
         """Tell whether the source must exist: a first snapshot has yet to create it."""
         if self._config.first_snapshot:
             return self._has_streamed() or self.supervisor.state in OPERATOR
@@ -270,7 +271,7 @@ class Service:
             alarms.limits(),
             sinks,
             lambda: self.health().own_alarms,
-            self._has_begun,
+            self._source_must_exist,
         )
         return self._source.watch(monitoring)
 
@@ -284,7 +285,7 @@ class Service:
             # The latest error may be unrelated to the pending decision.
             remedy=supervisor.remedy or getattr(supervisor.failure, "hint", ""),
             troubles=self._sink.troubles,
-            unacknowledged_s=self._metrics.unanswered_s(),
+            unacknowledged_s=self._metrics.oldest_unacknowledged_s(),
             window_full_s=self._metrics.window_full_s(),
             standby_wait=standby_wait,
         )
@@ -296,7 +297,7 @@ class Service:
         if state is State.STANDBY:
             # Whatever it remembers from its own time as the leader is out of date.
             return assess(Evidence(state=state))
-        position = self._session.certain if self._session else None
+        position = self._session.trusted_position if self._session else None
         now_ms = time.time_ns() // _NS_PER_MS
         evidence = Evidence(
             state=state,

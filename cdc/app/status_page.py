@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from cdc.app.console import show_fine
+from cdc.app.console import show_precise_seconds
 from cdc.relay.health import SERVER_KINDS, Readiness
 from cdc.relay_states import State
 from cdc.sources.slot.operator_report import facts
@@ -49,8 +49,8 @@ SENTENCES: Final[Mapping[State, str]] = {
     State.STOPPED: "Stopped",
 }
 
-_READS: Final = frozenset({State.STREAMING, State.DRAINING})
-_KEPT: Final = (
+_READING_STATES: Final = frozenset({State.STREAMING, State.DRAINING})
+_EVENTS_RETAINED: Final = (
     "Postgres retains the events meanwhile. Run `cdc check` with the relay's settings"
     " for the cause and the fix"
 )
@@ -148,7 +148,7 @@ def _relay_advice(
         remedies = [instruction(status["remedy"])] if status["remedy"] else []
         yield Advice(level=level.word, remedies=remedies, runbook=status["runbook"])
     elif status["state"] == State.STREAMING and not status["ready"]:
-        remedy = instruction(status["remedy"]) if status["remedy"] else _KEPT
+        remedy = instruction(status["remedy"]) if status["remedy"] else _EVENTS_RETAINED
         yield Advice(level=level.word, remedies=[remedy], runbook=_EVENTS_WAIT)
     for trouble in status["troubles"]:
         if trouble not in reason:
@@ -159,9 +159,15 @@ def _relay_advice(
 
 
 def _events(status: Mapping[str, Any], samples: list[tuple[float, Sample]]) -> Section:
-    oldest_s, reads = status["oldest_unacked_s"], status["state"] in _READS
+    oldest_s, reads = status["oldest_unacked_s"], status["state"] in _READING_STATES
     # What has not been read has no age yet.
-    oldest = show_fine(oldest_s) if oldest_s >= 1 else "< 1 s" if reads else "unknown"
+    oldest = (
+        show_precise_seconds(oldest_s)
+        if oldest_s >= 1
+        else "< 1 s"
+        if reads
+        else "unknown"
+    )
     figures = [
         Figure(
             label="Events per second",
@@ -174,7 +180,9 @@ def _events(status: Mapping[str, Any], samples: list[tuple[float, Sample]]) -> S
             label="Oldest pending event",
             value=oldest,
             note="since its commit" if reads else "not streaming",
-            curve=curve([(age_s, one.waits_s) for age_s, one in samples], show_fine),
+            curve=curve(
+                [(age_s, one.waits_s) for age_s, one in samples], show_precise_seconds
+            ),
         ),
     ]
     if parked := status.get("parked_events"):
@@ -186,10 +194,10 @@ def _latency(points: list[tuple[float, float | None]]) -> Figure:
     latest = next((one for one in reversed(points) if one[1] is not None), None)
     value, note = "-", "from commit to acknowledgement"
     if latest is not None and latest[1] is not None:
-        value = show_fine(latest[1])
+        value = show_precise_seconds(latest[1])
         if latest[0] > _RECENT_S:
             note += f"; the latest {show_seconds(latest[0])} ago"
-    drawn = curve(points, show_fine, least=_LEAST_LATENCY_S)
+    drawn = curve(points, show_precise_seconds, least=_LEAST_LATENCY_S)
     return Figure(label="Latency", value=value, note=note, curve=drawn)
 
 

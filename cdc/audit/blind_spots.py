@@ -22,12 +22,12 @@ IDLE_MS: Final = 25 * 3_600_000
 
 OVERDUE_MS: Final = 300_000
 
-_ASK_STATUS: Final = (
+_CHECK_STATUS: Final = (
     "run `cdc status`; if the relay is healthy, end the write transaction that has been"
     " open longest in the cluster"
 )
 _REMEDIES: Final = {
-    Verdict.PENDING: _ASK_STATUS,
+    Verdict.PENDING: _CHECK_STATUS,
     Verdict.UNPROVEN: "see `cdc replay --unproven --dry-run`",
     Verdict.EXPIRED: "audit more often, or keep records in the sink for longer",
     Verdict.COMPACTED: "audit before the topic is compacted",
@@ -77,7 +77,7 @@ class BlindSpots:
             yield Problem(
                 f"{counted(self._overdue, 'row has', 'rows have')} been pending for"
                 f" more than {OVERDUE_MS // 60_000} minutes",
-                _ASK_STATUS,
+                _CHECK_STATUS,
             )
         if self._undated:
             yield Problem(

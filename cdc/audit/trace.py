@@ -126,7 +126,9 @@ class Trace:
         self.records_read = 0
         self.problems: list[Problem] = []
         self.relay_problems: list[Problem] = []
-        self._room = self._pruned = 0  # events without a row: allowed, and found
+        self._pruned_limit = self._pruned = (
+            0  # events without a row: allowed, and found
+        )
         self._outcomes = Outcomes(None, ParkedLog(config.name))
         self._ids = set() if request.event_id is None else _spellings(request.event_id)
         self._keys: set[bytes | None] = set()
@@ -253,8 +255,8 @@ class Trace:
         for event in [one for one in self.events if one.topic]:
             await self._locate(search, reader, event)
         if request.key is not None or not self.events:
-            self._room = request.last - len(self.events)
-        if self._room > 0:
+            self._pruned_limit = request.last - len(self.events)
+        if self._pruned_limit > 0:
             await self._search_pruned(search, reader)
         self.records_read = search.records_read
 
@@ -335,13 +337,13 @@ class Trace:
             return  # another producer's
         event = self._find(record.event_id, record.key, topic)
         if event is None:
-            if self._room <= 0:
+            if self._pruned_limit <= 0:
                 return
             event = TracedEvent(
                 id=record.event_id, key=record.key, state="", topic=topic
             )
             self.events.insert(self._pruned, event)
-            if self._pruned < self._room:
+            if self._pruned < self._pruned_limit:
                 self._pruned += 1
             else:
                 del self.events[0]

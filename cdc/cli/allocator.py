@@ -10,7 +10,7 @@ _MMAP_BYTES: Final = 4 << 20
 """Larger than an ordinary batch's buffers, which are faster on the heap."""
 
 
-def return_large_blocks() -> None:
+def pin_mmap_threshold() -> None:
     """Pin malloc's mmap threshold, so that large blocks are unmapped when freed.
 
     By default the threshold grows to the largest freed block, up to 32 MiB. Copies of

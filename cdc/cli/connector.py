@@ -14,14 +14,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from cdc.settings.loading import Given
+    from cdc.settings.loading import RawSettings
     from cdc.setup.debezium import Translation
 
 
 def import_connector(
     file: Path,
     worker: Path | None,
-    given: Given,
+    given: RawSettings,
     converters: dict[str, str | None],
     *,
     plain_headers: bool,
@@ -62,7 +62,7 @@ def import_connector(
 
 
 async def _with_catalog(
-    translate: Callable[..., Translation], given: Given
+    translate: Callable[..., Translation], given: RawSettings
 ) -> Translation:
     """Translate once to find the server, and again with its tables and their types."""
     from cdc.settings.loading import DSN, validated

@@ -9,10 +9,10 @@ import typer
 from cdc.cli.startup import (
     DryRun,
     Yes,
+    configure_logging,
     confirm,
+    load_settings_and_warn,
     run_to_end,
-    set_up_logs_of,
-    settings_in_force,
 )
 from slots.program import echo
 
@@ -39,8 +39,8 @@ def destroy(
     from cdc.sources.destroy import Destroy, refuse_obstacles
     from cdc.wiring import relay_name
 
-    settings = settings_in_force()
-    set_up_logs_of(settings, only_errors=True)
+    settings = load_settings_and_warn()
+    configure_logging(settings, only_errors=True)
     name, job = relay_name(settings), Destroy(settings)
     teardown = run_to_end(job.plan())
     echo(

@@ -11,11 +11,11 @@ import typer
 from cdc.cli.output import print_json, step_progress
 from cdc.cli.startup import (
     Json,
-    look_for_cycles_rarely,
+    configure_logging,
+    load_settings_and_warn,
     parse_time,
     run_to_end,
-    set_up_logs_of,
-    settings_in_force,
+    tune_garbage_collector,
 )
 from cdc.errors import ExitCode, SettingsError
 from slots.program import echo
@@ -46,8 +46,8 @@ def status(timeout: Timeout = "15s", as_json: Json = False) -> None:
     from cdc.audit.screens import status_document, status_lines
 
     limit_s = _timeout(timeout)
-    settings = settings_in_force()
-    set_up_logs_of(settings, only_errors=True)
+    settings = load_settings_and_warn()
+    configure_logging(settings, only_errors=True)
     found = run_to_end(relay_status(settings, limit_s))
     if as_json:
         print_json(status_document(found))
@@ -116,7 +116,7 @@ def audit(
         raise SettingsError(
             "--metrics - and --json both need stdout", hint="choose one"
         )
-    settings = settings_in_force()
+    settings = load_settings_and_warn()
     if incremental and state is None:
         state = Path(f".cdc-audit-{quote(relay_name(settings), safe='')}.json")
     if state:
@@ -126,8 +126,8 @@ def audit(
     request = AuditRequest(
         since=_since(since), state=state, is_strict=strict, limit=limit
     )
-    set_up_logs_of(settings, only_errors=True)
-    look_for_cycles_rarely()
+    configure_logging(settings, only_errors=True)
+    tune_garbage_collector()
     with step_progress() as on_progress:
         report = run_to_end(audit_outbox(settings, request, on_progress))
     _print_report(report, metrics, as_json=as_json)
@@ -193,7 +193,7 @@ def trace(
         raise SettingsError(
             "--since needs a time", hint="write 2026-01-31T12:00Z or 6h"
         )
-    settings = settings_in_force()
+    settings = load_settings_and_warn()
     request = TraceRequest(
         event_id=event_id,
         key=key,
@@ -204,7 +204,7 @@ def trace(
         inboxes=[Target(dsn=SecretStr(dsn), may_be_pooled=True) for dsn in inbox or ()],
         topic_prefix=settings.outbox.topic.partition("{")[0],
     )
-    set_up_logs_of(settings, only_errors=True)
+    configure_logging(settings, only_errors=True)
     found = run_to_end(trace_events(settings, request))
     if as_json:
         print_json(trace_document(found))

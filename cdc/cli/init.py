@@ -15,10 +15,10 @@ from cdc.cli.startup import (
     Yes,
     ask,
     choose,
+    configure_logging,
     confirm,
     print_warning,
     run_to_end,
-    set_up_logs_of,
 )
 from cdc.errors import RequirementMissing, SettingsError
 from slots.errors import SlotError
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from cdc.settings import Settings
-    from cdc.settings.loading import Given
+    from cdc.settings.loading import RawSettings
     from cdc.table.requirements.plan import Plan
 
 _SHOWN_TABLES: Final = 5
@@ -96,7 +96,7 @@ def init(
     Also creates the position store (a Kafka topic or a table) and the RabbitMQ
     exchange. Settings are saved in cdc.toml; existing ones are never overwritten.
     """
-    from cdc.settings.loading import read_given, validated
+    from cdc.settings.loading import read_raw_settings, validated
     from cdc.settings.writing import additions
 
     if table is not None and from_debezium:
@@ -110,10 +110,10 @@ def init(
             "--worker and the converter options apply only to a Debezium import",
             hint="add --from-debezium FILE",
         )
-    given = read_given(must_exist=table is None and not from_debezium)
+    given = read_raw_settings(must_exist=table is None and not from_debezium)
     for text in given.warnings:
         print_warning(text)
-    set_up_logs_of(validated(given.values), only_errors=True)
+    configure_logging(validated(given.values), only_errors=True)
     may_ask = sys.stdin.isatty() and not yes
     proposed: dict[str, Any] = {}
     if table is not None:
@@ -138,7 +138,9 @@ def init(
         _create(settings, queues or (), upgrade=upgrade)
 
 
-def _from_table(name: str, given: Given, *, may_ask: bool, err: bool) -> dict[str, Any]:
+def _from_table(
+    name: str, given: RawSettings, *, may_ask: bool, err: bool
+) -> dict[str, Any]:
     from cdc.settings.loading import validated
     from cdc.setup.existing_table import find_table, left_out, settings_for
 
@@ -182,7 +184,12 @@ def _print_sql(
 
 
 def _save(
-    settings: Settings, given: Given, new: dict[str, Any], *, upgrade: bool, yes: bool
+    settings: Settings,
+    given: RawSettings,
+    new: dict[str, Any],
+    *,
+    upgrade: bool,
+    yes: bool,
 ) -> None:
     """Show what is about to happen, get it confirmed, and save any new settings."""
     from cdc.settings.writing import add_to_file, as_toml
@@ -254,7 +261,7 @@ def _create(settings: Settings, queues: Sequence[str], *, upgrade: bool) -> None
     echo(*run_to_end(make_source(settings, queues)) or ["nothing was missing"])
 
 
-def _point_to_outboxes(settings: Settings, given: Given) -> None:
+def _point_to_outboxes(settings: Settings, given: RawSettings) -> None:
     from cdc.setup.existing_table import TABLES, init_command, probable_outboxes
 
     if TABLES not in given.values:

@@ -11,11 +11,11 @@ from cdc.cli.output import print_json
 from cdc.cli.startup import (
     Json,
     Yes,
+    configure_logging,
     confirm,
+    load_settings_and_warn,
     parse_time,
     run_to_end,
-    set_up_logs_of,
-    settings_in_force,
 )
 from cdc.errors import ExitCode, SettingsError
 from slots.program import echo
@@ -98,11 +98,11 @@ def parked(
             hint="cdc parked list shows them",
         )
     wait_s = parse_time(wait, "--wait")
-    settings = settings_in_force()
+    settings = load_settings_and_warn()
     if action is Action.DISCARD:
         behind = ", and deliver those that they block" * (not skipped)
         confirm(f"Discard these events{behind}?", yes=yes)
-    set_up_logs_of(settings, only_errors=True)
+    configure_logging(settings, only_errors=True)
     place = ParkedEvents(relay_of(settings), sink_of(settings))
     match action:
         case _ if skipped:
@@ -119,7 +119,7 @@ def parked(
             answer = run_to_end(
                 place.ask(action.value, names, wait_s=wait_s, as_parked=as_parked)
             )
-            _tell(action, answer, as_json=as_json)
+            _print_answer(action, answer, as_json=as_json)
 
 
 def _skipped(
@@ -133,7 +133,7 @@ def _skipped(
     found = run_to_end(place.skipped(names, discards=action is Action.DISCARD))
     if action is Action.DISCARD:
         done = [one.position for one in found]
-        _tell(action, {"done": done, "left": {}, "waits": ""}, as_json=as_json)
+        _print_answer(action, {"done": done, "left": {}, "waits": ""}, as_json=as_json)
     elif as_json or action is Action.SHOW:
         print_json([one.facts() for one in found])
     elif found:
@@ -179,8 +179,8 @@ def _park(place: ParkedEvents, names: list[str]) -> None:
     )
 
 
-def _tell(action: Action, answer: dict[str, Any], *, as_json: bool) -> None:
-    from cdc.parking.release import WAITS
+def _print_answer(action: Action, answer: dict[str, Any], *, as_json: bool) -> None:
+    from cdc.parking.release import WAITS_FOR_EARLIER
 
     for position in () if as_json else answer.get("corrected", ()):
         echo(f"{position}: its row was updated, and the retry uses the corrected row")
@@ -194,10 +194,16 @@ def _tell(action: Action, answer: dict[str, Any], *, as_json: bool) -> None:
         echo(f"{count} event{'s' * (count != 1)} {verb}")
         for position, reason in answer["left"].items():
             echo(f"{position} stays parked: {reason}")
-            if reason != WAITS and (
+            if reason != WAITS_FOR_EARLIER and (
                 why := answer.get("not_compared", {}).get(position)
             ):
                 echo(f"{position}: the stored copy was retried, not its row: {why}")
-        _advise([one for one, reason in answer["left"].items() if reason != WAITS])
+        _advise(
+            [
+                one
+                for one, reason in answer["left"].items()
+                if reason != WAITS_FOR_EARLIER
+            ]
+        )
     if answer["left"]:
         raise typer.Exit(int(ExitCode.UNACKNOWLEDGED))

@@ -10,18 +10,18 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
 
 import typer
 
-from cdc.cli.allocator import return_large_blocks
+from cdc.cli.allocator import pin_mmap_threshold
 from cdc.cli.output import print_json, progress_bar
 from cdc.cli.startup import (
     DryRun,
     Json,
     Yes,
     ask,
-    look_for_cycles_rarely,
+    configure_logging,
+    load_settings_and_warn,
     parse_time,
     run_to_end,
-    set_up_logs_of,
-    settings_in_force,
+    tune_garbage_collector,
 )
 from cdc.cli.unattended import ask_or_warn, warn
 from cdc.errors import ExitCode, SettingsError
@@ -71,7 +71,7 @@ def adopt(
     from cdc.sources.registry import source_of
     from cdc.wiring import relay_name, sink_of
 
-    settings = settings_in_force()
+    settings = load_settings_and_warn()
     lsn = None if accept_gap is None else _lsn(accept_gap)
     relay = f"Relay {relay_name(settings)}"
     if lsn is None:
@@ -79,7 +79,7 @@ def adopt(
     else:
         # The relay's error suggests this command without --yes, so do not require it.
         ask(f"{relay}: Skip the events before {lsn}?", yes=yes)
-    set_up_logs_of(settings, only_errors=True)
+    configure_logging(settings, only_errors=True)
     for line in run_to_end(source_of(settings).adopt(sink_of(settings).positions, lsn)):
         echo(line)
 
@@ -132,13 +132,13 @@ def resnapshot(
             f"Relay {relay_name(settings)}: drop slot {name} and create a new one?"
         )
         may_drop = typer.confirm(printable(question), abort=True)
-    set_up_logs_of(settings)
+    configure_logging(settings)
     bounds = {"all": ""} if every else {} if since is None else {"since": since}
     request = ResnapshotRequest(
         bounds=bounds, may_drop=may_drop, dry_run=dry_run, slot_timeout_s=wait_s
     )
-    look_for_cycles_rarely()
-    return_large_blocks()
+    tune_garbage_collector()
+    pin_mmap_threshold()
     with progress_bar("resnapshot") as on_progress:
         made = Resnapshot(relay_of(settings), sink_of(settings), request, on_progress)
         report = run_to_end(made.run())
@@ -218,9 +218,9 @@ def replay(
     settings = _settings(park=park)
     if not dry_run:
         ask_or_warn("Publish these rows again?", yes=yes)
-    set_up_logs_of(settings)
-    look_for_cycles_rarely()
-    return_large_blocks()
+    configure_logging(settings)
+    tune_garbage_collector()
+    pin_mmap_threshold()
     with progress_bar("replay") as on_progress:
         run_id, progress = run_to_end(
             publish_again(
@@ -269,7 +269,7 @@ def _read_ids(path: str) -> list[str]:
 
 
 def _settings(*, park: bool) -> Settings:
-    settings = settings_in_force()
+    settings = load_settings_and_warn()
     return settings.model_copy(update={"on_refused": "park"}) if park else settings
 
 
@@ -294,7 +294,7 @@ def prune(
     from cdc.app.operations import prune_once
     from slots.state.limits import show_seconds
 
-    settings = settings_in_force()
+    settings = load_settings_and_warn()
     keep_s = settings.retention.keep_s if keep is None else _age(keep)
     if keep_s is None:
         raise SettingsError(
@@ -304,7 +304,7 @@ def prune(
     if not dry_run:
         age = show_seconds(keep_s)
         ask_or_warn(f"Delete published rows older than {age}?", yes=yes)
-    set_up_logs_of(settings, only_errors=True)
+    configure_logging(settings, only_errors=True)
     done = run_to_end(prune_once(settings, keep_s, dry_run=dry_run))
     if as_json:
         print_json([one.facts() for one in done])

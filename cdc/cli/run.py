@@ -7,15 +7,15 @@ from typing import Annotated
 
 import typer
 
-from cdc.cli.allocator import return_large_blocks
+from cdc.cli.allocator import pin_mmap_threshold
 from cdc.cli.init import init
 from cdc.cli.output import as_text, print_finding, print_json
 from cdc.cli.startup import (
     Json,
-    look_for_cycles_rarely,
+    configure_logging,
+    load_settings_and_warn,
     run_to_end,
-    set_up_logs_of,
-    settings_in_force,
+    tune_garbage_collector,
 )
 from cdc.errors import ExitCode, RequirementMissing
 from slots.program import echo
@@ -43,8 +43,8 @@ def check(
     from cdc.check_result import Status
     from cdc.setup.check import check_all
 
-    settings = settings_in_force()
-    set_up_logs_of(settings, only_errors=True)
+    settings = load_settings_and_warn()
+    configure_logging(settings, only_errors=True)
     findings = run_to_end(check_all(settings, queues or ()))
     if as_json:
         print_json(findings)
@@ -71,12 +71,12 @@ def run() -> None:
     from cdc.app.service import run_relay
 
     warnings: list[str] = []
-    settings = settings_in_force(warnings.append)
-    set_up_logs_of(settings)
+    settings = load_settings_and_warn(warnings.append)
+    configure_logging(settings)
     for text in warnings:
         structlog.get_logger().warning("settings_warning", reason=text)
-    look_for_cycles_rarely()
-    return_large_blocks()
+    tune_garbage_collector()
+    pin_mmap_threshold()
     raise typer.Exit(int(run_to_end(run_relay(settings))))
 
 
@@ -85,7 +85,7 @@ def config(as_json: Json = False) -> None:
     """Show every setting with its current value; secrets are masked."""
     from cdc.settings.redacted import effective
 
-    shown = effective(settings_in_force())
+    shown = effective(load_settings_and_warn())
     if as_json:
         print_json(shown)
         return

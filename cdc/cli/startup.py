@@ -36,17 +36,17 @@ def print_warning(text: str) -> None:
     echo(f"cdc: warning: {text}", err=True)
 
 
-def settings_in_force(warn: Callable[[str], None] = print_warning) -> Settings:
+def load_settings_and_warn(warn: Callable[[str], None] = print_warning) -> Settings:
     """Load the settings, and warn about probable mistakes."""
-    from cdc.settings.loading import read_given, validated
+    from cdc.settings.loading import read_raw_settings, validated
 
-    given = read_given()
+    given = read_raw_settings()
     for text in given.warnings:
         warn(text)
     return validated(given.values)
 
 
-def set_up_logs_of(settings: Settings, *, only_errors: bool = False) -> None:
+def configure_logging(settings: Settings, *, only_errors: bool = False) -> None:
     """Configure logging; ``only_errors`` suits commands that print a result."""
     from cdc.app.logs import set_up_logs
     from cdc.wiring import relay_name
@@ -55,7 +55,7 @@ def set_up_logs_of(settings: Settings, *, only_errors: bool = False) -> None:
     set_up_logs(settings, name=relay_name(settings), only_errors=quiet)
 
 
-def look_for_cycles_rarely() -> None:
+def tune_garbage_collector() -> None:
     """Freeze long-lived objects, and run the garbage collector less often.
 
     Events contain no reference cycles, yet repeatedly scanning them and all modules

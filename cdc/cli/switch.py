@@ -7,7 +7,13 @@ from typing import Annotated
 
 import typer
 
-from cdc.cli.startup import Yes, ask, run_to_end, set_up_logs_of, settings_in_force
+from cdc.cli.startup import (
+    Yes,
+    ask,
+    configure_logging,
+    load_settings_and_warn,
+    run_to_end,
+)
 from slots.program import echo
 
 commands = typer.Typer()
@@ -36,9 +42,9 @@ def switch(
     from cdc.sources.registry import switch_source
     from cdc.wiring import relay_name
 
-    settings = settings_in_force()
+    settings = load_settings_and_warn()
     name = relay_name(settings)
     ask(f"Switch relay {name} to {source}?", yes=yes)
-    set_up_logs_of(settings, only_errors=True)
+    configure_logging(settings, only_errors=True)
     echo(*run_to_end(switch_source(settings, source)))
     echo(f"relay {name} is switched; start it with CDC_SOURCE={source}")

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from cdc.settings import Settings
 
 _REFRESH_S: Final = 0.1
-_PATIENCE_S: Final = 120.0
+_TIMEOUT_S: Final = 120.0
 _LAG: Final = """
 SELECT pg_catalog.pg_wal_lsn_diff(pg_catalog.pg_current_wal_lsn(), confirmed_flush_lsn)
   FROM pg_catalog.pg_replication_slots WHERE slot_name = 'walferry'
@@ -130,7 +130,7 @@ class _Demo:
             now = len(self._written.committed), len(self._received.counts)
             if now != before:
                 moved_at, before = clock(), now
-            elif clock() - moved_at > _PATIENCE_S:
+            elif clock() - moved_at > _TIMEOUT_S:
                 break
             await self._show(connection)
             await asyncio.sleep(_REFRESH_S)

@@ -17,9 +17,9 @@ import threading
 from pathlib import Path
 
 from cdc.local import watchdog
-from cdc.local.os_user import OURSELVES, Account
+from cdc.local.os_user import CURRENT_ACCOUNT, Account
 
-_PATIENCE_S = 15.0
+_EXIT_TIMEOUT_S = 15.0
 
 
 class _Watchdog:
@@ -29,7 +29,7 @@ class _Watchdog:
         self._lock = threading.Lock()
         self._process: subprocess.Popen[str] | None = None
 
-    def tell(self, line: str) -> None:
+    def send(self, line: str) -> None:
         with self._lock:
             if self._process is None:
                 self._process = _start_watchdog()
@@ -48,7 +48,7 @@ class _Watchdog:
             program, self._process = self._process, None
         if program is not None and program.stdin is not None:
             program.stdin.close()
-            program.wait(_PATIENCE_S)
+            program.wait(_EXIT_TIMEOUT_S)
 
 
 _watchdog = _Watchdog()
@@ -56,25 +56,25 @@ _watchdog = _Watchdog()
 
 def process_started(pid: int, end_signal: int) -> None:
     """Register a process to receive ``end_signal`` when we exit."""
-    _watchdog.tell(f"start {pid} {int(end_signal)}")
+    _watchdog.send(f"start {pid} {int(end_signal)}")
 
 
 def process_ended(pid: int) -> None:
     """Unregister a process, whose pid may soon be reused."""
-    _watchdog.tell(f"end {pid}")
+    _watchdog.send(f"end {pid}")
 
 
-def make_folder(purpose: str, account: Account = OURSELVES) -> Path:
+def make_folder(purpose: str, account: Account = CURRENT_ACCOUNT) -> Path:
     """Create an empty folder that is removed when we exit."""
     folder = Path(tempfile.mkdtemp(prefix=f"walferry-{purpose}-"))
-    _watchdog.tell(f"make {folder}")
+    _watchdog.send(f"make {folder}")
     return account.owns(folder)
 
 
 def remove_folder(folder: Path) -> None:
     """Remove a folder and everything in it."""
     shutil.rmtree(folder, ignore_errors=True)
-    _watchdog.tell(f"remove {folder}")
+    _watchdog.send(f"remove {folder}")
 
 
 def _start_watchdog() -> subprocess.Popen[str]:

@@ -45,7 +45,7 @@ def cached(name: str, make: Callable[[Path], None]) -> Path:
     if whole.is_dir():
         return whole
     cache.mkdir(parents=True, exist_ok=True)
-    with _alone(cache / f"{name}.lock"):
+    with _exclusive_lock(cache / f"{name}.lock"):
         if whole.is_dir():
             return whole
         for abandoned in cache.glob(f"{name}.part-*"):
@@ -61,7 +61,7 @@ def cached(name: str, make: Callable[[Path], None]) -> Path:
 
 
 @contextlib.contextmanager
-def _alone(lock: Path) -> Iterator[None]:
+def _exclusive_lock(lock: Path) -> Iterator[None]:
     """Hold an exclusive file lock, which the kernel releases if this process dies."""
     with lock.open("ab") as file:
         fcntl.flock(file, fcntl.LOCK_EX)

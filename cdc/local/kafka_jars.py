@@ -33,7 +33,7 @@ JarProvider = Literal["system", "python"]
 _JAVA_MAJOR = 17
 # Logs to stderr without a configuration file.
 _LOGGING = "org.slf4j:slf4j-simple:1.7.36"
-_DOWNLOADS_AT_ONCE = 8
+_PARALLEL_DOWNLOADS = 8
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -171,7 +171,7 @@ def _fetch_with_jgo(coordinates: list[str], part: Path) -> None:
     wanted = [maven.create_dependency(Coordinate.parse(item)) for item in coordinates]
     ours, theirs = maven.resolver.resolve(wanted)
     needed = [*ours, *(one for one in theirs if one.scope in {"compile", "runtime"})]
-    with ThreadPoolExecutor(_DOWNLOADS_AT_ONCE) as downloads:
+    with ThreadPoolExecutor(_PARALLEL_DOWNLOADS) as downloads:
         for jar in downloads.map(lambda one: one.artifact.resolve(), needed):
             jar.rename(part / jar.name)
     shutil.rmtree(repository)

@@ -31,13 +31,13 @@ class Account:
         return path
 
 
-OURSELVES = Account()
+CURRENT_ACCOUNT = Account()
 
 
 def unprivileged() -> Account:
     """Return a non-root account for Postgres."""
     if os.geteuid() != 0:
-        return OURSELVES
+        return CURRENT_ACCOUNT
     for name in ("postgres", "nobody"):
         try:
             entry = pwd.getpwnam(name)

@@ -26,7 +26,7 @@ class PortLease:
 
     def __init__(self) -> None:
         for port in SystemRandom().sample(_RANGE, 500):
-            mark = _leave_mark(port)
+            mark = _bind_marker_socket(port)
             if mark is None:
                 continue
             if _is_free(port):
@@ -56,7 +56,7 @@ def is_listening(port: int) -> bool:
         return False
 
 
-def _leave_mark(port: int) -> socket.socket | None:
+def _bind_marker_socket(port: int) -> socket.socket | None:
     mark = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     try:
         mark.bind((LOOPBACK, port))

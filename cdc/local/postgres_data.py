@@ -29,7 +29,7 @@ _DEFAULTS: Mapping[str, str] = {
     # Use files in the data directory, so a killed server leaves nothing in /dev/shm.
     "dynamic_shared_memory_type": "mmap",
 }
-PLUGIN_ALLOWANCE = "output_plugin_libraries"
+PLUGIN_ALLOWLIST = "output_plugin_libraries"
 _ALLOWED_PLUGINS = "pgoutput, test_decoding, wal2json"
 _OWN_SETTINGS = "walferry.conf"
 # Lines of postmaster.pid (miscadmin.h), counted from 0.
@@ -88,7 +88,7 @@ class DataFolder:
     def configure(self, settings: Mapping[str, str], hba: Sequence[str]) -> None:
         """Write the settings and the access rules."""
         text = configuration(
-            settings, has_plugin_allowance=_has_plugin_allowance(self._programs)
+            settings, has_plugin_allowance=_has_plugin_allowlist(self._programs)
         )
         self.write(_OWN_SETTINGS, text)
         self.write("pg_hba.conf", access_rules(hba))
@@ -127,8 +127,8 @@ class DataFolder:
 
 
 @functools.cache
-def _has_plugin_allowance(programs: Path) -> bool:
-    return PLUGIN_ALLOWANCE in run([str(programs / "postgres"), "--describe-config"])
+def _has_plugin_allowlist(programs: Path) -> bool:
+    return PLUGIN_ALLOWLIST in run([str(programs / "postgres"), "--describe-config"])
 
 
 def configuration(settings: Mapping[str, str], *, has_plugin_allowance: bool) -> str:
@@ -143,7 +143,7 @@ def configuration(settings: Mapping[str, str], *, has_plugin_allowance: bool) ->
     """
     defaults = dict(_DEFAULTS)
     if has_plugin_allowance:
-        defaults[PLUGIN_ALLOWANCE] = _ALLOWED_PLUGINS
+        defaults[PLUGIN_ALLOWLIST] = _ALLOWED_PLUGINS
     lines = (
         f"{name} = {_quoted(value)}"
         for name, value in (defaults | dict(settings)).items()

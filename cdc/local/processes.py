@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from cdc.errors import RequirementMissing
 from cdc.local import cleanup
-from cdc.local.os_user import OURSELVES, Account
+from cdc.local.os_user import CURRENT_ACCOUNT, Account
 from cdc.local.watchdog import is_alive
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ class Program:
         argv: Sequence[str],
         *,
         log: Path,
-        account: Account = OURSELVES,
+        account: Account = CURRENT_ACCOUNT,
         cwd: Path,
         end_signal: signal.Signals = signal.SIGKILL,
         environment: Mapping[str, str] | None = None,
@@ -108,7 +108,7 @@ class Program:
 def run(
     argv: Sequence[str],
     *,
-    account: Account = OURSELVES,
+    account: Account = CURRENT_ACCOUNT,
     cwd: Path | None = None,
     environment: Mapping[str, str] | None = None,
 ) -> str:

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-_PATIENCE_S = 5.0
+_EXIT_TIMEOUT_S = 5.0
 
 
-def remains(lines: Iterable[str]) -> tuple[dict[int, int], list[str]]:
+def still_registered(lines: Iterable[str]) -> tuple[dict[int, int], list[str]]:
     """Read the parent's lines; return the processes and folders still registered."""
     processes: dict[int, int] = {}
     folders: list[str] = []
@@ -55,7 +55,7 @@ def is_alive(pid: int) -> bool:
     return stat.rpartition(")")[2].split()[0] not in {"Z", "X"}
 
 
-def end(processes: dict[int, int], patience_s: float = _PATIENCE_S) -> None:
+def end(processes: dict[int, int], patience_s: float = _EXIT_TIMEOUT_S) -> None:
     """Send each process its signal, then SIGKILL to those that do not exit in time."""
     for pid, number in processes.items():
         _send(pid, number)
@@ -78,7 +78,7 @@ def _send(pid: int, number: int) -> None:
 
 def main() -> None:
     """Wait for the parent to exit, then clean up."""
-    processes, folders = remains(sys.stdin)
+    processes, folders = still_registered(sys.stdin)
     end(processes)
     for folder in folders:
         shutil.rmtree(folder, ignore_errors=True)

@@ -13,7 +13,7 @@ from typing import Final
 
 import orjson
 
-FINISHED: Final = "amqp.message"
+PREBUILT_HEADER: Final = "amqp.message"
 """The header that marks a row as a prebuilt AMQP message, such as a Celery task.
 
 The ``walferry`` package also writes it as the aggregate type, so that such a row is

@@ -13,8 +13,8 @@ from cdc.outbox.event import Event, with_detected_headers
 from cdc.outbox.event_position import position_header, transaction_prefix
 from cdc.outbox.fields import Binder, Field
 from cdc.outbox.headers import (
-    FINISHED,
     HEADER_OVERHEAD_BYTES,
+    PREBUILT_HEADER,
     header_pairs,
     is_reserved,
     size_of,
@@ -129,7 +129,7 @@ class RowMapper:
             self._fields,
             self._templates,
             (places, topic.topics, topic.constant),
-            FINISHED.encode() if self._no_finished else b"",
+            PREBUILT_HEADER.encode() if self._no_finished else b"",
             self.anomalies,
             (_EVENT_OVERHEAD_BYTES, HEADER_OVERHEAD_BYTES),
             self._epoch,
@@ -293,7 +293,7 @@ class RowMapper:
                 raise MappingError(f"its headers column is {exc}") from exc
             self.anomalies["invalid_headers"] += 1
             return []
-        if self._no_finished and FINISHED in dict(pairs):
+        if self._no_finished and PREBUILT_HEADER in dict(pairs):
             raise MappingError(self._no_finished)
         allowed = [pair for pair in pairs if not is_reserved(pair[0])]
         if len(allowed) < len(pairs):

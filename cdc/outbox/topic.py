@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from cdc.errors import MappingError
-from cdc.outbox.headers import FINISHED
+from cdc.outbox.headers import PREBUILT_HEADER
 from cdc.wal.changes import UNCHANGED
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ NameRule: TypeAlias = "Callable[[str], str | None]"
 
 MAX_TOPIC_LENGTH: Final = 249
 _CHARACTERS: Final = re.compile(r"[a-zA-Z0-9._-]+")
-_MAX_REMEMBERED: Final = 4096
+_MAX_CACHED: Final = 4096
 
 SEPARATOR: Final = "/"
 """Ends a topic's prefix, such as RabbitMQ's exchange.
@@ -189,13 +189,13 @@ class RowTemplate:
         if topic is None:
             if None in row:
                 raise MappingError("a column in its topic template is NULL")
-            if self._no_finished and FINISHED.encode() in row:
+            if self._no_finished and PREBUILT_HEADER.encode() in row:
                 raise MappingError(self._no_finished)
             topic = self._filled(values)
             wrong = self._rule(topic)
             if wrong is not None:
                 raise MappingError(f"topic {topic[:260]!r} is not legal: {wrong}")
-            if len(self.topics) >= _MAX_REMEMBERED:
+            if len(self.topics) >= _MAX_CACHED:
                 self.topics.clear()
             self.topics[key] = topic
         return topic

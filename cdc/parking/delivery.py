@@ -45,16 +45,16 @@ if TYPE_CHECKING:
     from cdc.sinks import Delivery, ParkingPlace, Sink
     from slots.lsn import Lsn
 
-LOOK_S: Final = 1.0
+REQUEST_POLL_S: Final = 1.0
 """How often a relay with parked or skipped events polls for operators' requests."""
 
-LOOKS_PER_CHECK: Final = 15
+POLLS_PER_CHECK: Final = 15
 """After this many polls it also checks that the store still exists."""
 
 LIMIT_S: Final = 5.0
 """For this long, events larger than a rejected one are rejected without being sent."""
 
-KNOWN_S: Final = 600.0
+REREAD_AFTER_S: Final = 600.0
 """A relay that has not led for this long rereads the store: tombstones expire."""
 
 _SHOWN: Final = 20
@@ -155,7 +155,7 @@ class Parking:
     async def __aenter__(self) -> Self:
         """Read what is parked: another relay may have led since."""
         store = self._store
-        if self._is_stale or time.monotonic() - self._left_at > KNOWN_S:
+        if self._is_stale or time.monotonic() - self._left_at > REREAD_AFTER_S:
             store.forget()
         if self._parks:
             await store.create()
@@ -164,7 +164,7 @@ class Parking:
         if store.denial is not None and self._parks:
             await store.__aexit__()
             raise store.denial
-        self._notice_requests(known)
+        self._retry_if_requested(known)
         self._is_due, self._is_stale = True, False
         self._metrics.show_parked(len(self.log.events))
         return self
@@ -205,7 +205,7 @@ class Parking:
         """Add the parked and skipped events to a position before it is stored."""
         return self._store.annotate(position, self._settings.time_column)
 
-    def ask_before_writing(self, check: Callable[[], None]) -> None:
+    def check_before_writing(self, check: Callable[[], None]) -> None:
         """Call ``check`` before each write to the store, until the context exits."""
         if self._store.place is not None:
             self._store.place.before_send = check
@@ -287,7 +287,7 @@ class Parking:
         """Poll for what commands have written; all other new records are our own."""
         heard_to, failure = self._store.read_to, ""
         for look in itertools.count(1):
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(REQUEST_POLL_S)
             if self.log.held is None:
                 continue
             known = {*self.log.requests}
@@ -295,17 +295,17 @@ class Parking:
                 async for piece in place.read(heard_to):
                     heard_to = piece.next
                     self.log.take_commands(piece.records)
-                if look % LOOKS_PER_CHECK == 0:
+                if look % POLLS_PER_CHECK == 0:
                     self._is_stale |= await anext(place.read(), None) is None
             except CdcError as exc:
                 if str(exc) != failure:
                     _log.warning("parking_not_read", reason=str(exc), remedy=exc.hint)
                 failure = str(exc)
             self._is_stale |= bool(self.log.unreadable)
-            if self._notice_requests(known) or self._is_stale:
+            if self._retry_if_requested(known) or self._is_stale:
                 self._source.interrupt()
 
-    def _notice_requests(self, known: set[str]) -> bool:
+    def _retry_if_requested(self, known: set[str]) -> bool:
         """Retry everything after a new request: the cause may have been fixed."""
         if self.log.requests.keys() <= known:
             return False

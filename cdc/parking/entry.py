@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 VERSION: Final = 1
 """The format version of every document in the parking store."""
 
-_AHEAD: Final = 1 << 28
+_MAX_XID_LEAD: Final = 1 << 28
 """No event is this many transactions ahead of the latest sample."""
 
 
@@ -143,7 +143,7 @@ class XidRange(NamedTuple):
                 *(one.xmax for one in stored.coverage.samples),
             ]
         )
-        top = recent + _AHEAD
+        top = recent + _MAX_XID_LEAD
         first, last = (
             xids.full_at_or_before(xid, top) for xid in (self.first, self.last)
         )

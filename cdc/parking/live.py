@@ -46,7 +46,7 @@ class LiveRejections:
         self._store = store
         self._blocked: set[tuple[str, bytes | None]] = set()
         self._unstored: list[RefusedEvent] = []
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     def accepts(self, event: Event) -> bool:
         """Tell whether the relay may continue without this event."""
@@ -55,7 +55,7 @@ class LiveRejections:
 
     def reject(self, event: Event, reason: str) -> None:
         """Take over a rejected event."""
-        if not self._release.take_back(position_of(event.headers), reason):
+        if not self._release.keep_parked(position_of(event.headers), reason):
             refused = refuse(event, reason)
             refused.is_skipped = self._settings.policy == "skip"
             self._unstored.append(refused)
@@ -68,13 +68,13 @@ class LiveRejections:
         """Take over an event if an earlier one with its key is parked."""
         if not self._blocked or self._key(event) not in self._blocked:
             return False
-        if not self._release.take_back(position_of(event.headers)):
+        if not self._release.keep_parked(position_of(event.headers)):
             self._unstored.append(refuse(event, BEHIND, is_behind=True))
         return True
 
     async def flush(self) -> None:
         """Store every event taken over so far."""
-        async with self._turn:
+        async with self._lock:
             # Events stay listed until they are stored, so after a failed write no
             # other caller can take them for durable.
             while count := len(self._unstored):

@@ -46,7 +46,7 @@ class Keys:
         return head.topic is None or not topics.isdisjoint({head.topic, None})
 
 
-class Turns:
+class RetrySchedule:
     """Hands out the events that are due for a retry, in order within each key.
 
     The log may have them in another order: after a crash, an event can be parked that

@@ -19,7 +19,7 @@ from cdc.outbox import batch_of
 from cdc.outbox.event import position_of
 from cdc.parking.entry import VERSION, Outcome, epoch_of, parked_entry
 from cdc.parking.log import BEGAN, CORRECTION, event_in
-from cdc.parking.order import Keys, Turns
+from cdc.parking.order import Keys, RetrySchedule
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Sequence
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from cdc.parking.store import ParkingStore
     from cdc.sinks import PublishedIdReader
 
-WAITS: Final = "it waits for an earlier event"
+WAITS_FOR_EARLIER: Final = "it waits for an earlier event"
 """Why a deliverable event stays parked."""
 
 _CLOCK_SKEW_MS: Final = 60_000
@@ -68,7 +68,7 @@ class Release:
         self._was_interrupted = self._log.began_ms is not None
         # By request: the events it names, and the deliveries that its answer awaits.
         self._open: dict[str, tuple[set[str], set[str]]] = {}
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._is_running = False
         self._batch_of: dict[str, set[str]] = {}
         self.in_flight: set[str] = set()
@@ -80,7 +80,7 @@ class Release:
         No event of the stream comes in between. Events after ``reached`` stay: the
         stream has yet to resend what precedes them, if it ever gets to their epoch.
         """
-        async with self._turn:
+        async with self._lock:
             self._is_running = True
         log = self._log
         ahead = {at for at in log.events if at > reached and epoch_of(at) <= epoch}
@@ -111,13 +111,13 @@ class Release:
     def track(self, batch: EventBatch) -> set[str]:
         """Return the positions to pass to :meth:`delivered` when a batch completes.
 
-        :meth:`take_back` removes positions from this very set.
+        :meth:`keep_parked` removes positions from this very set.
         """
         positions = {position_of(event.headers) for event in batch.events}
         self._batch_of |= dict.fromkeys(positions, positions)
         return positions
 
-    def take_back(self, position: str, reason: str = "") -> bool:
+    def keep_parked(self, position: str, reason: str = "") -> bool:
         """Leave a retried event parked; return False if it is no retry in flight.
 
         Without a reason, the event only waits for an earlier one.
@@ -167,7 +167,7 @@ class Release:
             await self._store.write([(BEGAN, b"%d" % (time.time_ns() // 1_000_000))])
         blocked = Keys(are_ordered=is_ordered)
         while due:
-            turns = Turns(due)
+            turns = RetrySchedule(due)
             async for documents in self._store.documents():
                 if events := self._restored(documents, turns, blocked):
                     yield events
@@ -175,7 +175,10 @@ class Release:
             due = {} if due else turns.late
 
     def _restored(
-        self, documents: Sequence[tuple[str, bytes]], turns: Turns, blocked: Keys
+        self,
+        documents: Sequence[tuple[str, bytes]],
+        turns: RetrySchedule,
+        blocked: Keys,
     ) -> list[Event]:
         """Return the events whose turn it is; one that still fails blocks its key."""
         events = []
@@ -232,7 +235,7 @@ class Release:
 
     async def _answer(self) -> None:
         """Answer each request whose deliveries are complete, and clean up."""
-        async with self._turn:
+        async with self._lock:
             if self._is_running:
                 return
             log = self._log
@@ -253,7 +256,7 @@ class Release:
 
     def _result(self, positions: set[str]) -> bytes:
         left = {
-            position: self._failed.get(position, WAITS)
+            position: self._failed.get(position, WAITS_FOR_EARLIER)
             for position in sorted(positions & self._log.events.keys())
         }
         answer = {"done": sorted(positions - left.keys()), "left": left}

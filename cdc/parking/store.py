@@ -93,7 +93,7 @@ class ParkingStore:
         self.log = ParkedLog(relay, detailed, sink.order_scope)
         self.read_to = 0
         self.denial: SinkDenied | None = None
-        self._most = most
+        self._limit = most
         self._is_created = False
         self._records_skips = True
         self._unrecorded: XidRange | None = None
@@ -234,7 +234,7 @@ class ParkingStore:
         log = self.log
         if not events:
             return
-        if len(log.events) + len(events) > self._most:
+        if len(log.events) + len(events) > self._limit:
             raise TooManyParked(
                 f"{counted(len(log.events), 'event is', 'events are')} parked:"
                 " that is the limit"

@@ -28,7 +28,7 @@ NO_END: Final = (1 << 63) - 1
 MAX_GAPS: Final = 8
 """Keeps the position small: beyond this many, a table's newest gaps are merged."""
 
-_GAPS_IN_ALL: Final = 3000
+_MAX_TOTAL_GAPS: Final = 3000
 """Many tables get fewer gaps each, so that the position fits in a Kafka record."""
 
 
@@ -81,7 +81,7 @@ def copies_of(position: Position) -> Copies | None:
     return copies if copies and copies.epoch in position.own_epochs else None
 
 
-def begins_anew(position: Position, tables: Iterable[int]) -> list[int]:
+def uncovered_tables(position: Position, tables: Iterable[int]) -> list[int]:
     """Return the tables that are not covered yet, or whose last gap is still open."""
     return [
         table
@@ -119,7 +119,7 @@ def covering(
     return position.with_coverage(covered=_covered(position, left_out, next_xid))
 
 
-def looked_through(
+def with_gaps_published(
     position: Position,
     tables: Collection[int],
     *,
@@ -167,7 +167,7 @@ def interrupted(position: Position) -> Position:
     Everything above the horizon is unproven until the next session begins.
     """
     given_up = Gap(position.coverage.horizon or 0, NO_END)
-    most = _most_gaps(position)
+    most = _max_gaps_per_table(position)
     return position.with_coverage(
         covered=tuple(
             covered._replace(gaps=_joined([*covered.gaps, given_up], most))
@@ -191,7 +191,7 @@ def unproven_between(
         end, latest = ended.xmax, Latest(time_column, f"{at:%Y-%m-%d %H:%M:%S}+00")
     # The open gap is kept apart: merged, it would lose the end and time of the others.
     new = Gap(first, end, latest)
-    covered, most = [], _most_gaps(position)
+    covered, most = [], _max_gaps_per_table(position)
     for table in position.coverage.covered:
         others = [one for one in table.gaps if one.end != NO_END or one.first < first]
         gaps = (*others, new) if ended is None else _joined([*others, new], most)
@@ -230,8 +230,8 @@ def _covered(
     return tuple(found)
 
 
-def _most_gaps(position: Position) -> int:
-    return min(MAX_GAPS, _GAPS_IN_ALL // max(1, len(position.coverage.covered)))
+def _max_gaps_per_table(position: Position) -> int:
+    return min(MAX_GAPS, _MAX_TOTAL_GAPS // max(1, len(position.coverage.covered)))
 
 
 def _joined(gaps: Iterable[Gap], most: int = MAX_GAPS) -> tuple[Gap, ...]:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from cdc.position.record import Position
     from slots.lsn import Lsn
 
-ITSELF: Final = "publication "
+PUBLICATION_PART: Final = "publication "
 """The name prefix of the part for the publication itself."""
 
 STORAGE: Final = "storage of "
@@ -76,14 +76,14 @@ def changed_parts(
 
     lists = {part for parts in now.tables.values() for part in parts}
     has_other = any(
-        part.startswith(ITSELF) for part in before.keys() - now.parts.keys()
+        part.startswith(PUBLICATION_PART) for part in before.keys() - now.parts.keys()
     )
     changed = [
         part.rpartition(" ")[0] if part.startswith(STORAGE) else part
         for part in now.parts
         if part not in lists
         and not part.startswith(NAME)
-        and (part in before or (has_other and part.startswith(ITSELF)))
+        and (part in before or (has_other and part.startswith(PUBLICATION_PART)))
         and not is_kept(part)
     ]
     for table, parts in now.tables.items():
@@ -148,7 +148,7 @@ def has_same_filters(before: Mapping[str, str], now: Publication) -> bool:
     )
 
 
-def whole_until(position: Position) -> Lsn:
+def complete_until(position: Position) -> Lsn:
     """Return the LSN up to which the stream is known to have been complete."""
     return (
         position.coverage.samples[-1].lsn

@@ -17,7 +17,7 @@ from cdc.position.publication_changes import (
     STORAGE,
     Publication,
     changed_parts,
-    whole_until,
+    complete_until,
 )
 
 if TYPE_CHECKING:
@@ -119,7 +119,7 @@ class SourceMismatch(OperatorNeeded):
         cause: the kind of mismatch.
         reason: the server's invalidation reason, such as ``wal_removed``, or empty.
         position: the stored position.
-        goes_on_at: where streaming would resume if the gap were accepted; None
+        resumes_at: where streaming would resume if the gap were accepted; None
             without a usable slot.
         wal_bytes: the WAL written since the stored position, if known.
         choices: the recovery commands, each with its effect.
@@ -135,13 +135,13 @@ class SourceMismatch(OperatorNeeded):
         cause: MismatchCause,
         position: Position,
         reason: str = "",
-        goes_on_at: Lsn | None = None,
+        resumes_at: Lsn | None = None,
         wal_bytes: int = 0,
     ) -> None:
         self.cause = cause
         self.reason = reason
         self.position = position
-        self.goes_on_at = goes_on_at
+        self.resumes_at = resumes_at
         self.wal_bytes = wal_bytes
         self.choices = self._choices()
         super().__init__(message, hint="; or ".join(self.choices))
@@ -157,7 +157,7 @@ class SourceMismatch(OperatorNeeded):
             cause=self.cause,
             position=position,
             reason=self.reason,
-            goes_on_at=self.goes_on_at and max(self.goes_on_at, position.end_lsn),
+            resumes_at=self.resumes_at and max(self.resumes_at, position.end_lsn),
             wal_bytes=self.wal_bytes,
         )
 
@@ -172,13 +172,13 @@ class SourceMismatch(OperatorNeeded):
         if self.is_same_history and self.cause is MismatchCause.REPLACED:
             # A resnapshot would drop the slot, which has the old table's events.
             return {
-                f"cdc adopt --accept-gap {self.goes_on_at}": "keep the slot, with the"
+                f"cdc adopt --accept-gap {self.resumes_at}": "keep the slot, with the"
                 " old table's events; `cdc replay --unproven --yes` then publishes the"
                 " new table's rows"
             }
         if self.is_same_history:
-            accepted = self.goes_on_at or self.position.end_lsn
-            has_slot = self.goes_on_at is not None
+            accepted = self.resumes_at or self.position.end_lsn
+            has_slot = self.resumes_at is not None
             return {
                 "cdc resnapshot": "publish the missing events from the table (--dry-run"
                 " counts them)"
@@ -227,7 +227,7 @@ def verify(position: Position, server: ServerState) -> None:
         # The new timeline reuses the xids assigned after the switch.
         position = position.with_coverage(horizon=None)
     try:
-        verify_publication(position, server.publication, goes_on_at=server.slot_at)
+        verify_publication(position, server.publication, resumes_at=server.slot_at)
     except SourceMismatch as exc:
         if found.verdict is not Verdict.REPLACED:
             raise
@@ -246,7 +246,7 @@ def verify_database(position: Position, server: ServerState) -> Comparison:
 
 
 def verify_publication(
-    position: Position, publication: Publication, *, goes_on_at: Lsn | None
+    position: Position, publication: Publication, *, resumes_at: Lsn | None
 ) -> None:
     """Raise SourceMismatch if the publication may have omitted rows."""
     changed = changed_parts(
@@ -254,7 +254,7 @@ def verify_publication(
     )
     if not changed:
         return
-    since = whole_until(position)
+    since = complete_until(position)
     how = f"changed in the publication, or removed and added again, since {since}"
     if all(part.startswith(STORAGE) for part in changed):
         how = f"rewritten since {since}, as SET UNLOGGED and SET LOGGED do"
@@ -264,7 +264,7 @@ def verify_publication(
         f"{' and '.join(changed)}: {how}; rows committed in between may never arrive",
         cause=MismatchCause.PUBLICATION,
         position=position,
-        goes_on_at=goes_on_at,
+        resumes_at=resumes_at,
     )
 
 
@@ -315,7 +315,7 @@ def _mismatch(
     position: Position, server: ServerState, cause: MismatchCause, message: str
 ) -> SourceMismatch:
     return SourceMismatch(
-        message, cause=cause, position=position, goes_on_at=server.slot_at
+        message, cause=cause, position=position, resumes_at=server.slot_at
     )
 
 

@@ -132,7 +132,7 @@ class Window:
         else:
             after.before = before
         self._release(batch)
-        self._take_offer()
+        self._advance_if_empty()
 
     def _release(self, batch: SentBatch) -> None:
         self._newest_acknowledged = max(self._newest_acknowledged, batch.number)
@@ -165,8 +165,8 @@ class Window:
         transaction that has no events.
         """
         self._offered = max(self._offered, position)
-        self._take_offer()
+        self._advance_if_empty()
 
-    def _take_offer(self) -> None:
+    def _advance_if_empty(self) -> None:
         if self.oldest is None:
             self.position = max(self.position, self._offered)

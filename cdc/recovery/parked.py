@@ -15,7 +15,7 @@ import orjson
 
 from cdc.errors import ColumnMissing, RequirementMissing, SettingsError
 from cdc.outbox.event_position import EventPosition
-from cdc.parking.delivery import LOOK_S
+from cdc.parking.delivery import REQUEST_POLL_S
 from cdc.parking.entry import VERSION, Outcome
 from cdc.parking.log import CORRECTION, REQUEST
 from cdc.parking.outcomes import Outcomes
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from cdc.relay.leadership import RelayConfig
     from cdc.sinks import Sink
 
-_AT_ONCE: Final = 1000
+_POSITIONS_PER_REQUEST: Final = 1000
 """Positions per request, so that it and its answer fit a broker's default limit."""
 
 _LARGE: Final = ("value", "row", "headers", "partition_key")
@@ -175,10 +175,10 @@ class ParkedEvents:
                 {
                     "version": VERSION,
                     "ask": what,
-                    "events": positions[first : first + _AT_ONCE],
+                    "events": positions[first : first + _POSITIONS_PER_REQUEST],
                 }
             )
-            for first in range(0, len(positions), _AT_ONCE)
+            for first in range(0, len(positions), _POSITIONS_PER_REQUEST)
         }
         await self._store.write(requests.items())
         return set(requests)
@@ -204,7 +204,7 @@ class ParkedEvents:
                     pair for one in answers.values() for pair in one["left"].items()
                 ]
                 return {"done": sorted(done), "left": dict(sorted(left))}
-            await asyncio.sleep(LOOK_S / 4)
+            await asyncio.sleep(REQUEST_POLL_S / 4)
         return {
             "waits": "for the relay, which has not finished: see its log and /status"
         }

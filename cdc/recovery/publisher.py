@@ -69,7 +69,7 @@ def new_run_id() -> str:
 
 
 @contextmanager
-def offering_to_park(command: str) -> Iterator[None]:
+def suggesting_park(command: str) -> Iterator[None]:
     """Extend the hint of an error for a rejected row with the ``--park`` option."""
     try:
         yield
@@ -319,11 +319,11 @@ class RowPublisher:
                     raise
             await self.reconnect()
             batch, wanted = batch_of(events), set(map(id, events))
-            missing = await self._not_arrived(unsent.events)
+            missing = await self._undelivered_events(unsent.events)
             unsent = batch_of([event for event in missing if id(event) in wanted])
         return batch
 
-    async def _not_arrived(self, events: list[Event]) -> list[Event]:
+    async def _undelivered_events(self, events: list[Event]) -> list[Event]:
         """Return the events of a failed batch that the sink is not known to hold."""
         reader, ours = self.sink.record_reader, ("cdc.replay", self.run_id.encode())
         if reader is None:

@@ -15,7 +15,7 @@ import structlog
 from cdc.errors import SettingsError
 from cdc.parking.entry import Outcome
 from cdc.position import horizon_at
-from cdc.recovery.publisher import RowPublisher, offering_to_park
+from cdc.recovery.publisher import RowPublisher, suggesting_park
 from cdc.relay.leadership import stored_position
 from cdc.table.snapshot.bounds import Bounds, parse_range
 from cdc.table.snapshot.reader import open_snapshot
@@ -103,7 +103,7 @@ async def replay(
         config=config, sink=sink, on_progress=on_progress, dry_run=request.dry_run
     )
     if request.unproven:
-        with offering_to_park("cdc replay --unproven --yes"):
+        with suggesting_park("cdc replay --unproven --yes"):
             return run.run_id, await unproven(run)
     bounds = await _bounds(run, request)
     retries = [Outcome.SKIPPED, *([Outcome.DISCARDED] if request.ids else [])]

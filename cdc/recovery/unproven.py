@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, TypeAlias
 
 from cdc.parking.entry import Outcome
-from cdc.position import looked_through
+from cdc.position import with_gaps_published
 from cdc.recovery.disk_set import DiskSet
 from cdc.recovery.triage import Handover
 from cdc.retention import unpublished_in
@@ -56,7 +56,7 @@ async def publish_unproven(
         progress = await publish_before_backlog(
             run, snapshot, bounds, position, backlog
         )
-    proven = looked_through(
+    proven = with_gaps_published(
         position, tables, written=written, xmin=snapshot.xmin, next_xid=snapshot.xmax
     )
     return run.annotate(proven), progress

@@ -116,7 +116,7 @@ class Assembler:
         return self._filter is None
 
     @property
-    def has_news(self) -> bool:
+    def has_output(self) -> bool:
         """Whether :meth:`flush` would return events or a later position."""
         return len(self._events) > (self._rows > 0) or (
             self._filter is None and self.position > self._flushed
@@ -153,8 +153,8 @@ class Assembler:
                 if isinstance(change, Insert) and change.relation not in known:
                     self._unknown = change
                     return self._unknown.relation
-                self._take_other(change)
-            elif self._filter is None or not self._is_repeat():
+                self._handle_other(change)
+            elif self._filter is None or not self._is_redelivered():
                 relation, values = change
                 if mapper is not self._mapper:
                     self._change_mapper(mapper, relation)
@@ -239,7 +239,7 @@ class Assembler:
         self.transaction, self._rows, self._headers = begun, rows, None
         return frame
 
-    def _take_other(self, change: Change | Keepalive) -> None:
+    def _handle_other(self, change: Change | Keepalive) -> None:
         """Handle any message other than an insert into an outbox table."""
         if isinstance(change, Commit):
             self._commit(change)
@@ -265,11 +265,11 @@ class Assembler:
             )
         self.transaction = change
         if change.is_from_origin:
-            self._time_by_reading()
+            self._use_read_time()
         if self._filter is not None:
             self._filter.begin(change)
 
-    def _time_by_reading(self) -> None:
+    def _use_read_time(self) -> None:
         """Use the current time, as the commit time is that of a replication origin."""
         if self.transaction is not None:
             self.transaction = self.transaction._replace(read_at_us=self._now_us)
@@ -326,7 +326,7 @@ class Assembler:
             self._filter = None
             self._forget_mappers()
 
-    def _is_repeat(self) -> bool:
+    def _is_redelivered(self) -> bool:
         """Tell whether an earlier session published the open transaction's rows."""
         if self._filter is None or not self._filter.is_already_published():
             return False
@@ -336,7 +336,7 @@ class Assembler:
     def _skip(self, change: Skipped) -> None:
         self.skipped[change.kind] += 1
         if change.kind is SkipKind.ORIGIN:
-            self._time_by_reading()
+            self._use_read_time()
         if change.kind is SkipKind.TRUNCATE or (
             change.kind in (SkipKind.UPDATE, SkipKind.DELETE)
             and self._relations.is_outbox(change.relation)

@@ -18,9 +18,9 @@ from cdc.errors import (
 from cdc.parking.delivery import Parking
 from cdc.position.losses import lost_topics
 from cdc.relay.last_stop import stop_of, summarized
-from cdc.relay.leadership import ANSWER_LIMIT_S, store_position
+from cdc.relay.leadership import QUERY_TIMEOUT_S, store_position
 from cdc.relay.pump import Relay
-from cdc.relay.supervisor import is_passing, uncancelled
+from cdc.relay.supervisor import is_transient, uncancelled
 from cdc.relay_states import State
 from slots.errors import SlotError
 
@@ -75,7 +75,7 @@ class Attempt(ABC):
         """Where in the source it is, for error messages; empty before it streams."""
 
     @property
-    def certain(self) -> Position | None:
+    def trusted_position(self) -> Position | None:
         """The position, once its horizon and gaps can be trusted for pruning."""
         return None if self._relay is None else self._relay.position
 
@@ -121,15 +121,15 @@ class Attempt(ABC):
         self._on_state(State.STREAMING, "")
         return self._relay
 
-    async def _run_beside(
+    async def _run_with_monitors(
         self, relay: Relay, watching: Coroutine[Any, Any, None]
     ) -> None:
         """Run the relay until it ends, or until one of its monitors fails."""
         grace_s = self._config.grace_s
 
-        async def monitor(beside: Coroutine[Any, Any, None], name: str) -> None:
+        async def monitor(watcher: Coroutine[Any, Any, None], name: str) -> None:
             try:
-                await uncancelled(beside, name)
+                await uncancelled(watcher, name)
             except Exception as exc:  # noqa: BLE001 - raised by the relay at its end
                 # Cancelling the relay would lose the acknowledged position.
                 relay.stop(grace_s=grace_s, reason=exc)
@@ -139,8 +139,8 @@ class Attempt(ABC):
             "the sink's connection": self._sink.until_lost(),
         }
         monitors = [
-            asyncio.create_task(monitor(beside, name), name=name)
-            for name, beside in watched.items()
+            asyncio.create_task(monitor(watcher, name), name=name)
+            for name, watcher in watched.items()
         ]
         try:
             await relay.run(grace_s=grace_s)
@@ -163,7 +163,7 @@ class Attempt(ABC):
         try:
             yield
         except Exception as exc:
-            if not is_passing(exc):
+            if not is_transient(exc):
                 await self._record_stop(checkpointer, exc)
             raise
         await self._record_stop(checkpointer, None)
@@ -172,7 +172,7 @@ class Attempt(ABC):
         self, checkpointer: Checkpointer, exc: Exception | None
     ) -> None:
         # Never vouch for an unproven history, or undo a write of unknown outcome.
-        position = self._saved or self.certain
+        position = self._saved or self.trusted_position
         if position is None or not checkpointer.is_up_to_date:
             return
         stop = stop_of(exc, position.term, self.stop_signal)
@@ -185,7 +185,7 @@ class Attempt(ABC):
         """Store a position that records why the session ends; only log a failure."""
         self._saved = position
         try:
-            async with asyncio.timeout(ANSWER_LIMIT_S):
+            async with asyncio.timeout(QUERY_TIMEOUT_S):
                 await store_position(self._sink.positions, position)
         except (CdcError, SlotError, TimeoutError) as exc:
             _log.warning("reason_not_stored", reason=str(exc))

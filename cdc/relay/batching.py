@@ -54,7 +54,7 @@ class RelationFinder(Protocol):
     async def find(self, relation: Relation, xid: int = 0, /) -> object:
         """Resolve a relation as it was when a transaction wrote to it."""
 
-    def look_again(self) -> None:
+    def expire_lookups(self) -> None:
         """Forget answers that may have changed since the last read."""
 
 
@@ -119,7 +119,7 @@ class ReplicationSource:
             # start of its own transaction, which every restart would duplicate.
             self.assembler.drop_open()
             self._failure = exc
-            if not self.assembler.has_news:
+            if not self.assembler.has_output:
                 raise
             return self.assembler.flush()
         finally:
@@ -138,7 +138,7 @@ class ReplicationSource:
         due_at: float | None = None
         while not self._is_interrupted:
             await self._take()
-            if self.assembler.has_news:
+            if self.assembler.has_output:
                 now, is_first = loop.time(), due_at is None
                 # Measured from the first event. Otherwise mapping a steady flow of rows
                 # would use up the time, and batches would stay small.
@@ -149,7 +149,7 @@ class ReplicationSource:
                     loop.call_at(due_at + TICK_S, self.stream.interrupt)
             if not self.assembler.is_full:
                 self._frames = _consumed(await self.stream.read())
-                self._relations.look_again()
+                self._relations.expire_lookups()
 
     async def _take(self) -> None:
         """Consume the frames received so far, until the batch is full."""

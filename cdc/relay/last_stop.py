@@ -43,18 +43,20 @@ def stop_of(
     if exc is None:
         reason = "stopped on request" + f" while failing: {during}" * bool(during)
         process = ", ".join(filter(None, [signal, process]))
-        return LastStop(term, now_ms, "requested", _signed(reason, process), "", "")
+        return LastStop(
+            term, now_ms, "requested", _with_process(reason, process), "", ""
+        )
     # The text of an unknown error may hold a secret.
     reason, remedy = f"internal error: {type(exc).__name__}", "see the relay's log"
     section = CdcError.section
     if isinstance(exc, CdcError | SlotError):
         reason, section = str(exc), exc.section
         remedy = exc.hint if len(exc.hint) <= _TEXT_LIMIT else remedy
-    reason, remedy = _signed(reason, process), printable(redacted(remedy))
+    reason, remedy = _with_process(reason, process), printable(redacted(remedy))
     return LastStop(term, now_ms, kind_of(exc), reason, remedy, runbook(section))
 
 
-def _signed(reason: str, process: str) -> str:
+def _with_process(reason: str, process: str) -> str:
     return f"{printable(redacted(reason))[:_TEXT_LIMIT]} ({printable(process)})"
 
 

@@ -39,7 +39,7 @@ TakeLock: TypeAlias = Callable[[float], Awaitable[bool]]
 LOCK_WAIT_S: Final = 5.0
 """How long a command waits for the lock; a paused relay rechecks at this interval."""
 
-ANSWER_LIMIT_S: Final = 30.0
+QUERY_TIMEOUT_S: Final = 30.0
 """The timeout for catalog queries and for starting a stream, even under load."""
 
 STOP_ALL: Final = (

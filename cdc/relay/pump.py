@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from cdc.sinks import Delivery, Sink
     from slots.lsn import Lsn
 
-Answer = TypeVar("Answer")
+T = TypeVar("T")
 
 LINGER_THRESHOLD: Final = 2
 """Start lingering once this many batches are unacknowledged."""
@@ -105,7 +105,7 @@ class Pump:
         # one per topic instead: a task per waiting batch would use more memory than its
         # events.
         self._queues: dict[object, deque[tuple[Delivery, SentBatch, str]]] = {}
-        self._room = asyncio.Event()
+        self._has_room = asyncio.Event()
         self._failure: Exception | None = None
         self._is_lingering = False
         self._is_stopping = False
@@ -150,18 +150,18 @@ class Pump:
             if batch is None:
                 return
             if batch.events:
-                await self._hand_over(batch)
+                await self._publish_batch(batch)
             if batch.position is not None:
                 self._window.offer(batch.position)
                 self._acknowledged(self._window.position, self._window.last, None)
             del batch  # free its events while they are in the CPU cache
 
-    async def _hand_over(self, batch: EventBatch) -> None:
+    async def _publish_batch(self, batch: EventBatch) -> None:
         """Wait for room in the window, then publish a batch."""
         # A withdrawn batch never leaves the window.
         while self._window.is_full and not self._has_withdrawn:
-            self._room.clear()
-            await self._room.wait()
+            self._has_room.clear()
+            await self._has_room.wait()
         is_waiting = bool(self._sink.troubles)
         is_split = is_waiting and self._may_split
         parts = _by_topic(batch) if is_split else [batch]
@@ -179,7 +179,7 @@ class Pump:
             self._window.add(sent)
             first = part.events[0]
             accepted = self._sink.publish(part)
-            delivery = await self._answer(accepted, sent, first.event_id)
+            delivery = await self._await_sink(accepted, sent, first.event_id)
             own = delivery.delivery if isinstance(delivery, Retry) else delivery
             if isinstance(own, PartialDelivery):
                 own.on_progress = partial(self._shrink, sent)
@@ -194,7 +194,7 @@ class Pump:
     def _shrink(self, sent: SentBatch, events: int, size_bytes: int) -> None:
         """Release a batch's durable events from the window while its others wait."""
         done = self._window.shrink(sent, events, size_bytes + WAITING_BYTES)
-        self._room.set()
+        self._has_room.set()
         self._acknowledged(self._window.position, self._window.last, done)
 
     async def _settle(self, queue_of: object) -> None:
@@ -202,12 +202,12 @@ class Pump:
         queue = self._queues[queue_of]
         while queue:
             delivery, sent, first_id = queue.popleft()
-            if not await self._answer(self._completes(delivery), sent, first_id):
+            if not await self._await_sink(self._completes(delivery), sent, first_id):
                 self._has_withdrawn = True
-                self._room.set()
+                self._has_room.set()
                 continue
             self._window.acknowledge(sent)
-            self._room.set()
+            self._has_room.set()
             self._acknowledged(self._window.position, self._window.last, sent)
             if self._is_lingering and not self.linger_s:
                 self._source.interrupt()
@@ -223,9 +223,9 @@ class Pump:
             return False
         return True
 
-    async def _answer(
-        self, asked: Awaitable[Answer], sent: SentBatch, first_id: str
-    ) -> Answer:
+    async def _await_sink(
+        self, asked: Awaitable[T], sent: SentBatch, first_id: str
+    ) -> T:
         """Await the sink, and remember its first error."""
         try:
             what = f"the delivery of {counted(sent.events, 'event')} from {first_id} on"
@@ -318,11 +318,11 @@ class Relay:
         """
         self._is_stopping = True
         self._reason = self._reason or reason
-        self._bound(grace_s)
+        self._set_deadline(grace_s)
         self._pump.stop()
         self._sink.wind_down(grace_s)
 
-    def _bound(self, limit_s: float) -> None:
+    def _set_deadline(self, limit_s: float) -> None:
         """Set a deadline for the rest of the run, unless it has an earlier one."""
         if self._limit is not None and not self._limit.expired():
             due_at = asyncio.get_running_loop().time() + limit_s
@@ -347,16 +347,16 @@ class Relay:
             ):
                 group.create_task(self._checkpointer.run(), name="checkpointer")
                 watcher = group.create_task(
-                    self._bound_at_end(grace_s), name="stream-watcher"
+                    self._set_deadline_at_end(grace_s), name="stream-watcher"
                 )
                 async with self._pump:
-                    reason = await self._carried()
-                    self._bound(grace_s)
+                    reason = await self._run_pump()
+                    self._set_deadline(grace_s)
                 watcher.cancel()
                 self._checkpointer.close()
         except TimeoutError:
             reason = reason or self._reason or self._source.failure
-            reason = reason or self._too_late(grace_s)
+            reason = reason or self._deadline_error(grace_s)
         except ExceptionGroup as failed:
             reason = _first(failed)
         finally:
@@ -392,7 +392,7 @@ class Relay:
             return reason or exc
         return reason
 
-    def _too_late(self, grace_s: float) -> CdcError:
+    def _deadline_error(self, grace_s: float) -> CdcError:
         if not self.unacknowledged:
             return SinkUncertain(f"the position was not stored within {grace_s:g} s")
         return Undelivered(
@@ -401,7 +401,7 @@ class Relay:
             f" {grace_s:g} s; the position stays at {self._window.position}"
         )
 
-    async def _carried(self) -> Exception | None:
+    async def _run_pump(self) -> Exception | None:
         """Run the pump, and return its error, so that the caller can still drain."""
         try:
             await self._pump.run()
@@ -415,7 +415,7 @@ class Relay:
         # A stop that coincides with a failure must not hide the failure.
         return failure or self._reason
 
-    async def _bound_at_end(self, grace_s: float) -> None:
+    async def _set_deadline_at_end(self, grace_s: float) -> None:
         """Set a deadline once the stream has ended, wherever the pump is blocked.
 
         A server that is shutting down waits for the relay to disconnect.
@@ -424,7 +424,7 @@ class Relay:
         # If the stream is lost, no acknowledgement can be confirmed. Wait briefly; the
         # events will be redelivered.
         is_lost = isinstance(self._source.failure, StreamLost)
-        self._bound(LOST_GRACE_S if is_lost else grace_s)
+        self._set_deadline(LOST_GRACE_S if is_lost else grace_s)
 
 
 def _first(group: ExceptionGroup[Exception]) -> Exception:

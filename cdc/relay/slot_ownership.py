@@ -17,7 +17,7 @@ from cdc.errors import StreamLost
 _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 """Keeps counting during a suspend, which the monotonic clock on Linux does not."""
 
-_HUNG_UP: Final = getattr(select, "POLLRDHUP", 0)
+_POLLRDHUP: Final = getattr(select, "POLLRDHUP", 0)
 
 
 class HeldSlot:
@@ -35,9 +35,9 @@ class HeldSlot:
         self._timeout_s = timeout_s or math.inf
         self._held_until = _now() + self._timeout_s
         self._poll = select.poll()
-        self._poll.register(descriptor, _HUNG_UP)
+        self._poll.register(descriptor, _POLLRDHUP)
 
-    def heard_from_us(self) -> None:
+    def note_sent(self) -> None:
         """Record that a message was just sent to the server."""
         now = _now()
         # A message after the deadline extends nothing: the slot is already free.

@@ -38,12 +38,12 @@ if TYPE_CHECKING:
 
     from cdc.metrics import RelayMetrics
 
-Answer = TypeVar("Answer")
+T = TypeVar("T")
 
 STUCK_AFTER: Final = 3
 """The relay is stuck after this many identical failures at the same position."""
 
-LOOKS_AGAIN_S: Final = 5.0
+RECHECK_INTERVAL_S: Final = 5.0
 """How often a relay that waits for an operator checks whether it can continue."""
 
 _LOGGED: Final = (
@@ -113,15 +113,15 @@ class Supervisor:
         self._is_forced = False
         self._held_up = ""
         self._task: asyncio.Task[Exception | None] | None = None
-        self._repeats = RepeatedFailure(STUCK_AFTER)
-        self._kept_out_since: float | None = time.monotonic()
+        self._repeated_failure = RepeatedFailure(STUCK_AFTER)
+        self._unconnected_since: float | None = time.monotonic()
         """None once Postgres has let us in: what fails later may pass."""
         self._waiting_since: float | None = None
-        self._well_since: float | None = None
+        self._healthy_since: float | None = None
         """Since when a session streams, or stands by."""
         self._has_streamed = self._has_waited = False
         self._latest_error: dict[str, object] = {}
-        self._pauses: Iterator[float] = self._new_pauses()
+        self._pauses: Iterator[float] = self._new_backoff()
         self.state = State.STARTING
         self.reason = ""
         """Why it does not stream, one line; empty while it does."""
@@ -129,19 +129,19 @@ class Supervisor:
     @property
     def has_begun(self) -> bool:
         """Whether startup has reached the slot, or an error that needs an operator."""
-        return self._kept_out_since is None or self.state in OPERATOR
+        return self._unconnected_since is None or self.state in OPERATOR
 
     @property
     def remedy(self) -> str:
         """The remedy for the current reason; empty if there is none."""
-        return self._known_of_reason("remedy")
+        return self._reason_field("remedy")
 
     @property
     def runbook(self) -> str:
         """The runbook section for the current reason; empty unless it is an error."""
-        return self._known_of_reason("runbook")
+        return self._reason_field("runbook")
 
-    def _known_of_reason(self, fact: str) -> str:
+    def _reason_field(self, fact: str) -> str:
         error = str(self._latest_error.get("reason", ""))
         is_reason = error and error in self.reason
         return str(self._latest_error.get(fact, "")) if is_reason else ""
@@ -167,14 +167,14 @@ class Supervisor:
         """Run until stopped, and return the exit code."""
         code: ExitCode | None = None
         while code is None:
-            code = await self._once()
+            code = await self._run_session()
         self._enter(State.STOPPED, self.reason)
         return code
 
-    async def _once(self) -> ExitCode | None:
+    async def _run_session(self) -> ExitCode | None:
         """Run one session; return an exit code, or None to run another."""
         if self._stopping.is_set():
-            return self._told_to_stop()
+            return self._requested_stop_code()
         running, self._recovering = self._recovering, None
         is_recovery = running is not None
         if is_recovery:
@@ -189,13 +189,13 @@ class Supervisor:
             return await self._after(exc, self._session.place if self._session else "")
         finally:
             self._session = None
-            self._metrics.leave_window()
+            self._metrics.detach_window()
         if is_recovery and not self._stopping.is_set():
             self._waiting_since = None
             return None
-        return self._told_to_stop()
+        return self._requested_stop_code()
 
-    def _told_to_stop(self) -> ExitCode:
+    def _requested_stop_code(self) -> ExitCode:
         # An operator is still needed, even if a recheck was just running.
         return ExitCode.OPERATOR if self.state in OPERATOR else ExitCode.CLEAN
 
@@ -218,8 +218,8 @@ class Supervisor:
             # An operator's command may hold the lock; that resolves nothing yet.
             return
         if goes_well and state is not self.state:
-            self._well_since = time.monotonic()
-            self._kept_out_since = self.failure = None
+            self._healthy_since = time.monotonic()
+            self._unconnected_since = self.failure = None
             self._held_up = ""
         if state is State.STREAMING:
             self._has_streamed = True
@@ -234,26 +234,26 @@ class Supervisor:
     async def _after(self, exc: Exception, place: str) -> ExitCode | None:
         """Handle a session's error; return an exit code, or None to continue."""
         # Not the exception itself, whose traceback would keep the events in memory.
-        self._latest_error = facts_of(exc)
-        since, self._well_since = self._well_since, None
+        self._latest_error = log_fields_of(exc)
+        since, self._healthy_since = self._healthy_since, None
         lasted_s = 0.0 if since is None else time.monotonic() - since
         if lasted_s >= self._policy.backoff_max_s:
             # The session was healthy for a while, so the backoff starts over.
-            self._pauses = self._new_pauses()
+            self._pauses = self._new_backoff()
         self._metrics.errors.labels(kind=kind_of(exc)).inc()
         if self._stopping.is_set():
             return self._stopped_by(exc)
-        if self.state in OPERATOR and is_passing(exc):
+        if self.state in OPERATOR and is_transient(exc):
             # A transient error during a recheck; the operator is still needed.
-            await self._wait(LOOKS_AGAIN_S)
+            await self._wait(RECHECK_INTERVAL_S)
             return None
         if isinstance(exc, SlotBusy | SlotNotReady):
             return await self._wait_for_slot(exc)
         self._recovering = self._recovery(exc)
         if self._recovering is not None:
             # It may run for hours, so the startup timeout no longer applies.
-            self._kept_out_since = None
-            _log.warning("recovering", **facts_of(exc))
+            self._unconnected_since = None
+            _log.warning("recovering", **log_fields_of(exc))
             self.reason = self._held_up or str(exc)
             return None
         # After a long time as a standby, rejected credentials may just have rotated.
@@ -263,7 +263,9 @@ class Supervisor:
             return await self._give_up(exc, place)
         # An outage does not count as time spent waiting for the slot.
         self._waiting_since = None
-        if isinstance(exc, DecodingFailed) and self._repeats.seen((str(exc), place)):
+        if isinstance(exc, DecodingFailed) and self._repeated_failure.seen(
+            (str(exc), place)
+        ):
             self._enter(State.STUCK, f"stuck on {place}: {exc}")
         else:
             self._enter(State.RETRYING, str(exc))
@@ -273,7 +275,7 @@ class Supervisor:
     def _stopped_by(self, exc: Exception) -> ExitCode:
         code = exit_code(exc, has_streamed=self._has_streamed)
         retryable = disposition(exc, has_streamed=True) is Disposition.RETRY
-        _log.warning("stopped", **facts_of(exc))
+        _log.warning("stopped", **log_fields_of(exc))
         if self.state in OPERATOR:
             return ExitCode.OPERATOR
         return ExitCode.UNACKNOWLEDGED if retryable else code
@@ -295,7 +297,7 @@ class Supervisor:
     def _refuse_long_wait(self, reason: str, hint: str = "") -> None:
         """Raise SlotWaitExpired once the wait for the slot exceeds its limit."""
         now = time.monotonic()
-        self._kept_out_since = None
+        self._unconnected_since = None
         self._has_waited = True
         if self._waiting_since is None:
             self._waiting_since = now
@@ -305,7 +307,7 @@ class Supervisor:
 
     async def _give_up(self, exc: Exception, place: str) -> ExitCode | None:
         code = exit_code(exc, has_streamed=self._has_streamed)
-        facts = facts_of(exc, place)
+        facts = log_fields_of(exc, place)
         if not isinstance(exc, CdcError | SlotError):
             facts["exc_info"] = exc
         if not is_same(exc, self.failure):
@@ -317,7 +319,7 @@ class Supervisor:
         self._enter(state_of(exc), str(exc))
         if not self._policy.parks:
             return code
-        await self._wait(LOOKS_AGAIN_S)
+        await self._wait(RECHECK_INTERVAL_S)
         return None
 
     async def _wait(self, seconds: float) -> None:
@@ -327,20 +329,20 @@ class Supervisor:
                 await self._stopping.wait()
 
     def _startup_left_s(self) -> float:
-        if self._kept_out_since is None:
+        if self._unconnected_since is None:
             return math.inf
-        waited_s = time.monotonic() - self._kept_out_since
+        waited_s = time.monotonic() - self._unconnected_since
         return self._policy.startup_timeout_s - waited_s
 
     async def _pause(self, exc: Exception, place: str) -> None:
         if isinstance(exc, EventRefused):
             return  # the next session omits that event, so no delay is needed
         pause_s = min(next(self._pauses), max(0.0, self._startup_left_s()))
-        facts = facts_of(exc, place)
+        facts = log_fields_of(exc, place)
         _log.warning(self.state.value, retry_in_s=round(pause_s, 2), **facts)
         await self._wait(pause_s)
 
-    def _new_pauses(self) -> Iterator[float]:
+    def _new_backoff(self) -> Iterator[float]:
         return delays(
             self._policy.backoff_initial_s,
             self._policy.backoff_max_s,
@@ -374,7 +376,7 @@ async def _outcome(session: Recovery) -> Exception | None:
     return None
 
 
-async def uncancelled(asked: Awaitable[Answer], what: str) -> Answer:
+async def uncancelled(asked: Awaitable[T], what: str) -> T:
     """Await something; raise Interrupted if anyone but us cancels it.
 
     A task group treats a cancelled task as finished and continues without it, so the
@@ -389,7 +391,7 @@ async def uncancelled(asked: Awaitable[Answer], what: str) -> Answer:
         raise Interrupted(f"{what} was cancelled, and not by the relay") from exc
 
 
-def is_passing(exc: Exception) -> bool:
+def is_transient(exc: Exception) -> bool:
     """Return whether an error is transient."""
     is_retryable = disposition(exc, has_streamed=True) is Disposition.RETRY
     return isinstance(exc, SlotBusy) or is_retryable
@@ -422,7 +424,7 @@ def kind_of(exc: BaseException) -> str:
     return "bug"
 
 
-def facts_of(exc: BaseException, place: str = "") -> dict[str, object]:
+def log_fields_of(exc: BaseException, place: str = "") -> dict[str, object]:
     """Return the log fields for an error."""
     facts: dict[str, object] = {"kind": kind_of(exc), "reason": str(exc)}
     if hint := getattr(exc, "hint", ""):

@@ -3,7 +3,8 @@
 A partition is dropped when its upper bound is old enough and all its rows are proven to
 be published. It is locked for the final check, so that no row can be added before the
 drop. We give way to any transaction that uses the outbox: writers wait at most
-:data:`LOCK_LIMIT_S` while we request the lock, and :data:`_LOOK_MS` during the check.
+:data:`LOCK_LIMIT_S` while we request the lock, and :data:`_FINAL_CHECK_TIMEOUT_MS`
+during the check.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ LOCK_LIMIT_S: Final = 0.1
 ``deadlock_timeout``, so that we are the one that gives way to an insert that has locked
 parent and partition the other way round."""
 
-_LOOK_MS: Final = 2000
+_FINAL_CHECK_TIMEOUT_MS: Final = 2000
 """Limits the final check, which repeats an earlier one and finds its pages cached."""
 
 _ATTEMPTS: Final = 3
@@ -76,7 +77,7 @@ async def _drop(connection: Connection, rows: Rows) -> str | None:
     table = sql.Identifier(rows.partition.schema, rows.partition.name)
     async with connection.within(None), connection.transaction():
         await connection.run(
-            sql.SQL("SET LOCAL statement_timeout = {}").format(_LOOK_MS)
+            sql.SQL("SET LOCAL statement_timeout = {}").format(_FINAL_CHECK_TIMEOUT_MS)
         )
         await connection.run(
             sql.SQL("LOCK TABLE {} IN ACCESS EXCLUSIVE MODE").format(table)

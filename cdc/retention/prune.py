@@ -33,7 +33,7 @@ from cdc.table.catalog.history import server_started
 from cdc.table.catalog.partitions import Partition, read_partitions
 from cdc.table.catalog.row_transactions import has_txid, is_copied, is_in_a_gap
 from cdc.table.catalog.statements import statement
-from cdc.table.catalog.tables import TIME_TYPES, read_tables, require_rights
+from cdc.table.catalog.tables import TIME_TYPES, read_tables, require_privileges
 from cdc.table.catalog.time_zones import read_zones
 from cdc.table.catalog.xid_sql import SNAPSHOT_XMAX
 from slots.errors import QueryInterrupted, ServerUnavailable
@@ -237,7 +237,7 @@ class _TablePruner:
         if table.oid is None:
             raise RequirementMissing(f"table {self._table} does not exist")
         partitions = await read_partitions(self._connection, table.oid)
-        await require_rights(
+        await require_privileges(
             self._connection,
             [partition.oid for partition in partitions],
             privileges=["SELECT", "DELETE"],

@@ -43,7 +43,7 @@ _KUBERNETES: Final = re.compile(
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Given:
+class RawSettings:
     """What the user has set, not yet validated.
 
     Attributes:
@@ -62,10 +62,10 @@ class Given:
 
 def load_settings() -> Settings:
     """Read all settings; raise SettingsError with a line for each problem."""
-    return validated(read_given().values)
+    return validated(read_raw_settings().values)
 
 
-def read_given(*, must_exist: bool = True) -> Given:
+def read_raw_settings(*, must_exist: bool = True) -> RawSettings:
     """Merge the TOML file, ``.env`` and the environment; later sources win.
 
     ``must_exist`` applies to a file that ``--config`` names.
@@ -99,7 +99,9 @@ def read_given(*, must_exist: bool = True) -> Given:
     ]
     _refuse(problems)
     warnings = list(_warnings(values, origins, dotenv, str(dotenv_path)))
-    return Given(values=values, origins=origins, warnings=warnings, toml=toml_path)
+    return RawSettings(
+        values=values, origins=origins, warnings=warnings, toml=toml_path
+    )
 
 
 def validated(values: Mapping[str, Any]) -> Settings:

@@ -23,13 +23,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from pathlib import Path
 
-    from cdc.settings.loading import Given
+    from cdc.settings.loading import RawSettings
 
 _ADDRESSES: Final = {DSN, *(one.address_setting for one in sink_kinds().values())}
 """A connector may reach the same servers under other names."""
 
 
-def additions(proposed: Mapping[str, Any], given: Given) -> dict[str, Any]:
+def additions(proposed: Mapping[str, Any], given: RawSettings) -> dict[str, Any]:
     """Return the proposed settings that the TOML file lacks, without secrets.
 
     An address that is set already wins. Raises SettingsError if any other proposed

@@ -30,10 +30,10 @@ if TYPE_CHECKING:
     from cdc.table.requirements.unmapped import Unmapped
 
 TABLES: Final = "CDC_OUTBOX__TABLES"
-_ALWAYS: Final = ("id", "aggregate_type", "key", "type", "payload")
+_CORE_ROLES: Final = ("id", "aggregate_type", "key", "type", "payload")
 _SETTINGS: Final = {
     role: f"CDC_OUTBOX__COLUMNS__{role.upper()}"
-    for role in (*_ALWAYS, "headers", "partition_key")
+    for role in (*_CORE_ROLES, "headers", "partition_key")
 } | {"age": "CDC_RETENTION__AGE_COLUMN", "topic": "CDC_OUTBOX__TOPIC"}
 _HEADERS: Final = "CDC_RECORD__HEADERS"
 _ANY_SCHEMA: Final = "*"
@@ -121,7 +121,7 @@ def settings_for(
     values = {role: _value(role, column) for role, column in roles.items() if column}
     # A column named headers is detected by default, and then never stops the relay.
     # A table that is mapped already must not gain headers when init is run again.
-    if roles.get("headers") == "headers" or kept.keys() >= set(_ALWAYS):
+    if roles.get("headers") == "headers" or kept.keys() >= set(_CORE_ROLES):
         values.pop("headers", None)
     if sink is not None and sink.topic_without_type and not roles.get("type"):
         values.setdefault("topic", sink.topic_without_type)
@@ -130,7 +130,7 @@ def settings_for(
         TABLES: settings.outbox.tables if is_listed else str(table.table_name),
         **{
             names[role]: value
-            for role, value in (dict.fromkeys(_ALWAYS, "") | values | kept).items()
+            for role, value in (dict.fromkeys(_CORE_ROLES, "") | values | kept).items()
         },
     }
     if sink is not None:
@@ -172,7 +172,7 @@ def _roles(
 
     def choose(role: str, columns: list[str]) -> str:
         choices = {_value(role, column): column for column in columns}
-        if role in _ALWAYS and role not in REQUIRED:
+        if role in _CORE_ROLES and role not in REQUIRED:
             choices[""] = ""
         elif role == "topic":
             choices[by_name(validated({}))[names[role]]] = ""

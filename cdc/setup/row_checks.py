@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from cdc.check_result import failure, ok, warning
 from cdc.errors import ColumnMissing, SettingsError
 from cdc.setup.remedies import setting_at_fault
-from cdc.table.catalog.tables import TIME_TYPES, read_tables, require_rights
+from cdc.table.catalog.tables import TIME_TYPES, read_tables, require_privileges
 from cdc.table.catalog.time_zones import read_zones
 from cdc.table.requirements.column_types import check_types
 from cdc.table.requirements.tables import is_table
@@ -90,7 +90,7 @@ class RowChecks:
         try:
             outbox = outbox_table(table, config.source, config.mapping)
             columns = [column.name for column in outbox.relation.columns]
-            await require_rights(
+            await require_privileges(
                 connection, [table.oid or 0], columns=[*columns, "xmin"]
             )
             rows = await read_sample(
@@ -109,9 +109,9 @@ class RowChecks:
             return [], [
                 warning(_NAME, f"no rows of {name} were checked: {exc}", "try again")
             ]
-        return rows, [self._judged(table, rows)]
+        return rows, [self._check_sample(table, rows)]
 
-    def _judged(self, table: Table, rows: list[SampledRow]) -> CheckResult:
+    def _check_sample(self, table: Table, rows: list[SampledRow]) -> CheckResult:
         name = table.table_name
         if not rows:
             return ok(_NAME, f"{name} has no rows to check yet")
@@ -182,7 +182,7 @@ class RowChecks:
                 " CDC_RETENTION__AGE_COLUMN",
             )
         try:
-            await require_rights(
+            await require_privileges(
                 connection, [table.oid or 0], privileges=["SELECT", "DELETE"]
             )
             zones = await read_zones(

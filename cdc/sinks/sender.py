@@ -160,7 +160,7 @@ class _Session:
         self._batches: dict[int, _Batch] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._timers: dict[object, asyncio.TimerHandle] = {}
-        self._room = asyncio.Event()
+        self._has_room = asyncio.Event()
         self._failure: Exception | None = None
         self._published = self._started = 0  # numbers of the newest such batches
         self._last_batch = math.inf  # later ones are withdrawn
@@ -184,8 +184,8 @@ class _Session:
 
     async def publish(self, batch: EventBatch) -> Delivery:
         while self._queues.flowing > _MAX_FLOWING and self._is_accepting:
-            self._room.clear()
-            await self._room.wait()
+            self._has_room.clear()
+            await self._has_room.wait()
         if self._failure is not None:
             raise self._failure
         self._published += 1
@@ -229,7 +229,7 @@ class _Session:
         for batch in [*self._batches.values()]:
             if batch.number > number and batch not in failing:
                 self._abandon(batch, Withdrawn())
-        self._room.set()
+        self._has_room.set()
 
     async def close(self) -> None:
         self._fail(SinkUncertain("the sink was closed with events unacknowledged"))
@@ -243,7 +243,7 @@ class _Session:
             task.cancel()
         for batch in [*self._batches.values()]:
             self._abandon(batch, self._failure)
-        self._room.set()
+        self._has_room.set()
 
     def _abandon(self, batch: _Batch, error: Exception) -> None:
         del self._batches[batch.number]
@@ -254,9 +254,9 @@ class _Session:
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = self._loop.create_task(work, name="sender")
         self._tasks.add(task)
-        task.add_done_callback(self._finished)
+        task.add_done_callback(self._on_task_done)
 
-    def _finished(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and isinstance(error := task.exception(), Exception):
             self._fail(error)
@@ -321,7 +321,7 @@ class _Session:
         if self._delayed.pop(queue, None) is not None and not self._delayed:
             _log.info("delivery_resumed")
         done = self._queues.advance(queue, count)
-        self._room.set()
+        self._has_room.set()
         return [(one.event, one.batch) for one in done]
 
     def _settle(self, event: Event, batch: _Batch) -> None:
@@ -339,7 +339,7 @@ class _Session:
 
     def _failed(self, queue: _Queue, error: CdcError) -> None:
         self._queues.fail(queue)
-        self._room.set()
+        self._has_room.set()
         others_succeed = queue.failures > 1 and self._delivered > queue.deliveries_seen
         queue.deliveries_seen = self._delivered
         if isinstance(error, SinkUncertain):

@@ -38,15 +38,15 @@ class Draining(Attempt):
         """The last stored position; None before the session has started."""
         return None if self._relay is None else self._relay.position
 
-    async def _run_beside(
+    async def _run_with_monitors(
         self, relay: Relay, watching: Coroutine[Any, Any, None]
     ) -> None:
         async with alongside(self._stop_when_done(relay)):
-            await super()._run_beside(relay, watching)
+            await super()._run_with_monitors(relay, watching)
 
     async def _stop_when_done(self, relay: Relay) -> None:
         while not self._is_done(relay):
-            if self._metrics.unanswered_s() > STALL_LIMIT_S:
+            if self._metrics.oldest_unacknowledged_s() > STALL_LIMIT_S:
                 why = next(iter(self._sink.troubles), "the sink does not answer")
                 raise Undelivered(
                     f"the backlog cannot be published: {why}",

@@ -105,7 +105,7 @@ _CODE: Final = re.compile(
     rb'ErrorResponse\s+S "[^"]*" (?:V "[A-Z]+" )?C "([0-9A-Z]{5})"'
 )
 _POLL_S: Final = 1.0
-_REMEMBERED: Final = 100
+_MAX_CACHED: Final = 100
 _known: dict[str, list[str]] = {}
 """Cached SQLSTATEs by error message.
 
@@ -205,7 +205,7 @@ def refusal_codes(conninfo: str, text: str, *, limit_s: float) -> list[str]:
     codes = _known.get(text)
     if codes is None:
         codes = _ask(conninfo, limit_s=limit_s)
-        if codes and CONNECTED not in codes and len(_known) < _REMEMBERED:
+        if codes and CONNECTED not in codes and len(_known) < _MAX_CACHED:
             _known[text] = codes
     return codes
 

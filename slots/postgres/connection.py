@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from psycopg.abc import Params, PQGen, QueryNoTemplate
 
 
-Answer = TypeVar("Answer")
+T = TypeVar("T")
 Record = TypeVar("Record")
 
 STATEMENT_LIMIT_S: Final = 30.0
@@ -156,7 +156,7 @@ class Connection(psycopg.AsyncConnection[TupleRow]):
                 f"{self.address}: no answer within {limit_s:g} s"
             ) from None
 
-    async def wait(self, gen: PQGen[Answer], *_args: Any, **_kwargs: Any) -> Answer:
+    async def wait(self, gen: PQGen[T], *_args: Any, **_kwargs: Any) -> T:
         """Wait as psycopg does, but with a timeout and prompt cancellation."""
         loop = asyncio.get_running_loop()
         cutting = loop.call_later(self.limit_s, cut, self) if self.limit_s else None

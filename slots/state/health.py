@@ -183,7 +183,8 @@ def diagnose(
         )
     measured = (*_sizes(found), *_transactions(found), *_consumer(found))
     return replace(
-        found, findings=(*_states(found, limits), *_judged(measured, limits, was))
+        found,
+        findings=(*_states(found, limits), *_threshold_findings(measured, limits, was)),
     )
 
 
@@ -224,7 +225,9 @@ def server_health(
         " needs a restart"
     )
     share = used / limit if limit else None
-    found = list(_judged([(Kind.SLOT_COUNT, share, text, remedy)], limits, was))
+    found = list(
+        _threshold_findings([(Kind.SLOT_COUNT, share, text, remedy)], limits, was)
+    )
     if limits.no_wal_limit and server.max_slot_wal_keep_bytes is None and used:
         text = "max_slot_wal_keep_size is -1: a dead consumer can fill the disk"
         remedy = f"set a limit that fits the disk: {wal_limit(WAL_LIMIT)}"
@@ -279,7 +282,7 @@ def inactivity(slot: Slot, trend: Trend) -> tuple[str, str]:
     return text, f"{remedy}; if it is decommissioned, `slots drop {slot.name}`"
 
 
-def _judged(
+def _threshold_findings(
     measured: Iterable[_Measured], limits: Limits, was: Mapping[Kind, Level]
 ) -> Iterator[Finding]:
     for kind, value, text, remedy in measured:

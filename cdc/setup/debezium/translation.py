@@ -194,7 +194,7 @@ def translate(
     check_columns(report, router, outboxes, converters)
     _reject_by_value(report, has_schemas="json_schema" in converters.values())
     ignore_unknown(report, router)
-    _judge_rest(report)
+    _classify_remaining(report)
     return report.finish()
 
 
@@ -239,7 +239,7 @@ def _reject_by_value(report: Report, *, has_schemas: bool) -> None:
             report.reject(option, "it changes the schemas in records")
 
 
-def _judge_rest(report: Report) -> None:
+def _classify_remaining(report: Report) -> None:
     for option, values, advice in _EFFECTS:
         if report.options.get(option, "").lower() in values.split("|"):
             report.warn(option, advice)

@@ -15,12 +15,12 @@ if TYPE_CHECKING:
     from pathlib import Path
     from typing import Self
 
-Answer = TypeVar("Answer")
+T = TypeVar("T")
 
 _LIMIT_S: Final = 30.0
 """A disk that takes longer than this is considered hung."""
 
-_LEAVE_LIMIT_S: Final = 2.0
+_CLOSE_TIMEOUT_S: Final = 2.0
 _ANY_MODE: Final = 0o777
 _FIRST_MODE: Final = 0o644
 
@@ -42,9 +42,9 @@ class DiskWork:
 
     async def __aexit__(self, *exc: object) -> None:
         if self._working:
-            await asyncio.wait(self._working, timeout=_LEAVE_LIMIT_S)
+            await asyncio.wait(self._working, timeout=_CLOSE_TIMEOUT_S)
 
-    async def _in_thread(self, work: Callable[[], Answer]) -> Answer:
+    async def _in_thread(self, work: Callable[[], T]) -> T:
         """Run ``work`` in a thread. On a timeout, the thread keeps running."""
         working = asyncio.ensure_future(asyncio.to_thread(work))
         self._working = {one for one in self._working if not one.done()} | {working}
@@ -57,7 +57,7 @@ class DiskWork:
             ) from exc
 
 
-def let_in(descriptor: int, events: Path) -> None:
+def copy_owner_and_mode(descriptor: int, events: Path) -> None:
     """Give a sidecar file the owner and the mode of the events file.
 
     A command run by another user, such as root, must not lock the relay out. If the

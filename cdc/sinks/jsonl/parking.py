@@ -21,7 +21,7 @@ import orjson
 from cdc.check_result import failure, ok
 from cdc.errors import SinkUnavailable
 from cdc.sinks.interface import ParkedRecords
-from cdc.sinks.jsonl.disk import DiskWork, let_in, sync_folder
+from cdc.sinks.jsonl.disk import DiskWork, copy_owner_and_mode, sync_folder
 from cdc.wal.large_strings import abridged
 
 if TYPE_CHECKING:
@@ -108,7 +108,7 @@ class FileParking(DiskWork):
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX)
                 if is_new:
-                    let_in(descriptor, self._events)
+                    copy_owner_and_mode(descriptor, self._events)
                 size = os.fstat(descriptor).st_size
                 if size and os.pread(descriptor, 1, size - 1) != b"\n":
                     # A crash left a partial line, which was never acknowledged.

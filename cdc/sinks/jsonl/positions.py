@@ -27,7 +27,7 @@ from cdc.errors import (
     SinkUnavailable,
 )
 from cdc.sinks import StoredPosition, WriteInterval
-from cdc.sinks.jsonl.disk import DiskWork, let_in, sync_folder
+from cdc.sinks.jsonl.disk import DiskWork, copy_owner_and_mode, sync_folder
 from cdc.sinks.jsonl.parking import FileParking
 from cdc.sinks.jsonl.reader import newest_position
 from cdc.sinks.stores.newest_parked import newest_parked
@@ -60,7 +60,7 @@ class SidecarPositions(DiskWork):
     def __init__(self, path: str) -> None:
         super().__init__(Path(path + SUFFIX))
         self._events = Path(path)
-        self._turn = threading.Lock()
+        self._mutex = threading.Lock()
 
     async def read(self, name: str) -> StoredPosition | None:
         """Return the last write of the highest term, or None if there is none.
@@ -150,7 +150,7 @@ class SidecarPositions(DiskWork):
     @contextmanager
     def _locked(self) -> Iterator[None]:
         """Exclude other threads, and commands that write alongside the relay."""
-        with self._turn:
+        with self._mutex:
             while True:
                 with ExitStack() as stack:
                     # Without a file no relay has started yet. Other errors are
@@ -170,7 +170,7 @@ class SidecarPositions(DiskWork):
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW
         descriptor = os.open(fresh, flags, _MODE)
         try:
-            let_in(descriptor, self._events)
+            copy_owner_and_mode(descriptor, self._events)
             view = memoryview(content)
             while view:
                 view = view[os.write(descriptor, view) :]

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 STDOUT: Final = "-"
 _PIECE: Final = 64 * 1024
 _POLL_MS: Final = 100
-_LEAVE_LIMIT_S: Final = 2.0
+_CLOSE_TIMEOUT_S: Final = 2.0
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT, errno.EIO)
 
 
@@ -97,11 +97,11 @@ class JsonlSink(Sink):
         self._descriptor = -1
         self._is_file = False
         self._is_torn = False
-        self._leaving = threading.Event()
+        self._closing = threading.Event()
         self._writing: asyncio.Future[None] | None = None
 
     async def __aenter__(self) -> Self:
-        self._leaving.clear()
+        self._closing.clear()
         if self._path == STDOUT:
             self._descriptor = sys.stdout.fileno()
         else:
@@ -110,10 +110,10 @@ class JsonlSink(Sink):
         return self
 
     async def __aexit__(self, *exc: object) -> None:
-        self._leaving.set()
+        self._closing.set()
         writing, self._writing = self._writing, None
         if writing is not None:
-            await asyncio.wait([writing], timeout=_LEAVE_LIMIT_S)
+            await asyncio.wait([writing], timeout=_CLOSE_TIMEOUT_S)
         if self._path == STDOUT:
             return
         if writing is None or writing.done():
@@ -161,7 +161,7 @@ class JsonlSink(Sink):
         view = memoryview(lines)
         try:
             while view:
-                piece = view if self._is_file else view[: self._room()]
+                piece = view if self._is_file else view[: self._writable_bytes()]
                 view = view[os.write(self._descriptor, piece) :]
         finally:
             written = len(lines) - len(view)
@@ -184,12 +184,12 @@ class JsonlSink(Sink):
                 hint="none needed: it is recreated with the latest events",
             )
 
-    def _room(self) -> int:
+    def _writable_bytes(self) -> int:
         """Wait until the pipe is writable; return a size that cannot block."""
         poll = select.poll()
         poll.register(self._descriptor, select.POLLOUT)
         while not poll.poll(_POLL_MS):
-            if self._leaving.is_set():
+            if self._closing.is_set():
                 raise SinkUncertain(f"{self._path}: closed while nothing was reading")
         return select.PIPE_BUF
 

@@ -25,8 +25,8 @@ from cdc.sinks.kafka.client.errors import (
 )
 from cdc.sinks.kafka.client.options import (
     HOST_NAME_REMEDY,
-    believes_any_host,
     lacks_codec,
+    skips_host_name_check,
 )
 from cdc.sinks.kafka.client.producer import producer_for_checks
 from cdc.sinks.kafka.client.topics import (
@@ -36,7 +36,7 @@ from cdc.sinks.kafka.client.topics import (
     RETENTION,
     TopicDirectory,
     grant,
-    lacking,
+    missing_acls,
     without_transactional_id,
 )
 from cdc.sinks.kafka.exactly_once.fence import Fence
@@ -61,7 +61,7 @@ _OLDEST: Final = "message.timestamp.before.max.ms"
 _UNCLEAN: Final = "unclean.leader.election.enable"
 _SAFE_REPLICAS: Final = 3
 _SAFE_IN_SYNC: Final = 2
-_JUDGED: Final = (
+_CHECKED_CONFIGS: Final = (
     _UNCLEAN,
     IN_SYNC,
     MAX_MESSAGE_BYTES,
@@ -82,7 +82,7 @@ async def check_cluster(
                 ok("kafka.broker", f"Kafka at {settings.bootstrap_servers} answers"),
                 ok("kafka.credentials", "a producer can connect"),
             ]
-            if believes_any_host(settings):
+            if skips_host_name_check(settings):
                 found.append(
                     warning(
                         "kafka.tls",
@@ -114,8 +114,10 @@ async def check_exactly_once(
     try:
         async with producer_for_checks(settings, transactional_id) as producer:
             async with asyncio.timeout(_PROOF_LIMIT_S):
-                await Fence(producer, transactional_id).prove_rights()
-                is_fenced = await _refuses_older(producer, topic, transactional_id)
+                await Fence(producer, transactional_id).require_id_access()
+                is_fenced = await _rejects_fenced_producer(
+                    producer, topic, transactional_id
+                )
     except (CdcError, KafkaError, OSError, NotImplementedError) as exc:
         error = named(exc, "a transaction")
         if isinstance(exc, TransactionalIdAuthorizationFailed):
@@ -131,7 +133,9 @@ async def check_exactly_once(
     return (failure if settings.require_exactly_once else warning)(name, found, remedy)
 
 
-async def _refuses_older(producer: Producer, topic: str, transactional_id: str) -> bool:
+async def _rejects_fenced_producer(
+    producer: Producer, topic: str, transactional_id: str
+) -> bool:
     """Return whether a partition rejects a producer that another one has fenced.
 
     Never sends a batch whose epoch is above the partition's. After a transaction, that
@@ -166,13 +170,15 @@ async def _check_topic(
     try:
         await directory.look_up([topic])
         known = directory.known(topic)
-        configs = await directory.configs([topic], _JUDGED) if known else {}
-        unreadable = await _read_back_fault(producer, settings, known) if known else []
+        configs = await directory.configs([topic], _CHECKED_CONFIGS) if known else {}
+        unreadable = (
+            await _read_back_problem(producer, settings, known) if known else []
+        )
     except CdcError as exc:
         return [failure("kafka.topic", str(exc), exc.hint)]
     if topic in directory.denied:
         rights = directory.denied[topic]
-        seen = f"topic {topic} {lacking(settings, topic, *rights)}"
+        seen = f"topic {topic} {missing_acls(settings, topic, *rights)}"
         return [failure("kafka.topic", seen, grant(settings, topic, *rights))]
     if known is None:
         return [_missing(settings, topic)]
@@ -191,10 +197,15 @@ async def _check_topic(
             ),
         ]
     durable = _durability(topic, configs[topic], *directory.replicas(topic))
-    return [found, *_judged(topic, configs[topic], settings), *durable, *unreadable]
+    return [
+        found,
+        *_check_configs(topic, configs[topic], settings),
+        *durable,
+        *unreadable,
+    ]
 
 
-async def _read_back_fault(
+async def _read_back_problem(
     producer: Producer, settings: KafkaSettings, topic: Topic
 ) -> list[CheckResult]:
     """Report a topic that exactly-once delivery could not read back after a crash."""
@@ -226,7 +237,7 @@ def _missing(settings: KafkaSettings, topic: str) -> CheckResult:
     )
 
 
-def _judged(
+def _check_configs(
     topic: str, configs: Mapping[str, str], settings: KafkaSettings
 ) -> Iterator[CheckResult]:
     yield _size(topic, int(configs.get(MAX_MESSAGE_BYTES, 0)), settings)

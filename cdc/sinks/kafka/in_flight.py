@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from cdc.sinks.kafka.state import SinkState
     from cdc.sinks.kafka.stores.published_offsets import PublishedOffsets
 
-ANSWER_GRACE_S: Final = 2.0
+RESPONSE_GRACE_S: Final = 2.0
 """After a rejection, wait this long for the responses of other brokers. What they
 acknowledge need not be resent."""
 
@@ -155,7 +155,7 @@ class InFlight:
             # The producer has already stopped sending.
             self._producer.fail_queued()
             self._grace_timer = asyncio.get_running_loop().call_later(
-                ANSWER_GRACE_S, self._fail_batches, first
+                RESPONSE_GRACE_S, self._fail_batches, first
             )
 
     def _acknowledge(self, batch: RecordBatch, offset: int) -> None:

@@ -33,7 +33,7 @@ _REFUSED: Final = frozenset({2, 17, 21, 35, 42, 43, 76, 87})
 
 
 _MIB: Final = 1024 * 1024
-_MOMENT_MS: Final = 1000
+_NEAR_NOW_MS: Final = 1000
 """A timestamp this close to now counts as the time of publishing."""
 
 
@@ -74,11 +74,11 @@ class LearnedLimits:
                 f" ({self.fence_faults[0]})"
             )
 
-    def is_apart(self, topic: str) -> bool:
+    def needs_own_producer(self, topic: str) -> bool:
         """Return whether a topic's events need a separate producer."""
         return topic in self.denied or topic in self.stalled
 
-    def is_taken(self, topic: str) -> None:
+    def mark_accepted(self, topic: str) -> None:
         """Record that a topic accepts events again."""
         self.denied.discard(topic)
         self.stalled.pop(topic, None)
@@ -169,7 +169,7 @@ class LearnedLimits:
                 " message.timestamp.before.max.ms and message.timestamp.after.max.ms of"
                 " the topic",
             )
-        is_now = distance < _MOMENT_MS
+        is_now = distance < _NEAR_NOW_MS
         self.clock_limits[batch.topic] = 0 if is_now else min(before, distance) // 2
         return SinkUncertain(
             f"{batch.where}: the broker refuses the commit time of an event among"

@@ -131,7 +131,7 @@ class Session:
                 # Events that were queued after the failure would never be failed.
                 raise sender.in_flight.error
             # Checked for each topic in turn, because sending may suspend.
-            must_wait = name in waiting or sender.state.learned.is_apart(name)
+            must_wait = name in waiting or sender.state.learned.needs_own_producer(name)
             topic = None if must_wait else sender.ready_topic(name)
             if topic is None:
                 waiting.add(name, events, delivery)

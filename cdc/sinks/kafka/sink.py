@@ -21,9 +21,9 @@ from cdc.sinks.kafka.checks import check_cluster, check_exactly_once
 from cdc.sinks.kafka.client.cluster import KafkaClient
 from cdc.sinks.kafka.client.options import (
     HOST_NAME_REMEDY,
-    believes_any_host,
     client_arguments,
     codec_of,
+    skips_host_name_check,
 )
 from cdc.sinks.kafka.reader import KafkaReader
 from cdc.sinks.kafka.refusals import larger_records
@@ -94,7 +94,7 @@ class KafkaSink(Sink):
         self._state = SinkState(settings, client_id, self._call_before_send)
         self._session: Session | None = None
         self._appended_once = False
-        self._must_warn_of_host_names = believes_any_host(settings)
+        self._must_warn_of_host_names = skips_host_name_check(settings)
         self.positions = KafkaPositions(settings, client_id)
         self.parking: ParkingPlace | None = KafkaParking(
             settings, client_id, self.positions

@@ -16,7 +16,7 @@ import structlog
 from cdc.errors import CdcError, SinkDenied, SinkUnavailable, SinkUncertain
 from cdc.sinks.kafka.client.batches import KafkaDelivery
 from cdc.sinks.kafka.client.producer import Producer
-from cdc.sinks.kafka.client.topics import TopicDirectory, lacking
+from cdc.sinks.kafka.client.topics import TopicDirectory, missing_acls
 from cdc.sinks.kafka.held_topics import HeldTopics, pauses_s
 from cdc.sinks.kafka.sender import Sender
 
@@ -88,7 +88,9 @@ class WaitingTopics:
         """Return why each topic waits. A topic that is merely missing has no entry."""
         sender, learned = self._sender, self._learned
         settings = sender.state.settings
-        denied = {name: lacking(settings, name, "Write") for name in learned.denied}
+        denied = {
+            name: missing_acls(settings, name, "Write") for name in learned.denied
+        }
         unfenced = {} if sender.once is None else sender.once.reasons
         return ChainMap(learned.stalled, unfenced, sender.topics.reasons, denied)
 
@@ -114,7 +116,9 @@ class WaitingTopics:
 
     async def _release(self, name: str) -> None:
         sender = self._sender
-        if self._learned.is_apart(name) and not await self._has_recovered(name):
+        if self._learned.needs_own_producer(name) and not await self._has_recovered(
+            name
+        ):
             return
         while sender.in_flight.error is None:
             async with sender.lock:
@@ -150,7 +154,7 @@ class WaitingTopics:
         del self._trials[name]
         if not trial.result():
             return False
-        self._learned.is_taken(name)
+        self._learned.mark_accepted(name)
         self._held.release(name, held)
         return True
 

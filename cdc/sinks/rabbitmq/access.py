@@ -112,7 +112,7 @@ class Broker:
             commands.Exchange.Declare, exchange=self.exchange, passive=True
         )
         try:
-            await self.ask_once(connection, declare)
+            await self.request_on_own_channel(connection, declare)
         except ChannelClosed as exc:
             raise self.refusal(exc) from exc
 
@@ -137,16 +137,16 @@ class Broker:
     async def _obstacle(self, connection: Connection, exchange: str) -> str:
         try:
             if self.refuses_routes:
-                await self.require_rights(
+                await self.require_permissions(
                     connection, *parts_of(exchange, self.exchange)
                 )
             elif self._refuses_exchanges or not exchange.isascii():
-                await self.require_rights(connection, exchange)
+                await self.require_permissions(connection, exchange)
             elif exchange:  # the default exchange always exists
                 declare = request(
                     commands.Exchange.Declare, exchange=exchange, passive=True
                 )
-                await self.ask_once(connection, declare)
+                await self.request_on_own_channel(connection, declare)
         except ChannelClosed as exc:
             return self._obstacle_in(exc, exchange)
         except CdcError as exc:
@@ -163,7 +163,7 @@ class Broker:
             remedy = self.grant_topics(parts_of(exchange, self.exchange)[0])
         return f"is refused: {exc}; allow it with `{remedy}`"
 
-    async def require_rights(
+    async def require_permissions(
         self, connection: Connection, exchange: str, routing_key: str | None = None
     ) -> None:
         """Raise ChannelClosed unless the user may publish to an exchange.
@@ -186,7 +186,7 @@ class Broker:
         else:
             await connection.close_channel(channel)
 
-    async def make_exchange(self) -> list[str]:
+    async def ensure_exchange(self) -> list[str]:
         """Create the exchange if it is missing; return what was created.
 
         Exchanges that rows name are left to their consumers.
@@ -202,7 +202,7 @@ class Broker:
                 durable=True,
             )
             try:
-                await self.ask_once(connection, declare)
+                await self.request_on_own_channel(connection, declare)
             except ChannelClosed as exc:
                 raise self.refusal(exc) from exc
             return [f"exchange {self.exchange} created"]
@@ -210,7 +210,9 @@ class Broker:
             await connection.close()
         return []
 
-    async def ask_once(self, connection: Connection, command: Any) -> None:
+    async def request_on_own_channel(
+        self, connection: Connection, command: Any
+    ) -> None:
         """Send a request on a channel of its own, because a refusal closes it."""
         channel = await connection.open_channel()
         await connection.ask(channel, command)

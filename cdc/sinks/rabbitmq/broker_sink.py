@@ -8,7 +8,7 @@ import structlog
 
 from cdc.errors import RecordTooLarge
 from cdc.outbox.event import without_detected_headers
-from cdc.outbox.headers import FINISHED
+from cdc.outbox.headers import PREBUILT_HEADER
 from cdc.sinks.interface import Sink
 from cdc.sinks.rabbitmq.access import Broker
 from cdc.sinks.rabbitmq.kind import naming_of
@@ -72,7 +72,7 @@ def without_headers(
     message, which no worker would receive without them.
     """
     plain = without_detected_headers(event)
-    if plain is None or FINISHED in dict(event.headers):
+    if plain is None or PREBUILT_HEADER in dict(event.headers):
         raise rejection
     encoded = encode(plain)
     _log.warning(

@@ -48,11 +48,11 @@ async def _prove_rights(broker: Broker, connection: Connection) -> None:
     queue = queue_of(f"check-{secrets.token_hex(8)}")
     try:
         declare = commands.Queue.Declare(queue=queue, exclusive=True)
-        await broker.ask_once(connection, declare)
+        await broker.request_on_own_channel(connection, declare)
     except ChannelClosed as exc:
         raise broker.refusal(exc) from exc
     if broker.exchange:
         try:
-            await broker.require_rights(connection, broker.exchange)
+            await broker.require_permissions(connection, broker.exchange)
         except ChannelClosed as exc:
             raise broker.refusal(exc) from exc

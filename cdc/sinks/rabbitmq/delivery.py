@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
     from cdc.errors import CdcError
 
-MOST_COUNTED: Final = 1000
+MAX_COUNTED_KEYS: Final = 1000
 """Limits the routing keys that are counted; there may be one per customer."""
 
 
@@ -53,5 +53,5 @@ def count(taken: dict[str, Taken], arrived: Mapping[str, int]) -> None:
     for route, events in arrived.items():
         before = taken.pop(route, None)
         taken[route] = Taken(events + (before.events if before else 0), now_s)
-        if len(taken) > MOST_COUNTED:
+        if len(taken) > MAX_COUNTED_KEYS:
             del taken[next(iter(taken))]

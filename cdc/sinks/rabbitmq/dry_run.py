@@ -59,7 +59,7 @@ async def _accepts_empty_message(broker: Broker, message: Message) -> bool:
     exchange, _ = parts_of(message.route, broker.exchange)
     connection = await broker.connect()
     try:
-        await broker.require_rights(connection, exchange)
+        await broker.require_permissions(connection, exchange)
     except (ChannelClosed, ProtocolViolation):
         return False
     finally:

@@ -75,7 +75,7 @@ class Fence:
             elif is_held:
                 # One per connection, so that a node that fails strands only one.
                 delete = request(commands.Queue.Delete, queue=name)
-                await self._broker.ask_once(connection, delete)
+                await self._broker.request_on_own_channel(connection, delete)
             else:
                 is_held = True
         if not is_held:
@@ -94,7 +94,7 @@ class Fence:
         deadline, is_node_up = clock() + LOCK_LIMIT_S, None
         while True:
             try:
-                await self._broker.ask_once(connection, declare)
+                await self._broker.request_on_own_channel(connection, declare)
             except ChannelClosed as exc:
                 if exc.code != LOCKED:
                     raise
@@ -124,7 +124,7 @@ class Fence:
         connection = await self._broker.connect()
         try:
             async with asyncio.timeout(NODE_LIMIT_S):
-                await self._broker.ask_once(connection, declare)
+                await self._broker.request_on_own_channel(connection, declare)
         except TimeoutError:
             return False
         except ChannelClosed as exc:

@@ -14,7 +14,7 @@ from functools import reduce
 from operator import getitem
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from cdc.outbox.headers import FINISHED
+from cdc.outbox.headers import PREBUILT_HEADER
 from cdc.sinks.rabbitmq.names import MAX_SHORT, check_exchange
 
 if TYPE_CHECKING:
@@ -25,13 +25,13 @@ if TYPE_CHECKING:
 COPIES: Final = ("CC", "BCC")
 """Headers that RabbitMQ reads as further routing keys."""
 
-_MOST_MS: Final = 2**32 - 1
+_MAX_EXPIRATION_MS: Final = 2**32 - 1
 _FIRST_FLAG: Final = 1 << 15
 _LONG: Final = struct.Struct(">I")
 _TIME: Final = struct.Struct(">Q")
 
 
-class Finished(NamedTuple):
+class PrebuiltMessage(NamedTuple):
     """A prebuilt message that is ready to send.
 
     ``properties`` is encoded as in a content header frame, starting with the flags. It
@@ -47,13 +47,13 @@ class Finished(NamedTuple):
     virtual_host: object
 
 
-def finished_message(event: Event) -> Finished:
+def prebuilt_message(event: Event) -> PrebuiltMessage:
     """Decode the prebuilt message of an event.
 
     Raises ValueError, which names the invalid field.
     """
     try:
-        given = json.loads(dict(event.headers)[FINISHED] or b"null")
+        given = json.loads(dict(event.headers)[PREBUILT_HEADER] or b"null")
         message = _of_type(given, dict, "it", "an object")
         properties = dict(
             _of_type(message.get("properties", {}), dict, "properties", "an object")
@@ -62,7 +62,7 @@ def finished_message(event: Event) -> Finished:
         for name, default in (("message_id", event.event_id), ("delivery_mode", 2)):
             if properties.get(name) is None:
                 properties[name] = default
-        return Finished(
+        return PrebuiltMessage(
             exchange=_exchange(message),
             routing_key=_name(message, "routing_key"),
             is_mandatory=_of_type(
@@ -181,7 +181,7 @@ def _time(value: Any, name: str) -> bytes:
 
 def _expiration(value: Any, name: str) -> bytes:
     text = _short(value, name)
-    if not (value.isascii() and value.isdecimal() and int(value) <= _MOST_MS):
+    if not (value.isascii() and value.isdecimal() and int(value) <= _MAX_EXPIRATION_MS):
         raise ValueError(f"{name} must be milliseconds as a string, such as '60000'")
     return text
 

@@ -24,7 +24,7 @@ another relay publish."""
 CONNECTION_GONE: Final = "check CDC_RABBITMQ__URL and that the broker is running"
 _NO_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
 _READ_BYTES: Final = 1 << 16
-_NOBODY: Final = (None, ())
+_NO_WAITER: Final = (None, ())
 
 
 class Link:
@@ -128,7 +128,7 @@ class Link:
 
     def waiting(self, number: int) -> tuple[asyncio.Future[Any] | None, Sequence[str]]:
         """Return the future that awaits a number, and the responses it accepts."""
-        answer, names = self._answers.get(number, _NOBODY)
+        answer, names = self._answers.get(number, _NO_WAITER)
         return (None, ()) if answer is None or answer.done() else (answer, names)
 
     def _take_frames(self) -> None:

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from cdc.errors import RecordRefused, RecordTooLarge
 from cdc.outbox.event import reference_of
-from cdc.outbox.headers import FINISHED
+from cdc.outbox.headers import PREBUILT_HEADER
 from cdc.sinks.rabbitmq.backlog import Message
 from cdc.sinks.rabbitmq.destination import destination, parts_of
-from cdc.sinks.rabbitmq.finished import COPIES, finished_message, routing_keys
+from cdc.sinks.rabbitmq.finished import COPIES, prebuilt_message, routing_keys
 from cdc.sinks.rabbitmq.names import MAX_SHORT, check_routing_key
 
 try:
@@ -55,11 +55,11 @@ _PERSISTENT: Final = b"\x02"
 _LENGTH: Final = struct.Struct(">I")
 _TIME: Final = struct.Struct(">Q")
 _TEXT, _VOID = b"S", b"V"
-_MOST_KEPT: Final = 10_000
+_MAX_CACHED: Final = 10_000
 _Kept = TypeVar("_Kept")
 
 
-class _IsFinished(Exception):
+class _IsPrebuilt(Exception):
     """The row holds a prebuilt message."""
 
 
@@ -93,9 +93,9 @@ class MessageEncoder:
         self._exchange = exchange
         self._scope_of = scope_of
         self._content_type = _short(content_type.encode()) if content_type else b""
-        self._most = frame_max - FRAME_OVERHEAD
+        self._max_frame_payload = frame_max - FRAME_OVERHEAD
         self._limit = max_message_bytes
-        self._most_plain = min(self._most, self._limit)
+        self._max_single_frame_body = min(self._max_frame_payload, self._limit)
         # Caches of each routing key's method frame and each header's encoded prefix.
         self._methods: dict[str, tuple[str, bytes]] = {}
         self._names: dict[str, bytes] = {}
@@ -107,13 +107,17 @@ class MessageEncoder:
         mark, frames = event.event_id, None
         if encode_plain is not None:
             frames = encode_plain(
-                event, method, self._content_type, self._names, self._most_plain
+                event,
+                method,
+                self._content_type,
+                self._names,
+                self._max_single_frame_body,
             )
         if frames is None:
             try:
                 properties = self._properties(event)
-            except _IsFinished:
-                return self._finished(event, delivery)
+            except _IsPrebuilt:
+                return self._prebuilt(event, delivery)
             mark = mark_of(mark)
             frames = self._framed(event, method, properties, event.value or b"")
         aggregate = None if key is None else (self._scope_of(topic, headers), key)
@@ -129,18 +133,18 @@ class MessageEncoder:
             raise too_large(event.event_id, event.topic, position, size, self._limit)
         header = _CONTENT.pack(60, 0, size) + properties
         length = len(header)
-        if length > self._most:
+        if length > self._max_frame_payload:
             raise RecordRefused(
                 f"event {event.event_id}: its headers take {length} bytes, and"
-                f" RabbitMQ allows {self._most}",
+                f" RabbitMQ allows {self._max_frame_payload}",
                 hint="put less into the headers column; or raise frame_max in the"
                 " broker's rabbitmq.conf",
                 event_position=reference_of(event.headers),
             )
         begun = method + _FRAME.pack(_HEADER, CHANNEL, length) + header + _END
         pieces: list[bytes | memoryview] = [begun]
-        for start in range(0, size, self._most):
-            part = memoryview(body)[start : start + self._most]
+        for start in range(0, size, self._max_frame_payload):
+            part = memoryview(body)[start : start + self._max_frame_payload]
             pieces += _FRAME.pack(_BODY, CHANNEL, len(part)), part, _END
         return b"".join(pieces)
 
@@ -157,15 +161,16 @@ class MessageEncoder:
         method = _publish(exchange, key, is_mandatory=True)
         return _kept(self._methods, topic, (destination(exchange, key, own), method))
 
-    def _finished(self, event: Event, delivery: object) -> Message:
+    def _prebuilt(self, event: Event, delivery: object) -> Message:
         """Return the row's prebuilt message."""
         position = reference_of(event.headers)
         try:
-            found = finished_message(event)
+            found = prebuilt_message(event)
             route = destination(found.exchange, found.routing_key, self._exchange)
         except ValueError as exc:
             raise RecordRefused(
-                f"event {event.event_id}: its header {FINISHED} is invalid: {exc}",
+                f"event {event.event_id}: its header {PREBUILT_HEADER} is invalid:"
+                f" {exc}",
                 hint="correct the code that writes such rows; docs/rabbitmq.md has the"
                 " format",
                 event_position=position,
@@ -247,9 +252,9 @@ class MessageEncoder:
 
     def _name(self, name: str, event: Event) -> bytes:
         """Return the encoded name and type tag of a text header."""
-        if name == FINISHED:
+        if name == PREBUILT_HEADER:
             # Never cached, so every prebuilt message gets here at no cost to others.
-            raise _IsFinished
+            raise _IsPrebuilt
         encoded = name.encode()
         if len(encoded) > MAX_SHORT:
             raise RecordRefused(
@@ -276,7 +281,7 @@ def _copies(name: str, value: bytes | None, event: Event) -> bytes:
 
 def _kept(known: dict[str, _Kept], name: str, encoded: _Kept) -> _Kept:
     """Cache an encoding, in a cache of bounded size."""
-    if len(known) < _MOST_KEPT:
+    if len(known) < _MAX_CACHED:
         known[name] = encoded
     return encoded
 

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from cdc.sinks.rabbitmq.backlog import Message
     from cdc.sinks.rabbitmq.connection import Connection
 
-MOST_LINES: Final = 20
+MAX_LISTED_KEYS: Final = 20
 """Limits the routing keys listed as troubles; there may be one per customer."""
 
 TICK_S: Final = 0.1
@@ -91,7 +91,7 @@ class Publisher:
         self._held: set[str] = set()
         self._return: commands.Basic.Return | None = None
         self._ticker: asyncio.Task[None] | None = None
-        self._looking: dict[str, asyncio.Task[None]] = {}
+        self._exchange_polls: dict[str, asyncio.Task[None]] = {}
         # A connection has a limited number of channels.
         self._one_at_a_time = asyncio.Lock()
         # Paused while the broker has a resource alarm.
@@ -108,14 +108,14 @@ class Publisher:
         connection.on_frame = self._take
         connection.on_change = self._changed
         self._ticker = asyncio.create_task(
-            self._unless_it_fails(self._watch), name="rabbitmq-ticker"
+            self._end_on_error(self._watch), name="rabbitmq-ticker"
         )
 
     async def stop(self) -> None:
         """Stop sending, and fail pending deliveries."""
         self.fail(SinkUncertain("closed before the broker had confirmed"))
         count(self._taken, self._arrived)
-        tasks = [*self._looking.values(), *filter(None, [self._ticker])]
+        tasks = [*self._exchange_polls.values(), *filter(None, [self._ticker])]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -151,9 +151,9 @@ class Publisher:
         self._routes.add(messages)
         delivery.open = len(messages)
         delivery.open_bytes = sum(map(len, map(_FRAMES_OF, messages)))
-        for exchange in self._routes.unknown.keys() - self._looking.keys():
-            self._looking[exchange] = asyncio.create_task(
-                self._unless_it_fails(self._look_for, exchange),
+        for exchange in self._routes.unknown.keys() - self._exchange_polls.keys():
+            self._exchange_polls[exchange] = asyncio.create_task(
+                self._end_on_error(self._poll_exchange, exchange),
                 name="rabbitmq-exchange",
             )
         if delivery.open:
@@ -170,7 +170,7 @@ class Publisher:
     def troubles(self) -> list[str]:
         """One line for each cause of delay."""
         held = self._waiting()
-        lines = [self._trouble(key) for key in islice(held, MOST_LINES)]
+        lines = [self._trouble(key) for key in islice(held, MAX_LISTED_KEYS)]
         if more := sum(1 for _ in held):
             lines.append(f"events of {more} more routing keys wait")
         if self._connection.lost is not None:
@@ -297,7 +297,7 @@ class Publisher:
         else:
             _log.info("broker_answers")
 
-    def _tell(self) -> None:
+    def _log_route_changes(self) -> None:
         """Log the routing keys that were held or have resumed."""
         for key in self._held - self._routes.held.keys():
             self._held.remove(key)
@@ -305,11 +305,11 @@ class Publisher:
         if self._routes.held.keys() == self._held:
             return
         for key in self._waiting():
-            if key not in self._held and len(self._held) < MOST_LINES:
+            if key not in self._held and len(self._held) < MAX_LISTED_KEYS:
                 self._held.add(key)
                 _log.warning("route_held", topic=key, trouble=self._trouble(key))
 
-    async def _look_for(self, exchange: str) -> None:
+    async def _poll_exchange(self, exchange: str) -> None:
         """Poll an exchange that rows name, until it accepts messages."""
         pause_s = FIRST_PAUSE_S
         while self.broken is None:
@@ -317,7 +317,7 @@ class Publisher:
                 reason = await self._broker.obstacle(self._connection, exchange)
             if not reason:
                 self._routes.found(exchange)
-                del self._looking[exchange]
+                del self._exchange_polls[exchange]
                 self._send()
                 return
             self._routes.missed(exchange, reason, is_missing=reason == MISSING)
@@ -325,7 +325,7 @@ class Publisher:
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
 
-    async def _unless_it_fails(
+    async def _end_on_error(
         self, work: Callable[..., Awaitable[None]], *arguments: str
     ) -> None:
         try:
@@ -357,7 +357,7 @@ class Publisher:
                 return
             count(self._taken, self._arrived)
             self._arrived.clear()
-            self._tell()
+            self._log_route_changes()
             while self._routes.held and self._progressed:
                 self._progressed.pop().report_progress()
             self._routes.resume(self._clock_s)

@@ -11,9 +11,9 @@ import re
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-MANY_TRIES: Final = "x-delivery-limit"
+DELIVERY_LIMIT: Final = "x-delivery-limit"
 _TYPE: Final = "x-queue-type"
-_SINCE_LIMITED: Final = 4
+_DELIVERY_LIMIT_SINCE: Final = 4
 """From this major version on, quorum queues drop a message after 20 redeliveries."""
 
 _DIFFERS: Final = re.compile(
@@ -67,8 +67,8 @@ def safe_arguments(version: int) -> dict[str, Any]:
         # Where a policy limits the queue, the relay waits until there is room.
         "x-overflow": "reject-publish",
     }
-    if version >= _SINCE_LIMITED:
-        arguments[MANY_TRIES] = -1
+    if version >= _DELIVERY_LIMIT_SINCE:
+        arguments[DELIVERY_LIMIT] = -1
     return arguments
 
 
@@ -90,7 +90,7 @@ def losses(queue: QueueSettings, version: int) -> list[str]:
     limits = [name for name in ("x-max-length", "x-max-length-bytes") if name in given]
     if limits and not str(given.get("x-overflow")).startswith("reject-publish"):
         found.append(f"it drops its oldest events when it is full ({limits[0]})")
-    tries = given.get(MANY_TRIES, 20 if version >= _SINCE_LIMITED else -1)
+    tries = given.get(DELIVERY_LIMIT, 20 if version >= _DELIVERY_LIMIT_SINCE else -1)
     if given.get(_TYPE) == "quorum" and tries >= 0:
         found.append(f"it drops events after {tries} redeliveries")
     return found

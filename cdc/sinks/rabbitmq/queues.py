@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from cdc.sinks.rabbitmq.connection import Connection
 
 _NAME: Final = "rabbitmq.queue"
-_MOST_ARGUMENTS: Final = 30
+_MAX_ARGUMENTS: Final = 30
 
 
 async def make_queue(broker: Broker, name: str) -> list[str]:
@@ -46,12 +46,12 @@ async def make_queue(broker: Broker, name: str) -> list[str]:
                 durable=True,
                 arguments=safe_arguments(connection.version),
             )
-            await broker.ask_once(connection, declare)
+            await broker.request_on_own_channel(connection, declare)
             made = [f"queue {name} created"]
         bind = request(
             commands.Queue.Bind, queue=name, exchange=broker.exchange, routing_key="#"
         )
-        await broker.ask_once(connection, bind)
+        await broker.request_on_own_channel(connection, bind)
     except ChannelClosed as exc:
         raise broker.refusal(exc, queue=name) from exc
     finally:
@@ -109,7 +109,7 @@ async def _require_one_binding(
         durable=True,
     )
     try:
-        await broker.ask_once(connection, declare)
+        await broker.request_on_own_channel(connection, declare)
     except ChannelClosed as exc:
         if exc.code == OTHER and "current is 'direct'" in str(exc):
             raise RequirementMissing(
@@ -125,7 +125,7 @@ async def _require_one_binding(
 async def _exists(broker: Broker, connection: Connection, name: str) -> bool:
     declare = request(commands.Queue.Declare, queue=name, passive=True)
     try:
-        await broker.ask_once(connection, declare)
+        await broker.request_on_own_channel(connection, declare)
     except ChannelClosed as exc:
         if exc.code == NOT_FOUND:
             return False
@@ -138,7 +138,7 @@ async def _settings_of(
 ) -> QueueSettings | None:
     """Return a queue's arguments, or None if the broker does not reveal them."""
     queue: QueueSettings | None = QueueSettings()
-    for _ in range(_MOST_ARGUMENTS):
+    for _ in range(_MAX_ARGUMENTS):
         if queue is None:
             break
         declare = request(
@@ -149,7 +149,7 @@ async def _settings_of(
             arguments=queue.arguments,
         )
         try:
-            await broker.ask_once(connection, declare)
+            await broker.request_on_own_channel(connection, declare)
         except ChannelClosed as exc:
             if exc.code != OTHER:
                 raise

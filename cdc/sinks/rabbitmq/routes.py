@@ -28,14 +28,14 @@ from cdc.sinks.rabbitmq.destination import named_exchange
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-MOST_SENT: Final = 2000
+MAX_UNCONFIRMED: Final = 2000
 """Limit of unconfirmed messages. More add no throughput, only duplicates after a
 crash."""
 
-MOST_ROUTES: Final = 10_000
+MAX_ROUTES: Final = 10_000
 """Above this, idle routes are forgotten; there may be one per customer."""
 
-CAREFUL_S: Final = 30.0
+SERIAL_AFTER_NACK_S: Final = 30.0
 """For this long after a nack, a route sends one message at a time."""
 
 IDLE_S: Final = 1.0
@@ -63,7 +63,7 @@ class _Route:
     """The first that failed. The backoff starts when all in flight are settled."""
     retry_at: float = 0.0
     pause_s: float = FIRST_PAUSE_S
-    careful_until: float = 0.0
+    serial_until: float = 0.0
 
 
 class Routes:
@@ -87,7 +87,7 @@ class Routes:
         self._queue: deque[Message] = deque()
         self._last_tag = self._last_number = 0
         self._stale_before = 0.0
-        self._most_routes = MOST_ROUTES
+        self._max_routes = MAX_ROUTES
         self.sent: dict[int, Message] = {}
         self.held: dict[str, str] = {}
         self.unknown: dict[str, list[str]] = {}
@@ -101,14 +101,14 @@ class Routes:
 
         Those that wait for a held route do not count: other routes have to flow.
         """
-        return len(self._queue) >= MOST_SENT
+        return len(self._queue) >= MAX_UNCONFIRMED
 
     def add(self, messages: Sequence[Message]) -> None:
         """Append messages in order."""
         self._queue.extend(messages)
         for key in dict.fromkeys(map(ROUTE_OF, messages)):
             if key not in self._routes:
-                if len(self._routes) >= self._most_routes:
+                if len(self._routes) >= self._max_routes:
                     self._forget_idle()
                 self._add_route(key)
 
@@ -148,14 +148,14 @@ class Routes:
     def take(self, now: float) -> list[Message]:
         """Return the messages to send now, in order."""
         taken: list[Message] = []
-        if len(self.sent) > MOST_SENT - MOST_SENT // 4:
+        if len(self.sent) > MAX_UNCONFIRMED - MAX_UNCONFIRMED // 4:
             # Refill a full window in bulk: single messages cost the broker several
             # times as much.
             return taken
         queue, routes, sent = self._queue, self._routes, self.sent
         backlog, stale_before = self._backlog, self._stale_before
         self._take_due(taken, now)
-        while queue and len(sent) < MOST_SENT:
+        while queue and len(sent) < MAX_UNCONFIRMED:
             message = queue.popleft()
             message.number = self._last_number = self._last_number + 1
             route = routes[message.route]
@@ -173,7 +173,7 @@ class Routes:
         return taken
 
     def _take_due(self, taken: list[Message], now: float) -> None:
-        while len(self.sent) < MOST_SENT and (
+        while len(self.sent) < MAX_UNCONFIRMED and (
             message := self._backlog.next(self._is_open)
         ):
             route = self._routes[message.route]
@@ -204,7 +204,7 @@ class Routes:
         The broker also acks returned messages, which do not count as delivered.
         """
         delivered: list[Message] = []
-        for message in self._answered(tag, multiple=multiple):
+        for message in self._pop_confirmed(tag, multiple=multiple):
             self._settle(message, now, delivered)
         return delivered
 
@@ -214,8 +214,8 @@ class Routes:
         Returns the confirmed messages that were only waiting for this response.
         """
         delivered: list[Message] = []
-        for message in self._answered(tag, multiple=multiple):
-            self._routes[message.route].careful_until = now + CAREFUL_S
+        for message in self._pop_confirmed(tag, multiple=multiple):
+            self._routes[message.route].serial_until = now + SERIAL_AFTER_NACK_S
             self._fail(message, "is refused by a queue, which is full or failing")
             self._settle(message, now, delivered)
         return delivered
@@ -247,14 +247,14 @@ class Routes:
                 if route.retry_at <= now:
                     route.retry_at = 0.0
                     self._backlog.wake(key)
-            elif now >= route.careful_until and not self.waiting(key):
+            elif now >= route.serial_until and not self.waiting(key):
                 del self.held[key]
 
     def waiting(self, key: str) -> int:
         """Return how many messages wait for a route, as far as is known."""
         return self._backlog.counts[key]
 
-    def _answered(self, tag: int, *, multiple: bool) -> Sequence[Message]:
+    def _pop_confirmed(self, tag: int, *, multiple: bool) -> Sequence[Message]:
         if not multiple:
             message = self.sent.pop(tag, None)
             return [] if message is None else [message]
@@ -276,7 +276,7 @@ class Routes:
         if self._is_probe(message):
             self._backlog.remove(message)
             route.pause_s = FIRST_PAUSE_S
-            if now >= route.careful_until:
+            if now >= route.serial_until:
                 route.proven_at = now
                 self.held.pop(message.route, None)
         elif route.failed_tag and not sent:
@@ -319,7 +319,7 @@ class Routes:
         }
         # Raise the threshold, or mostly busy routes would be rescanned for each new
         # one.
-        self._most_routes = max(MOST_ROUTES, 2 * len(self._routes))
+        self._max_routes = max(MAX_ROUTES, 2 * len(self._routes))
         self._found.clear()
 
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 _AGGREGATE_FIELDS: Final = TABLE_FIELDS | {"aggregatetype", "aggregateid"}
 _TYPE_FIELDS: Final = ("type", "eventtype")
-_REMEMBERED: Final = 4096
+_MAX_CACHED: Final = 4096
 
 
 class OrderScopes:
@@ -49,7 +49,7 @@ class OrderScopes:
                 self._is_shared.append(
                     name in _AGGREGATE_FIELDS or (is_exchange and not is_type)
                 )
-        self._cached = lru_cache(_REMEMBERED)(self._scope)
+        self._cached = lru_cache(_MAX_CACHED)(self._scope)
 
     def of(self, topic: str, headers: Sequence[tuple[str, bytes | None]]) -> str:
         """Return the scope of an event."""

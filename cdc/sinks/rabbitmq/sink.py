@@ -35,9 +35,9 @@ if TYPE_CHECKING:
     from cdc.sinks.rabbitmq.settings import RabbitmqSettings
     from slots.postgres import Target
 
-_MOST_STRIPPED: Final = 100_000
+_MAX_STRIPPED: Final = 100_000
 
-ANSWER_GRACE_S: Final = 2.0
+RESPONSE_GRACE_S: Final = 2.0
 """After a rejection, wait this long for earlier events, so that they are not resent."""
 
 
@@ -130,7 +130,7 @@ class RabbitmqSink(BrokerSink):
                 self._encode,
                 self._broker,
                 limit_s=settings.delivery_timeout_s,
-                before_send=self._ask_before_sending,
+                before_send=self._call_before_send,
                 taken=self.taken,
             )
             await publisher.start()
@@ -155,7 +155,7 @@ class RabbitmqSink(BrokerSink):
         await self._publisher.room()
         delivery, refused = self._publisher.accept(batch.events)
         if refused is not None:
-            await asyncio.wait([delivery.done], timeout=ANSWER_GRACE_S)
+            await asyncio.wait([delivery.done], timeout=RESPONSE_GRACE_S)
             raise refused
         return delivery.done
 
@@ -175,7 +175,7 @@ class RabbitmqSink(BrokerSink):
 
     async def make(self) -> list[str]:
         """Create the exchange if it is missing; return what was created."""
-        return await self._broker.make_exchange()
+        return await self._broker.ensure_exchange()
 
     async def make_queue(self, name: str) -> list[str]:
         """Create a queue that receives every event."""
@@ -209,10 +209,10 @@ class RabbitmqSink(BrokerSink):
             )
             event = without_headers(event, rejection, lambda plain: plain)
             self._stripped[reference] = None
-            if len(self._stripped) > _MOST_STRIPPED:
+            if len(self._stripped) > _MAX_STRIPPED:
                 del self._stripped[next(iter(self._stripped))]
         return event
 
-    def _ask_before_sending(self) -> None:
+    def _call_before_send(self) -> None:
         if self.before_send is not None:
             self.before_send()

@@ -23,12 +23,12 @@ if TYPE_CHECKING:
 
     from slots.postgres import Target
 
-_TURN: Final = int.from_bytes(b"walferry")
+_APPEND_LOCK_KEY: Final = int.from_bytes(b"walferry")
 """The advisory lock that serializes appends. Rows are therefore numbered in commit
 order, and a reader that has seen one number has seen all lower ones.
 """
 
-_AT_ONCE: Final = 1000
+_ROWS_PER_QUERY: Final = 1000
 _PIECE_BYTES: Final = 16 << 20
 
 # A new document supersedes the older ones of its key, so they are deleted.
@@ -81,7 +81,7 @@ CREATE TABLE IF NOT EXISTS {} (
         self, target: Target, schema: str = "public", *, fallbacks: Sequence[str] = ()
     ) -> None:
         super().__init__(target, schema, fallbacks=fallbacks)
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     async def read(self, start: int = 0) -> AsyncIterator[ParkedRecords]:
         """Yield the records in chunks, or nothing if the table does not exist."""
@@ -98,18 +98,22 @@ CREATE TABLE IF NOT EXISTS {} (
         for key, document in records:
             latest.pop(key, None)
             latest[key] = document
-        async with self._turn:
+        async with self._lock:
             if self.before_send is not None:
                 self.before_send()
             with _as_sink():
                 if any(len(one or b"") > LARGE_BYTES for one in latest.values()):
-                    await self._transact(partial(large_documents.write, latest, _TURN))
+                    await self._transact(
+                        partial(large_documents.write, latest, _APPEND_LOCK_KEY)
+                    )
                 else:
-                    await self._change(_APPEND, _TURN, [*latest], [*latest.values()])
+                    await self._change(
+                        _APPEND, _APPEND_LOCK_KEY, [*latest], [*latest.values()]
+                    )
 
     async def make(self) -> list[str]:
         """Create the table, or delete its old tombstones if it already exists."""
-        async with self._turn:
+        async with self._lock:
             with _as_sink():
                 made = await super().make()
                 if not made:
@@ -118,13 +122,13 @@ CREATE TABLE IF NOT EXISTS {} (
 
     async def _next(self, start: int) -> ParkedRecords:
         records: list[tuple[str, bytes | None]] = []
-        async with self._turn:
+        async with self._lock:
             with _as_sink():
                 if not start and not await self._find():
                     # Most relays never park anything, and need no connection for it.
                     await self._disconnect()
                     return ParkedRecords(records, start)
-                limits = LARGE_BYTES, LARGE_BYTES, start, _AT_ONCE, _PIECE_BYTES
+                limits = LARGE_BYTES, LARGE_BYTES, start, _ROWS_PER_QUERY, _PIECE_BYTES
                 for number, key, is_large, document in await self._ask(_READ, *limits):
                     start = number + 1
                     if not is_large:
@@ -138,7 +142,7 @@ CREATE TABLE IF NOT EXISTS {} (
         return await self._run(partial(large_documents.read, number, self._table))
 
     async def _try(self) -> None:
-        await self._plan_change(_APPEND, _TURN, [""], [None])
+        await self._plan_change(_APPEND, _APPEND_LOCK_KEY, [""], [None])
         await self._ask(_READ, 1, 1, 0, 1, 1)
 
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from cdc.sinks.interface import Sink
     from slots.postgres import Connection, Target
 
-Answer = TypeVar("Answer")
+T = TypeVar("T")
 
 _LIMIT_S: Final = 10.0
 _SETTINGS: Final = {
@@ -45,7 +45,9 @@ _GRANT: Final = (
     "GRANT USAGE ON SCHEMA {schema} TO {role}; GRANT {rights} ON {table} TO {role};"
 )
 _COMPARE: Final = "compare it with what `cdc init --print` shows"
-_MAKER: Final = "run `cdc init` as an administrator, or as the owner of the schema"
+_CREATE_REMEDY: Final = (
+    "run `cdc init` as an administrator, or as the owner of the schema"
+)
 _LOCKED: Final = "see who holds the lock: pg_locks, pg_blocking_pids(pid)"
 _STANDBY: Final = "connect to the primary; during a failover this is temporary"
 _FIND: Final = """
@@ -178,7 +180,7 @@ class SourceTable:
         try:
             await self._create()
         except PermissionDenied as exc:
-            exc.hint = _MAKER
+            exc.hint = _CREATE_REMEDY
             raise
         return [f"table {self._place} created"]
 
@@ -322,7 +324,7 @@ class SourceTable:
 
         return await self._run(fetch)
 
-    async def _run(self, work: Callable[[Connection], Awaitable[Answer]]) -> Answer:
+    async def _run(self, work: Callable[[Connection], Awaitable[T]]) -> T:
         """Run ``work``, and retry once if a reused connection turns out to be dead."""
         is_old = self._connection is not None and not self._connection.closed
         try:
@@ -333,9 +335,7 @@ class SourceTable:
                 raise
         return await self._run_once(work)
 
-    async def _run_once(
-        self, work: Callable[[Connection], Awaitable[Answer]]
-    ) -> Answer:
+    async def _run_once(self, work: Callable[[Connection], Awaitable[T]]) -> T:
         if self._connection is None or self._connection.closed:
             self._connection = await self._connect()
         try:

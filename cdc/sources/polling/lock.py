@@ -55,7 +55,7 @@ class TransactionLock:
         self._share = _SHARE % self._key
         self._lease_s = lease_s
         self._wait_s = _ANSWER_LIMIT_S
-        self._turn = asyncio.Lock()
+        self._mutex = asyncio.Lock()
         self._loss = ""
 
     async def take(self, wait_s: float) -> bool:
@@ -88,7 +88,7 @@ class TransactionLock:
 
     async def confirm(self) -> None:
         """Begin the next turn, which proves that the lock is still ours."""
-        async with self._turn:
+        async with self._mutex:
             self.check()
             # The lease runs from the moment of sending, but only an answer proves it.
             extended = HeldSlot(self._spare.pgconn.socket, self._lease_s)

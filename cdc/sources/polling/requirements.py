@@ -108,13 +108,13 @@ async def _access(
     asked = names_of(tables) | {"privileges": list(privileges)}
     rows = await connection.rows(_ACCESS, asked)
     return [
-        _judged(table, privileges, facts)
+        _access_result(table, privileges, facts)
         for table, (exists, *facts) in zip(tables, rows, strict=True)
         if exists
     ]
 
 
-def _judged(
+def _access_result(
     table: TableName, privileges: Sequence[str], facts: Sequence[Any]
 ) -> CheckResult:
     role, is_granted, hides_rows, is_logged = facts

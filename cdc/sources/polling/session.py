@@ -63,7 +63,7 @@ class PollSession(Attempt):
     ) -> None:
         async with lease.leading(self._sink), self._parking.for_history(lease.history):
             self._sink.before_send = lease.lock.check
-            self._parking.ask_before_writing(lease.lock.check)
+            self._parking.check_before_writing(lease.lock.check)
             statistics = await Statistics.resume(lease.state, position, newest)
             position = await lease.write(statistics.annotate(position))
             await lease.lock.announce()
@@ -89,7 +89,7 @@ class PollSession(Attempt):
                 return
             async with self._recording_stop(checkpointer):
                 try:
-                    await self._run_beside(relay, stream.run())
+                    await self._run_with_monitors(relay, stream.run())
                 except (MappingError, RecordRefused) as exc:
                     await self._rejected(exc, relay.position)
                     raise
@@ -123,7 +123,7 @@ class _Relations:
     def is_outbox(self, relation: Relation | None) -> bool:
         return relation in self.mappers
 
-    def look_again(self) -> None:
+    def expire_lookups(self) -> None:
         """Do nothing: a changed table ends the session."""
 
 

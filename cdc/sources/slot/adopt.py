@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from cdc.errors import OperatorNeeded, RequirementMissing
 from cdc.position import MismatchCause, SourceMismatch, history_end, interrupted, verify
-from cdc.position.publication_changes import whole_until
+from cdc.position.publication_changes import complete_until
 from cdc.position.resume import after_lossy_failover
 from cdc.relay.leadership import UnreadablePosition
 from cdc.sources.slot.history_check import check_history, find_mismatch
@@ -97,7 +97,7 @@ async def _mismatch(lease: Lease, known: Position) -> SourceMismatch | None:
             why,
             cause=MismatchCause.DOUBT,
             position=known,
-            goes_on_at=exc.goes_on_at,
+            resumes_at=exc.resumes_at,
         )
     return None
 
@@ -190,7 +190,10 @@ def _given_up(known: Position, found: SourceMismatch | None, begins: Lsn) -> lis
     lines = []
     if found is not None and found.cause is MismatchCause.PUBLICATION:
         lines = [
-            f"rows that the publication omitted since {whole_until(known)} are skipped"
+            (
+                f"rows that the publication omitted since {complete_until(known)} are"
+                " skipped"
+            )
         ]
     if begins > known.end_lsn or not lines:
         window = f"after {known.end_lsn} and before {begins}"

@@ -11,7 +11,7 @@ import structlog
 from cdc.position import Gap
 from cdc.position.gaps import NO_END
 from cdc.recovery.progress import ProgressLog
-from cdc.recovery.publisher import RowPublisher, offering_to_park
+from cdc.recovery.publisher import RowPublisher, suggesting_park
 from cdc.recovery.unproven import publish_before_backlog
 from cdc.relay_states import State
 from cdc.sources.slot.added_tables import (
@@ -98,7 +98,7 @@ class Backfill:
             leading=lease.leading,
         )
         backlog = partial(read_backlog, connection, self._config, info, position)
-        with offering_to_park("cdc replay --unproven --yes"):
+        with suggesting_park("cdc replay --unproven --yes"):
             async with run, open_snapshot(connection, None) as snapshot:
                 run.store.verify(position)
                 await publish_before_backlog(

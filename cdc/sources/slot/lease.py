@@ -27,9 +27,9 @@ from cdc.position import (
 )
 from cdc.position.publication_changes import NAME, renamed_tables
 from cdc.relay.leadership import (
-    ANSWER_LIMIT_S,
     LOCK_WAIT_S,
     PREPARED,
+    QUERY_TIMEOUT_S,
     RelayConfig,
     UnreadablePosition,
     WrongSource,
@@ -482,7 +482,7 @@ async def _read(
     replication: Connection,
 ) -> Kind:
     stored = await positions.read(config.name)
-    async with replication.within(ANSWER_LIMIT_S):
+    async with replication.within(QUERY_TIMEOUT_S):
         taken = await sample(connection)
         server = await read_server_state(
             connection, replication, config.source, _readable(stored)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
-from cdc.position.publication_changes import whole_until
+from cdc.position.publication_changes import complete_until
 from cdc.position.verification import MismatchCause
 
 if TYPE_CHECKING:
@@ -59,9 +59,9 @@ def _window(found: SourceMismatch) -> str:
     if not found.is_same_history:
         return "unknown: the server's WAL history differs, so LSNs cannot be compared"
     if found.cause is MismatchCause.PUBLICATION:
-        return f"events committed after {whole_until(found.position)}"
-    if found.cause is MismatchCause.MOVED and found.goes_on_at is not None:
-        return f"events committed between {end_lsn} and {found.goes_on_at}"
+        return f"events committed after {complete_until(found.position)}"
+    if found.cause is MismatchCause.MOVED and found.resumes_at is not None:
+        return f"events committed between {end_lsn} and {found.resumes_at}"
     return f"events committed after {end_lsn}"
 
 

@@ -77,7 +77,7 @@ class PublicationMonitor:
         source = replace(self._source, tables=(only,)) if only else self._source
         now = await read_publication(connection, source)
         position = self._checkpointer.position
-        verify_publication(position, now, goes_on_at=position.end_lsn)
+        verify_publication(position, now, resumes_at=position.end_lsn)
         return now
 
     async def poll(self, stream: ReplicationStream, walsender: Walsender) -> None:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from cdc.wal.changes import Relation
     from slots.postgres import Connection
 
-_MAX_REMEMBERED: Final = 4096
+_MAX_CACHED: Final = 4096
 _TABLES_PER_QUERY: Final = 50
 """Checking so many tables together costs about as much as a query for one."""
 
@@ -106,7 +106,7 @@ class RelationCache:
             # That holds for every frame received before it.
             self._is_checked = True
 
-    def look_again(self) -> None:
+    def expire_lookups(self) -> None:
         """Forget the answers that held only for the frames read so far.
 
         Call this after each read of the stream. The publication may have changed, and
@@ -128,10 +128,10 @@ class RelationCache:
         before = self._newest.pop(key, None)
         if before is not None:
             del self.mappers[before]
-        if len(self.mappers) >= _MAX_REMEMBERED:
+        if len(self.mappers) >= _MAX_CACHED:
             # Keep the newest outbox entries: a dropped partition cannot be looked up.
             ours = [known for known in self.mappers.items() if known[1]]
-            self.mappers = dict(ours[-_MAX_REMEMBERED // 2 :])
+            self.mappers = dict(ours[-_MAX_CACHED // 2 :])
             self._newest = {_key(known): known for known in self.mappers}
         self._newest[key] = relation
         self.mappers[relation] = mapper

@@ -28,7 +28,7 @@ from cdc.position import (
     verify,
 )
 from cdc.recovery.newer_values import followed_by
-from cdc.recovery.publisher import RowPublisher, offering_to_park
+from cdc.recovery.publisher import RowPublisher, suggesting_park
 from cdc.recovery.triage import Handover
 from cdc.relay.leadership import LOCK_WAIT_S
 from cdc.retention import unpublished_in
@@ -61,7 +61,7 @@ _ANSWER_LIMIT_S: Final = 60.0
 _LONGEST_WAIT_S: Final = 3600.0
 _PAUSE_S: Final = 0.2
 _NS_PER_MS: Final = 1_000_000
-_MAX_REMEMBERED: Final = 16
+_MAX_PAST_RESNAPSHOTS: Final = 16
 """Past resnapshots are part of the position, which is written often."""
 
 _log = structlog.get_logger("cdc.recovery")
@@ -161,7 +161,7 @@ class Resnapshot:
             )
             await stack.enter_async_context(run)
             plan = plan.with_lower_horizon(run.accounted(plan.position))
-            stack.enter_context(offering_to_park(plan.command))
+            stack.enter_context(suggesting_park(plan.command))
             if run.dry_run:
                 async with open_snapshot(lease.connection, None) as snapshot:
                     return await _publish(
@@ -366,7 +366,7 @@ async def _with_this_run(
         lease.connection, snapshot, run.config, plan.bounds, position, gaps=gaps
     )
     this = PastResnapshot(run.run_id, position.epoch, follows)
-    return (*position.coverage.resnapshots, this)[-_MAX_REMEMBERED:]
+    return (*position.coverage.resnapshots, this)[-_MAX_PAST_RESNAPSHOTS:]
 
 
 def _covers_outage(

@@ -22,7 +22,7 @@ from cdc.relay.assembler import Assembler
 from cdc.relay.attempt import Attempt
 from cdc.relay.batching import ReplicationSource
 from cdc.relay.checkpoint import Checkpointer
-from cdc.relay.leadership import ANSWER_LIMIT_S
+from cdc.relay.leadership import QUERY_TIMEOUT_S
 from cdc.sinks import remedies_of
 from cdc.sources.slot.backfill import Backfill
 from cdc.sources.slot.lease import hold_leadership, slot_in_use
@@ -81,7 +81,7 @@ class Session(Attempt):
         return f"the WAL after {self._relay.confirmed}"
 
     @property
-    def certain(self) -> Position | None:
+    def trusted_position(self) -> Position | None:
         """The position, once the stream has verified the server's WAL history."""
         if self._relay is None or not self._assembler.is_on_our_history:
             return None
@@ -107,7 +107,7 @@ class Session(Attempt):
         ):
             connection, source = lease.connection, self._config.source
             position = lease.next_position()
-            async with connection.within(ANSWER_LIMIT_S):
+            async with connection.within(QUERY_TIMEOUT_S):
                 info = await require(connection, source)
             if position is None:
                 # The slot appeared between two queries.
@@ -138,8 +138,8 @@ class Session(Attempt):
             sender_timeout_s=info.wal_sender_timeout_s,
         ) as stream:
             self._sink.before_send = stream.check_held
-            self._parking.ask_before_writing(stream.check_held)
-            async with replication.within(ANSWER_LIMIT_S):
+            self._parking.check_before_writing(stream.check_held)
+            async with replication.within(QUERY_TIMEOUT_S):
                 walsender = await own_walsender(replication)
                 await stream.start(source.slot, self._options(info), at=lease.start)
             position = await lease.begin(position, info.tables)
@@ -183,7 +183,7 @@ class Session(Attempt):
     ) -> None:
         """Run the relay; on failure, store what the next start or an operator needs."""
         try:
-            await self._run_beside(relay, polling)
+            await self._run_with_monitors(relay, polling)
         except (DecodeError, DecodingFailed, MappingError, RecordRefused) as exc:
             if isinstance(exc, RecordRefused) and self._parking.learn(exc):
                 raise EventRefused(str(exc)) from exc

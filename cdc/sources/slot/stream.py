@@ -555,7 +555,7 @@ class ReplicationStream:
         )
         self._pgconn.put_copy_data(status)
         if self._pgconn.flush() == 0 and self._held_slot is not None:
-            self._held_slot.heard_from_us()
+            self._held_slot.note_sent()
         self._schedule.sent(now=time.monotonic())
 
     async def _end(self) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from cdc.position import Position, begins_anew, covering
+from cdc.position import Position, covering, uncovered_tables
 from cdc.table.catalog.history import (
     is_empty,
     is_written_to,
@@ -37,7 +37,7 @@ async def cover(
         is_quiet: the source captures the rows of every transaction that is still open.
 
     """
-    beginning = begins_anew(position, tables.values())
+    beginning = uncovered_tables(position, tables.values())
     whole, latest = set(), {}
     for table, oid in tables.items():
         if oid not in beginning:

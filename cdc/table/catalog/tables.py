@@ -332,7 +332,7 @@ async def may_have_been_partition(
     return row is None or bool(row[0])
 
 
-async def require_rights(
+async def require_privileges(
     connection: Connection,
     tables: Iterable[int],
     *,

@@ -13,7 +13,7 @@ from cdc.errors import MappingError, SettingsError
 from cdc.outbox import Event
 from cdc.parking.log import refuse_row
 from cdc.position import Latest, LeftOut
-from cdc.table.catalog.tables import grant, read_tables, require_rights
+from cdc.table.catalog.tables import grant, read_tables, require_privileges
 from cdc.table.catalog.time_zones import read_zones
 from cdc.table.snapshot.bounds import Bounds, EventId
 from cdc.table.snapshot.order import read_traits
@@ -232,7 +232,7 @@ class Snapshot:
             for table in tables:
                 columns = [column.name for column in table.relation.columns]
                 oids = [table.relation.oid or 0]
-                await require_rights(self._connection, oids, columns=columns)
+                await require_privileges(self._connection, oids, columns=columns)
         return Selection(
             tables=tables,
             bounds=bounds,

@@ -147,7 +147,7 @@ async def test_unacknowledged_rows_are_never_pruned(
 
     async with (
         running(relay_source(source), sink) as session,
-        pruning(source, AT_ONCE, lambda: session.certain),
+        pruning(source, AT_ONCE, lambda: session.trusted_position),
     ):
         await insert("first")
         await eventually(
@@ -180,7 +180,7 @@ async def test_a_table_stays_small_under_a_writer(
     written, largest = 0, 0
     async with (
         running(relay_source(source), sink) as session,
-        pruning(source, AT_ONCE, lambda: session.certain),
+        pruning(source, AT_ONCE, lambda: session.trusted_position),
     ):
 
         async def is_through() -> bool:

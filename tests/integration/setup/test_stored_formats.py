@@ -14,7 +14,7 @@ from cdc.parking.store import ParkingStore
 from cdc.position import parse
 from cdc.settings.loading import validated
 from cdc.setup.row_checks import RowChecks
-from cdc.sinks.rabbitmq.finished import finished_message
+from cdc.sinks.rabbitmq.finished import prebuilt_message
 from cdc.wiring import mapping_of, sink_of
 from tests.relays.process import RelayProcess
 from tests.released.capture import LARGE, POLLING
@@ -155,7 +155,7 @@ async def test_task_row_is_still_a_message(settings):
     checks = RowChecks(settings)
     await checks.run()
 
-    message = finished_message(checks.rows[0].event)
+    message = prebuilt_message(checks.rows[0].event)
 
     assert message.routing_key == "celery"
     assert json.loads(message.body)[0] == ["café"]

@@ -81,7 +81,7 @@ async def test_large_events_are_read_in_bounded_chunks(
     place: TableParking, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(parking_table, "_PIECE_BYTES", 1000)
-    monkeypatch.setattr(parking_table, "_AT_ONCE", 5)
+    monkeypatch.setattr(parking_table, "_ROWS_PER_QUERY", 5)
     records = [(f"{n}", b"x" * (800 if n < 4 else 1)) for n in range(20)]
     await place.append(records)
 
@@ -100,7 +100,9 @@ async def test_reader_misses_nothing_from_concurrent_writers(
     statement: Any = f"WITH server (is_same) AS (SELECT true), {changes} SELECT"
     async with other:
         async with other.transaction():
-            await other.execute(statement, (parking_table._TURN, ["a"], [b"{}"]))
+            await other.execute(
+                statement, (parking_table._APPEND_LOCK_KEY, ["a"], [b"{}"])
+            )
             appending = asyncio.create_task(place.append([("b", b"{}")]))
             await eventually(
                 lambda: database.value(

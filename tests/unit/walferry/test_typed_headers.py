@@ -8,15 +8,17 @@ from types import SimpleNamespace
 import pytest
 from amqp.serialization import dumps
 
-from cdc.sinks.rabbitmq.finished import finished_message
-from walferry.amqp import FINISHED, Message, message_row
+from cdc.sinks.rabbitmq.finished import prebuilt_message
+from walferry.amqp import PREBUILT_HEADER, Message, message_row
 
 
 def published(headers, **overrides):
     row = message_row("id", "task", Message("", "q", b"", {"headers": headers}))
-    header = json.dumps(json.loads(row.headers)[FINISHED] | overrides)
-    event = SimpleNamespace(headers=[(FINISHED, header)], value=b'""', event_id="id")
-    return finished_message(event).properties
+    header = json.dumps(json.loads(row.headers)[PREBUILT_HEADER] | overrides)
+    event = SimpleNamespace(
+        headers=[(PREBUILT_HEADER, header)], value=b'""', event_id="id"
+    )
+    return prebuilt_message(event).properties
 
 
 @pytest.mark.parametrize(

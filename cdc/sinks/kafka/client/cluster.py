@@ -44,7 +44,7 @@ from cdc.errors import (
 from cdc.sinks.kafka.client.connections import FETCHES, Connections
 from cdc.sinks.kafka.client.errors import named
 from cdc.sinks.kafka.client.fetched import batches_in, unaborted_records
-from cdc.sinks.kafka.client.library_log import quieten
+from cdc.sinks.kafka.client.library_log import install_log_filter
 from cdc.sinks.kafka.client.options import client_arguments
 
 if TYPE_CHECKING:
@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from cdc.sinks.kafka.client.fetched import Batch
     from cdc.sinks.kafka.settings import KafkaSettings
 
-Answer = TypeVar("Answer")
+T = TypeVar("T")
 
 _CONTROLLER_LIMIT_S: Final = 1.0
 _CREATE_LIMIT_S: Final = 15.0
@@ -114,7 +114,7 @@ class KafkaClient:
 
     async def start(self) -> None:
         """Connect; the error names the server that is at fault."""
-        quieten()
+        install_log_filter()
         try:
             self._prepare()
         except SettingsError as exc:
@@ -163,13 +163,14 @@ class KafkaClient:
         ``request_to`` builds the request for a given broker id.
         """
         try:
-            return await self.connections.ask_any(request_to)
+            return await self.connections.send_to_any(request_to)
         except (KafkaError, OSError) as exc:
             raise self.connections.login_throttle or SinkUnavailable(
-                f"{self._where}: no broker answers", hint=self._elsewhere()
+                f"{self._where}: no broker answers",
+                hint=self._advertised_address_hint(),
             ) from exc
 
-    def _elsewhere(self) -> str | None:
+    def _advertised_address_hint(self) -> str | None:
         """Return a hint if no advertised address is a bootstrap server."""
         given = {one.strip() for one in self.settings.bootstrap_servers.split(",")}
         brokers = self.connections.cluster.brokers()
@@ -283,16 +284,16 @@ class KafkaClient:
 
     async def partitions(self, topic: str) -> list[int]:
         """Return a topic's partitions, sorted; none when it does not exist."""
-        return await self._patiently(topic, lambda: self._look(topic))
+        return await self._with_retries(topic, lambda: self._refresh_partitions(topic))
 
     async def await_topic(self, topic: str) -> None:
         """Wait until a newly created topic appears in the metadata."""
 
         async def look() -> None:
-            if not await self._look(topic):
+            if not await self._refresh_partitions(topic):
                 raise UnknownTopicOrPartitionError(topic)
 
-        await self._patiently(topic, look)
+        await self._with_retries(topic, look)
 
     async def offset(
         self, topic: str, partition: int, at: int, *, isolation: int = READ_UNCOMMITTED
@@ -311,7 +312,7 @@ class KafkaClient:
             _raise_for(code, topic)
             return int(offset)
 
-        return await self._patiently(topic, ask)
+        return await self._with_retries(topic, ask)
 
     async def high_watermark(self, topic: str, partition: int) -> int:
         """Return the offset after the last record, committed or not."""
@@ -370,7 +371,7 @@ class KafkaClient:
         while start < end:
             fetch = partial(self._fetch, topic, partition, start, READ_UNCOMMITTED)
             batches: list[Batch]
-            batches, following = await self._patiently(topic, fetch)
+            batches, following = await self._with_retries(topic, fetch)
             try:
                 wanted = [
                     record
@@ -397,7 +398,7 @@ class KafkaClient:
         """
         while start < end:
             fetch = partial(self._fetch, topic, partition, start, READ_COMMITTED)
-            records, start = await self._patiently(topic, fetch)
+            records, start = await self._with_retries(topic, fetch)
             wanted = [record for record in records if record.offset < end]
             if wanted:
                 yield wanted
@@ -415,7 +416,7 @@ class KafkaClient:
             )
             _raise_for(_only(answer)[0], topic)
 
-        await self._patiently(topic, fetch)
+        await self._with_retries(topic, fetch)
 
     async def _fetch(
         self, topic: str, partition: int, position: int, isolation: int
@@ -478,9 +479,7 @@ class KafkaClient:
             smaller = min(self._fetch_bytes, _PIECE_BYTES) // 2
             self._fetch_bytes = max(smaller, _SMALLEST_FETCH_BYTES)
 
-    async def _patiently(
-        self, topic: str, attempt: Callable[[], Awaitable[Answer]]
-    ) -> Answer:
+    async def _with_retries(self, topic: str, attempt: Callable[[], Awaitable[T]]) -> T:
         """Retry for ``request_timeout_s``, refreshing metadata after each failure."""
         loop = asyncio.get_running_loop()
         limit_s = self.settings.request_timeout_s
@@ -491,7 +490,7 @@ class KafkaClient:
                 async with asyncio.timeout_at(deadline):
                     if last is not None:
                         await asyncio.sleep(_PAUSE_S)
-                        await self._look(topic)
+                        await self._refresh_partitions(topic)
                     return await attempt()
             except (KafkaError, OSError) as exc:
                 if last is None or not isinstance(exc, TimeoutError):
@@ -500,20 +499,20 @@ class KafkaClient:
         raise SinkUnavailable(
             f"topic {topic} on {self._where}: no data received for {limit_s:g} s:"
             f" {_reason(last)}",
-            hint=self._elsewhere(),
+            hint=self._advertised_address_hint(),
         ) from last
 
     async def _leader(self, topic: str, partition: int) -> int:
         place = TopicPartition(topic, partition)
         leader = self.connections.cluster.leader_for_partition(place)
         if leader is None or leader < 0:
-            await self._look(topic)
+            await self._refresh_partitions(topic)
             leader = self.connections.cluster.leader_for_partition(place)
         if leader is None or leader < 0:
             raise LeaderNotAvailableError(f"partition {partition} has no leader")
         return int(leader)
 
-    async def _look(self, topic: str) -> list[int]:
+    async def _refresh_partitions(self, topic: str) -> list[int]:
         """Refresh a topic's metadata, and return its partitions."""
         limit_s = self.settings.request_timeout_s
         answer = await self.connections.describe([topic], limit_s=limit_s)

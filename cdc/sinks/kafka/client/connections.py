@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 Result = TypeVar("Result")
 
-ASK_LIMIT_S: Final = 5.0
+REQUEST_TIMEOUT_S: Final = 5.0
 FETCHES: Final = 2
 """Connection group for fetches. A broker mutes a throttled connection, and a consumer
 quota must not delay produce and metadata requests."""
@@ -87,7 +87,7 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
         """Learn the brokers from the first bootstrap server that answers."""
         hosts = collect_hosts(self._bootstrap_servers, randomize=False)
         address, metadata = await _first_success(
-            partial(self._greet, host, port) for host, port, _ in hosts
+            partial(self._bootstrap_from, host, port) for host, port, _ in hosts
         )
         self.cluster.update_metadata(metadata)
         self.cluster_id = getattr(metadata, "cluster_id", None) or ""
@@ -134,7 +134,9 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
             self.force_metadata_update()  # the broker may have moved
         return self._conns.get(key)
 
-    async def _greet(self, host: str, port: int) -> tuple[tuple[str, int], Any]:
+    async def _bootstrap_from(
+        self, host: str, port: int
+    ) -> tuple[tuple[str, int], Any]:
         where, connection = f"Kafka at {host}:{port}", None
         try:
             connection = await self._connect(host, port)
@@ -180,8 +182,8 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
         """Return the cached leader, replicas and ISR of each partition of a topic."""
         return self.cluster._partitions.get(topic) or {}  # noqa: SLF001
 
-    async def ask_any(
-        self, request_to: Callable[[int], Any], *, limit_s: float = ASK_LIMIT_S
+    async def send_to_any(
+        self, request_to: Callable[[int], Any], *, limit_s: float = REQUEST_TIMEOUT_S
     ) -> Any:
         """Return the first response of any broker; several may get the request."""
 
@@ -198,14 +200,14 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
         return response
 
     async def describe(
-        self, topics: Collection[str], *, limit_s: float = ASK_LIMIT_S
+        self, topics: Collection[str], *, limit_s: float = REQUEST_TIMEOUT_S
     ) -> Any:
         """Refresh the metadata of some topics, and return the response.
 
         Those that exist are kept current from now on. None is ever auto-created.
         """
         request = MetadataRequest(list(topics), allow_auto_topic_creation=False)
-        response = await self.ask_any(lambda _: request, limit_s=limit_s)
+        response = await self.send_to_any(lambda _: request, limit_s=limit_s)
         if not response.brokers:
             raise NoBrokersAvailable  # it is starting, and knows no topic either
         # The library forgets every topic that a response does not mention.
@@ -221,7 +223,7 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
 
     async def all_topics(self) -> list[str]:
         """Return the topics that we may describe, except Kafka's internal ones."""
-        response = await self.ask_any(
+        response = await self.send_to_any(
             lambda _: MetadataRequest(None), limit_s=self._request_timeout_ms / 1000
         )
         return sorted(name for _, name, internal, _ in response.topics if not internal)
@@ -235,7 +237,7 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
 
     async def coordinator_lookup(self, kind: int, key: str) -> int:
         """Return the broker that coordinates a transactional id or a group."""
-        response = await self.ask_any(lambda _: FindCoordinatorRequest(key, kind))
+        response = await self.send_to_any(lambda _: FindCoordinatorRequest(key, kind))
         error = for_code(response.error_code)
         if error is not NoError:
             raise error

@@ -51,7 +51,7 @@ THROTTLED: Final = frozenset({44, 89})
 """Event Hubs throttles with POLICY_VIOLATION, which Kafka never returns to Produce."""
 
 
-_AWAY: Final = (
+_UNAVAILABLE: Final = (
     kafka_errors.KafkaConnectionError,
     kafka_errors.KafkaTimeoutError,
     kafka_errors.NodeNotReadyError,
@@ -110,7 +110,7 @@ def named(exc: BaseException, where: str) -> CdcError:
         return RequirementMissing(text, hint=COMPRESSION_REMEDY)
     if isinstance(exc, (*_DENIED, ssl.SSLError)):
         return _access_error(exc, where)
-    if isinstance(exc, _AWAY):
+    if isinstance(exc, _UNAVAILABLE):
         return SinkUnavailable(text)
     return SinkUncertain(text)
 

@@ -36,7 +36,7 @@ def is_logged(record: logging.LogRecord) -> bool:
     return True
 
 
-def quieten() -> None:
+def install_log_filter() -> None:
     """Install the filter; calling it again changes nothing."""
     for name in _LOGGERS:
         logging.getLogger(name).addFilter(is_logged)

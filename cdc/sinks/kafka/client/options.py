@@ -39,7 +39,7 @@ HOST_NAME_REMEDY: Final = (
 )
 
 
-def believes_any_host(settings: KafkaSettings) -> bool:
+def skips_host_name_check(settings: KafkaSettings) -> bool:
     """Return whether TLS is used with a remote broker without host name checks."""
     hosts = (
         one.strip().rpartition(":") for one in settings.bootstrap_servers.split(",")

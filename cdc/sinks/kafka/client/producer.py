@@ -87,7 +87,7 @@ class Producer(KafkaClient):
         self._busy: set[int] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._has_room = asyncio.Event()
-        self._is_dispatch_due = self._is_looking = self._is_given_up = False
+        self._is_dispatch_due = self._is_looking_up_leaders = self._is_abandoned = False
         self.error_messages: dict[TopicPartition, KafkaError] = {}
         self.log_ends: dict[TopicPartition, int] = {}
 
@@ -154,7 +154,7 @@ class Producer(KafkaClient):
                 f"{batch.where}: produce queue full for {limit_s:g} s, the broker"
                 " accepts no batches"
             ) from exc
-        if self._is_given_up:
+        if self._is_abandoned:
             raise SinkUncertain(f"{batch.where}: not sent, an earlier batch has failed")
         sequence = self._next_sequence[place]
         batch.close(self.producer_id, self.epoch, sequence)
@@ -213,7 +213,7 @@ class Producer(KafkaClient):
 
     def fail_queued(self) -> None:
         """Fail the queued batches, after :meth:`stop_sending`."""
-        self._is_given_up = True
+        self._is_abandoned = True
         queued = [batch for queue in self._queues.values() for batch in queue]
         self._queues.clear()
         self._fail(queued, KafkaError("not sent: the producer is closed"))
@@ -263,7 +263,7 @@ class Producer(KafkaClient):
         for place in [place for place in self._queues if place not in self._muted]:
             leader = leader_of(place)
             if leader is None or leader < 0:
-                self._look_for_leaders()
+                self._start_leader_lookup()
             elif leader not in self._busy:
                 queue = self._queues[place]
                 sizes[leader] += len(queue[0].data) + len(place.topic) + _FRAMING_BYTES
@@ -280,15 +280,15 @@ class Producer(KafkaClient):
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    def _look_for_leaders(self) -> None:
-        if not self._is_looking:
-            self._is_looking = True
-            self._run(self._look_again())
+    def _start_leader_lookup(self) -> None:
+        if not self._is_looking_up_leaders:
+            self._is_looking_up_leaders = True
+            self._run(self._look_up_leaders())
 
-    async def _look_again(self) -> None:
+    async def _look_up_leaders(self) -> None:
         await asyncio.sleep(_PAUSE_S)
         await self.connections.force_metadata_update()
-        self._is_looking = False
+        self._is_looking_up_leaders = False
         self._dispatch_soon()
 
     async def _send(self, leader: int, batches: list[RecordBatch]) -> None:
@@ -302,7 +302,7 @@ class Producer(KafkaClient):
             by_place = {batch.place: batch for batch in batches}
             for topic, partitions in answer.topics:
                 for found in partitions:
-                    self._take_answer(by_place[topic, found[0]], found)
+                    self._handle_partition_response(by_place[topic, found[0]], found)
         self._busy.discard(leader)
         self._dispatch_soon()
 
@@ -321,7 +321,9 @@ class Producer(KafkaClient):
             self.before_send()
         return await self.connections.produce(leader, topics)
 
-    def _take_answer(self, batch: RecordBatch, found: tuple[Any, ...]) -> None:
+    def _handle_partition_response(
+        self, batch: RecordBatch, found: tuple[Any, ...]
+    ) -> None:
         """Process one partition of a produce response."""
         _, code, offset, *_ = found
         place = batch.place
@@ -348,7 +350,7 @@ class Producer(KafkaClient):
         """Retry a batch after a pause, or fail it and stop the producer."""
         if getattr(error, "invalid_metadata", False):
             self.connections.force_metadata_update()
-        if self.is_stopped or not _may_pass(error, batch.tries):
+        if self.is_stopped or not _is_retriable(error, batch.tries):
             self.stop_sending()
             self._fail([batch], error)
             return
@@ -389,7 +391,7 @@ def _resolve(
         future.set_result(answer)
 
 
-def _may_pass(error: Exception, tries: int) -> bool:
+def _is_retriable(error: Exception, tries: int) -> bool:
     """Return whether a retry may succeed."""
     if isinstance(error, kafka_errors.CorruptRecordException):
         return tries < _CORRUPT_TRIES

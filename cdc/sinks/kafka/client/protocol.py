@@ -75,7 +75,7 @@ _TOPIC: Final = (
 _NO_ID: Final = "0" * 32
 
 
-class _TopicsAnswer(Response):  # type: ignore[misc] # aiokafka has no types
+class _TopicsResponseV10(Response):  # type: ignore[misc] # aiokafka has no types
     """Metadata response, version 10."""
 
     API_KEY = 3
@@ -91,13 +91,13 @@ class _TopicsAnswer(Response):  # type: ignore[misc] # aiokafka has no types
     )
 
 
-class _TopicsQuestion(RequestStruct):  # type: ignore[misc] # aiokafka has no types
+class _TopicsRequestV10(RequestStruct):  # type: ignore[misc] # aiokafka has no types
     """Metadata request, version 10."""
 
     FLEXIBLE_VERSION = True
     API_KEY = 3
     API_VERSION = 10
-    RESPONSE_TYPE = _TopicsAnswer
+    RESPONSE_TYPE = _TopicsResponseV10
     SCHEMA = Schema(
         ("topics", CompactArray(("topic_id", _Uuid), ("name", _TEXT), _TAGS)),
         ("allow_auto_topic_creation", Boolean),
@@ -116,9 +116,9 @@ class TopicsRequest(MetadataRequest):  # type: ignore[misc] # aiokafka has no ty
 
     def prepare(self, versions: Mapping[int, tuple[int, int]]) -> Any:
         """Build the request for a broker that supports these API versions."""
-        lowest, highest = versions.get(_TopicsQuestion.API_KEY, (0, 0))
-        if lowest <= _TopicsQuestion.API_VERSION <= highest:
-            return _TopicsQuestion(
+        lowest, highest = versions.get(_TopicsRequestV10.API_KEY, (0, 0))
+        if lowest <= _TopicsRequestV10.API_VERSION <= highest:
+            return _TopicsRequestV10(
                 topics=[(_NO_ID, name, {}) for name in self._names],
                 allow_auto_topic_creation=False,
                 include_cluster_authorized_operations=False,

@@ -256,7 +256,7 @@ class TopicDirectory:
     def _deny(self, name: str, *rights: str) -> bool:
         """Record the missing ACL operations, and return False."""
         self.denied[name] = rights
-        self.reasons[name] = lacking(self._settings, name, *rights)
+        self.reasons[name] = missing_acls(self._settings, name, *rights)
         return False
 
     async def _create(self, names: Collection[str]) -> None:
@@ -342,7 +342,7 @@ class TopicDirectory:
         return min(values, default=_PRODUCER_EXPIRATION_MS)
 
 
-def lacking(settings: KafkaSettings, topic: str, *rights: str) -> str:
+def missing_acls(settings: KafkaSettings, topic: str, *rights: str) -> str:
     """Describe the missing ACLs on a topic, with the command that grants them."""
     return (
         f"may not be used: {principal_of(settings)} lacks {' and '.join(rights)} on it"

@@ -40,8 +40,8 @@ _PAUSE_S: Final = 0.02
 
 _ABORT: Final = 0
 _DENIED: Final = kafka_errors.TopicAuthorizationFailedError.errno
-_NOBODY: Final = -1
-_LATER: Final = (
+_NO_PRODUCER_ID: Final = -1
+_RETRIABLE_ERRORS: Final = (
     kafka_errors.CoordinatorLoadInProgressError,
     kafka_errors.CoordinatorNotAvailableError,
     kafka_errors.NotCoordinatorError,
@@ -70,7 +70,7 @@ class Fence:
         self._client = client
         self.transactional_id = transactional_id
         self._coordinator: int | None = None
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     async def take_over(self) -> None:
         """Get the next epoch, so that older ones can begin no transaction."""
@@ -79,13 +79,13 @@ class Fence:
         answer = await self._ask(request, lambda answer: [answer.error_code])
         self.producer_id, self.epoch = answer.producer_id, answer.producer_epoch
 
-    async def prove_rights(self) -> None:
+    async def require_id_access(self) -> None:
         """Raise ``TransactionalIdAuthorizationFailed`` unless we may use the id.
 
         Has no side effects, because a relay may be running under that id.
         """
         self._require_support()
-        request = EndTxnRequest(self.transactional_id, _NOBODY, 0, _ABORT)
+        request = EndTxnRequest(self.transactional_id, _NO_PRODUCER_ID, 0, _ABORT)
         with contextlib.suppress(kafka_errors.InvalidProducerIdMapping):
             await self._ask(request, lambda answer: [answer.error_code])
 
@@ -112,12 +112,12 @@ class Fence:
         """
         who = self.transactional_id, self.producer_id, self.epoch
         denied: set[str] = set()
-        async with self._turn:
+        async with self._lock:
             while wanted := [
                 place for place in partitions if place.topic not in denied
             ]:
                 adding = AddPartitionsToTxnRequest(*who, by_topic(wanted))
-                answer = await self._ask(adding, _errors_but_denials)
+                answer = await self._ask(adding, _errors_unless_denied)
                 refused = {topic for topic, found in answer.errors if _is_denied(found)}
                 if not refused:
                     ending = EndTxnRequest(*who, _ABORT)
@@ -139,7 +139,11 @@ class Fence:
                     self._coordinator, request, group=ConnectionGroup.COORDINATION
                 )
                 errors = {for_code(code) for code in codes_of(answer)} - {NoError}
-                final = [error for error in errors if not issubclass(error, _LATER)]
+                final = [
+                    error
+                    for error in errors
+                    if not issubclass(error, _RETRIABLE_ERRORS)
+                ]
                 if final:
                     raise final[0]
                 if not errors:
@@ -147,7 +151,7 @@ class Fence:
                 if kafka_errors.NotCoordinatorError in errors:
                     self._coordinator = None  # it has moved to another broker
             except (KafkaError, OSError) as exc:
-                if not _may_pass(exc):
+                if not _is_retriable(exc):
                     raise
                 self._coordinator = None
                 await connections.force_metadata_update()
@@ -158,7 +162,7 @@ def _is_denied(partitions: Iterable[tuple[int, int]]) -> bool:
     return any(code == _DENIED for _, code in partitions)
 
 
-def _errors_but_denials(answer: Any) -> Iterable[int]:
+def _errors_unless_denied(answer: Any) -> Iterable[int]:
     """Return a response's error codes, or none if a topic was denied.
 
     One denied partition makes the coordinator report an error for all others.
@@ -168,5 +172,7 @@ def _errors_but_denials(answer: Any) -> Iterable[int]:
     return [code for _, partitions in answer.errors for _, code in partitions]
 
 
-def _may_pass(exc: Exception) -> bool:
-    return isinstance(exc, (*_LATER, OSError)) or getattr(exc, "retriable", False)
+def _is_retriable(exc: Exception) -> bool:
+    return isinstance(exc, (*_RETRIABLE_ERRORS, OSError)) or getattr(
+        exc, "retriable", False
+    )

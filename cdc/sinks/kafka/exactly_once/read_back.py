@@ -36,7 +36,7 @@ _READ_UNCOMMITTED: Final = 0
 _PARTITION_BYTES: Final = 1 << 20
 _WAIT_MS: Final = 500
 _PAUSE_S: Final = 0.1
-_NOBODY: Final = -1
+_NO_LEADER: Final = -1
 
 
 class ReadBack:
@@ -92,8 +92,8 @@ class ReadBack:
         leaders: defaultdict[int, list[TopicPartition]] = defaultdict(list)
         for place in unread:
             leader = leader_of(place)
-            leaders[_NOBODY if leader is None else leader].append(place)
-        leaderless = leaders.pop(_NOBODY, [])
+            leaders[_NO_LEADER if leader is None else leader].append(place)
+        leaderless = leaders.pop(_NO_LEADER, [])
         results = await asyncio.gather(
             *(self._read_leader(*one, unread) for one in leaders.items()),
             return_exceptions=True,

@@ -25,7 +25,7 @@ from aiokafka.structs import TopicPartition
 from cdc.errors import RequirementMissing, SinkDenied, SinkUnavailable
 from cdc.sinks.kafka.client.errors import COMPRESSION_REMEDY, FenceUnsupported, named
 from cdc.sinks.kafka.client.options import lacks_codec
-from cdc.sinks.kafka.client.topics import grant, lacking, without_transactional_id
+from cdc.sinks.kafka.client.topics import grant, missing_acls, without_transactional_id
 from cdc.sinks.kafka.exactly_once.fence import Fence
 from cdc.sinks.kafka.exactly_once.published_events import (
     MAX_TRANSACTIONS,
@@ -48,7 +48,7 @@ _TOUCHES: Final = 2
 """Markers to write within half of a broker's producer expiration, so that one may be
 missed."""
 
-_SOON_S: Final = 10.0
+_OPEN_TRANSACTION_RETRY_S: Final = 10.0
 """Retry this soon if a transaction may have been left open. After a minute the broker
 would abort it and fence this producer."""
 
@@ -148,7 +148,7 @@ class ExactlyOnce:
         wanted = {
             topic.name: topic.partitions
             for topic in topics
-            if not self.covers(topic) and self._takes_markers(topic)
+            if not self.covers(topic) and self._accepts_markers(topic)
         }
         if not wanted:
             return
@@ -171,7 +171,9 @@ class ExactlyOnce:
                 starts = await self._starts(topics, wanted)
                 denied = await self._fence.mark(starts)
         except TimeoutError:
-            self._touch_at = min(self._touch_at, time.monotonic() + _SOON_S)
+            self._touch_at = min(
+                self._touch_at, time.monotonic() + _OPEN_TRANSACTION_RETRY_S
+            )
             return dict.fromkeys(wanted, "is not fenced yet: Kafka has not answered")
         except _NOT_IMPLEMENTED as exc:
             raise FenceUnsupported(
@@ -192,12 +194,12 @@ class ExactlyOnce:
             place.topic: f"is not fenced yet: no marker in partition {place.partition}"
             for place in unread
         } | {
-            name: lacking(settings, name, right)
+            name: missing_acls(settings, name, right)
             for names, right in ((denied, "Write"), (unreadable, "Read"))
             for name in names
         }
 
-    def _takes_markers(self, topic: Topic) -> bool:
+    def _accepts_markers(self, topic: Topic) -> bool:
         self._min_in_sync[topic.name] = topic.min_in_sync
         stored = self.offsets.topics.get(topic.name)
         is_same = stored and topic.topic_id and stored.topic_id == topic.topic_id
@@ -372,7 +374,9 @@ class ExactlyOnce:
                         [place for place in places if not self._obstacle(place)]
                     )
             except TimeoutError:
-                self._touch_at = time.monotonic() + _SOON_S
-                _log.warning("producer_not_renewed", retry_in_s=_SOON_S)
+                self._touch_at = time.monotonic() + _OPEN_TRANSACTION_RETRY_S
+                _log.warning(
+                    "producer_not_renewed", retry_in_s=_OPEN_TRANSACTION_RETRY_S
+                )
             except (KafkaError, OSError) as exc:
                 raise named(exc, "exactly-once delivery") from exc

@@ -56,7 +56,7 @@ PROBE: Final = (b"#check", None)
 """A tombstone for a key that no relay uses, so writing it changes nothing."""
 
 
-class KeptTopic:
+class CompactedTopic:
     """One topic, and a producer that is replaced after a failure.
 
     Attributes:
@@ -130,7 +130,7 @@ class KeptTopic:
 
     async def _judge(self, producer: Producer) -> CheckResult:
         topic, name = self._topic, self.check_name
-        flaw, policy = await self._flaw(producer)
+        flaw, policy = await self._unsuitability(producer)
         if flaw is not None:
             return flaw
         await producer.prove_readable(topic, PARTITION)
@@ -146,7 +146,9 @@ class KeptTopic:
             name, f"topic {topic} {seen}{'' if policy else ' (settings not shown)'}"
         )
 
-    async def _flaw(self, client: KafkaClient) -> tuple[CheckResult | None, str]:
+    async def _unsuitability(
+        self, client: KafkaClient
+    ) -> tuple[CheckResult | None, str]:
         """Return why the topic is unsuitable, and its cleanup policy if readable."""
         topic, name, kept = self._topic, self.check_name, self.contents
         partitions = await client.partitions(topic)

@@ -18,7 +18,7 @@ from cdc.sinks.kafka.client.cluster import BEGINNING, KafkaClient
 from cdc.sinks.kafka.client.errors import TOO_LARGE
 from cdc.sinks.kafka.client.topics import MAX_MESSAGE_BYTES, TopicDirectory, grant
 from cdc.sinks.kafka.stores.chunks import Manifest, manifest_in, owner_of, split
-from cdc.sinks.kafka.stores.compacted_topic import PARTITION, KeptTopic
+from cdc.sinks.kafka.stores.compacted_topic import PARTITION, CompactedTopic
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence
@@ -41,13 +41,13 @@ _OVERHEAD_BYTES: Final = 1024
 """Allowance for a record's key and for the batch and request headers."""
 
 
-class KafkaParking(KeptTopic):
+class KafkaParking(CompactedTopic):
     """The parking store of the Kafka sink; see :class:`cdc.sinks.ParkingPlace`.
 
     Args:
         settings: the cluster's settings. The timeouts for events apply here too.
         client_id: shown in the broker's logs and quotas.
-        beside: another store whose open connection can check whether the topic exists.
+        sibling: another store whose open connection can check whether the topic exists.
             If it does not, reading needs no connection of its own.
 
     """
@@ -61,11 +61,11 @@ class KafkaParking(KeptTopic):
         self,
         settings: KafkaSettings,
         client_id: str = "walferry",
-        beside: KeptTopic | None = None,
+        sibling: CompactedTopic | None = None,
     ) -> None:
         super().__init__(settings, client_id, settings.parked_topic)
-        self._beside = beside
-        self._turn = asyncio.Lock()
+        self._sibling = sibling
+        self._lock = asyncio.Lock()
         self._record_bytes = 0
         # For each document: the keys and offsets of its chunks, including stale ones.
         self._chunks: defaultdict[bytes, dict[bytes, int]] = defaultdict(dict)
@@ -83,7 +83,7 @@ class KafkaParking(KeptTopic):
         if made := await super().make():
             return made
         async with KafkaClient(self._settings, self._client_id) as client:
-            flaw, _policy = await self._flaw(client)
+            flaw, _policy = await self._unsuitability(client)
         if flaw is not None:
             raise RequirementMissing(flaw.detail, hint=flaw.remedy)
         return []
@@ -103,10 +103,10 @@ class KafkaParking(KeptTopic):
             ) from exc
 
     async def _read(self, start: int) -> AsyncIterator[ParkedRecords]:
-        client = None if self._beside is None else self._beside.connected
+        client = None if self._sibling is None else self._sibling.connected
         if client is not None and not await client.partitions(self._topic):
             return
-        async with self._turn:
+        async with self._lock:
             producer = await self._ready()
         if not await producer.partitions(self._topic):
             return
@@ -174,7 +174,7 @@ class KafkaParking(KeptTopic):
         Raises RequirementMissing if the topic does not exist.
         """
         left = [(key.encode(), document) for key, document in records]
-        async with self._turn:
+        async with self._lock:
             while left:
                 producer = await self._ready()
                 producer.before_send = self.before_send

@@ -24,7 +24,7 @@ from cdc.outbox.event_position import transaction_of
 from cdc.position.record import end_of
 from cdc.sinks import StoredPosition, WriteInterval
 from cdc.sinks.kafka.client.cluster import BEGINNING, KafkaClient
-from cdc.sinks.kafka.stores.compacted_topic import PARTITION, KeptTopic
+from cdc.sinks.kafka.stores.compacted_topic import PARTITION, CompactedTopic
 from cdc.sinks.kafka.stores.parking import KafkaParking
 from cdc.sinks.kafka.stores.published_offsets import PublishedOffsets
 from cdc.sinks.kafka.stores.published_offsets import parse as parse_offsets
@@ -50,7 +50,7 @@ _OFFSETS_BYTES_S: Final = 20_000
 _log = structlog.get_logger("cdc.sinks.kafka")
 
 
-class KafkaPositions(KeptTopic):
+class KafkaPositions(CompactedTopic):
     """The position store of the Kafka sink.
 
     Args:
@@ -74,7 +74,7 @@ class KafkaPositions(KeptTopic):
     def __init__(self, settings: KafkaSettings, client_id: str = "walferry") -> None:
         super().__init__(settings, client_id, settings.state_topic)
         self._keys: dict[str, dict[bytes, int]] = {}  # record key to term, by relay
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._latest = "", 0  # name and term of the position last read or written
         self._offsets_term = 0
         self._offsets_due_at = 0.0
@@ -86,7 +86,7 @@ class KafkaPositions(KeptTopic):
 
         Raises RequirementMissing if the topic does not exist.
         """
-        async with self._turn:
+        async with self._lock:
             producer = await self._ready()
             documents, offsets = await self._read(producer, name)
             self.offsets = parse_offsets(offsets[max(offsets)] if offsets else None)
@@ -126,7 +126,7 @@ class KafkaPositions(KeptTopic):
 
         Raises RequirementMissing if the topic does not exist.
         """
-        async with self._turn:
+        async with self._lock:
             producer = await self._ready()
             if kept.name not in self._keys:
                 await self._read(producer, kept.name)
@@ -144,7 +144,7 @@ class KafkaPositions(KeptTopic):
 
     async def remove_position(self, name: str) -> None:
         """Write tombstones for a relay's positions and offsets, oldest term first."""
-        async with self._turn:
+        async with self._lock:
             producer = await self._ready()
             await self._read(producer, name)
             known = self._keys.pop(name)
@@ -172,7 +172,7 @@ class KafkaPositions(KeptTopic):
     async def write_offsets(self, offsets: PublishedOffsets) -> None:
         """Replace the offsets, and store them at once under the latest term."""
         self.offsets = offsets
-        async with self._turn:
+        async with self._lock:
             producer = await self._ready()
             record = _key(*self._latest, _OFFSETS), self.offsets.document()
             await self._append(producer, [record])
@@ -188,13 +188,13 @@ class KafkaPositions(KeptTopic):
         try:
             await asyncio.wait([appending], timeout=_SLOW_S)
             if not appending.done():
-                await self._make_deleted(producer)
+                await self._recreate_if_deleted(producer)
             return await appending
         finally:
             appending.cancel()
             await asyncio.wait([appending])
 
-    async def _make_deleted(self, producer: Producer) -> None:
+    async def _recreate_if_deleted(self, producer: Producer) -> None:
         # The producer reports an unresponsive broker.
         with contextlib.suppress(CdcError):
             if not await producer.partitions(self._topic):

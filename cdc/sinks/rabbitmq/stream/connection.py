@@ -21,7 +21,7 @@ from cdc.sinks.rabbitmq.stream.frames import (
     data,
     frame,
     pairs,
-    question,
+    request_frame,
     text,
     whole_frames,
 )
@@ -32,10 +32,10 @@ if TYPE_CHECKING:
     from cdc.sinks.rabbitmq.address import Address
 
 _NO_LIMIT: Final = 1 << 26
-_ANSWER: Final = struct.Struct(">IH")
+_RESPONSE_HEADER: Final = struct.Struct(">IH")
 _TUNE: Final = struct.Struct(">II")
 _SHORT: Final = struct.Struct(">H")
-_UNASKED: Final = 0
+_UNSOLICITED: Final = 0
 """The number under which unsolicited frames are awaited."""
 
 
@@ -69,7 +69,7 @@ class StreamConnection(Link):
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, where: str
     ) -> None:
         super().__init__(reader, writer, where)
-        self._last_number = _UNASKED
+        self._last_number = _UNSOLICITED
         self.on_frame: Callable[[int, bytes], None] = lambda _command, _content: None
 
     async def login(self, address: Address) -> None:
@@ -78,7 +78,7 @@ class StreamConnection(Link):
         await self.ask(Command.PEER_PROPERTIES, pairs({"product": "walferry"}))
         await self.ask(Command.SASL_HANDSHAKE)
         secret = f"\0{address.user}\0{address.password}".encode()
-        tuning = asyncio.ensure_future(self.expect(_UNASKED))
+        tuning = asyncio.ensure_future(self.expect(_UNSOLICITED))
         try:
             try:
                 await self.ask(Command.SASL_AUTHENTICATE, text("PLAIN") + data(secret))
@@ -103,7 +103,7 @@ class StreamConnection(Link):
         """
         self._last_number += 1
         number = self._last_number
-        self.write(question(command, number, content))
+        self.write(request_frame(command, number, content))
         code, rest = await self.expect(number)
         if code != Code.OK:
             raise Refused(code)
@@ -113,12 +113,12 @@ class StreamConnection(Link):
     def _take_frames(self) -> None:
         for command, content in whole_frames(self._buffer):
             if command & RESPONSE:
-                number, code = _ANSWER.unpack_from(content)
+                number, code = _RESPONSE_HEADER.unpack_from(content)
                 answer, _ = self.waiting(number)
                 if answer is not None:
-                    answer.set_result((code, content[_ANSWER.size :]))
+                    answer.set_result((code, content[_RESPONSE_HEADER.size :]))
             elif command == Command.TUNE:
-                answer, _ = self.waiting(_UNASKED)
+                answer, _ = self.waiting(_UNSOLICITED)
                 if answer is not None:
                     answer.set_result(content)
             elif command == Command.CLOSE:
@@ -127,8 +127,8 @@ class StreamConnection(Link):
                 self.on_frame(command, content)
 
     def _closed(self, content: bytes) -> SinkUnavailable:
-        (size,) = _SHORT.unpack_from(content, _ANSWER.size)
-        start = _ANSWER.size + _SHORT.size
+        (size,) = _SHORT.unpack_from(content, _RESPONSE_HEADER.size)
+        start = _RESPONSE_HEADER.size + _SHORT.size
         reason = content[start : start + size].decode(errors="replace")
         return SinkUnavailable(
             f"RabbitMQ at {self._where} closed the connection: {reason}",

@@ -85,7 +85,7 @@ def frame(command: int, content: bytes = b"") -> bytes:
     return _HEAD.pack(size, command, _VERSION) + content
 
 
-def question(command: int, number: int, content: bytes = b"") -> bytes:
+def request_frame(command: int, number: int, content: bytes = b"") -> bytes:
     """Return a request frame; ``number`` is its correlation id."""
     size = _ASKED.size - _SIZE.size + len(content)
     return _ASKED.pack(size, command, _VERSION, number) + content

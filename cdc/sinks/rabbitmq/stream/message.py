@@ -23,7 +23,7 @@ _LONG: Final = struct.Struct(">BI")
 _COMPOUND: Final = struct.Struct(">BII")
 _TIME: Final = struct.Struct(">Bq")
 _BYTES, _TEXT, _SYMBOL = 0xA0, 0xA1, 0xA3
-_AS_LONG: Final = 0x10
+_LONG_VARIANT: Final = 0x10
 """Add this to a type code for the variant that holds more than 255 bytes."""
 _LIST, _MAP, _TIMESTAMP = 0xD0, 0xD1, 0x83
 
@@ -90,7 +90,7 @@ def _texts(headers: list[tuple[str, bytes]]) -> bytes:
 def _value(code: int, value: bytes) -> bytes:
     if len(value) < _SHORTEST:
         return bytes((code, len(value))) + value
-    return _LONG.pack(code + _AS_LONG, len(value)) + value
+    return _LONG.pack(code + _LONG_VARIANT, len(value)) + value
 
 
 def _compound(code: int, count: int, content: bytes) -> bytes:

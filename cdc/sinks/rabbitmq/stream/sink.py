@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from cdc.sinks.rabbitmq.settings import RabbitmqSettings
 
 TICK_S: Final = 0.5
-ANSWER_GRACE_S: Final = 2.0
+RESPONSE_GRACE_S: Final = 2.0
 _ALARMS: Final = "check its alarms: rabbitmq-diagnostics alarms"
 _PLUGIN: Final = "5552, after rabbitmq-plugins enable rabbitmq_stream"
 
@@ -138,7 +138,7 @@ class StreamSink(BrokerSink):
             delivery.done.set_result(None)
         if refused is not None:
             # Let the earlier events arrive, so that they are not resent.
-            await asyncio.wait([delivery.done], timeout=ANSWER_GRACE_S)
+            await asyncio.wait([delivery.done], timeout=RESPONSE_GRACE_S)
             raise refused
         return delivery.done
 

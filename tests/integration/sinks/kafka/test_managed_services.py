@@ -10,7 +10,7 @@ from aiokafka.protocol.metadata import MetadataResponse_v5
 
 from cdc.check_result import Status
 from cdc.errors import SinkUnavailable
-from cdc.sinks.kafka.client.connections import ASK_LIMIT_S
+from cdc.sinks.kafka.client.connections import REQUEST_TIMEOUT_S
 from cdc.sinks.kafka.client.errors import FenceUnsupported
 from cdc.sinks.kafka.reader import KafkaReader
 from cdc.sinks.kafka.sink import KafkaSink
@@ -147,7 +147,7 @@ async def test_silent_broker_delays_no_start(gateway, topic):
         port = silent.getsockname()[1]
         servers = {"bootstrap_servers": f"{HOST}:{port},localhost:{gateway.port}"}
         relay = Relay(settings.model_copy(update=servers))
-        async with asyncio.timeout(4 * ASK_LIMIT_S):
+        async with asyncio.timeout(4 * REQUEST_TIMEOUT_S):
             assert await publish(relay, event(f"{topic}.new", 1))
 
 

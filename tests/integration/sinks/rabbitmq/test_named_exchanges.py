@@ -11,7 +11,7 @@ import pytest
 from pamqp import commands
 
 from cdc.outbox import batch_of
-from cdc.outbox.headers import FINISHED
+from cdc.outbox.headers import PREBUILT_HEADER
 from tests.integration.sinks.rabbitmq.events import batch, event, numbers, sink_to
 from tests.waiting import eventually
 
@@ -27,7 +27,7 @@ def finished(number: int, queue: str, exchange: str = "", **message: Any) -> Eve
     """Return the event of a row that holds a message for a queue."""
     given = {"exchange": exchange, "routing_key": queue} | message
     one = event(number, value=f'"{number}"'.encode())
-    one.headers.insert(2, (FINISHED, json.dumps(given).encode()))
+    one.headers.insert(2, (PREBUILT_HEADER, json.dumps(given).encode()))
     return batch_of([one])
 
 

@@ -224,7 +224,7 @@ async def test_publish_waits_for_a_slow_broker(
 ) -> None:
     """Otherwise the relay's whole window would wait here, at twice its size."""
     await queues.create(topic)
-    many = 2 * routes.MOST_SENT
+    many = 2 * routes.MAX_UNCONFIRMED
     async with sink_to(rabbitmq.url, topic) as sink:
         await (await sink.publish(batch(0)))
         await sink.publish(batch(*range(1, many + 1)))
@@ -232,7 +232,7 @@ async def test_publish_waits_for_a_slow_broker(
         queued = len(sink._publisher._routes._queue)
         await last
 
-    assert queued <= routes.MOST_SENT
+    assert queued <= routes.MAX_UNCONFIRMED
     assert await numbers(queues, topic, many + 2) == [*range(many + 2)]
 
 
@@ -242,7 +242,7 @@ async def test_waiting_publish_fails_with_the_connection(
     await queues.create(topic)
     async with sink_to(rabbitmq.url, topic) as sink:
         await (await sink.publish(batch(0)))
-        await sink.publish(batch(*range(2 * routes.MOST_SENT)))
+        await sink.publish(batch(*range(2 * routes.MAX_UNCONFIRMED)))
         lost = SinkUnavailable("cut off")
         asyncio.get_running_loop().call_soon(sink._connection.abort, lost)
 

@@ -11,7 +11,13 @@ import pytest
 
 import cdc
 import slots
-from cdc.app.console import SENTENCES, STATES, ConsoleLines, is_shown, show_fine
+from cdc.app.console import (
+    SENTENCES,
+    STATES,
+    ConsoleLines,
+    is_shown,
+    show_precise_seconds,
+)
 from cdc.relay_states import OPERATOR, State
 
 if TYPE_CHECKING:
@@ -212,7 +218,7 @@ def test_colours_are_optional() -> None:
     [(0, "0 ms"), (0.0123, "12 ms"), (1.52, "1.5 s"), (75, "1 min 15 s")],
 )
 def test_durations_have_units(seconds: float, text: str) -> None:
-    assert show_fine(seconds) == text
+    assert show_precise_seconds(seconds) == text
 
 
 def test_spaces_inside_a_quoted_remedy_are_kept() -> None:

@@ -94,7 +94,7 @@ def test_unacknowledged_age_keeps_growing_between_sessions(
     """An unavailable broker ends one session after another."""
     left = metrics.window = window(100, sent_s_ago=5, committed_s_ago=HOUR_S)
 
-    metrics.leave_window()
+    metrics.detach_window()
     assert metrics.oldest_unacked_s() >= HOUR_S
     metrics.window = window(100, sent_s_ago=0, committed_s_ago=0)
     assert metrics.oldest_unacked_s() >= HOUR_S
@@ -106,7 +106,7 @@ def test_unacknowledged_age_keeps_growing_between_sessions(
 
 def test_standby_forgets_the_events_it_left_to_the_leader(metrics):
     metrics.window = window(100, sent_s_ago=5, committed_s_ago=HOUR_S)
-    metrics.leave_window()
+    metrics.detach_window()
 
     metrics.state(State.STANDBY)
 

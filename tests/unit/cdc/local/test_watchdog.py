@@ -32,7 +32,7 @@ def start(program: str) -> subprocess.Popen[str]:
 def test_unregistered_processes_and_folders_are_ignored() -> None:
     lines = ["start 7 9\n", "start 8 3\n", "make /a b\n", "make /c\n"]
     lines += ["end 7\n", "end 99\n", "remove /c\n", "remove /unknown\n"]
-    assert watchdog.remains(lines) == ({8: 3}, ["/a b"])
+    assert watchdog.still_registered(lines) == ({8: 3}, ["/a b"])
 
 
 def test_zombie_is_not_alive() -> None:

@@ -243,7 +243,7 @@ def played(
             yield unknown.name
             found(relations, unknown)
         elif subject.is_full:
-            yield flushed(subject) if subject.has_news else "not yet"
+            yield flushed(subject) if subject.has_output else "not yet"
         else:
             yield subject.position
             return

@@ -696,7 +696,7 @@ async def test_store_is_reread_after_a_long_time_as_standby(
     """Another relay has delivered the event, and its tombstone has expired."""
     shop = await parked_shop(event(1))
     shop.place.records.clear()
-    monkeypatch.setattr("cdc.parking.delivery.KNOWN_S", 0.0)
+    monkeypatch.setattr("cdc.parking.delivery.REREAD_AFTER_S", 0.0)
 
     async with shop.session(1000 + COMMIT_SIZE) as stream:
         stream.play(*transaction(2000, relation(), event(2)))

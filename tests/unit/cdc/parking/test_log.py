@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from cdc.errors import MappingError
 from cdc.outbox import Columns, Event, Template, mark_last
 from cdc.parking.log import ParkedLog, RefusedEvent, document_of, event_in, refuse
-from cdc.parking.order import ParkedHead, Turns
+from cdc.parking.order import ParkedHead, RetrySchedule
 from cdc.parking.policy import Refusals
 from cdc.wal.changes import UNCHANGED
 from tests.unit.cdc.outbox.rows import BEGUN, OUTBOX, PLAIN, columns, make
@@ -231,7 +231,7 @@ def test_retry_follows_key_order_and_not_log_order() -> None:
     due = {name: ParkedHead("t", key, is_behind=False) for name, key in log}
     read = []
     while due:
-        turns = Turns(due)
+        turns = RetrySchedule(due)
         read.append([name for name, _ in (*log, ("6", b"k")) if turns.take(name)])
         due = turns.late
 

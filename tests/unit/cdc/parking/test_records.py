@@ -191,7 +191,7 @@ async def test_drained_store_is_distinguished_from_a_lost_one(held_event):
 
 
 async def test_running_relay_notices_that_its_store_is_gone(monkeypatch):
-    monkeypatch.setattr("cdc.parking.delivery.LOOK_S", 0.001)
+    monkeypatch.setattr("cdc.parking.delivery.REQUEST_POLL_S", 0.001)
     shop = await parked_shop(event(1))
     position = shop.parking.annotate(stored_position())
     shop.place.records.clear()
@@ -217,7 +217,7 @@ async def test_document_in_another_format_is_a_stop_until_it_is_removed(name, ve
 
 @pytest.mark.parametrize("action", ["discard", "retry"])
 async def test_decision_does_not_wait_for_another_topic(action, monkeypatch):
-    monkeypatch.setattr("cdc.parking.delivery.LOOK_S", 0.01)
+    monkeypatch.setattr("cdc.parking.delivery.REQUEST_POLL_S", 0.01)
     shop = Shop()
     shop.sink._missing.add("outbox.event.late")
     frames = transaction(500, relation(), insert("late", "late", "x", "t", "{}"))

@@ -16,13 +16,13 @@ from cdc.position import (
     Gap,
     Latest,
     LeftOut,
-    begins_anew,
     copies_of,
     covering,
     gaps_of,
     interrupted,
-    looked_through,
     republished,
+    uncovered_tables,
+    with_gaps_published,
 )
 from cdc.position.gaps import EVERYTHING, MAX_GAPS, NO_END
 from cdc.position.record import TableIdentity
@@ -34,7 +34,7 @@ OUTBOX, RETURNS = 16400, 16500
 def test_uncovered_table_is_entirely_unproven() -> None:
     """As in a position from an older release, or after adopting another cluster."""
     assert gaps_of(position(), OUTBOX) == EVERYTHING
-    assert begins_anew(position(), [OUTBOX]) == [OUTBOX]
+    assert uncovered_tables(position(), [OUTBOX]) == [OUTBOX]
 
 
 def test_coverage_begins_with_the_first_session_or_with_an_empty_table() -> None:
@@ -42,7 +42,7 @@ def test_coverage_begins_with_the_first_session_or_with_an_empty_table() -> None
 
     assert gaps_of(begun, OUTBOX) == (Gap(0, 800),)
     assert gaps_of(begun, RETURNS) == ()
-    assert begins_anew(begun, [OUTBOX, RETURNS]) == []
+    assert uncovered_tables(begun, [OUTBOX, RETURNS]) == []
 
 
 def test_a_later_session_changes_nothing() -> None:
@@ -65,7 +65,7 @@ def test_skip_leaves_a_gap_from_the_horizon_to_the_next_session() -> None:
 
     given_up = interrupted(position(horizon=900, covered=begun.coverage.covered))
     assert gaps_of(given_up, OUTBOX) == (Gap(0, 800), Gap(900, NO_END))
-    assert begins_anew(given_up, [OUTBOX]) == [OUTBOX]
+    assert uncovered_tables(given_up, [OUTBOX]) == [OUTBOX]
 
     goes_on = covering(given_up, [OUTBOX], whole=(), next_xid=950)
     assert gaps_of(goes_on, OUTBOX) == (Gap(0, 800), Gap(900, 950))
@@ -97,10 +97,10 @@ def test_rows_invisible_to_the_snapshot_stay_in_their_gap() -> None:
     """Only one of the two tables had an open write when it was taken."""
     begun = covering(position(), [OUTBOX, RETURNS], whole=(), next_xid=800)
 
-    proven = looked_through(
+    proven = with_gaps_published(
         begun, [OUTBOX, RETURNS], written=[OUTBOX], xmin=790, next_xid=900
     )
-    later = looked_through(
+    later = with_gaps_published(
         begun, [OUTBOX, RETURNS], written=[OUTBOX], xmin=800, next_xid=900
     )
 
@@ -205,7 +205,7 @@ def test_replay_releases_copies_below_the_horizon():
     copies = Copies(position().epoch, 700, NO_END, 700, 0, "")
     polled = position().with_coverage(copies=copies, horizon=780)
 
-    proven = looked_through(polled, [OUTBOX], written=[], xmin=790, next_xid=800)
+    proven = with_gaps_published(polled, [OUTBOX], written=[], xmin=790, next_xid=800)
 
     assert copies_of(proven) == copies._replace(since=790, updated_before=780)
 

@@ -19,9 +19,13 @@ from cdc.position.publication_changes import (
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-ITSELF, TABLE, SCHEMA = "publication walferry", "table public.outbox", "schema public"
-BY_TABLE = {ITSELF: "1:2", TABLE: "3:4"}
-BY_SCHEMA = {ITSELF: "1:2", SCHEMA: "5:6"}
+PUBLICATION_PART, TABLE, SCHEMA = (
+    "publication walferry",
+    "table public.outbox",
+    "schema public",
+)
+BY_TABLE = {PUBLICATION_PART: "1:2", TABLE: "3:4"}
+BY_SCHEMA = {PUBLICATION_PART: "1:2", SCHEMA: "5:6"}
 
 
 def now(parts: Mapping[str, str], *tables: str) -> Publication:
@@ -37,7 +41,7 @@ def now(parts: Mapping[str, str], *tables: str) -> Publication:
 GAPS = {
     "the publication was changed, or made again": (
         BY_TABLE,
-        BY_TABLE | {ITSELF: "1:9"},
+        BY_TABLE | {PUBLICATION_PART: "1:9"},
     ),
     "the table was taken out and put back": (BY_TABLE, BY_TABLE | {TABLE: "8:9"}),
     "it left as a table and came back with its schema": (BY_TABLE, BY_SCHEMA),
@@ -49,7 +53,7 @@ GAPS = {
 @pytest.mark.parametrize("gap", GAPS)
 def test_a_gap_is_noticed_however_the_table_comes_back(gap: str) -> None:
     before, after = GAPS[gap]
-    assert changed_parts(before, now(after)) in ([ITSELF], [TABLE])
+    assert changed_parts(before, now(after)) in ([PUBLICATION_PART], [TABLE])
 
 
 def test_one_unchanged_entry_for_the_table_is_enough() -> None:
@@ -72,7 +76,7 @@ def test_changes_since_an_xid_need_no_earlier_fingerprint() -> None:
 
     assert changed_since(now(parts), 5) == []
     assert changed_since(now(parts), 4) == [TABLE]
-    assert changed_since(now(parts), 2) == [ITSELF, TABLE]
+    assert changed_since(now(parts), 2) == [PUBLICATION_PART, TABLE]
 
 
 def test_other_publication_must_predate_the_horizon() -> None:
@@ -92,7 +96,7 @@ def test_other_publication_must_predate_the_horizon() -> None:
 
 def test_checks_during_a_gap_do_not_erase_it() -> None:
     """The table is removed, then the publication dropped, then both recreated."""
-    outside, gone = now({ITSELF: "1:2"}), now({})
+    outside, gone = now({PUBLICATION_PART: "1:2"}), now({})
     assert changed_parts(BY_TABLE, outside) == changed_parts(BY_TABLE, gone) == []
 
     known = remembered(remembered(BY_TABLE, outside), gone)

@@ -12,7 +12,7 @@ STORED = position(fingerprint={"name of 16384": "740 10 public.out: box"})
 
 def verify(version, stored=STORED):
     now = Publication(parts={"name of 16384": version})
-    verify_publication(stored, now, goes_on_at=None)
+    verify_publication(stored, now, resumes_at=None)
 
 
 @pytest.mark.parametrize(

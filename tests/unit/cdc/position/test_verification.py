@@ -83,7 +83,7 @@ def goes_on(stored: Position, found: ServerState) -> Position:
 
 def changed(stored: Position, found: Publication) -> SourceMismatch:
     with pytest.raises(SourceMismatch) as refused:
-        verify_publication(stored, found, goes_on_at=Lsn(1000))
+        verify_publication(stored, found, resumes_at=Lsn(1000))
     return refused.value
 
 
@@ -264,7 +264,7 @@ def test_publication_gap_begins_at_the_newest_sample() -> None:
     found = changed(stored, CHANGED)
     assert "since 0/900" in str(found)
     assert "events committed after 0/900" in "\n".join(screen(found, now_ms=0))
-    verify_publication(stored, publication(), goes_on_at=None)
+    verify_publication(stored, publication(), resumes_at=None)
 
 
 def test_temporarily_unlogged_table_is_reported() -> None:
@@ -283,7 +283,7 @@ def test_mismatch_names_the_final_position() -> None:
     without = SourceMismatch(
         "another history", cause=MismatchCause.ANCHOR, position=position()
     )
-    assert without.at(position()).goes_on_at is None
+    assert without.at(position()).resumes_at is None
 
 
 @pytest.mark.parametrize("cause", list(MismatchCause))
@@ -291,7 +291,7 @@ def test_report_shows_the_facts_and_the_choices(
     cause: MismatchCause,
 ) -> None:
     found = SourceMismatch(
-        "something", cause=cause, position=position(), goes_on_at=Lsn(0x2000)
+        "something", cause=cause, position=position(), resumes_at=Lsn(0x2000)
     )
     found.wal_bytes = 3 << 20
     shown = "\n".join(screen(found, now_ms=1_700_000_000_000 + 3_600_000))

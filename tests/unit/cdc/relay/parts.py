@@ -80,7 +80,7 @@ def facts() -> SourceInfo:
 
 def stored_position(end_lsn: int = 0, **changes: Any) -> Position:
     """Give a position of these parts' server."""
-    facts_of: dict[str, Any] = {
+    log_fields_of: dict[str, Any] = {
         "name": "db.walferry",
         "term": 1,
         "epoch": 0,
@@ -91,7 +91,7 @@ def stored_position(end_lsn: int = 0, **changes: Any) -> Position:
         "plugin": "pgoutput",
         "fingerprint": {},
     }
-    return positions.position(end_lsn, **facts_of | changes)
+    return positions.position(end_lsn, **log_fields_of | changes)
 
 
 def relay(

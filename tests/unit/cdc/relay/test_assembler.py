@@ -61,7 +61,7 @@ class Played:
 
     async def play(self, *messages: Frame) -> None:
         """Pass on the frames of one read."""
-        self.relations.look_again()
+        self.relations.expire_lookups()
         for message in messages:
             frames = iter((message,))
             while unknown := self.subject.take(frames, now_us=READ_AT_US):
@@ -122,7 +122,7 @@ async def test_duplicate_transaction_does_not_advance_the_position() -> None:
 
     await played.play(*transaction(1000, relation(), event(1)))
 
-    assert not played.subject.has_news
+    assert not played.subject.has_output
     batch = played.subject.flush()
     assert (batch.events, batch.position, batch.last_transaction) == ([], None, None)
 
@@ -305,11 +305,11 @@ async def test_oversized_first_row_fills_the_batch_only_once() -> None:
     begin, *rest = transaction(2000, relation(), event(1), event(2), event(3))
     await played.play(begin, rest.pop(0), rest.pop(0))
     assert played.subject.is_full
-    assert not played.subject.has_news
+    assert not played.subject.has_output
 
     frames = iter(rest)
     assert played.subject.take(frames, now_us=0) is None
-    assert (played.subject.is_full, played.subject.has_news) == (True, True)
+    assert (played.subject.is_full, played.subject.has_output) == (True, True)
     assert played.events() == ["id-1"]
     assert played.subject.take(frames, now_us=0) is None
     assert played.events() == ["id-2"]
@@ -381,14 +381,14 @@ async def test_open_transaction_can_be_dropped() -> None:
 
 async def test_position_is_reported_once() -> None:
     played = Played()
-    assert not played.subject.has_news
+    assert not played.subject.has_output
     assert played.subject.flush().position == ZERO
 
     await played.play(keepalive(500), *transaction(1000), keepalive(900))
 
-    assert played.subject.has_news
+    assert played.subject.has_output
     assert played.subject.flush().position == 1000 + COMMIT_SIZE
-    assert not played.subject.has_news
+    assert not played.subject.has_output
 
 
 async def test_keepalive_inside_a_transaction_is_ignored() -> None:
@@ -396,7 +396,7 @@ async def test_keepalive_inside_a_transaction_is_ignored() -> None:
     begin, commit = transaction(1000)
 
     await played.play(begin, keepalive(5000))
-    assert not played.subject.has_news
+    assert not played.subject.has_output
     await played.play(commit)
 
     assert played.subject.flush().position == 1000 + COMMIT_SIZE

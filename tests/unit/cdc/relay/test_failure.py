@@ -15,7 +15,7 @@ from cdc.errors import (
     StreamLost,
 )
 from cdc.position import MismatchCause, SlotGone, SourceMismatch
-from cdc.relay.supervisor import facts_of, is_passing, kind_of, state_of
+from cdc.relay.supervisor import is_transient, kind_of, log_fields_of, state_of
 from cdc.relay_states import OPERATOR, State
 from slots.errors import (
     AuthenticationRefused,
@@ -32,7 +32,7 @@ MOVED = SourceMismatch(
     "slot walferry stands at 0/9",
     cause=MismatchCause.MOVED,
     position=stored_position(5),
-    goes_on_at=Lsn(9),
+    resumes_at=Lsn(9),
 )
 GONE = SlotGone(
     "slot is gone", cause=MismatchCause.DROPPED, position=stored_position(5)
@@ -61,7 +61,7 @@ def test_transient_errors_are_distinguished_from_permanent_ones(
     exc: Exception,
     passes: bool,  # noqa: FBT001 - a column of the table
 ) -> None:
-    assert is_passing(exc) is passes
+    assert is_transient(exc) is passes
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,7 @@ def test_error_has_a_metric_label(exc: Exception, kind: str) -> None:
 
 
 def test_mismatch_is_logged_with_its_position_and_choices() -> None:
-    assert facts_of(MOVED) == {
+    assert log_fields_of(MOVED) == {
         "kind": "position_mismatch",
         "reason": "slot walferry stands at 0/9",
         "remedy": "cdc resnapshot; or cdc adopt --accept-gap 0/9",
@@ -107,12 +107,12 @@ def test_mismatch_is_logged_with_its_position_and_choices() -> None:
 def test_decoding_failure_is_logged_with_its_commit_lsn() -> None:
     known = DecodingFailed("cannot", commit_lsn=Lsn(0x20))
 
-    assert facts_of(known)["commit_lsn"] == "0/20"
-    assert "commit_lsn" not in facts_of(DecodingFailed("cannot"))
+    assert log_fields_of(known)["commit_lsn"] == "0/20"
+    assert "commit_lsn" not in log_fields_of(DecodingFailed("cannot"))
 
 
 def test_unknown_error_is_logged_without_a_remedy() -> None:
-    assert facts_of(ValueError("what")) == {
+    assert log_fields_of(ValueError("what")) == {
         "kind": "bug",
         "reason": "what",
         "runbook": runbook("the-relay-has-a-bug"),

@@ -49,7 +49,7 @@ async def test_slot_is_lost_after_the_sender_timeout(
     slot = HeldSlot(line[0].fileno(), 0.05)
 
     await eventually(lambda: is_free(slot))
-    slot.heard_from_us()
+    slot.note_sent()
 
     with pytest.raises(StreamLost, match="was frozen"):
         slot.check()
@@ -61,6 +61,6 @@ async def test_timely_status_update_keeps_the_slot(
     spoken, silent = (HeldSlot(line[0].fileno(), limit_s) for limit_s in (60, 0.05))
 
     await eventually(lambda: is_free(silent))
-    spoken.heard_from_us()
+    spoken.note_sent()
 
     spoken.check()

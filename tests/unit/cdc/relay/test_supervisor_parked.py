@@ -40,7 +40,7 @@ STREAMS: Entry = (True, None)
 
 @pytest.fixture(autouse=True)
 def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cdc.relay.supervisor.LOOKS_AGAIN_S", 0.005)
+    monkeypatch.setattr("cdc.relay.supervisor.RECHECK_INTERVAL_S", 0.005)
 
 
 @pytest.fixture
@@ -96,7 +96,7 @@ class Running:
     async def stopped(self) -> ExitCode:
         with pytest.MonkeyPatch.context() as patch:
             if self.subject.state in OPERATOR:
-                patch.setattr("cdc.relay.supervisor.LOOKS_AGAIN_S", 3600.0)
+                patch.setattr("cdc.relay.supervisor.RECHECK_INTERVAL_S", 3600.0)
                 await self.rests()
             self.subject.stop()
             async with asyncio.timeout(5):

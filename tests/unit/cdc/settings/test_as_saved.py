@@ -5,7 +5,7 @@ from pydantic import SecretStr
 
 from cdc.errors import SettingsError
 from cdc.settings import Settings, load_settings
-from cdc.settings.loading import read_given
+from cdc.settings.loading import read_raw_settings
 from cdc.settings.redacted import effective, secrets_of
 from slots.postgres.target import parse
 from tests.unit.cdc.settings.test_settings import folder  # noqa: F401 - autouse
@@ -95,7 +95,7 @@ def test_probable_mistakes_are_warned_about(
     monkeypatch.delenv("DATABASE_URL", raising=False)
     (tmp_path / name).write_text(content)
 
-    (warning,) = read_given().warnings
+    (warning,) = read_raw_settings().warnings
 
     assert cause in warning
     assert "s3cr3t" not in warning

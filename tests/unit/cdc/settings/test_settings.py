@@ -8,7 +8,7 @@ import pytest
 
 from cdc.errors import SettingsError
 from cdc.settings import column_names, load_settings
-from cdc.settings.loading import read_given
+from cdc.settings.loading import read_raw_settings
 from cdc.settings.models import all_names
 from cdc.settings.redacted import effective
 from slots.redaction import MASK
@@ -350,7 +350,7 @@ def test_kubernetes_service_variables_are_ignored(
 ) -> None:
     monkeypatch.setenv(name, "tcp://10.0.0.1:8080")
 
-    assert read_given().values == {}
+    assert read_raw_settings().values == {}
 
 
 KEY_VALUE = "host=db.example user=app port=5433 dbname=shop sslmode=require"

@@ -3,7 +3,7 @@
 import pytest
 
 from cdc.errors import SettingsError
-from cdc.settings.loading import DSN, read_given
+from cdc.settings.loading import DSN, read_raw_settings
 from cdc.settings.writing import add_to_file, additions
 from tests.unit.cdc.settings.test_settings import folder  # noqa: F401 - autouse
 
@@ -29,21 +29,21 @@ def test_any_layout_is_extended(tmp_path, text):
     file = tmp_path / "cdc.toml"
     file.write_text(text, "utf-16")
     file.chmod(0o600)
-    before = read_given().values
+    before = read_raw_settings().values
 
     add_to_file(file, NEW)
 
-    assert read_given().values == before | NEW
+    assert read_raw_settings().values == before | NEW
     assert file.stat().st_mode & 0o777 == 0o600
     assert list(tmp_path.iterdir()) == [file]
-    assert additions(NEW, read_given()) == {}
+    assert additions(NEW, read_raw_settings()) == {}
 
 
 def test_secrets_are_left_out():
     secrets = {DSN: "host=db password=x", "CDC_KAFKA__SASL__PASSWORD": "x"}
 
-    assert additions(secrets, read_given()) == {}
-    assert additions({DSN: "host=db"}, read_given()) == {DSN: "host=db"}
+    assert additions(secrets, read_raw_settings()) == {}
+    assert additions({DSN: "host=db"}, read_raw_settings()) == {DSN: "host=db"}
 
 
 def test_conflict_in_the_file_is_found_behind_the_environment(tmp_path, monkeypatch):
@@ -51,4 +51,4 @@ def test_conflict_in_the_file_is_found_behind_the_environment(tmp_path, monkeypa
     monkeypatch.setenv("CDC_SNAPSHOT", "outbox")
 
     with pytest.raises(SettingsError, match=r"CDC_SNAPSHOT \(cdc.toml\)"):
-        additions(NEW, read_given())
+        additions(NEW, read_raw_settings())

@@ -557,7 +557,9 @@ async def test_open_transaction_is_ended_promptly(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The broker would abort it after a minute, and so fence this very producer."""
-    monkeypatch.setattr("cdc.sinks.kafka.exactly_once.takeover._SOON_S", 1.0)
+    monkeypatch.setattr(
+        "cdc.sinks.kafka.exactly_once.takeover._OPEN_TRANSACTION_RETRY_S", 1.0
+    )
     await topics.create(topic)
     gone = await topics.create(f"{topic}.gone")
 

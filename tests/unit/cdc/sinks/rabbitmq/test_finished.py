@@ -11,7 +11,7 @@ from pamqp import frame
 
 from cdc.errors import RecordRefused, RecordTooLarge
 from cdc.outbox import Event
-from cdc.outbox.headers import FINISHED
+from cdc.outbox.headers import PREBUILT_HEADER
 from cdc.sinks.rabbitmq.message import MessageEncoder
 
 POSITION = ("cdc.position", b"0000-000000001A2B3C4D-00000002")
@@ -45,7 +45,7 @@ PROPERTIES: dict[str, Any] = {
 def row(payload: Any = '"body"', **message: Any) -> Event:
     """Return the event of a row that holds a message."""
     given = {"exchange": "", "routing_key": "celery"} | message
-    header = (FINISHED, json.dumps(given).encode())
+    header = (PREBUILT_HEADER, json.dumps(given).encode())
     return Event(
         event_id="e1",
         topic="celery.shop.tasks.send",
@@ -180,7 +180,9 @@ def test_message_that_would_close_the_connection_is_rejected(
 
 def test_non_object_header_is_rejected() -> None:
     for text in (None, b"text", b"[" * 100_000):
-        given = row()._replace(headers=[("id", b"e1"), (FINISHED, text), POSITION])
+        given = row()._replace(
+            headers=[("id", b"e1"), (PREBUILT_HEADER, text), POSITION]
+        )
         with pytest.raises(RecordRefused, match="is invalid"):
             encoder().encode(given)
 

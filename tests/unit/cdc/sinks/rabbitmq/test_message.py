@@ -110,7 +110,7 @@ def test_mark_is_the_message_id() -> None:
 def test_routing_key_cache_is_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(message, "_MOST_KEPT", 1)
+    monkeypatch.setattr(message, "_MAX_CACHED", 1)
     encoder = MessageEncoder("outbox", "", 1000, 1000)
 
     for topic in ("a", "b", "a"):

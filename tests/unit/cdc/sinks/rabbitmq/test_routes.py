@@ -175,7 +175,7 @@ def test_return_of_an_unsent_message_is_ignored() -> None:
 def test_unconfirmed_messages_are_bounded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(module, "MOST_SENT", 2)
+    monkeypatch.setattr(module, "MAX_UNCONFIRMED", 2)
     routes = added("a1", "a2", "a3", routes=proven("a0"))
 
     first = routes.take(0.0)
@@ -188,7 +188,7 @@ def test_unconfirmed_messages_are_bounded(
 def test_full_window_is_refilled_in_bulk(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(module, "MOST_SENT", 8)
+    monkeypatch.setattr(module, "MAX_UNCONFIRMED", 8)
     names = [f"a{number}" for number in range(1, 12)]
     routes = added(*names, routes=proven("a0"))
     sent = routes.take(0.0)
@@ -202,7 +202,7 @@ def test_full_window_is_refilled_in_bulk(
 
 
 def test_routes_without_messages_are_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "MOST_ROUTES", 3)
+    monkeypatch.setattr(module, "MAX_ROUTES", 3)
     routes = proven("a0")
     added("b1", routes=routes)
     routes.take(0.0)
@@ -335,7 +335,7 @@ def test_after_a_denial_each_routing_key_waits_for_its_check() -> None:
 
 
 def test_is_busy_while_a_full_pipeline_of_messages_is_queued() -> None:
-    routes = added(*["a1"] * 2 * module.MOST_SENT, routes=proven("a0"))
+    routes = added(*["a1"] * 2 * module.MAX_UNCONFIRMED, routes=proven("a0"))
     sent = routes.take(0.0)
     assert routes.is_busy
 
@@ -346,7 +346,7 @@ def test_is_busy_while_a_full_pipeline_of_messages_is_queued() -> None:
 
 
 def test_messages_that_wait_for_their_route_do_not_make_it_busy() -> None:
-    routes = added(*["a1"] * 2 * module.MOST_SENT)
+    routes = added(*["a1"] * 2 * module.MAX_UNCONFIRMED)
     routes.take(0.0)
 
     assert not routes.is_busy

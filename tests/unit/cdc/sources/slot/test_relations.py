@@ -107,7 +107,7 @@ async def test_publication_is_checked_for_every_relation_message() -> None:
     subject = routes(publication)
 
     for looks in (1, 2, 3):
-        subject.look_again()
+        subject.expire_lookups()
         await subject.find(described())
         assert publication.looks == looks
 
@@ -127,7 +127,7 @@ async def test_changed_publication_prevents_mapping() -> None:
     subject, again = routes(publication), described()
     await subject.find(described())
     publication.changed = True
-    subject.look_again()
+    subject.expire_lookups()
 
     for _ in range(2):
         with pytest.raises(SourceMismatch):
@@ -216,7 +216,7 @@ async def test_first_events_of_many_tables_cost_linear_checks(per_read: int) -> 
         await subject.find(described(oid, table.name))
         assert publication.asked[-1] in (table, None)
         if oid % per_read == 0:
-            subject.look_again()
+            subject.expire_lookups()
 
     checked = sum(1 if table else len(tables) for table in publication.asked)
     assert checked <= 50 * len(tables)

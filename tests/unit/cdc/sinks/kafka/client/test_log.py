@@ -3,7 +3,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from cdc.sinks.kafka.client.library_log import REPEAT_S, is_logged, quieten
+from cdc.sinks.kafka.client.library_log import REPEAT_S, install_log_filter, is_logged
 
 if TYPE_CHECKING:
     import pytest
@@ -28,7 +28,7 @@ def test_requests_are_not_logged_even_at_debug_level(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """They contain payloads and passwords."""
-    quieten()
+    install_log_filter()
     caplog.set_level(logging.DEBUG)
 
     for name in ("aiokafka", "aiokafka.conn", "aiokafka.producer.producer"):

@@ -14,7 +14,7 @@ from pydantic import SecretStr
 
 from cdc.errors import SettingsError
 from cdc.sinks.kafka.client import options as kafka_options
-from cdc.sinks.kafka.client.options import believes_any_host
+from cdc.sinks.kafka.client.options import skips_host_name_check
 from tests.integration.sinks.kafka.events import options as at
 from tests.servers.certificates import make_certificate
 
@@ -139,7 +139,7 @@ def test_unchecked_host_names_matter_only_for_remote_tls(
         bootstrap_servers=servers, security_protocol=protocol, ssl_check_hostname=checks
     )
 
-    assert believes_any_host(given) is believes
+    assert skips_host_name_check(given) is believes
 
 
 @pytest.mark.parametrize("checks", [True, False])

@@ -13,7 +13,7 @@ from cdc.sinks.rabbitmq.stream.frames import (
     frame,
     pairs,
     publishing,
-    question,
+    request_frame,
     text,
     whole_frames,
 )
@@ -21,7 +21,7 @@ from cdc.sinks.rabbitmq.stream.frames import (
 
 def test_only_requests_have_a_correlation_id() -> None:
     assert frame(Command.HEARTBEAT) == bytes.fromhex("00000004 0017 0001")
-    asked = question(Command.OPEN, 7, text("/"))
+    asked = request_frame(Command.OPEN, 7, text("/"))
     assert asked == bytes.fromhex("0000000b 0015 0001 00000007 0001 2f")
     assert pairs({"a": "b"}) == bytes.fromhex("00000001 0001 61 0001 62")
     assert data(b"x") == bytes.fromhex("00000001 78")
