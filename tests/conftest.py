@@ -1,13 +1,14 @@
-"""Real servers for the tests: started with the first test that wants them, once.
+"""Fixtures for real servers, each started once, by the first test that needs it.
 
-A developer's own servers are used instead when the environment names them:
-``WALFERRY_TEST_PG15_DSN``, ``WALFERRY_TEST_PG18_DSN``, ``WALFERRY_TEST_KAFKA``.
-``WALFERRY_TEST_MATRIX=1`` adds the further Postgres versions and the tests marked
-``matrix``; ``WALFERRY_TEST_KAFKA_VERSION`` picks another Kafka. A server that cannot be
-had fails the test with the command that installs it: a skipped test guards nothing.
+To use your own servers instead, set ``WALFERRY_TEST_PG15_DSN``,
+``WALFERRY_TEST_PG18_DSN`` or ``WALFERRY_TEST_KAFKA``. ``WALFERRY_TEST_MATRIX=1`` adds
+the other Postgres versions and the tests marked ``matrix``, and
+``WALFERRY_TEST_KAFKA_VERSION`` selects another Kafka version. If a server is not
+installed, the test fails with the command that installs it, because a skipped test
+protects nothing.
 
-Starting, stopping and restarting a server blocks: a test with something else running
-in its event loop does so in a thread (``await asyncio.to_thread(server.restart)``).
+Starting, stopping and restarting a server block the event loop. A test that has other
+tasks running calls them in a thread: ``await asyncio.to_thread(server.restart)``.
 """
 
 from __future__ import annotations
@@ -47,30 +48,32 @@ from tests.servers.rabbitmq import Queues
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 
-# Machines are shared: how long an example takes says nothing about the code.
+# On a shared machine, an example's duration says nothing about the code.
 settings.register_profile(
     "shared", deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.load_profile("shared")
 
-# A shell ignores them for its background jobs, and so would every program we start.
+# A shell ignores these signals in background jobs, and our children would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 signal.signal(signal.SIGQUIT, signal.SIG_DFL)
 
 HAS_MATRIX = os.environ.get("WALFERRY_TEST_MATRIX") == "1"
 KAFKA_VERSION = os.environ.get("WALFERRY_TEST_KAFKA_VERSION", DEFAULT_KAFKA_VERSION)
-# Read by every JVM: a Kafka starts with a third of the work, and is fast enough.
+# Every JVM reads this. Kafka then starts with a third of the CPU time, and is still
+# fast enough.
 os.environ.setdefault(
     "JDK_JAVA_OPTIONS", f"-XX:TieredStopAtLevel=1 {java_options(KAFKA_VERSION)}"
 )
-# A test's data need not outlive the machine, and everything else is as in production.
+# Test data need not survive a machine crash. All else is as in production.
 TEST_SETTINGS = {"fsync": "off"}
 SHARED_KAFKA = {
-    # Its log of metadata is idle most of the time: half of what it does then.
+    # Writing no-op records to the metadata log is half of an idle broker's work.
     "metadata.max.idle.interval.ms": "0",
     "broker.heartbeat.interval.ms": "1000",
 }
-# They take up to two minutes each. Last, one would run alone, on one of the processors.
+# These take up to two minutes each, so they start first. Started last, one would keep
+# running while the other workers are idle.
 LONG = {"test_deployment.py", "test_demo.py", "test_fixed_seeds.py"}
 COMBINATIONS = [("15", "wal2json"), ("15", "pgoutput"), ("18", "pgoutput")]
 FURTHER_COMBINATIONS = [(major, "pgoutput") for major in ("14", "16", "17", "19")]
@@ -98,10 +101,11 @@ def pytest_collection_modifyitems(
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_makereport() -> Iterator[None]:
-    """Tell of a failure without the garbage collector.
+    """Disable the garbage collector while a failure is reported.
 
-    What it finds unclosed is told with a traceback, and Python 3.11 cannot parse one
-    source while it parses another: the SystemError would end the whole run.
+    The collector reports unclosed resources with a traceback, which parses source code.
+    Python 3.11 cannot do that while pytest is parsing too: the SystemError would abort
+    the whole run.
     """
     gc.disable()
     try:
@@ -112,7 +116,7 @@ def pytest_runtest_makereport() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def log_of_its_own() -> Iterator[None]:
-    """A command that ran in a test leaves no log to write to behind."""
+    """Reset logging, so that a command run by one test leaves no stale log stream."""
     yield
     structlog.reset_defaults()
 
@@ -126,7 +130,7 @@ def missing_fails() -> Iterator[None]:
 
 
 class PostgresServers:
-    """The session's Postgres servers by major version, each started when asked for."""
+    """The session's Postgres servers by major version, each started on first use."""
 
     def __init__(self) -> None:
         self._servers: dict[str, Server] = {}
@@ -179,9 +183,10 @@ async def source(
 async def source_of(
     postgres_servers: PostgresServers,
 ) -> AsyncIterator[Callable[..., Awaitable[Source]]]:
-    """Fresh databases for a test that needs one combination only, or several.
+    """A factory for fresh databases on a given server version and plugin.
 
-    ``await source_of("18", "pgoutput")``; ``server=`` puts it on a private server.
+    Call ``await source_of("18", "pgoutput")``; pass ``server=`` to use a private
+    server.
     """
     async with contextlib.AsyncExitStack() as stack:
 
@@ -190,7 +195,7 @@ async def source_of(
         ) -> Source:
             where = server or postgres_servers[major]
             fresh = Source(where, major, plugin)
-            # A private server goes with its databases, and may be down by then.
+            # A private server is discarded with its databases, and may be down.
             if server is not None:
                 stack.push_async_callback(fresh.disconnect)
                 return await fresh.__aenter__()
@@ -201,7 +206,7 @@ async def source_of(
 
 @pytest.fixture
 def private_postgres() -> Iterator[Callable[..., LocalPostgres]]:
-    """A started Postgres of the test's own, with its arguments and settings."""
+    """A factory that starts a Postgres server for this test alone."""
     with contextlib.ExitStack() as stack:
 
         def make(major: str = "18", **options: Any) -> LocalPostgres:
@@ -223,7 +228,6 @@ def kafka_proxy_port() -> Iterator[int]:
 
 @pytest.fixture(scope="session")
 def kafka_certificate(tmp_path_factory: pytest.TempPathFactory) -> Certificate:
-    """The certificate of the session's own Kafka."""
     return make_certificate(tmp_path_factory.mktemp("kafka"))
 
 
@@ -231,7 +235,7 @@ def kafka_certificate(tmp_path_factory: pytest.TempPathFactory) -> Certificate:
 def local_kafka(
     kafka_proxy_port: int, kafka_certificate: Certificate
 ) -> Iterator[SharedKafka]:
-    """The session's own Kafka, with listeners for the proxy, for SASL and for TLS."""
+    """The Kafka that this session starts, with proxy, SASL and TLS listeners."""
     with missing_fails():
         make_archive(KAFKA_VERSION)
         broker = SharedKafka(
@@ -249,7 +253,7 @@ def local_kafka(
 def kafka_security(
     local_kafka: SharedKafka, kafka_certificate: Certificate
 ) -> KafkaSecurity:
-    """The SASL and TLS addresses of the session's own Kafka, and how to get in."""
+    """The SASL and TLS addresses and credentials of ``local_kafka``."""
     return KafkaSecurity(
         sasl=local_kafka.address("SASL"),
         tls=local_kafka.address("TLS"),
@@ -260,14 +264,14 @@ def kafka_security(
 
 @pytest.fixture(scope="session")
 def kafka(request: pytest.FixtureRequest) -> KafkaAddress:
-    """The session's shared Kafka; ``bootstrap_servers`` is what tests may rely on."""
+    """The shared Kafka. Tests may rely only on its ``bootstrap_servers``."""
     if servers := os.environ.get("WALFERRY_TEST_KAFKA"):
         return KafkaAddress(servers)
     return KafkaAddress(request.getfixturevalue("local_kafka").bootstrap_servers)
 
 
 class KafkaAddress:
-    """Where the shared Kafka is; nobody may stop what all tests share."""
+    """Only the address of the shared Kafka, so that no test can stop it."""
 
     def __init__(self, bootstrap_servers: str) -> None:
         self.bootstrap_servers = bootstrap_servers
@@ -275,7 +279,7 @@ class KafkaAddress:
 
 @pytest.fixture
 def private_kafka() -> Iterator[Callable[..., LocalKafka]]:
-    """A started Kafka of the test's own, with its arguments and properties."""
+    """A factory that starts a Kafka broker for this test alone."""
     with contextlib.ExitStack() as stack:
 
         def make(release: str = KAFKA_VERSION, **options: Any) -> LocalKafka:
@@ -292,13 +296,13 @@ def private_kafka() -> Iterator[Callable[..., LocalKafka]]:
     ids=["debian", "newest"],
 )
 def rabbitmq_version(request: pytest.FixtureRequest) -> str:
-    """Debian's RabbitMQ; in the long runs the newest as well."""
+    """Debian's RabbitMQ, and in slow tests also the newest release."""
     return str(request.param)
 
 
 @pytest.fixture(scope="session")
 def rabbitmq(rabbitmq_version: str) -> Iterator[LocalRabbitmq]:
-    """The session's shared RabbitMQ; nobody may stop what all tests share."""
+    """The shared RabbitMQ, which no test may stop."""
     with missing_fails():
         broker = LocalRabbitmq(version=rabbitmq_version)
         broker.__enter__()
@@ -310,7 +314,7 @@ def rabbitmq(rabbitmq_version: str) -> Iterator[LocalRabbitmq]:
 def private_rabbitmq(
     rabbitmq_version: str,
 ) -> Iterator[Callable[..., LocalRabbitmq]]:
-    """A started RabbitMQ of the test's own, with its settings."""
+    """A factory that starts a RabbitMQ broker for this test alone."""
     with contextlib.ExitStack() as stack:
 
         def make(settings: dict[str, str] | None = None) -> LocalRabbitmq:
@@ -331,7 +335,7 @@ async def queues(rabbitmq: LocalRabbitmq, topic: str) -> AsyncIterator[Queues]:
 
 @pytest.fixture
 async def proxy() -> AsyncIterator[Callable[..., Awaitable[Proxy]]]:
-    """Proxies on loopback: ``await proxy(host, port)``."""
+    """A factory for TCP proxies on loopback: ``await proxy(host, port)``."""
     async with contextlib.AsyncExitStack() as stack:
 
         async def make(host: str, port: int, *, listen_port: int = 0) -> Proxy:
@@ -347,10 +351,10 @@ async def kafka_proxy(
     kafka_proxy_port: int,
     proxy: Callable[..., Awaitable[Proxy]],
 ) -> Proxy:
-    """A proxy in front of the session's own Kafka; clients begin at its ``address``.
+    """A proxy in front of ``local_kafka``; clients bootstrap from its ``address``.
 
-    The broker advertises the proxy to whoever comes through it, so everything goes
-    that way, not only the first connection.
+    The broker advertises the proxy to these clients, so all their connections go
+    through it, not only the first.
     """
     port = local_kafka.port(PROXIED)
     return await proxy("127.0.0.1", port, listen_port=kafka_proxy_port)
@@ -358,25 +362,25 @@ async def kafka_proxy(
 
 @pytest.fixture
 async def browser() -> AsyncIterator[Browser]:
-    """A browser without a window."""
+    """A headless browser."""
     async with Browser() as one:
         yield one
 
 
 @pytest.fixture
 def topic() -> str:
-    """A topic name, or the beginning of several, that no other test has."""
+    """A topic name, or a prefix for several, that is unique to this test."""
     return f"t{uuid.uuid4().hex[:12]}"
 
 
 @pytest.fixture
 async def topics(kafka: KafkaAddress, topic: str) -> AsyncIterator[Topics]:
-    """Make, list and read the topics that begin with ``topic``."""
+    """Creates, lists and reads the topics whose names start with ``topic``."""
     async with Topics(kafka.bootstrap_servers, topic) as own:
         yield own
 
 
 @pytest.fixture
 def kafka_records(topics: Topics) -> Callable[..., Awaitable[list[Any]]]:
-    """``await kafka_records(topic, n, deadline_s)``: n records, or a failure."""
+    """``await kafka_records(topic, n, deadline_s)`` returns n records, or fails."""
     return topics.read

@@ -1,4 +1,4 @@
-"""Waiting in tests: for a condition, up to a deadline, never for a time."""
+"""Lets tests wait for a condition with a deadline, instead of sleeping."""
 
 from __future__ import annotations
 
@@ -12,10 +12,11 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
 _POLL_S = 0.02
-# What hangs is told from what is slow: several tests share the machine. Where a time is
-# promised, the test names it.
+# Long enough to distinguish a hang from a busy machine. A test of a promised duration
+# passes its own deadline.
 _PATIENCE_S = 30.0
-# How often a stopwatch looks, and what it takes for a pause of the machine.
+# A stopwatch samples at the first interval, and treats a gap above the second as a
+# pause of the machine.
 _TICK_S = 0.01
 _LONGEST_TICK_S = 0.1
 T = TypeVar("T")
@@ -36,13 +37,10 @@ async def eventually(
 async def eventually(
     condition: Callable[[], Any], deadline_s: float = _PATIENCE_S, *, what: str = ""
 ) -> Any:
-    """Return the first true value of a condition; fail when the deadline passes.
+    """Poll a condition, and return its first truthy value; fail at the deadline.
 
-    Args:
-        condition: a function, plain or async; an AssertionError counts as false.
-        deadline_s: how long it may take.
-        what: what is waited for, for the message.
-
+    The condition may be sync or async, and an AssertionError counts as false. ``what``
+    describes it in the failure message.
     """
     deadline = time.monotonic() + deadline_s
     while True:
@@ -62,15 +60,11 @@ async def eventually(
 
 
 class Stopwatch:
-    """Measures how long something takes, for tests of a promised time.
+    """Measures a block's duration in ``seconds``, for tests of a promised time limit.
 
-    What a busy machine takes from the whole process does not count: a limit of a second
-    cannot be kept by who is not running. Only for waits: work that lets no other thread
-    run is not seen.
-
-    Attributes:
-        seconds: how long the block took.
-
+    Time during which a busy machine does not schedule the process is not counted, since
+    no code could meet a limit then. Use it only for waits: it also misses work that
+    keeps other threads from running.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""A session of the relay inside the test's own process, with its parts at hand."""
+"""Runs a relay session inside the test process, where its components are accessible."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def relay_source(
     record_headers: tuple[tuple[str, Template], ...] = (),
     **options: Any,
 ) -> RelayConfig:
-    """Describe a test's database to the relay."""
+    """Return the relay's source configuration for a test's database."""
     mapping = EventMapping(
         columns=columns or Columns(headers=("headers",)),
         topic=Template.parse(topic),
@@ -67,9 +67,9 @@ async def running(
     metrics: RelayMetrics | None = None,
     store: PositionStore | None = None,
 ) -> AsyncIterator[Session]:
-    """Run a session while the block runs; stop it in order afterwards.
+    """Run a session during the block, then stop it gracefully.
 
-    What ends the session by itself is raised at the end of the block.
+    An error that ends the session early is raised when the block exits.
     """
     started = asyncio.Event()
     cast("Any", sink).positions = store or MemoryPositions()

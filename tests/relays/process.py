@@ -1,4 +1,4 @@
-"""``cdc run`` as a user runs it: a process, its environment, its log, its exit code."""
+"""Runs ``cdc`` as a subprocess, and exposes its log, HTTP endpoint and exit code."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 Process: TypeAlias = "warm.WarmProcess | asyncio.subprocess.Process"
 
 UNCLEAN = ("Task was destroyed", "never retrieved", "never awaited", "Unclosed")
-"""What Python writes of tasks and connections that were left lying about."""
+"""What Python prints about leaked tasks and connections."""
 
 _INHERITED = ("PATH", "HOME", "LANG", "VIRTUAL_ENV", "COVERAGE_PROCESS_START")
 
 
 def environment(source: Source, **settings: str) -> dict[str, str]:
-    """Return an environment for ``cdc`` that knows the source and nothing of ours."""
+    """Return an environment for ``cdc``: the source, and no inherited settings."""
     return {
         **{name: os.environ[name] for name in _INHERITED if name in os.environ},
         "CDC_POSTGRES__DSN": source.dsn,
@@ -44,12 +44,13 @@ class RelayProcess:
     """A running ``cdc run``.
 
     Args:
-        settings: its whole environment.
-        with_http: give it an endpoint; with one it parks where it would exit with 4.
+        settings: its complete environment.
+        with_http: enable its HTTP endpoint. It then waits for an operator where it
+            would otherwise exit with code 4.
 
     Attributes:
-        log: parsed log lines so far.
-        stderr: everything it wrote there, as text.
+        log: the log lines so far, parsed.
+        stderr: the raw text of its standard error.
 
     """
 
@@ -75,17 +76,15 @@ class RelayProcess:
 
     @property
     def pid(self) -> int:
-        """Process id."""
         assert self._process is not None
         return self._process.pid
 
     @property
     def is_running(self) -> bool:
-        """Whether it has not exited yet."""
         return self._process is not None and self._process.returncode is None
 
     async def start(self) -> None:
-        """Start it, not waiting for anything."""
+        """Start the process without waiting for it to be ready."""
         self._process = await warm.start("cdc.cli", ["run"], self._settings)
         self._reader = asyncio.create_task(self._follow(self._process))
 
@@ -94,7 +93,7 @@ class RelayProcess:
         await self._ready("streaming", deadline_s)
 
     async def standing_by(self, deadline_s: float = 30.0) -> str:
-        """Wait until it stands by; return what its readiness says."""
+        """Wait until it is a standby, and return its readiness response."""
         return await self._ready("standby: ", deadline_s)
 
     async def _ready(self, reason: str, deadline_s: float) -> str:
@@ -109,7 +108,7 @@ class RelayProcess:
         return await eventually(is_ready, deadline_s, what=f"ready, {reason}")
 
     async def logged(self, deadline_s: float = 20.0, **facts: object) -> dict[str, Any]:
-        """Wait for a log line with all of these members and return it."""
+        """Wait for a log line with all of these fields, and return it."""
 
         def found() -> dict[str, Any] | None:
             for line in self.log:
@@ -127,7 +126,7 @@ class RelayProcess:
         return await self.exited(deadline_s)
 
     async def exited(self, deadline_s: float = 20.0) -> int:
-        """Wait for the exit and return its code; whatever ended it, it left no mess."""
+        """Wait for the exit code, and assert that no task or connection leaked."""
         assert self._process is not None
         assert self._reader is not None
         async with asyncio.timeout(deadline_s):
@@ -150,12 +149,12 @@ class RelayProcess:
         self._process.send_signal(number)
 
     async def get(self, path: str) -> tuple[int, str]:
-        """GET a path of its HTTP endpoint; (0, "") while nobody answers."""
+        """GET a path of its HTTP endpoint; return (0, "") if it does not respond."""
         url = f"http://127.0.0.1:{self.port}{path}"
         return await asyncio.to_thread(_get, url)
 
     async def metric(self, name: str, **labels: str) -> float:
-        """Return one sample of its metrics page."""
+        """Return the value of one metric sample."""
         _status, page = await self.get("/metrics")
         wanted = name
         if labels:
@@ -168,9 +167,9 @@ class RelayProcess:
         raise AssertionError(f"no sample {wanted}")
 
     async def shows(self, name: str, value: float, **labels: str) -> None:
-        """Wait until a sample of its metrics page has this value.
+        """Wait until a metric sample has this value.
 
-        What it counts may be seen elsewhere first: in a topic, in a file, in the log.
+        A metric can lag behind the topic, file or log that shows the same thing.
         """
 
         async def has_value() -> bool:
@@ -202,7 +201,7 @@ class RelayProcess:
 
 
 async def one_leads(*relays: RelayProcess, deadline_s: float = 30.0) -> RelayProcess:
-    """Wait until one relay streams and the others stand by; return the first."""
+    """Wait until one relay streams and the others stand by; return the leader."""
 
     async def leader() -> RelayProcess | None:
         answers = {relay: await relay.get("/readyz") for relay in relays}
@@ -229,7 +228,7 @@ def _get(url: str) -> tuple[int, str]:
 async def cdc(
     *arguments: str, settings: Mapping[str, str], deadline_s: float = 30.0
 ) -> tuple[int, str, str]:
-    """Run a ``cdc`` command to its end; return exit code, stdout and stderr."""
+    """Run a ``cdc`` command; return its exit code, stdout and stderr."""
     return await program("cdc.cli", arguments, settings, deadline_s)
 
 
@@ -239,7 +238,7 @@ async def program(
     settings: Mapping[str, str],
     deadline_s: float = 30.0,
 ) -> tuple[int, str, str]:
-    """Run ``python -m module`` to its end; return exit code, stdout and stderr."""
+    """Run ``python -m module``; return its exit code, stdout and stderr."""
     process = await warm.start(module, arguments, settings)
     async with asyncio.timeout(deadline_s):
         out, err = await process.communicate()

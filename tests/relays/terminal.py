@@ -1,4 +1,4 @@
-"""``cdc`` as a person sees it: on a terminal, where they type, too."""
+"""Runs ``cdc`` on a pseudo-terminal, to test what a person sees and types."""
 
 from __future__ import annotations
 
@@ -21,11 +21,9 @@ _COLOURS: Final = re.compile(r"\x1b\[[0-9;]*m")
 
 
 class Terminal:
-    """A command on a pseudo-terminal of its own.
+    """A command on its own pseudo-terminal.
 
-    Attributes:
-        raw: everything shown so far, with colours.
-
+    ``raw`` holds the output so far, including colour codes.
     """
 
     def __init__(self, *arguments: str, settings: Mapping[str, str]) -> None:
@@ -54,11 +52,11 @@ class Terminal:
 
     @property
     def text(self) -> str:
-        """What is shown, without colours."""
+        """The output so far, without colour codes."""
         return _COLOURS.sub("", self.raw).replace("\r\n", "\n")
 
     async def shows(self, words: str, deadline_s: float = 30.0) -> str:
-        """Wait until these words are shown; return the line that has them."""
+        """Wait until the output contains these words, and return their line."""
 
         def shown() -> str | None:
             lines = (line for line in self.text.splitlines() if words in line)
@@ -74,11 +72,11 @@ class Terminal:
         return line
 
     def type(self, text: str) -> None:
-        """Type something; a line ends with a newline."""
+        """Send keystrokes; include the newline to submit a line."""
         os.write(self._ours, text.encode())
 
     async def exited(self, deadline_s: float = 30.0) -> int:
-        """Wait for the end; return the exit code."""
+        """Wait for the command to exit, and return its exit code."""
         assert self._process is not None
         async with asyncio.timeout(deadline_s):
             code = await self._process.wait()
@@ -88,5 +86,5 @@ class Terminal:
     def _read(self) -> None:
         try:
             self.raw += os.read(self._ours, 1 << 16).decode(errors="replace")
-        except OSError:  # Linux says so when the last program on it has ended
+        except OSError:  # Linux raises EIO once the last process has closed it
             asyncio.get_running_loop().remove_reader(self._ours)

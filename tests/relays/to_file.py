@@ -1,4 +1,4 @@
-"""A relay that writes to a file, for what happens to its slot between two runs."""
+"""A relay with the JSON lines sink, for tests that alter its slot between runs."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ OPERATOR = 4
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FileRelay:
-    """A relay between a test's database and a file.
+    """A relay from a test's database to a file.
 
     Attributes:
-        source: with an outbox.
-        path: of the events; the position stands beside it.
-        name: of the relay, the same on every server.
+        source: a database with an outbox.
+        path: the events file; the position is stored next to it.
+        name: the relay's name, which is the same on every server.
 
     """
 
@@ -50,7 +50,7 @@ class FileRelay:
         return environment(self.source, **(own | changes))
 
     def process(self, *, with_http: bool = True, **changes: str) -> RelayProcess:
-        """Return ``cdc run``, yet to be started."""
+        """Return a ``cdc run`` process that has not been started."""
         return RelayProcess(self.settings(**changes), with_http=with_http)
 
     async def cdc(self, *arguments: str, **changes: str) -> tuple[int, str, str]:
@@ -65,7 +65,7 @@ class FileRelay:
         return replace(self, source=there)
 
     def events(self) -> list[dict[str, Any]]:
-        """Return what is in the file, its last line only when it is whole."""
+        """Return the events in the file, ignoring an incomplete last line."""
         if not self.path.exists():
             return []
         whole, _, _torn = self.path.read_text("utf-8").rpartition("\n")
@@ -85,11 +85,11 @@ class FileRelay:
 
     @property
     def sidecar(self) -> Path:
-        """The file with the position."""
+        """The file that stores the position."""
         return self.path.with_name(self.path.name + ".position")
 
     def position(self) -> Position:
-        """Return what is stored."""
+        """Return the stored position."""
         entry = json.loads(self.sidecar.read_text("utf-8"))[self.name]
         return parse(json.dumps(entry["position"]).encode())
 
@@ -100,7 +100,7 @@ class FileRelay:
         return Lsn.parse(row["confirmed_flush_lsn"])
 
     async def run_once(self, count: int = 3, **changes: str) -> list[str]:
-        """Carry so many new events with a relay that is stopped in order afterwards."""
+        """Start a relay, let it publish some new events, and stop it gracefully."""
         async with RelayProcess(self.settings(**changes)) as relay:
             await relay.streaming()
             ids = [await self.source.insert_event() for _ in range(count)]
@@ -109,9 +109,9 @@ class FileRelay:
         return ids
 
     async def refuses(self, state: str = "position_mismatch", **changes: str) -> str:
-        """Start it: it has to stop for an operator, having touched nothing.
+        """Assert that the relay exits for an operator without changing anything.
 
-        Returns what it wrote to stderr.
+        Returns its standard error.
         """
         events, position = self.events(), self.position()
         slot = await self.source.slot_at_rest()
@@ -132,7 +132,7 @@ class FileRelay:
 
 
 def accepted_gap(stderr: str) -> str:
-    """Return the position that a stopped relay offers to go on at."""
+    """Return the LSN that a stopped relay suggests for ``--accept-gap``."""
     _, found, rest = stderr.rpartition("cdc adopt --accept-gap ")
     if not found:
         pytest.fail(f"no gap is offered:\n{stderr}")

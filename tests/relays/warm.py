@@ -1,10 +1,11 @@
-"""Programs that start at once: forks of a process that has imported them already.
+"""A fork server that starts our programs with their modules already imported.
 
-A start of ``cdc`` takes half a second of a processor for its imports, and the tests
-start more than a thousand. Everything else is as after ``python -m``: a process of its
-own with its own environment, pipes, signals and exit code.
+Importing ``cdc`` takes half a second of CPU time, and the tests start it more than a
+thousand times. Otherwise a fork behaves like ``python -m``: it is a separate process
+with its own environment, pipes, signals and exit code.
 
-What is read while modules are imported cannot differ: see :func:`must_be_cold`.
+Variables that are read at import time cannot differ between forks; see
+:func:`must_be_cold`.
 """
 
 from __future__ import annotations
@@ -43,12 +44,12 @@ _END_LIMIT_S: Final = 10.0
 
 
 def must_be_cold(settings: Mapping[str, str]) -> bool:
-    """Tell whether a variable is for the interpreter, or read by a module's import."""
+    """Return whether the interpreter or an import reads this environment variable."""
     return any(name.startswith(_READ_AT_IMPORT) for name in settings)
 
 
 class WarmProcess:
-    """A started program; what tests use of ``asyncio.subprocess.Process``."""
+    """A forked program, with the parts of ``asyncio.subprocess.Process`` we use."""
 
     def __init__(
         self, pid: int, stdout: asyncio.StreamReader, stderr: asyncio.StreamReader
@@ -60,19 +61,19 @@ class WarmProcess:
         self._end: asyncio.Task[int]
 
     def follow(self, report: asyncio.StreamReader) -> None:
-        """Take note of the exit code as soon as there is one."""
+        """Record the exit code as soon as the process exits."""
         self._end = asyncio.create_task(self._ended(report), name=f"end of {self.pid}")
 
     async def _ended(self, report: asyncio.StreamReader) -> int:
-        self.returncode = int(await report.read())  # to its end: that closes it
+        self.returncode = int(await report.read())  # reading to EOF closes it
         return self.returncode
 
     async def wait(self) -> int:
-        """Return the exit code; a signal's number is negative."""
+        """Return the exit code, or the negated number of a fatal signal."""
         return await asyncio.shield(self._end)
 
     async def communicate(self) -> tuple[bytes, bytes]:
-        """Return what it writes to stdout and stderr until it ends."""
+        """Wait for the exit, and return all of stdout and stderr."""
         out, err = await asyncio.gather(self.stdout.read(), self.stderr.read())
         await self.wait()
         return out, err
@@ -84,7 +85,6 @@ class WarmProcess:
                 os.kill(self.pid, number)
 
     def kill(self) -> None:
-        """Kill it."""
         self.send_signal(signal.SIGKILL)
 
 
@@ -96,9 +96,9 @@ async def start(
     folder: Path | None = None,
     terminal: int | None = None,
 ) -> WarmProcess | asyncio.subprocess.Process:
-    """Start ``python -m module`` with these arguments and this whole environment.
+    """Start ``python -m module`` with these arguments and exactly this environment.
 
-    It runs in the folder; without one, where we do. Given a terminal, it reads and
+    The working directory defaults to ours. With a terminal, the program reads and
     writes there, and its pipes stay empty.
     """
     if must_be_cold(settings):
@@ -140,7 +140,7 @@ async def _reader(end: int) -> asyncio.StreamReader:
 
 @functools.cache
 def _starter() -> tuple[socket.socket, subprocess.Popen[bytes]]:
-    """Return the way to this process's starter, which ends with it."""
+    """Start this process's fork server, and return its socket and process."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with theirs:
         process = subprocess.Popen(
@@ -154,12 +154,12 @@ def _starter() -> tuple[socket.socket, subprocess.Popen[bytes]]:
 
 
 def _end(way: socket.socket, starter: subprocess.Popen[bytes]) -> None:
-    way.close()  # it ends when nobody can ask any more
+    way.close()  # the server exits when its socket is closed
     starter.wait(_END_LIMIT_S)
 
 
 def serve(requests: socket.socket) -> None:
-    """Start what is asked for until nobody can ask any more; tell how each ends."""
+    """Fork a program for each request and report its exit, until the socket closes."""
     _prepare()
     children = selectors.DefaultSelector()
     children.register(requests, selectors.EVENT_READ)
@@ -176,17 +176,17 @@ def serve(requests: socket.socket) -> None:
 
 
 def _prepare() -> None:
-    """Do what a program does before it looks at its arguments."""
+    """Do the start-up work that does not depend on a program's arguments."""
     for package in _PACKAGES:
         found = importlib.import_module(package)
         for one in pkgutil.walk_packages(found.__path__, f"{package}."):
             if not one.name.startswith(_LEFT_OUT) and "__main__" not in one.name:
                 importlib.import_module(one.name)
-    # Typer makes them of all commands at each start: half of a short one.
+    # Typer rebuilds all commands at each start, which is half of a short run.
     typer.main.get_command = functools.cache(typer.main.get_command)
     for package in _PACKAGES:
         typer.main.get_command(importlib.import_module(f"{package}.cli").app)
-    gc.freeze()  # or each fork would copy what its collector touches
+    gc.freeze()  # or each fork would copy the pages that its collector touches
 
 
 def _start(
@@ -195,7 +195,7 @@ def _start(
     request: Any,
     ends: Sequence[int],
 ) -> None:
-    """Start a program that writes to the given ends; the third is for its end."""
+    """Fork a program. ``ends`` are its stdout, stderr, exit report and terminal."""
     stdout, stderr, report, *terminal = ends
     pid = os.fork()
     if pid:
@@ -207,7 +207,7 @@ def _start(
     os.close(report)
     requests.close()
     for key in children.get_map().values():
-        if key.data:  # of a program that runs beside this one
+        if key.data:  # descriptors inherited from another running program
             _, its_report = key.data
             os.close(key.fd)
             os.close(its_report)
@@ -218,7 +218,7 @@ def _start(
         os.close(end)
     if terminal:
         os.login_tty(*terminal)
-        # As Python does at its start where it finds a terminal.
+        # Python does this at start-up when stdout is a terminal.
         cast("io.TextIOWrapper", sys.stdout).reconfigure(line_buffering=True)
     _run(*request)
 
@@ -231,7 +231,7 @@ def _tell_end(pidfd: int, pid: int, report: int) -> None:
 
 
 def _report(way: int, number: int) -> None:
-    with suppress(BrokenPipeError):  # a test that has failed does not listen
+    with suppress(BrokenPipeError):  # a failed test no longer reads
         os.write(way, f"{number}\n".encode())
 
 
@@ -253,14 +253,11 @@ def _run(
 
 
 def _end_at_once(code: int) -> None:
-    """End as Python does, but let the kernel clear up.
-
-    Python takes apart every module it has imported: half of a short program's time.
-    """
+    """Exit as Python does, but skip module teardown, which is half of a short run."""
     threading._shutdown()  # type: ignore[attr-defined]
     atexit._run_exitfuncs()
-    gc.collect()  # it tells of what was never closed or awaited
-    with suppress(OSError):  # Python's own way has words for a pipe that is closed
+    gc.collect()  # reports what was never closed or awaited
+    with suppress(OSError):  # for a closed pipe, fall back to a normal exit
         sys.stdout.flush()
         sys.stderr.flush()
         os._exit(code)

@@ -1,4 +1,4 @@
-"""Certificates that no authority has signed, for servers on loopback."""
+"""Self-signed certificates for servers on loopback."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Certificate:
-    """A certificate that is its own authority.
+    """A certificate that is its own CA.
 
     Attributes:
         chain: the certificate as PEM text.
         key: its private key as PEM text (PKCS 8).
-        ca_file: where clients find the authority: the certificate itself.
+        ca_file: the CA file for clients, which is the certificate itself.
 
     """
 
@@ -29,17 +29,18 @@ class Certificate:
 def make_certificate(
     folder: Path, name: str = "server", *, issuer: str = ""
 ) -> Certificate:
-    """Make a certificate for 127.0.0.1 and localhost.
+    """Create a certificate for 127.0.0.1 and localhost.
 
     Args:
-        folder: for its files.
-        name: of them.
-        issuer: of a certificate in the same folder that signs this one; empty for none.
+        folder: where to write its files.
+        name: the base name of these files.
+        issuer: the name of the signing certificate in the same folder; empty for a
+            self-signed one.
 
     """
     chain, key = folder / f"{name}.crt", folder / f"{name}.key"
     names = "subjectAltName=DNS:localhost,IP:127.0.0.1"
-    # Made at once; the primes of an RSA key take a second of a processor.
+    # An EC key is generated instantly; an RSA key takes a second of CPU time.
     form = ["-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1"]
     form += ["-nodes", "-days", "30"]
     subject = ["-subj", f"/CN={name}", "-addext", names]

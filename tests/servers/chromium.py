@@ -23,18 +23,16 @@ _OPTIONS = (
     *("--headless", "--remote-debugging-pipe", "--no-first-run", "--hide-scrollbars"),
     *("--disable-gpu", "--disable-background-networking", "--disable-dev-shm-usage"),
 )
-# The browser reads commands from descriptor 3 and writes answers to 4.
+# The browser reads commands from descriptor 3 and writes responses to 4.
 _WITH_PIPES = 'exec "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1'
 _LIMIT_S = 30.0
 _LONGEST_ANSWER = 1 << 25
 
 
 class Browser:
-    """Use as an async context manager; every answer is waited for with a limit.
+    """An async context manager for the browser; every command has a timeout.
 
-    Attributes:
-        problems: what the page has written to the console as an error or a warning.
-
+    ``problems`` collects the errors and warnings on the page's console.
     """
 
     _stack: AsyncExitStack
@@ -78,14 +76,14 @@ class Browser:
         await self._stack.aclose()
 
     async def _end(self) -> None:
-        # Its helpers, too: they hold the pipes.
+        # Kill its child processes too, since they hold the pipes open.
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self._process.pid, signal.SIGKILL)
         async with asyncio.timeout(_LIMIT_S):
             await self._process.wait()
 
     async def ask(self, method: str, **parameters: Any) -> dict[str, Any]:
-        """Send a command of the protocol and return its result."""
+        """Send a DevTools command and return its result."""
         self._number += 1
         command = {"id": self._number, "method": method, "params": parameters}
         assert self._process.stdin is not None
@@ -108,7 +106,7 @@ class Browser:
             yield message
 
     async def look(self, *, width: int = 1000, dark: bool = False) -> None:
-        """Give the page a width, and light or dark colours."""
+        """Set the viewport width, and the light or dark colour scheme."""
         await self.ask(
             "Emulation.setDeviceMetricsOverride",
             width=width,
@@ -120,7 +118,7 @@ class Browser:
         await self.ask("Emulation.setEmulatedMedia", features=[scheme])
 
     async def open(self, url: str) -> None:
-        """Go to an address."""
+        """Navigate to a URL."""
         await self.ask("Page.navigate", url=url)
 
     async def run(self, script: str) -> Any:
@@ -132,12 +130,12 @@ class Browser:
         return answer["result"].get("value")
 
     async def text(self, selector: str = "main") -> str:
-        """Return the text that an element shows; empty where there is none."""
+        """Return an element's visible text; empty if there is no such element."""
         found = json.dumps(selector)
         return str(await self.run(f"document.querySelector({found})?.innerText ?? ''"))
 
     async def picture(self) -> bytes:
-        """Return the whole page as PNG."""
+        """Return a PNG screenshot of the whole page."""
         size = (await self.ask("Page.getLayoutMetrics"))["cssContentSize"]
         clip = {"x": 0, "y": 0, "width": size["width"], "height": size["height"]}
         answer = await self.ask(

@@ -11,7 +11,7 @@ from cdc.local.processes import run
 if TYPE_CHECKING:
     from pathlib import Path
 
-# A process of its own, because the caller may be inside an event loop.
+# Runs in a separate process, because the caller may be inside an event loop.
 _INSTALL = """
 import asyncio, os, sys, rattler
 

@@ -1,7 +1,7 @@
-"""Kafka's classes, as Java keeps them ready: a broker then starts with half the work.
+"""A class data sharing archive for Kafka, which halves a broker's start-up work.
 
-The archive is made once, by a broker that starts and stops, and kept in the cache.
-Java goes without it where there is none yet, or one of another Java or class path.
+The archive is created once, by starting and stopping a broker, and is then cached. Java
+ignores an archive that is missing, or was made for another JVM or class path.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _ARCHIVE = "classes.jsa"
 
 
 def java_options(version: str) -> str:
-    """Return the options that have Java use the archive of a Kafka, if it is there."""
+    """Return the JVM options that use a Kafka version's archive, if it exists."""
     java = shutil.which("java")
     if java is None:
         return ""
@@ -28,8 +28,8 @@ def java_options(version: str) -> str:
 
 
 def make_archive(version: str) -> None:
-    """Make the archive of a Kafka, unless it is there."""
-    if java := shutil.which("java"):  # the one from PyPI cannot make any
+    """Create a Kafka version's archive, unless it exists."""
+    if java := shutil.which("java"):  # the Java from PyPI cannot create archives
 
         def make(part: Path) -> None:
             options = f"-XX:ArchiveClassesAtExit={part / _ARCHIVE}"

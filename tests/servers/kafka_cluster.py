@@ -1,4 +1,4 @@
-"""A Kafka of several brokers that can be killed, frozen, stopped and started singly."""
+"""A Kafka cluster whose brokers can each be killed, frozen, stopped and started."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ _REPLICATED = (
     "transaction.state.log",
     "share.coordinator.state.topic",
 )
-# Three of them share a machine with everything else.
+# Three brokers share the machine with everything else.
 _SMALL_HEAP = ("-Xms64m", "-Xmx256m")
 
 
 class Broker(LocalKafka):
-    """One of a cluster; a controller, too."""
+    """A cluster node that is both broker and controller."""
 
     quorum: tuple[dict[str, str], list[str]]
 
     def freeze(self) -> None:
-        """Keep it from doing anything; its connections stay open."""
+        """Suspend the process; its connections stay open."""
         self._send(signal.SIGSTOP)
 
     def thaw(self) -> None:
-        """Let it go on."""
+        """Resume the process."""
         self._send(signal.SIGCONT)
 
     def _send(self, number: signal.Signals) -> None:
@@ -51,17 +51,17 @@ class Broker(LocalKafka):
 
 
 class KafkaCluster:
-    """Brokers on loopback, and a network through which relays reach them.
+    """Brokers on loopback, and a proxy network through which relays reach them.
 
-    With three brokers each partition has three replicas, and needs two of them.
+    With three brokers, each partition has three replicas and needs two in sync.
 
     Args:
-        version: of Apache Kafka.
-        size: how many brokers.
+        version: the Apache Kafka version.
+        size: the number of brokers.
 
     Attributes:
-        brokers: by number, from 1 on.
-        network: yet to be entered.
+        brokers: keyed by node id, starting at 1.
+        network: an async context manager that the caller has to enter.
 
     """
 
@@ -89,7 +89,7 @@ class KafkaCluster:
             names = {"node.id": str(number), "controller.quorum.voters": voters}
             broker.quorum = names, cluster
         try:
-            # None is ready before most of them are.
+            # Start them in parallel: none is ready until there is a quorum.
             with ThreadPoolExecutor() as pool:
                 list(pool.map(Broker.start, self.brokers.values()))
         except BaseException:
@@ -102,7 +102,7 @@ class KafkaCluster:
 
     @property
     def bootstrap_servers(self) -> str:
-        """Where clients begin that do not go through the network."""
+        """The addresses for clients that bypass the proxy network."""
         return ",".join(broker.bootstrap_servers for broker in self.brokers.values())
 
 
@@ -114,7 +114,7 @@ def _replicated(size: int) -> Mapping[str, str]:
         "transaction.state.log.min.isr": needed,
         "min.insync.replicas": needed,
         "replica.lag.time.max.ms": "5000",
-        # Whoever is preferred leads within a second or two.
+        # Elect the preferred leader within a second or two.
         "leader.imbalance.check.interval.seconds": "1",
         "leader.imbalance.per.broker.percentage": "0",
     }

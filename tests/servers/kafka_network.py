@@ -1,8 +1,8 @@
-"""The network before a Kafka cluster: requests can be held, and arrive when we say.
+"""A proxy for a Kafka cluster that holds back requests until a test releases them.
 
-A request that has been held arrives although its sender is dead by then, as one does
-that was on its way for long. Requests of a connection stay in order: what a client has
-sent behind the one that is held waits, too.
+A released request reaches the broker even if its sender has died, like one that was
+delayed in the network. Requests on a connection stay in order, so those sent after a
+held one wait too.
 """
 
 from __future__ import annotations
@@ -36,13 +36,12 @@ _COPY_S = 5.0
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """Requests of one API that name a topic or a transactional id."""
+    """Selects the requests of one API that name a given topic or transactional id."""
 
     api: int
     name: str
 
     def fits(self, frame: bytes) -> bool:
-        """Tell whether a request is of this kind."""
         api, _, _, client_id = struct.unpack_from(">hhih", frame)
         body = frame[_CLIENT_ID_AT + 2 + max(client_id, 0) :]
         name = self.name.encode()
@@ -51,11 +50,11 @@ class Kind:
 
 @dataclass(slots=True, eq=False)
 class Request:
-    """A request that is held.
+    """A held request.
 
     Attributes:
-        may_go: set when it is to arrive.
-        answer: the broker's; cancelled when there will be none.
+        may_go: set to release it.
+        answer: the broker's response; cancelled if there will be none.
 
     """
 
@@ -65,7 +64,7 @@ class Request:
 
 
 class Held:
-    """Holds requests of a kind, once those of other kinds have come by in turn."""
+    """Holds requests of the last given kind, once the others have passed in order."""
 
     def __init__(self, *kinds: Kind) -> None:
         self._earlier = deque(kinds[:-1])
@@ -73,7 +72,7 @@ class Held:
         self.requests: list[Request] = []
 
     def takes(self, frame: bytes) -> bool:
-        """Tell whether this request is to be held."""
+        """Return whether to hold this request."""
         if not self._earlier:
             return self._kind.fits(frame)
         if self._earlier[0].fits(frame):
@@ -85,14 +84,14 @@ class Held:
         await eventually(lambda: self.requests, deadline_s, what=f"{self._kind}")
 
     def let_go(self) -> None:
-        """Let them arrive."""
+        """Release the held requests."""
         for request in self.requests:
             request.may_go.set()
 
     async def arrive(self) -> list[int]:
-        """Let them arrive, and wait until the brokers have answered.
+        """Release the held requests, and wait for the brokers' responses.
 
-        Returns the error codes of the partitions, if they are produce requests.
+        Returns the partition error codes of any produce requests.
         """
         self.let_go()
         answers = [request.answer for request in self.requests]
@@ -102,10 +101,10 @@ class Held:
 
 
 class KafkaNetwork:
-    """Stands between clients and the brokers of a cluster, which advertise it.
+    """A proxy between clients and a cluster's brokers, which advertise its ports.
 
     Args:
-        brokers: the port of each broker, by the port that it advertises.
+        brokers: maps each advertised port to the broker's real port.
 
     """
 
@@ -130,12 +129,11 @@ class KafkaNetwork:
 
     @property
     def bootstrap_servers(self) -> str:
-        """Where clients begin."""
         return ",".join(f"{_LOOPBACK}:{port}" for port in self._brokers)
 
     @contextlib.contextmanager
     def holding(self, *kinds: Kind) -> Iterator[Held]:
-        """Hold what comes while the block runs; it stays held until it may arrive."""
+        """Hold matching requests during the block; they stay held until released."""
         held = Held(*kinds)
         self._holding.append(held)
         try:
@@ -144,9 +142,9 @@ class KafkaNetwork:
             self._holding.remove(held)
 
     async def repeat(self, held: Held) -> list[int]:
-        """Send copies of held requests to every broker, whoever leads by now.
+        """Resend the held requests to every broker, since the leader may have changed.
 
-        Returns the error codes of the partitions.
+        Returns the partition error codes.
         """
         codes = []
         for broker in self._brokers.values():
@@ -168,7 +166,7 @@ class KafkaNetwork:
     def _accept(
         self, broker: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        # A task of our own: asyncio logs an error for one of its own that is cancelled.
+        # Use a separate task: asyncio logs an error if its handler task is cancelled.
         task = asyncio.create_task(self._carry(broker, reader, writer))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -185,7 +183,7 @@ class KafkaNetwork:
                 pumps.create_task(self._requests(reader, up_writer, unanswered))
                 pumps.create_task(_answers(up_reader, writer, unanswered))
         except* (OSError, asyncio.IncompleteReadError):
-            pass  # one side is gone: the other learns of it below
+            pass  # one side has disconnected; the other is closed below
         finally:
             for request in unanswered.values():
                 request.answer.cancel()
@@ -209,7 +207,7 @@ class KafkaNetwork:
                         await request.may_go.wait()
                 await write_frame(writer, request.frame)
         except (OSError, asyncio.IncompleteReadError):
-            # The client is gone. What it has sent is handled all the same.
+            # The client has disconnected, but its requests are still delivered.
             if unanswered:
                 await asyncio.wait([one.answer for one in unanswered.values()])
             raise
@@ -228,7 +226,7 @@ async def _answers(
 
 
 def _produce_codes(request: Request) -> list[int]:
-    """Return the error code of each partition; none without an answer."""
+    """Return each partition's error code; empty if there was no response."""
     api, version = struct.unpack_from(">hh", request.frame)
     if api != PRODUCE or not request.answer.done() or request.answer.cancelled():
         return []

@@ -1,7 +1,7 @@
-"""A proxy that knows Kafka: it answers produce requests with an error of our choice.
+"""A Kafka-aware proxy that injects errors into produce responses.
 
-The broker takes the records all the same, as one does whose answer says otherwise; a
-test of a true refusal sets the topic up so that the broker itself refuses.
+The broker still appends the records, as can happen behind a real error response. To
+test a real rejection, configure the topic so that the broker itself rejects them.
 """
 
 from __future__ import annotations
@@ -16,13 +16,14 @@ _PRODUCE = 0
 _CREATE_TOPICS = 19
 _ERROR_AT = 4
 _TOOK_IT = 0
-# Of one partition that took its records. Partition, error, offset and append time; from
-# version 5 on the log's start; from 8 on record errors (none) and a message (null).
+# The size of one successful partition response, by API version: partition, error,
+# offset and append time; from version 5 the log start offset; from version 8 empty
+# record errors and a null message.
 _PARTITION_SIZES = {2: 22, 3: 22, 4: 22, 5: 30, 6: 30, 7: 30, 8: 36}
 
 
 class KafkaProxy:
-    """Stands between clients and one broker, which advertises it."""
+    """A proxy between clients and one broker, which advertises its address."""
 
     def __init__(self, port: int, *, listen_port: int) -> None:
         self._target = port
@@ -50,19 +51,19 @@ class KafkaProxy:
 
     @property
     def address(self) -> str:
-        """Host and port, as Kafka writes them."""
+        """The proxy's ``host:port``."""
         return f"{_LOOPBACK}:{self._port}"
 
     def fail_produce(self, *codes: int) -> None:
-        """Answer as many of the next produce requests with these error codes."""
+        """Fail the next produce requests, one for each of these error codes."""
         self._codes.extend(codes)
 
     def lose_answer(self) -> None:
-        """Keep the answer to the next produce request from the client."""
+        """Drop the response to the next produce request."""
         self._answers_to_lose += 1
 
     def fail_topic(self, topic: str, code: int) -> None:
-        """Answer for a topic with this error code from now on; 0 ends it."""
+        """Return this error code for a topic from now on; 0 turns that off."""
         self._topics[topic] = code
 
     async def _accept(
@@ -81,7 +82,7 @@ class KafkaProxy:
                 pumps.create_task(self._requests(reader, up_writer, produce))
                 pumps.create_task(self._answers(up_reader, writer, produce))
         except* (OSError, asyncio.IncompleteReadError):
-            pass  # one side is gone: the other learns of it below
+            pass  # one side has disconnected; the other is closed below
         finally:
             for one in (writer, up_writer):
                 if one is not None:
@@ -101,7 +102,7 @@ class KafkaProxy:
                 assert version in _PARTITION_SIZES
                 produce[correlation] = version
             if key == _CREATE_TOPICS and not self.may_create.is_set():
-                # A broker handles the requests of a connection one after the other.
+                # A broker handles a connection's requests sequentially.
                 self.creations_held += 1
                 await self.may_create.wait()
             await write_frame(writer, frame)
@@ -128,13 +129,13 @@ class KafkaProxy:
 
 
 async def read_frame(reader: asyncio.StreamReader) -> bytes:
-    """Read one request or answer, without its length."""
+    """Read one request or response, without its length prefix."""
     (size,) = struct.unpack(">i", await reader.readexactly(4))
     return await reader.readexactly(size)
 
 
 async def write_frame(writer: asyncio.StreamWriter, frame: bytes | bytearray) -> None:
-    """Write one request or answer; whoever has gone does not get it."""
+    """Write one request or response, unless the peer has disconnected."""
     writer.write(struct.pack(">i", len(frame)) + frame)
     with contextlib.suppress(ConnectionError):
         await writer.drain()
@@ -145,7 +146,7 @@ def _set_errors(
 ) -> None:
     """Set the error code of every partition in a produce response.
 
-    Some topics have a code of their own.
+    Individual topics may override the code.
     """
     (topics,) = struct.unpack_from(">i", frame, 4)
     at = 8

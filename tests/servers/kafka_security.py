@@ -1,4 +1,4 @@
-"""The tests' Kafka: listeners for a proxy, for SASL and for TLS, and their users."""
+"""The shared Kafka broker, with its proxy, SASL and TLS listeners and their users."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ _MODULES = "org.apache.kafka.common.security"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KafkaSecurity:
-    """Where to go and what to show there.
+    """The addresses of the secured listeners.
 
     Attributes:
-        sasl: address of SASL_PLAINTEXT: PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 and
-            OAUTHBEARER (unsigned tokens).
-        tls: address of SSL without client certificates.
-        sasl_tls: address of SASL_SSL: the same mechanisms.
-        ca_file: the authority of the broker's certificate.
+        sasl: SASL_PLAINTEXT with PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 and OAUTHBEARER
+            (unsigned tokens).
+        tls: SSL without client certificates.
+        sasl_tls: SASL_SSL with the same mechanisms.
+        ca_file: the CA of the broker's certificate.
 
     """
 
@@ -50,14 +50,14 @@ class KafkaSecurity:
 
 
 class SharedKafka(LocalKafka):
-    """A Kafka that many tests share, with a listener for each protocol.
+    """A broker that many tests share, with a listener for each protocol.
 
     Args:
-        version: of Apache Kafka.
-        proxy_port: what the listener ``PROXIED`` advertises: a client goes where the
-            broker sends it, so everything else would go around a proxy.
-        certificate: the broker's.
-        properties: further ones for server.properties.
+        version: the Apache Kafka version.
+        proxy_port: the port that the ``PROXIED`` listener advertises. Clients connect
+            to the advertised address, and would otherwise bypass the proxy.
+        certificate: the broker's certificate.
+        properties: additions to server.properties.
 
     """
 
@@ -92,7 +92,7 @@ class SharedKafka(LocalKafka):
         ]
 
     def address(self, listener: str) -> str:
-        """Return where clients of a listener begin."""
+        """Return a listener's bootstrap address."""
         return f"{LOOPBACK}:{self.port(listener)}"
 
     def _is_ready(self) -> bool:
@@ -100,13 +100,13 @@ class SharedKafka(LocalKafka):
 
 
 def addresses(ports: dict[str, int]) -> str:
-    """Write listeners and their ports as Kafka reads them."""
+    """Format listeners and their ports for server.properties."""
     return ",".join(f"{name}://{LOOPBACK}:{port}" for name, port in ports.items())
 
 
 def _security_properties(certificate: Certificate) -> dict[str, str]:
     properties = {
-        # Who comes without a name may do anything, others what the rules do not forbid.
+        # Anonymous clients are superusers; other users may do what no ACL restricts.
         "authorizer.class.name": (
             "org.apache.kafka.metadata.authorizer.StandardAuthorizer"
         ),

@@ -1,4 +1,4 @@
-"""A database of one test's own, with an outbox and a slot on demand."""
+"""A private database for each test, with an outbox and a slot on demand."""
 
 from __future__ import annotations
 
@@ -34,38 +34,37 @@ _PUBLISH = "publish = 'insert', publish_via_partition_root = true"
 
 
 class Server(Protocol):
-    """A Postgres server, ours or the developer's."""
+    """A Postgres server, started by the tests or supplied by the developer."""
 
     def dsn(self, dbname: str = ...) -> str:
-        """Return the address of a database."""
+        """Return a database's connection string."""
         ...
 
 
 class DevelopersServer:
-    """A server that runs already; the tests only make databases and slots in it."""
+    """An existing server, in which the tests only create databases and slots."""
 
     def __init__(self, dsn: str) -> None:
         self._dsn = dsn
 
     def dsn(self, dbname: str = "postgres") -> str:
-        """Return the address of a database."""
         return make_conninfo(self._dsn, dbname=dbname)
 
 
 class Source:
-    """A fresh database, a superuser's connection to it, and names for the relay.
+    """A fresh database, a superuser connection to it, and names for the relay.
 
     Attributes:
-        dsn: the database's address, without a password where the server trusts us.
-        plugin: the output plugin of this test.
+        dsn: its connection string; it has no password under trust authentication.
+        plugin: the output plugin under test.
         version: the server's major version.
-        slot: a slot name of this test's own.
-        connection: autocommit; for transactions, ``connection.transaction()``.
+        slot: a slot name that is unique to this test.
+        connection: in autocommit mode; use ``connection.transaction()`` if needed.
 
     """
 
     def __init__(self, server: Any, version: str, plugin: str) -> None:
-        # Any: a test that wants the launcher's methods knows that it has a launcher.
+        # Typed as Any: a test that calls launcher methods knows its server has them.
         self.server = server
         self.version = version
         self.plugin = plugin
@@ -85,12 +84,11 @@ class Source:
         await databases.give_back(self.server, self.database)
 
     async def disconnect(self) -> None:
-        """Close the test's own connection."""
         if self._connection is not None:
             await self._connection.close()
 
     async def open(self) -> psycopg.AsyncConnection[DictRow]:
-        """Return the test's own connection, opened again when the server cut it."""
+        """Return the test's connection, reconnecting if the server closed it."""
         if self._connection is None or self._connection.closed:
             self._connection = await connect(self.dsn)
         return self._connection
@@ -101,7 +99,7 @@ class Source:
         await connection.execute(sql.encode(), params or None)
 
     async def fetch(self, sql: str, *params: object) -> list[DictRow]:
-        """Run a query and return its rows by column name."""
+        """Run a query and return its rows as dictionaries."""
         connection = await self.open()
         return await (await connection.execute(sql.encode(), params or None)).fetchall()
 
@@ -110,11 +108,11 @@ class Source:
         return next(iter((await self.fetch(sql, *params))[0].values()))
 
     async def create_outbox(self, table: str = OUTBOX, name: str = "outbox") -> None:
-        """Make the outbox table, its publication and the slot."""
+        """Create the outbox table, its publication and the slot."""
         await self.execute(table)
         if table == OUTBOX:
-            # With a table that never lost a row, each resnapshot would wait ten seconds
-            # for this connection's statistics.
+            # If the table had never lost a row, each resnapshot would wait ten seconds
+            # for this connection to report its statistics.
             await self.execute("TRUNCATE outbox")
         await self.execute(
             f"CREATE PUBLICATION {self.publication} FOR TABLE {name} WITH ({_PUBLISH})"
@@ -122,18 +120,17 @@ class Source:
         await self.create_slot()
 
     async def create_slot(self) -> None:
-        """Make this test's slot with this test's plugin."""
+        """Create this test's slot with this test's plugin."""
         await self.fetch(
             "SELECT pg_create_logical_replication_slot(%s, %s)", self.slot, self.plugin
         )
 
     async def drop_slot(self) -> None:
-        """Drop this test's slot, once nobody holds it."""
         await self.slot_at_rest()
         await self.fetch("SELECT pg_drop_replication_slot(%s)", self.slot)
 
     async def advance_slot(self) -> None:
-        """Move this test's slot to the end of the WAL, as a stranger would."""
+        """Advance this test's slot to the end of the WAL, behind the relay's back."""
         await self.slot_at_rest()
         await self.fetch(
             "SELECT pg_replication_slot_advance(%s, pg_current_wal_lsn())", self.slot
@@ -145,10 +142,10 @@ class Source:
         return next(iter(await self.fetch(query, self.slot)), None)
 
     async def slot_at_rest(self, deadline_s: float = 10.0) -> DictRow | None:
-        """Return this test's row once nobody holds the slot.
+        """Wait until the slot is inactive, and return its row.
 
-        A walsender outlives its client by a moment: until then the row is not one to
-        compare with, and the slot is nobody else's to drop, move or read.
+        A walsender briefly outlives its client. Until it exits, the row may still
+        change, and nobody else can drop, advance or read the slot.
         """
 
         async def at_rest() -> tuple[DictRow | None]:
@@ -181,12 +178,12 @@ class Source:
         return str(identifier)
 
     def dsn_through(self, proxy: Proxy) -> str:
-        """Return the database's address by way of a proxy."""
+        """Return a connection string that goes through a proxy."""
         return make_conninfo(self.dsn, host=proxy.host, port=proxy.port)
 
     @property
     def host_and_port(self) -> tuple[str, int]:
-        """Where the server itself listens."""
+        """The server's own address, without any proxy."""
         parts = conninfo_to_dict(self.dsn)
         return str(parts["host"]), int(parts.get("port") or 5432)
 

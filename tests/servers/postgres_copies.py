@@ -1,6 +1,6 @@
-"""Copies of a local Postgres: a backup, a standby, a volume that was put back.
+"""Copies of a local Postgres server: a backup, a standby or a restored volume.
 
-Each function returns a server that has not been started yet.
+Each function that makes a copy returns a server that has not been started yet.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 def base_backup(server: LocalPostgres) -> LocalPostgres:
     """Copy a running server with pg_basebackup: the same cluster, without its slots."""
     program = Path(server._path("pg_basebackup"))
-    if not program.exists():  # npm's packages bring the bare server only
+    if not program.exists():  # the npm packages contain only the server
         raise RequirementMissing(
             f"the programs of Postgres {server.version} lack pg_basebackup",
             hint="take 15 or 18 where a test needs a standby",
@@ -38,19 +38,19 @@ def cold_copy(server: LocalPostgres) -> LocalPostgres:
 
 
 def standby_of(primary: LocalPostgres, **settings: str) -> LocalPostgres:
-    """Make a streaming standby of a running server, with settings of its own."""
+    """Create a streaming standby of a running server, with extra settings."""
     copy = base_backup(primary)
     copy.put("standby.signal", "")
-    # The database is for slot synchronisation, which runs queries (17 and later).
+    # Slot synchronization (Postgres 17 and later) runs queries, so it needs a dbname.
     conninfo = f"host={LOOPBACK} port={primary.port} user=postgres dbname=postgres"
     copy.set(primary_conninfo=conninfo, **settings)
     return copy
 
 
 def copy_slot(name: str, *, source: LocalPostgres, target: LocalPostgres) -> None:
-    """Copy a slot's files to a stopped server, which knows the slot once it starts.
+    """Copy a slot's files to a stopped server, which loads the slot when it starts.
 
-    High-availability tools do so for the standbys of servers before 17.
+    High-availability tools do this for standbys before Postgres 17.
     """
     if target.is_running:
         raise RuntimeError("a running server does not see a slot put into its data")
@@ -60,13 +60,13 @@ def copy_slot(name: str, *, source: LocalPostgres, target: LocalPostgres) -> Non
 
 
 def promote(standby: LocalPostgres) -> None:
-    """Make a primary of a standby, and wait until it is one."""
+    """Promote a standby, and wait until it is a primary."""
     argv = [standby._path("pg_ctl"), "promote", "-w", "-D", str(standby.data_dir)]
     run(argv, account=standby._account)
 
 
 def _copied_by(command: Sequence[str], server: LocalPostgres) -> LocalPostgres:
-    """Make a server whose data this command writes to its last argument."""
+    """Create a server from the data directory that this command writes."""
     copy = LocalPostgres(server.version, settings=server._settings, hba=server._hba)
     try:
         run([*command, str(copy.data_dir)], account=server._account)

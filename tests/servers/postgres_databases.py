@@ -1,7 +1,7 @@
-"""Databases of the tests' own servers: emptied after a test and given to the next.
+"""A pool of test databases, which are emptied after each test and reused.
 
-A new one costs a server 50 ms of a processor, an emptied one a fifth of that. Whatever
-is not as in a new database has it dropped instead.
+Creating a database costs the server 50 ms of CPU time, and emptying one a fifth of
+that. A database that still differs from a new one is dropped instead.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ BEGIN
     END IF;
 END $$
 """
-# Nothing of a test's own, no settings, and no rights on what is Postgres's.
+# No user objects, no settings, and no privileges granted on built-in objects.
 _IS_AS_NEW = """
 SELECT datacl IS NULL
     AND (encoding, datcollate, datctype) = (
@@ -69,11 +69,11 @@ _empty: WeakKeyDictionary[Any, list[str]] = WeakKeyDictionary()
 
 
 async def take(server: Any, version: str) -> str:
-    """Return the name of a database with nothing in it."""
+    """Return the name of an empty database."""
     if spare := _empty.get(server):
         return spare.pop()
     name = f"t_{uuid.uuid4().hex[:12]}"
-    # Through the WAL, as is the default, it costs a third more, and 7 MB of WAL.
+    # The default strategy, wal_log, takes a third longer and writes 7 MB of WAL.
     strategy = "" if version == "14" else "STRATEGY file_copy"
     async with await _connect(server.dsn()) as admin:
         await admin.execute(f'CREATE DATABASE "{name}" {strategy}'.encode())
@@ -82,7 +82,7 @@ async def take(server: Any, version: str) -> str:
 
 async def give_back(server: Any, name: str) -> None:
     """Drop a database with its slots, or keep it for another test."""
-    # Nobody comes by and drops the last ones of a developer's own server.
+    # On a developer's own server, nothing would drop the pooled databases later.
     if isinstance(server, LocalPostgres) and await _empties(server.dsn(name), name):
         _empty.setdefault(server, []).append(name)
         return
@@ -92,7 +92,7 @@ async def give_back(server: Any, name: str) -> None:
 
 
 async def _empties(dsn: str, name: str) -> bool:
-    """Empty a database; tell whether it is as new."""
+    """Empty a database, and return whether it now equals a new one."""
     try:
         async with await _connect(dsn) as own:
             await _drop_slots(own, name)
@@ -109,7 +109,7 @@ async def _connect(dsn: str) -> AsyncConnection[Any]:
 
 
 async def _drop_slots(admin: AsyncConnection[Any], database: str) -> None:
-    """Drop every slot of a database, whoever streams from it."""
+    """Drop every slot of a database, terminating any walsender that uses one."""
 
     async def none_left() -> bool:
         await admin.execute(

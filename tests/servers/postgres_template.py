@@ -1,7 +1,7 @@
-"""A new Postgres cluster without ``initdb``: a copy with an identifier of its own.
+"""Creates Postgres clusters by copying a template and changing its system identifier.
 
-``initdb`` takes a second of a processor, and the tests start hundreds of servers. It
-runs once for each version and choice of options; its result is kept in the cache.
+``initdb`` takes a second of CPU time, and the tests start hundreds of servers. It
+therefore runs once per version and set of options, and its result is cached.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ if TYPE_CHECKING:
 
     from cdc.local.os_user import Account
 
-# Of a segment's first page: XLogLongPageHeaderData.xlp_sysid (xlog_internal.h).
+# The offset of XLogLongPageHeaderData.xlp_sysid in a WAL segment (xlog_internal.h).
 _IDENTIFIER_IN_WAL = 24
 
 
 def copy_cluster(
     programs: Path, options: Sequence[str], folder: Path, account: Account
 ) -> None:
-    """Make a new cluster as initdb would with these options."""
+    """Create a cluster equivalent to what initdb creates with these options."""
 
     def make(part: Path) -> None:
         initdb(programs, options, account.owns(part) / "data", account)
@@ -41,19 +41,20 @@ def copy_cluster(
     made_by = repr((_release(programs), options, account))
     name = f"cluster-{hashlib.sha256(made_by.encode()).hexdigest()[:16]}"
     template = cached(name, make) / "data"
-    # As ourselves: root keeps the owner, and others own the template.
+    # Runs as the current user: root preserves the owner, and any other user owns the
+    # template.
     run(["cp", "-Rp", "--reflink=auto", "--sparse=always", str(template), str(folder)])
     set_identifier(folder, int(time.time()) << 32 | secrets.randbits(32))
 
 
 class TemplatePostgres(LocalPostgres):
-    """A local Postgres whose new cluster is a copy, and else like any other."""
+    """A ``LocalPostgres`` whose cluster is copied from a template."""
 
     make_cluster = staticmethod(copy_cluster)
 
 
 def set_identifier(folder: Path, identifier: int) -> None:
-    """Make another cluster of a stopped one; relays tell servers apart by this."""
+    """Change a stopped cluster's system identifier, by which relays recognize it."""
     new = struct.pack("=Q", identifier)
     control = folder / "global" / "pg_control"
     content = control.read_bytes()
@@ -69,7 +70,7 @@ def set_identifier(folder: Path, identifier: int) -> None:
 
 
 def _checksum_at(control: bytes) -> int:
-    """Return where the checksum is: behind all that it covers."""
+    """Return the offset of the checksum, which follows the data that it covers."""
     for end in range(8, len(control) - 4, 4):
         if control[end : end + 4] == _checksum(control[:end]):
             return end
@@ -77,7 +78,7 @@ def _checksum_at(control: bytes) -> int:
 
 
 def _checksum(content: bytes) -> bytes:
-    return struct.pack("=I", calc_crc32c(content))  # Kafka and Postgres use the same
+    return struct.pack("=I", calc_crc32c(content))  # Postgres uses CRC-32C, like Kafka
 
 
 @functools.cache

@@ -1,4 +1,4 @@
-"""A TCP proxy on loopback that can cut, stall, delay and crumble what it carries."""
+"""A TCP proxy on loopback that can cut, stall, delay and fragment its traffic."""
 
 from __future__ import annotations
 
@@ -15,8 +15,6 @@ _PIECE = 64 * 1024
 
 
 class Direction(enum.Enum):
-    """Which way bytes go."""
-
     TO_SERVER = "to server"
     TO_CLIENT = "to client"
 
@@ -26,7 +24,7 @@ BOTH = tuple(Direction)
 
 @dataclass(slots=True)
 class _Lane:
-    """How one direction behaves at the moment, in every connection."""
+    """The current behaviour of one direction, across all connections."""
 
     is_open: asyncio.Event = field(default_factory=asyncio.Event)
     delay_s: float = 0.0
@@ -35,9 +33,9 @@ class _Lane:
 
 
 class Proxy:
-    """Stands between clients and one server.
+    """A proxy between clients and one server.
 
-    Everything takes effect at once on open connections and on new ones.
+    Every change takes effect immediately, on both open and new connections.
     """
 
     def __init__(self, host: str, port: int, *, listen_port: int = 0) -> None:
@@ -53,7 +51,7 @@ class Proxy:
 
     async def __aenter__(self) -> Self:
         if not self.port:
-            # Nobody may take it between cutting and restoring.
+            # Reserve the port, so that nothing takes it between cut() and restore().
             self._lease = PortLease()
             self.port = self._lease.port
         await self.restore()
@@ -66,12 +64,11 @@ class Proxy:
 
     @property
     def host(self) -> str:
-        """Where it listens."""
         return _LOOPBACK
 
     @property
     def address(self) -> str:
-        """Host and port, as Kafka writes them."""
+        """The proxy's ``host:port``."""
         return f"{_LOOPBACK}:{self.port}"
 
     @property
@@ -80,7 +77,7 @@ class Proxy:
         return len(self._tasks)
 
     def carried(self, direction: Direction) -> int:
-        """Return how many bytes have been passed on this way."""
+        """Return the number of bytes forwarded in one direction."""
         return self._lanes[direction].carried
 
     async def cut(self) -> None:
@@ -91,7 +88,7 @@ class Proxy:
         await self.drop_connections()
 
     async def drop_connections(self) -> None:
-        """Reset every connection, and go on accepting new ones."""
+        """Reset every connection, but keep accepting new ones."""
         for writer in self._writers:
             writer.transport.abort()
         tasks = list(self._tasks)
@@ -100,38 +97,38 @@ class Proxy:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def restore(self) -> None:
-        """Accept connections (again), on the same port."""
+        """Start or resume accepting connections, on the same port."""
         if self._server is None:
             self._server = await asyncio.start_server(
                 self._accept, _LOOPBACK, self.port, limit=_PIECE
             )
 
     def stall(self, *directions: Direction) -> None:
-        """Let nothing through (this way), and keep the connections open."""
+        """Stop forwarding, in one direction or both, but keep the connections open."""
         for direction in directions or BOTH:
             self._lanes[direction].is_open.clear()
 
     def resume(self, *directions: Direction) -> None:
-        """Let through again, beginning with what was held back."""
+        """Resume forwarding, starting with the data that was held back."""
         for direction in directions or BOTH:
             self._lanes[direction].is_open.set()
 
     def strand(self) -> None:
-        """Carry nothing of the open connections ever again; neither side is told.
+        """Silently stop forwarding on all open connections, for good.
 
-        New connections are carried as usual.
+        New connections work as usual.
         """
         self.stall()
         self._lanes = {direction: _Lane() for direction in Direction}
         self.resume()
 
     def delay(self, seconds: float, *directions: Direction) -> None:
-        """Hold every piece back for a time before it is passed on."""
+        """Delay every chunk before forwarding it."""
         for direction in directions or BOTH:
             self._lanes[direction].delay_s = seconds
 
     def chunk(self, size: int, *directions: Direction) -> None:
-        """Pass on at most this many bytes with one write."""
+        """Forward at most this many bytes per write."""
         for direction in directions or BOTH:
             self._lanes[direction].chunk = size
 
@@ -139,7 +136,7 @@ class Proxy:
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         self._writers.add(writer)
-        # A task of our own: asyncio logs an error for one of its own that is cancelled.
+        # Use a separate task: asyncio logs an error if its handler task is cancelled.
         task = asyncio.create_task(self._carry(reader, writer))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -159,7 +156,7 @@ class Proxy:
                 pumps.create_task(self._pump(reader, up_writer, Direction.TO_SERVER))
                 pumps.create_task(self._pump(up_reader, writer, Direction.TO_CLIENT))
         except* (OSError, asyncio.IncompleteReadError):
-            pass  # one side is gone: the other learns of it below
+            pass  # one side has disconnected; the other is closed below
         finally:
             for one in opened:
                 self._writers.discard(one)

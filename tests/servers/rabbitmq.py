@@ -1,4 +1,4 @@
-"""Queues of a test, and what a consumer reads from them."""
+"""Declares a test's RabbitMQ queues, and consumes from queues and streams."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ _LIMITS = {
 
 
 def set_alarm(broker: LocalRabbitmq, resource: str, *, is_on: bool) -> None:
-    """Make a broker low on memory or disk, or end that.
+    """Raise or clear a broker's memory or disk alarm.
 
-    All connections have been told when it returns; the command that sets the limit
-    returns earlier.
+    Returns once all connections have been notified, which is later than the command
+    that sets the limit returns.
     """
     limit = _LIMITS[resource, is_on]
     broker.control("eval", f"{limit}, rabbit_alarm:get_alarms().")
@@ -40,7 +40,7 @@ def set_alarm(broker: LocalRabbitmq, resource: str, *, is_on: bool) -> None:
 
 @dataclass(slots=True)
 class Received:
-    """A message as a consumer has it; the members are those of a record of Kafka."""
+    """A consumed message, with the same attributes as a Kafka record."""
 
     routing_key: str
     properties: Any
@@ -55,7 +55,7 @@ class Received:
 
     @property
     def headers(self) -> list[tuple[str, bytes | None]]:
-        """All headers, as bytes, without the number that a stream adds."""
+        """All headers as bytes, except the offset that a stream adds."""
         return [
             (name, None if value is None else value.encode())
             for name, value in self.properties.headers.items()
@@ -64,11 +64,11 @@ class Received:
 
 
 class Queues:
-    """Makes an exchange and queues, and reads them.
+    """Declares an exchange and queues, and reads them.
 
     Args:
-        url: of the broker.
-        exchange: of this test alone.
+        url: the broker's URL.
+        exchange: a name that is unique to this test.
 
     """
 
@@ -86,11 +86,10 @@ class Queues:
         await self._connection.close()
 
     async def ask(self, command: Any) -> Any:
-        """Ask the broker for anything."""
+        """Send any AMQP method, and return the broker's reply."""
         return await self._connection.ask(self._channel, command)
 
     async def create_exchange(self, kind: str = "topic") -> None:
-        """Make the exchange."""
         name = self.exchange
         await self.ask(
             commands.Exchange.Declare(exchange=name, exchange_type=kind, durable=True)
@@ -99,7 +98,7 @@ class Queues:
     async def create(
         self, name: str, keys: str = "#", arguments: dict[str, Any] | None = None
     ) -> None:
-        """Make a queue and bind it."""
+        """Declare a queue and bind it."""
         given: Any = QUORUM if arguments is None else arguments
         await self.ask(
             commands.Queue.Declare(queue=name, durable=True, arguments=given)
@@ -107,13 +106,12 @@ class Queues:
         await self.bind(name, keys)
 
     async def bind(self, name: str, keys: str = "#") -> None:
-        """Bind a queue."""
         await self.ask(
             commands.Queue.Bind(queue=name, exchange=self.exchange, routing_key=keys)
         )
 
     async def read(self, name: str, count: int) -> list[Received]:
-        """Return so many messages, and see that there is no other."""
+        """Wait for a number of messages, and assert that there are no more."""
         found = await self.read_to_end(name, 30.0, least=count)
         assert len(found) == count
         return found
@@ -121,7 +119,7 @@ class Queues:
     async def read_to_end(
         self, name: str, deadline_s: float, *, least: int = 0
     ) -> list[Received]:
-        """Return all that was ever read from the queue, and what is there now."""
+        """Drain the queue, and return all messages that were ever read from it."""
         reader = await connect(parse_url(self._url))
         try:
             channel = await reader.open_channel()
@@ -135,8 +133,8 @@ class Queues:
                         reader.send(channel, commands.Basic.Ack(tag, multiple=True))
 
             reader.on_frame = take
-            # Of a long queue, all at once would be on the way for longer than an answer
-            # may take.
+            # Without a prefetch limit, a long queue would delay replies past their
+            # timeout.
             await reader.ask(channel, commands.Basic.Qos(prefetch_count=_MOST_UNREAD))
             consume = commands.Basic.Consume(queue=name, consumer_tag="reader")
             await reader.ask(channel, consume)
@@ -149,7 +147,7 @@ class Queues:
                 return not left and len(self.received) >= least
 
             await eventually(is_read, deadline_s, what=f"{least} messages in {name}")
-            # What was on its way has arrived when this is answered.
+            # Messages in flight arrive before the reply to this.
             await reader.ask(channel, commands.Basic.Cancel(consumer_tag="reader"))
             reader.send(channel, commands.Basic.Ack(0, multiple=True))
         finally:
@@ -158,24 +156,19 @@ class Queues:
 
 
 class Streams:
-    """Reads streams as queues are read.
-
-    Args:
-        url: of the broker.
-
-    """
+    """Reads streams through the same interface as ``Queues``."""
 
     def __init__(self, url: str) -> None:
         self._url = url
 
     async def read(self, name: str, count: int) -> list[Received]:
-        """Return so many messages, and see that there is no other."""
+        """Wait for a number of messages, and assert that there are no more."""
         found = await self.read_to_end(name, 30.0)
         assert len(found) == count
         return found
 
     async def read_to_end(self, name: str, deadline_s: float) -> list[Received]:
-        """Return all that is there: all before a mark that is put behind it."""
+        """Append a marker to the stream, and return all messages before it."""
         mark = f"{_MARK}{secrets.token_hex(8)}"
         received: list[Received] = []
         reader = await connect(parse_url(self._url))
@@ -230,7 +223,6 @@ class Tail:
         await link.ask(self._channel, consume)
 
     async def aclose(self) -> None:
-        """Disconnect."""
         await self._connection.close()
 
     @property
@@ -239,7 +231,7 @@ class Tail:
         return [one for one in self._received if 0 < one.size == len(one.value)]
 
     async def catch_up(self, deadline_s: float) -> None:
-        """Wait for all that the broker has now."""
+        """Wait until everything that the broker now holds has been received."""
         mark, seen = f"{_MARK}{secrets.token_hex(8)}", len(self._received)
         link, properties = self._connection, commands.Basic.Properties(message_id=mark)
         link.send(self._channel, commands.Basic.Publish(routing_key=self._name))
@@ -261,7 +253,8 @@ class _Reader:
             case commands.Basic.Deliver():
                 self._key = found.routing_key or ""
             case ContentHeader():
-                # The broker's own: a reader has left just as it was to get the message.
+                # The broker adds this header if a consumer disconnected just before a
+                # delivery.
                 (found.properties.headers or {}).pop("x-delivery-count", None)
                 one = Received(self._key, found.properties, found.body_size)
                 self._received.append(one)

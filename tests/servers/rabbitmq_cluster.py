@@ -1,4 +1,4 @@
-"""A RabbitMQ cluster whose nodes can be killed, frozen, stopped and started singly."""
+"""A RabbitMQ cluster whose nodes can each be killed, frozen, stopped and started."""
 
 import signal
 from contextlib import ExitStack, contextmanager

@@ -1,4 +1,4 @@
-"""A primary and its standby, and a relay that knows both addresses."""
+"""A primary, its standby, and a relay that is configured with both addresses."""
 
 from __future__ import annotations
 
@@ -20,22 +20,22 @@ if TYPE_CHECKING:
     from cdc.local import LocalPostgres
 
 STANDBY_SLOT = "standby_1"
-"""Of the primary, for its standby: physical."""
+"""The physical slot on the primary that the standby streams from."""
 
 _SYNCS = {"hot_standby_feedback": "on", "primary_slot_name": STANDBY_SLOT}
 _SYNC_DEADLINE_S = 90.0
 
 
 class StandbyPair:
-    """A primary, a standby that streams from it, and a relay between them and a file.
+    """A primary, a streaming standby, and a relay from them to a file.
 
-    The relay is given both hosts and asks for the one that takes writes, and so does
-    the test's own connection.
+    The relay and the test's own connection list both hosts, and connect to the one that
+    accepts writes.
 
     Attributes:
-        primary: the server that is killed.
+        primary: the server that a failover kills.
         shop: the relay.
-        source: its database, on whichever server takes writes.
+        source: its database, on whichever server accepts writes.
 
     """
 
@@ -71,13 +71,13 @@ class StandbyPair:
 
     @property
     def standby(self) -> LocalPostgres:
-        """The server that is promoted."""
+        """The server that a failover promotes."""
         assert self._standby is not None
         return self._standby
 
     @property
     def both(self) -> str:
-        """The address of either server, the old primary first."""
+        """A connection string with both hosts, the old primary first."""
         ports = f"{self.primary.port},{self.standby.port}"
         return make_conninfo(
             self.primary.dsn(self.source.database),
@@ -87,34 +87,34 @@ class StandbyPair:
         )
 
     def dsn_of(self, server: LocalPostgres) -> str:
-        """Return the address of the relay's database on one of the servers."""
+        """Return the connection string of the relay's database on one server."""
         return server.dsn(self.source.database)
 
     async def ask(self, server: LocalPostgres, sql: str, *params: object) -> Any:
-        """Return the first value that one of the servers answers, None for no row."""
+        """Run a query on one server; return its first value, or None without a row."""
         async with await connect(self.dsn_of(server)) as connection:
             cursor = await connection.execute(sql.encode(), params or None)
             return next(iter((await cursor.fetchone() or {"": None}).values()))
 
     async def follow(self) -> None:
-        """Have the standby copy slots by itself, and wait for a usable copy."""
+        """Enable continuous slot synchronization, and wait for a usable copy."""
         self.standby.set(sync_replication_slots="on")
         self.standby.reload()
         await self._copied("SELECT")
 
     async def copy_slot(self) -> None:
-        """Have the standby copy the slot as it is now, once, and no more."""
+        """Synchronize the slot to the standby once."""
         await self._copied("SELECT pg_sync_replication_slots()")
 
     async def carry_slot(self) -> None:
-        """Put the slot into the standby, as the primary's disk has it."""
+        """Copy the slot's files from the primary to the standby."""
         await self.caught_up()
         await asyncio.to_thread(self.standby.stop)
         copy_slot(self.source.slot, source=self.primary, target=self.standby)
         await asyncio.to_thread(self.standby.start)
 
     async def copied_at(self) -> Lsn:
-        """Return where the standby's copy of the slot is."""
+        """Return the confirmed LSN of the standby's copy of the slot."""
         query = (
             "SELECT confirmed_flush_lsn::text FROM pg_replication_slots"
             " WHERE slot_name = %s"
@@ -138,7 +138,7 @@ class StandbyPair:
         return received
 
     async def fail_over(self) -> None:
-        """Kill the primary and promote the standby, as far as that has come."""
+        """Kill the primary, and promote the standby with the WAL that it has."""
         await self.source.disconnect()
         await asyncio.to_thread(self.primary.kill)
         await asyncio.to_thread(self.standby.start)
@@ -154,7 +154,7 @@ class StandbyPair:
         return await self.written()
 
     async def stored(self, last: str) -> None:
-        """Wait until the stored position says that this event was the last one."""
+        """Wait until the stored position names this event as the last one."""
 
         def is_stored() -> bool:
             last_transaction = self.shop.position().last_transaction
@@ -163,13 +163,13 @@ class StandbyPair:
         await eventually(is_stored, what=f"event {last} is the anchor")
 
     async def passed(self, lsn: Lsn) -> None:
-        """Wait until the stored position has come to here."""
+        """Wait until the stored position has reached this LSN."""
         await eventually(
             lambda: self.shop.position().end_lsn >= lsn, what=f"stored up to {lsn}"
         )
 
     async def sampled_at(self, lsn: Lsn) -> None:
-        """Wait until a sample from behind this point is stored."""
+        """Wait until the stored position has a transaction sample past this LSN."""
 
         async def is_stored() -> bool:
             await self.write_idle(1)
@@ -178,11 +178,11 @@ class StandbyPair:
         await eventually(is_stored, what=f"a sample from behind {lsn} is stored")
 
     async def written(self) -> Lsn:
-        """Return where the WAL of the server that takes writes ends."""
+        """Return the current WAL position of the server that accepts writes."""
         return Lsn.parse(await self.source.value("SELECT pg_current_wal_lsn()::text"))
 
     async def is_set(self, name: str) -> bool:
-        """Tell whether the primary has taken over what was set."""
+        """Return whether a setting has a value on the primary yet."""
         return bool(await self.ask(self.primary, f"SHOW {name}"))
 
     async def lag_bytes(self) -> int:
@@ -194,16 +194,16 @@ class StandbyPair:
         return int(await self.ask(self.primary, query, self.source.slot))
 
     async def switch(self) -> Lsn:
-        """Return where the promoted standby left timeline 1."""
+        """Return the LSN at which the promoted standby left timeline 1."""
         path = "pg_wal/00000002.history"
         text = await self.ask(self.standby, "SELECT pg_read_file(%s)", path)
         return Lsn.parse(str(text).split()[1])
 
     async def _copied(self, statement: str) -> None:
-        """Poke primary and standby until the copy of the slot is one to be used.
+        """Nudge both servers until the standby's copy of the slot is usable.
 
-        It is kept from the moment on at which the primary's slot has passed what the
-        standby has (slotsync.c), which takes a record of running transactions.
+        The copy becomes persistent once the primary's slot has passed the standby's
+        position (slotsync.c), which requires a running-xacts WAL record.
         """
         usable = (
             "SELECT synced AND NOT temporary FROM pg_replication_slots"
