@@ -14,10 +14,10 @@ from kombu import Consumer, Queue
 
 
 class Events(bootsteps.ConsumerStep):
-    """Reads beside the worker's tasks."""
+    """A consumer step that runs alongside the worker's tasks."""
 
     def get_consumers(self, channel: Any) -> list[Consumer]:
-        """Return the one for the queue, which exists."""
+        """Return a consumer for the queue, which must already exist."""
         queue = Queue(sys.argv[2], no_declare=True)
         return [Consumer(channel, [queue], callbacks=[self.take])]
 

@@ -20,7 +20,7 @@ def take(channel: Any, method: Any, properties: Any, body: bytes) -> None:
 
 
 if __name__ == "__main__":
-    # A connection that is cut may take acknowledgements with it that are on their way.
+    # Close cleanly: a dropped connection can lose acknowledgements that are in flight.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     with pika.BlockingConnection(pika.URLParameters(sys.argv[1])) as connection:
         channel = connection.channel()

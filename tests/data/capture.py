@@ -1,9 +1,8 @@
-"""Capture what real walsenders send for one script of statements.
+"""Captures what real walsenders send for a fixed script of statements.
 
-    python -m tests.data.capture
-
-writes ``<plugin>-<major>.frames.gz``: CopyData payloads, keepalives included, each
-behind its length as a big-endian 32-bit number. Needs the servers of ``make test``.
+Run ``python -m tests.data.capture``; it needs the servers of ``make test``. It writes
+``<plugin>-<major>.frames.gz``: CopyData payloads, including keepalives, each prefixed
+with its length as a big-endian 32-bit integer.
 """
 
 from __future__ import annotations
@@ -97,7 +96,8 @@ BEGIN; INSERT INTO outbox (t) VALUES ('old layout');
 ALTER TABLE outbox DROP COLUMN z;
 """
 
-# Two connections in turn: who began first commits last, with a savepoint in between.
+# Two interleaved connections: the one that begins first commits last, and uses a
+# savepoint.
 INTERLEAVED = (
     (0, "BEGIN"),
     (0, "INSERT INTO outbox (t) VALUES ('first 0')"),
@@ -111,7 +111,7 @@ INTERLEAVED = (
     (0, "COMMIT"),
 )
 
-# What a replicated transaction looks like; it is the last one, too.
+# A transaction with a replication origin. It is also the last one in the capture.
 REPLICATED = """
 SELECT pg_replication_origin_create('elsewhere');
 SELECT pg_replication_origin_session_setup('elsewhere');
@@ -121,18 +121,17 @@ BEGIN; SELECT pg_replication_origin_xact_setup('0/1234', '2026-01-01 00:00:00+00
 
 
 def path_of(plugin: str, major: str) -> Path:
-    """Return where a capture is kept."""
     return FOLDER / f"{plugin}-{major}.frames.gz"
 
 
 def captured(plugin: str, major: str) -> list[bytes]:
-    """Return the plugin's messages of a capture, in order."""
+    """Return a capture's output plugin messages, in order."""
     parsed = map(frames.parse, captured_frames(plugin, major))
     return [frame for frame in parsed if isinstance(frame, bytes)]
 
 
 def captured_frames(plugin: str, major: str) -> list[bytes]:
-    """Return the frames of a capture as they came, in order."""
+    """Return a capture's raw frames, in order."""
     return list(_frames(gzip.decompress(path_of(plugin, major).read_bytes())))
 
 
@@ -145,7 +144,7 @@ def _frames(data: bytes) -> Iterator[bytes]:
 
 
 async def capture(server: LocalPostgres, plugin: str, major: str) -> int:
-    """Run the script on a server and keep what its walsender says of it."""
+    """Run the script on a server, and save what its walsender sends."""
     dsn = server.dsn()
     async with await psycopg.AsyncConnection.connect(dsn, autocommit=True) as work:
         await work.execute(SETUP.encode())
@@ -205,7 +204,6 @@ def _is_end(frame: Frame, until: Lsn) -> bool:
 
 
 def main() -> None:
-    """Capture from each server in turn."""
     for plugin, major in CAPTURES:
         with LocalPostgres(
             major, settings={"fsync": "off", "max_prepared_transactions": "5"}

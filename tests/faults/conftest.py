@@ -45,7 +45,7 @@ async def shared_stage(
     topics: Topics,
     topic: str,
 ) -> Stage:
-    """A database on the shared Postgres 18, which nobody may restart."""
+    """A database on the shared Postgres 18, which no test may restart."""
     source = await source_of()
     stage = Stage(
         source=source, kafka=kafka.bootstrap_servers, topics=topics, topic=topic
@@ -60,7 +60,7 @@ async def impatient(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
 ) -> Stage:
-    """A server that ends a connection from which it hears nothing for two seconds."""
+    """A server with a ``wal_sender_timeout`` of two seconds."""
     server = private_postgres("18", settings={"wal_sender_timeout": "2s"})
     source = await source_of(server=server)
     await source.create_outbox()

@@ -1,4 +1,4 @@
-"""A service under load, and what must be true of the topic afterwards."""
+"""Generates write load, and checks the published records against it afterwards."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ PAUSE_S = 0.015
 
 _log = logging.getLogger(__name__)
 
-# The rows of a transaction at once: the writers share the processors with the relay.
+# One statement per transaction, since the writers share the CPUs with the relay.
 INSERT = (
     "INSERT INTO public.outbox (aggregatetype, aggregateid, type, payload)"
     " SELECT 'o', key, 't', payload"
@@ -37,15 +37,15 @@ INSERT = (
 
 @dataclass(slots=True)
 class Load:
-    """Writers that keep committing through every fault of the server.
+    """Writers that keep committing through every server fault.
 
-    A commit whose answer is lost may have happened: such events are allowed, not
-    demanded. Each key has one writer, so its commit order is its writer's order.
+    A commit whose response was lost may have succeeded, so its events are allowed but
+    not required. Each key has a single writer, which fixes its commit order.
 
     Attributes:
-        pause_s: of each writer, between two transactions.
-        committed: event id > (key, number within the key).
-        uncertain: ids of which nobody knows.
+        pause_s: each writer's pause between two transactions.
+        committed: maps an event id to its key and its number within that key.
+        uncertain: the ids of events whose commit outcome is unknown.
 
     """
 
@@ -58,7 +58,7 @@ class Load:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[Self]:
-        """Write while the block runs; go on with it in a later one."""
+        """Write during the block; a later block continues the same load."""
         self._is_stopping = False
         async with asyncio.TaskGroup() as group:
             for number in range(WRITERS):
@@ -95,16 +95,16 @@ class Load:
         self.committed |= written
 
     def _rows(self, writer: int, count: int) -> list[tuple[str, int]]:
-        """Return keys and numbers of a transaction; numbers grow within a key."""
+        """Return a transaction's keys and numbers; numbers increase per key."""
         key = f"w{writer}-{count % KEYS}"
         return [(key, count * ROWS + row) for row in range(ROWS)]
 
     def _payload(self, number: int) -> str:
-        """Return the payload of a row, from which its number can be read."""
+        """Return a payload that contains the row's number."""
         return json.dumps(number)
 
     async def grown_by(self, count: int, deadline_s: float = 60.0) -> None:
-        """Wait until so many more events are committed."""
+        """Wait until ``count`` more events are committed."""
         target = len(self.committed) + count
         await eventually(
             lambda: len(self.committed) >= target, deadline_s, what="the load goes on"
@@ -124,12 +124,12 @@ class MixedLoad(Load):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outcome:
-    """What a consumer has read of a load.
+    """A summary of what a consumer read.
 
     Attributes:
-        committed: events that were certainly committed.
-        repeats: records beyond the first of each event.
-        replays: how often, at most, the records of one key went back to earlier ones.
+        committed: the events that are known to have been committed.
+        repeats: the number of duplicate records.
+        replays: the most times that any key's records went back to an earlier event.
 
     """
 
@@ -139,7 +139,7 @@ class Outcome:
 
 
 class Reader(Protocol):
-    """Reads what a broker has."""
+    """Reads records from a broker."""
 
     async def read_to_end(self, name: str, deadline_s: float, /) -> list[Any]:
         """Return every record of a topic, or every message of a queue."""
@@ -147,11 +147,11 @@ class Reader(Protocol):
 
 
 async def outcome(load: Load, topics: Reader, topic: str) -> Outcome:
-    """Read the topic to its end and hold it against what was committed.
+    """Read the whole topic, and compare it with what was committed.
 
-    Asserted: nothing is missing and nothing is there that was never committed; per key
-    the first appearances are in commit order; a repeat has the bytes of the first, and
-    whoever goes back to an earlier event goes on from there without leaving one out.
+    Asserts that no event is missing, that no uncommitted event appears, that each key's
+    first copies are in commit order, that a duplicate is identical to its original, and
+    that a replay continues without skipping an event.
     """
 
     async def everything() -> list[Any]:
@@ -180,7 +180,7 @@ async def outcome(load: Load, topics: Reader, topic: str) -> Outcome:
 
 @dataclass(slots=True)
 class _History:
-    """The records of one key, in the order of their partition."""
+    """The records of one key, in partition order."""
 
     first: list[Any] = field(default_factory=list)
     places: dict[str, int] = field(default_factory=dict)
@@ -188,7 +188,7 @@ class _History:
     replays: int = 0
 
     def add(self, event_id: str, record: Any) -> bool:
-        """Take the next record; tell whether it skips some that have been before."""
+        """Add the next record; return whether it skips events seen earlier."""
         place = self.places.setdefault(event_id, len(self.first))
         has_gap = place > self.place + 1
         if place == len(self.first):

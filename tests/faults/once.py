@@ -1,4 +1,4 @@
-"""Relays that die at named steps, and a check that each event is in the log once."""
+"""Kills relays at named steps, and checks that each event is in the log only once."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ READS_BACK = "reads back"
 SENDS = "sends events"
 STORES = "stores a position behind them"
 STEPS = (TAKES_OVER, BEGINS_FENCE, ENDS_FENCE, READS_BACK, SENDS, STORES)
-"""What a start does, in this order."""
+"""The requests that a starting relay sends, in order."""
 
 PARTITIONS = 6
 _AROUND = 5
@@ -44,12 +44,12 @@ _CAUGHT_UP_S = 60.0
 
 
 class Scene:
-    """An outbox under load, one relay after the other, and the log that they leave.
+    """An outbox under load, a succession of relays, and the log that they write.
 
     Args:
-        stage: its Kafka is the network.
-        network: between the relays and the cluster.
-        log: of the stage's topic, read past the network.
+        stage: reaches Kafka through ``network``.
+        network: the proxy between the relays and the cluster.
+        log: the stage's topic, read without the proxy.
 
     """
 
@@ -88,12 +88,12 @@ class Scene:
             await self._has_enough.wait()
 
     async def start(self, **settings: str) -> RelayProcess:
-        """Start a relay beside those that run, and do not wait for it."""
+        """Start another relay, without waiting for it."""
         relay = self.stage.relay(**(self._settings | settings))
         return await self._relays.enter_async_context(relay)
 
     def holding(self, step: str) -> AbstractContextManager[Held]:
-        """Hold what relays send at a step while the block runs."""
+        """Hold back the relays' requests of one step during the block."""
         return self.network.holding(*self._kinds[step])
 
     async def killed_at(self, step: str, **settings: str) -> Held:
@@ -107,7 +107,7 @@ class Scene:
     async def kill_at(self, step: str, relay: RelayProcess) -> Held:
         """Kill a relay as it begins a step.
 
-        Returns the request with which it did. That one has not arrived yet.
+        Returns the step's request, which has not reached the broker yet.
         """
         with self.holding(step) as held:
             await held.reached()
@@ -115,11 +115,11 @@ class Scene:
         return held
 
     async def nothing_twice(self) -> None:
-        """Raise LogFault for what is wrong so far; more may be on its way."""
+        """Check the log so far, and raise LogFault for any violation."""
         await self._audit.read()
 
     async def topic_made_again(self) -> None:
-        """Delete the topic and make it anew: what was in it need not come again."""
+        """Recreate the topic; the events that it held need not be resent."""
         await self._audit.read()
         await self.stage.topics.create_again(self.stage.topic, partitions=PARTITIONS)
         self.load.uncertain.update(self.load.committed)
@@ -127,9 +127,9 @@ class Scene:
         self._audit.begin_again()
 
     async def ends_well(self, **settings: str) -> None:
-        """Start the last relay; each event that is committed by then arrives once.
+        """Start a last relay, and check that every committed event arrives once.
 
-        Raises LogFault, with the log around it, for one that does not.
+        Otherwise raises LogFault, which shows the surrounding records.
         """
         relay = await self.start(**settings)
         await relay.streaming()
@@ -147,8 +147,8 @@ class Scene:
 async def scene_on(
     source: Source, network: KafkaNetwork, kafka: str, topic: str, *, replicas: int = 1
 ) -> AsyncIterator[Scene]:
-    """Set a scene: the relays' way to Kafka is the network, ours is not."""
-    # So long a frozen relay keeps the slot from its successor.
+    """Set up a scene in which only the relays reach Kafka through the proxy."""
+    # This is how long a frozen relay keeps the slot from its successor.
     await source.execute(
         f'ALTER DATABASE "{source.database}" SET wal_sender_timeout = 2000'
     )
@@ -166,7 +166,7 @@ async def scene_on(
 
 
 class Audit:
-    """Holds the log against what was committed."""
+    """Compares the log with what was committed."""
 
     def __init__(self, load: MixedLoad, log: TopicLog) -> None:
         self._load = load
@@ -174,10 +174,10 @@ class Audit:
         self.begin_again()
 
     def begin_again(self) -> None:
-        """Read from the beginning of a log that was made anew.
+        """Start over after the topic was recreated.
 
-        What some partitions of the old one had taken comes again where a transaction
-        was not whole there, and so behind later events.
+        A transaction that was incomplete in the old topic is resent in full, so some of
+        its events may follow later ones.
         """
         self._log.begin_again()
         self._older = set(self._load.uncertain)
@@ -186,7 +186,7 @@ class Audit:
         self._latest: dict[tuple[int, bytes | None], LogRecord] = {}
 
     async def read(self) -> None:
-        """Read on; raise LogFault for a repeat, and for what is out of order."""
+        """Read new records; raise LogFault for a duplicate or for wrong order."""
         records = await self._log.read()
         for record in records[self._count :]:
             if record.event_id:
@@ -194,14 +194,14 @@ class Audit:
         self._count = len(records)
 
     async def has_everything(self) -> bool:
-        """Read on, and tell whether each committed event is there."""
+        """Read new records; return whether every committed event has arrived."""
         await self.read()
         missing = self._load.committed.keys() - self._places.keys()
         assert not missing, f"{len(missing)} of {len(self._load.committed)} missing"
         return True
 
     def _take(self, record: LogRecord) -> None:
-        """Take the next record of a partition."""
+        """Check the next record of a partition."""
         event_id = record.event_id
         known = self._load.committed, self._load.uncertain
         if not any(event_id in ids for ids in known):
@@ -211,7 +211,7 @@ class Audit:
         self._places[event_id] = record
         if event_id in self._older:
             return
-        # Keys move when partitions are added: order is that of one partition.
+        # Adding partitions moves keys, so order is checked per partition.
         place = record.partition, record.key
         before = self._latest.get(place)
         if before and int(before.value or b"") >= int(record.value or b""):
@@ -232,4 +232,4 @@ class Audit:
 
 
 class LogFault(Exception):
-    """What no waiting mends."""
+    """A violation that further waiting cannot fix."""

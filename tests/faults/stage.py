@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from tests.servers.postgres import Source
 
 RECOVERY_S = 10.0
-"""Streaming again within this time of a server's return."""
+"""The relay must be streaming again this soon after a server is back."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,7 +28,7 @@ class Stage:
     topic: str
 
     def relay(self, **settings: str) -> RelayProcess:
-        """Return a relay that is yet to be started."""
+        """Return a relay that has not been started."""
         defaults = {
             "CDC_KAFKA__BOOTSTRAP_SERVERS": self.kafka,
             "CDC_OUTBOX__TOPIC": self.topic,
@@ -38,20 +38,20 @@ class Stage:
         return RelayProcess(environment(self.source, **(defaults | settings)))
 
     async def wal_end(self) -> Lsn:
-        """Return where the server writes at the moment."""
+        """Return the server's current WAL position."""
         end = await self.source.value("SELECT pg_current_wal_lsn()::text")
         return Lsn.parse(end)
 
     async def confirmed(self) -> Lsn:
-        """Return how far everything is acknowledged and told, as the server knows."""
+        """Return the slot's confirmed LSN."""
         row = await self.source.slot_row()
         assert row is not None
         return Lsn.parse(row["confirmed_flush_lsn"])
 
     async def caught_up(self, deadline_s: float = RECOVERY_S) -> float:
-        """Wait until all that is committed now is acknowledged and confirmed.
+        """Wait until the slot has confirmed everything committed so far.
 
-        Returns the seconds that it took.
+        Returns how many seconds that took.
         """
         began = time.monotonic()
         end = await self.wal_end()
@@ -63,6 +63,6 @@ class Stage:
         return time.monotonic() - began
 
     async def set(self) -> None:
-        """Make the outbox and the topic."""
+        """Create the outbox and the topic."""
         await self.source.create_outbox()
         await self.topics.create(self.topic, partitions=6)

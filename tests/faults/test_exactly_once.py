@@ -40,12 +40,12 @@ both_plugins = pytest.mark.parametrize(
 )
 ANY_TIME = "any time"
 SOME = 200
-"""So many events are committed before the next thing happens."""
+"""The number of events that are committed between two faults."""
 
 
 @pytest.fixture
 def server() -> tuple[str, str]:
-    """Version and plugin, where a test does not name them."""
+    """The default Postgres version and output plugin."""
     return "18", "pgoutput"
 
 
@@ -86,7 +86,7 @@ async def killed_relays(scene: Scene, steps: Sequence[str], seed: int = 0) -> No
 
 
 async def late_requests(scene: Scene, steps: Sequence[str]) -> None:
-    """What a dead relay has sent arrives just as its successor is at a step."""
+    """Deliver a dead relay's requests just as its successor reaches each step."""
     relay = await scene.start()
     for step in steps:
         late = await scene.kill_at(SENDS, relay)
@@ -101,7 +101,7 @@ async def late_requests(scene: Scene, steps: Sequence[str]) -> None:
 
 
 async def frozen_relays(scene: Scene, rounds: int) -> None:
-    """A relay freezes as it sends, and wakes up beside its successor."""
+    """Freeze a relay while it sends, and resume it once it has a successor."""
     relay = await scene.start()
     for _ in range(rounds):
         with scene.holding(SENDS) as late:
@@ -121,7 +121,7 @@ async def frozen_relays(scene: Scene, rounds: int) -> None:
 
 
 async def killed_brokers(source: Source, topic: str, rounds: int) -> None:
-    """The only broker dies, and every other time the relay with it."""
+    """Kill the only broker, and in every second round the relay too."""
     cluster = KafkaCluster(KAFKA_VERSION, size=1)
     with await asyncio.to_thread(cluster.__enter__):
         (broker,) = cluster.brokers.values()
@@ -142,7 +142,7 @@ async def killed_brokers(source: Source, topic: str, rounds: int) -> None:
 
 
 async def changed_topics(scene: Scene, rounds: int) -> None:
-    """Between two starts the topic grows, or is made again; compression changes."""
+    """Between starts, add partitions, recreate the topic or change compression."""
     chance = chances(rounds)
     partitions = PARTITIONS
     for number in range(rounds):
@@ -186,8 +186,9 @@ async def test_exactly_once_when_the_broker_is_killed(
 async def test_exactly_once_when_partitions_are_added(
     scene: Scene,
 ) -> None:
-    # One broker takes each request whole, so nothing is missing before later events.
-    # That stored offsets wait for what is, only test_published_offsets.py proves.
+    # A single broker applies each request whole, so no event is missing before a later
+    # one. Only test_published_offsets.py proves that stored offsets wait for a missing
+    # event.
     await scene.killed_at(STORES)
     await scene.stage.topics.grow(scene.stage.topic, PARTITIONS + 3)
     await scene.killed_at(STORES)
@@ -221,8 +222,8 @@ async def test_check_detects_a_duplicate(scene: Scene) -> None:
         await scene.ends_well(CDC_KAFKA__DELIVERY="at_least_once")
 
 
-# The many, in tests of at most ten minutes: 200 kills, 100 late requests, 50 frozen
-# relays, 20 kills of the broker, 50 changes of the topic.
+# The long runs, split into tests of at most ten minutes: 200 kills, 100 late requests,
+# 50 frozen relays, 20 broker kills and 50 topic changes.
 
 
 @pytest.mark.slow

@@ -24,14 +24,14 @@ COORDINATORS = "__transaction_state"
 FAULTS = ("killed", "stopped", "frozen", "moved")
 ROUNDS = 8
 PATIENCE_S = 120.0
-"""A coordinator waits for half a minute for a leader that has frozen."""
+"""A coordinator waits half a minute for a frozen partition leader."""
 
 
 @asynccontextmanager
 async def away(
     scene: Scene, cluster: KafkaCluster, topic: str, fault: str
 ) -> AsyncIterator[None]:
-    """Take the lead of a topic's first partition from its broker while it runs."""
+    """Make the leader of a topic's first partition unavailable during the block."""
     leader, *_ = await scene.stage.topics.leaders(topic)
     broker = cluster.brokers[leader]
     if fault == "moved":

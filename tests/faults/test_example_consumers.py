@@ -1,4 +1,4 @@
-"""Relay, broker and consumer are killed at random: each event has one effect."""
+"""Each event takes effect once, although relay, broker and consumer are killed."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ ORDERS = 10_000
 EACH = 100
 KILLS = ["relay", "broker", "consumer"] * 3
 PROGRESS_S = 300.0
-"""A consumer that was killed keeps its partitions for up to 45 s."""
+"""A killed consumer keeps its partitions for up to 45 s."""
 
 
 @pytest.fixture
 async def shop(source_of: Callable[..., Awaitable[Source]]) -> Source:
-    """The database of a service that emits events, and of the one that takes them."""
+    """The database that the emitting and the consuming service share."""
     source = await source_of()
     await source.execute(Inbox.create_table())
     return source
@@ -100,11 +100,11 @@ async def test_an_example_with_rabbitmq_bills_each_order_once(
 async def kill_at_random(
     shop: Source, settings: dict[str, str], broker: Any, consumer: Example
 ) -> None:
-    """Bill all orders, while something is killed again and again."""
+    """Bill all orders while random processes are killed and restarted."""
     seed = secrets.randbelow(1 << 32)
     chance = random.Random(seed)  # noqa: S311 - faults, not secrets
     kills = chance.sample(KILLS, len(KILLS))
-    # A queue that is killed right after its creation may need a minute to come back.
+    # A queue that is killed right after its creation may need a minute to recover.
     moments = sorted(chance.sample(range(ORDERS // 10, ORDERS), len(kills)))
     orders = [{"id": str(n), "total": n, "key": n % 97} for n in range(ORDERS + 1)]
 
@@ -122,7 +122,7 @@ async def kill_at_random(
             await billed(moment, f"{moment} orders are billed, then the {victim} dies")
             await kill(victim, relay, broker, consumer)
         await relay.streaming(PROGRESS_S)
-        await place(shop, orders[-1])  # behind whatever comes again
+        await place(shop, orders[-1])  # the last order follows any redeliveries
         await billed(len(orders), "all are billed")
 
     rows = await shop.fetch("SELECT order_id FROM invoice")
@@ -132,7 +132,7 @@ async def kill_at_random(
 async def kill(
     victim: str, relay: RelayProcess, broker: Any, consumer: Example
 ) -> None:
-    """Kill it, and start it again."""
+    """Kill the victim and restart it."""
     match victim:
         case "relay":
             await relay.kill()
@@ -141,4 +141,4 @@ async def kill(
             await asyncio.to_thread(broker.kill)
             await asyncio.to_thread(broker.start)
         case "consumer":
-            consumer.kill()  # its supervisor starts it
+            consumer.kill()  # its supervisor restarts it

@@ -62,7 +62,7 @@ async def test_frozen_relay_publishes_nothing_after_a_takeover(
                 kafka_proxy.stall()
                 await load.grown_by(400)
                 frozen.signal(signal.SIGSTOP)
-                # What has left it arrives now; the rest is in its memory.
+                # What it has already sent arrives now; the rest is still in its memory.
                 kafka_proxy.resume()
                 await second.streaming(15.0)
                 await load.grown_by(400)
@@ -80,7 +80,7 @@ async def test_frozen_relay_publishes_nothing_after_a_takeover(
 async def test_only_one_relay_publishes_at_a_time(
     impatient: Stage,
 ) -> None:
-    """E03: a rolling update, then a crash of the new one."""
+    """E03: a rolling update, then a crash of the new relay."""
     load = Load(impatient.source.dsn)
     async with load.running(), AsyncExitStack() as relays:
         first = await relays.enter_async_context(impatient.relay())
@@ -104,7 +104,7 @@ async def test_only_one_relay_publishes_at_a_time(
         await last.streaming()
         found = await outcome(load, impatient.topics, impatient.topic)
         assert await last.stop() == 0
-    # Whoever left in order has told what it had delivered: only the kill repeats.
+    # A graceful stop confirms all deliveries, so only the kill causes duplicates.
     assert found.replays <= 1
 
 

@@ -16,8 +16,8 @@ SLACK_BYTES = 8 << 20
 LIMIT = str(100_000_000)
 PUBLISHED = "walferry_events_published_total"
 
-# With quotes to escape, and a character that takes four bytes in a Python string.
-# Below 32 MiB, where malloc would keep freed copies by default.
+# Has quotes to escape, and a character that takes four bytes in a Python string. It is
+# below 32 MiB, where malloc would by default keep freed copies.
 JSON = """('[' || repeat('{"name":"Zoë 😀 and more words than that"},', 600000) || '1]')::json"""  # noqa: E501
 BYTEA = "convert_to(repeat('ÿx', 10000000), 'LATIN1')"
 INSERT = """

@@ -22,14 +22,14 @@ _log = logging.getLogger(__name__)
 
 
 def peak_bytes(pid: int) -> int:
-    """Return the most memory that a process has had resident so far."""
+    """Return a process's peak resident memory."""
     found = re.search(r"VmHWM:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text())
     assert found is not None
     return int(found[1]) * 1024
 
 
 async def carried_in_one_transaction(stage: Stage, count: int) -> int:
-    """Carry a transaction of so many events of 300 bytes; return the peak of memory."""
+    """Relay one transaction of 300-byte events, and return the peak memory."""
     async with stage.relay() as relay:
         await relay.streaming()
         await stage.source.execute(
@@ -47,7 +47,7 @@ async def carried_in_one_transaction(stage: Stage, count: int) -> int:
 
 
 async def every_event_is_there(stage: Stage, count: int) -> None:
-    """Each once, in the order of its key, the last one marked."""
+    """Assert that each event arrived once and in order, with the last one marked."""
     seen = 0
     last: Counter[bytes] = Counter()
     marked = []

@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.faults, pytest.mark.postgres]
 COMBINATIONS = [("15", "wal2json"), ("15", "pgoutput"), ("18", "pgoutput")]
 FORGETS_BEFORE = 17
 SEED = 1717
-"""Of the moments at which relays are killed."""
+"""Seeds the times at which relays are killed."""
 
 _log = logging.getLogger(__name__)
 
@@ -56,7 +56,7 @@ async def restart(shop: FileRelay, mode: str) -> None:
 
 
 def commit_of(event: dict[str, Any]) -> Lsn:
-    """Return where the transaction of an event commits."""
+    """Return the commit LSN of an event's transaction."""
     _epoch, commit_lsn, _index = dict(event["headers"])["cdc.position"].split("-")
     return Lsn(int(commit_lsn, 16))
 
@@ -89,7 +89,7 @@ async def test_server_restarts_under_a_running_relay_cause_no_duplicates(
             await relay.streaming()
             ids.append(await shop.source.insert_event())
             await shop.has(*ids)
-            # What is not stored yet may come again: that is no restart's doing.
+            # Events past the stored position may be resent, with or without a restart.
             end = Lsn.parse(await shop.source.value("SELECT pg_current_wal_lsn()"))
 
             def is_stored(end: Lsn = end) -> bool:
@@ -105,7 +105,7 @@ async def test_server_restarts_under_a_running_relay_cause_no_duplicates(
 
 
 async def everything_arrives(shop: FileRelay, load: Load) -> None:
-    """Every committed event is in the file, and none that was never committed."""
+    """Assert that the file has every committed event, and no uncommitted one."""
     await shop.has(*load.committed, deadline_s=60.0)
     assert set(shop.ids()) <= load.committed.keys() | load.uncertain
 
@@ -123,12 +123,12 @@ async def test_crashes_of_the_server_under_load_raise_no_alarm(shop: FileRelay) 
         await everything_arrives(shop, load)
         assert [one for one in relay.log if one.get("event") == "giving_up"] == []
         assert await relay.stop() == 0
-    # It goes on from there, too.
+    # The relay also resumes from that position.
     await shop.run_once()
 
 
 async def killed_relays(shop: FileRelay, rounds: int) -> None:
-    """Kill one relay after the other under load."""
+    """Kill a succession of relays under load."""
     chance = random.Random(SEED)  # noqa: S311 - moments, not secrets
     load = Load(shop.source.dsn)
     repeats = 0
@@ -155,7 +155,7 @@ async def killed_relays(shop: FileRelay, rounds: int) -> None:
 
 
 def repeats_behind(shop: FileRelay, before: list[str], stored: Lsn) -> int:
-    """Count what a run has repeated; it may only lie behind the stored position."""
+    """Count a run's duplicates, and assert that all follow the stored position."""
     events = shop.events()
     assert [event["id"] for event in events[: len(before)]] == before
     known = set(before)

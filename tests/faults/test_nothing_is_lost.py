@@ -28,15 +28,15 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.faults, pytest.mark.postgres, pytest.mark.kafka]
 
 SEED = 4242
-"""Of the moments at which relays are killed."""
+"""Seeds the times at which relays are killed."""
 
 _log = logging.getLogger(__name__)
 
 
 async def killed_relays(stage: Stage, rounds: int, *, repeats: int = 2000) -> None:
-    """Kill one relay after the other: while it starts, catches up, or streams.
+    """Kill a succession of relays while they start, catch up or stream.
 
-    Each may repeat so many events.
+    Each kill may cause up to ``repeats`` duplicates.
     """
     chance = random.Random(SEED)  # noqa: S311 - moments, not secrets
     load = Load(stage.source.dsn)
@@ -54,14 +54,14 @@ async def killed_relays(stage: Stage, rounds: int, *, repeats: int = 2000) -> No
         found = await outcome(load, stage.topics, stage.topic)
         assert await relay.stop() == 0
     assert found.replays <= rounds
-    # A kill costs what was not told yet, not what had been delivered long ago.
+    # A kill duplicates only unconfirmed events, not those delivered long ago.
     assert found.repeats <= rounds * repeats
 
 
 async def through(
     stage: Stage, rounds: int, fault: Callable[[Stage], Awaitable[Any]]
 ) -> Outcome:
-    """Let a fault happen under load; the one relay lives through all of them."""
+    """Inject a fault repeatedly under load; the same relay survives every round."""
     load = Load(stage.source.dsn)
     pauses = []
     async with stage.relay() as relay:

@@ -38,7 +38,7 @@ class LargeNowAndThen(Load):
 
 
 async def whole_so_far(stage: Stage, load: Load) -> int:
-    """Assert that what has arrived of each key is all up to some event; count them."""
+    """Assert that each key's delivered events have no gap, and count them."""
     committed: defaultdict[str, list[int]] = defaultdict(list)
     for key, number in load.committed.values():
         committed[key].append(number)
@@ -51,7 +51,7 @@ async def whole_so_far(stage: Stage, load: Load) -> int:
 
 
 async def killed(stage: Stage, rounds: int) -> None:
-    """Kill relays while they park events, and while they deliver them after all."""
+    """Kill relays while they park events, and while they retry them."""
     chance = random.Random(SEED)  # noqa: S311 - moments, not secrets
     await stage.source.execute("ALTER TABLE outbox ALTER payload TYPE json")
     load = LargeNowAndThen(stage.source.dsn)
@@ -84,7 +84,8 @@ async def killed(stage: Stage, rounds: int) -> None:
 
         await relay.streaming()
         await stage.caught_up(60.0)
-        # For some seconds after a refusal large events are parked without being tried.
+        # For a few seconds after a rejection, large events are parked without an
+        # attempt.
         code, out, err = await cdc("parked", "retry", "--all", settings=relay._settings)
         assert code == 0, (out, err)
         await relay.shows("walferry_parked_events", 0)
@@ -100,7 +101,7 @@ async def test_parked_events_survive_a_killed_relay_in_their_order(
 
 
 class SpacedNowAndThen(Load):
-    """The topics of some events, which are made of their payloads, are not legal."""
+    """Some payloads yield an illegal topic name."""
 
     def _payload(self, number: int) -> str:
         return f"{number:>9}" if number % EVERY == 1 else f"{number}"

@@ -126,7 +126,7 @@ async def test_server_can_stop_while_the_sink_is_stalled(
         async with running(relay_source(source, window_bytes=1 << 20), sink) as session:
             await fill(source, 20)
             await eventually(
-                # Reading pauses for a moment before the first batch, too.
+                # Reading also pauses briefly before the first batch.
                 lambda: window_is_full(session) and is_paused(_stream_of(session)),
                 20.0,
                 what="reading is paused because the window is full",

@@ -40,7 +40,7 @@ async def test_promotion_under_load_causes_no_lost_or_phantom_events(
             async with load.running():
                 await pair.follow()
                 await eventually(lambda: len(shop.ids()) > EVENTS, 30.0)
-                # Commits from now on are lost with the primary: nobody may see them.
+                # Later commits are lost with the primary, so no consumer may see them.
                 await asyncio.to_thread(pair.standby.stop)
                 await load.grown_by(EVENTS // 2)
                 await pair.fail_over()
@@ -62,6 +62,6 @@ async def test_promotion_under_load_causes_no_lost_or_phantom_events(
             key, number = load.committed[one]
             numbers[key].append(number)
     assert all(found == sorted(found) for found in numbers.values())
-    # What was in flight when the primary died, and no others.
+    # Only events that were in flight when the primary died are duplicated.
     repeats = len(delivered) - len(there)
     assert repeats <= EVENTS // 10, f"{repeats} of {len(there)} repeated"

@@ -33,19 +33,21 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.postgres, pytest.mark.rabbitmq, pytest.mark.faults]
 
 SEED: Final = 1907
-"""Of the moments at which something fails."""
+"""Seeds the times of the faults."""
 
 PAUSE_S: Final = 0.15
-"""Of each writer: together some 130 events a second, which three relays publish. What
-comes while a broker starts is published at once, and most faults fall into that."""
+"""Each writer's pause. Together they commit about 130 events a second.
+
+The backlog from a broker's start is published in a burst, which most faults then hit.
+"""
 
 SETTLED_S: Final = 10.0
-"""Killed right after its creation, a queue may need a minute to come back."""
+"""A queue that is killed right after its creation may need a minute to recover."""
 
 CAUGHT_UP_S: Final = 120.0
 
 REPEATS: Final = 3000
-"""The position is stored every three seconds, and a thousand events come in each."""
+"""The position is stored every three seconds, at up to a thousand events a second."""
 
 CLASSIC: Final = {"CDC_RABBITMQ__ROUTING_KEY": "{aggregatetype}.{type}"}
 """All events have the same routing key."""
@@ -61,20 +63,20 @@ ALARMS: Final = """
     rabbit_disk_monitor:set_disk_free_limit(1000000), timer:sleep(500)
 end || _ <- lists:seq(1, 10)].
 """
-"""What rabbitmqctl does to set limits, without a start of it for each."""
+"""Sets the limits as rabbitmqctl does, without starting it each time."""
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Destination:
-    """A queue or a stream, and the relay that publishes there.
+    """A queue or a stream, and the relay that publishes to it.
 
     Attributes:
         kind: classic, quorum or stream.
-        name: of the queue or the stream, and of its exchange.
-        settings: the whole environment of the relay.
-        reader: reads what has arrived.
+        name: the name of the queue or stream, and of its exchange.
+        settings: the relay's complete environment.
+        reader: reads the delivered messages.
 
     """
 
@@ -86,11 +88,9 @@ class Destination:
 
 @dataclass(slots=True, kw_only=True)
 class RabbitmqStage:
-    """A RabbitMQ that may fail, a Postgres, and a running relay for each destination.
+    """A private RabbitMQ, a Postgres, and a running relay for each destination.
 
-    Attributes:
-        relays: by kind of their destination.
-
+    ``relays`` is keyed by the kind of destination.
     """
 
     source: Source
@@ -107,7 +107,7 @@ class RabbitmqStage:
         await self._stack.aclose()
 
     async def add(self, kind: str, **settings: str) -> None:
-        """Make a destination, as a user does."""
+        """Create a destination the way a user would."""
         name = f"{self.source.slot}_{kind}"
         is_stream = kind == "stream"
         url = self.broker.stream_url if is_stream else self.broker.url
@@ -135,20 +135,18 @@ class RabbitmqStage:
         self._made_at = time.monotonic()
 
     async def settled(self) -> None:
-        """Wait until the queues are there for long enough."""
+        """Wait until the queues are old enough to recover quickly from a kill."""
         await eventually(
             lambda: time.monotonic() - self._made_at > SETTLED_S,
             what="the queues are there for a while",
         )
 
     async def start_relays(self) -> None:
-        """Start one for each destination."""
         for one in self.destinations:
             relay = RelayProcess(one.settings)
             self.relays[one.kind] = await self._stack.enter_async_context(relay)
 
     async def kill_relays(self) -> None:
-        """Kill all of them."""
         for relay in self.relays.values():
             await relay.kill()
 
@@ -158,7 +156,7 @@ class RabbitmqStage:
             await relay.streaming(CAUGHT_UP_S)
 
     async def caught_up(self) -> None:
-        """Wait until everything that is committed now is acknowledged by all."""
+        """Wait until every relay has delivered everything committed so far."""
         end = await self.source.value("SELECT pg_current_wal_lsn()::text")
 
         async def is_told() -> bool:
@@ -171,7 +169,7 @@ class RabbitmqStage:
         await eventually(is_told, CAUGHT_UP_S, what="all that is committed arrives")
 
     async def outcomes(self, load: Load) -> dict[str, Outcome]:
-        """Stop the relays; return what has arrived, by kind of the destination."""
+        """Stop the relays, and return the outcome for each kind of destination."""
         await self.caught_up()
         for relay in self.relays.values():
             assert await relay.stop() == 0
@@ -208,7 +206,7 @@ async def stage_on(
 
 
 async def killed_relays(stage: RabbitmqStage, rounds: int) -> None:
-    """Kill relay after relay: while it starts, catches up, or streams."""
+    """Kill a succession of relays while they start, catch up or stream."""
     chance = random.Random(SEED)  # noqa: S311 - moments, not secrets
     load = Load(stage.source.dsn, pause_s=PAUSE_S)
     await stage.start_relays()
@@ -233,14 +231,14 @@ async def through(
     rounds: int,
     fault: Fault,
 ) -> dict[str, Outcome]:
-    """Let a fault happen under load; the relays live through all of them."""
+    """Inject a fault repeatedly under load; the same relays survive every round."""
     chance = random.Random(SEED)  # noqa: S311 - moments, not secrets
     load = Load(stage.source.dsn, pause_s=PAUSE_S)
     await stage.settled()
     await stage.start_relays()
     async with load.running():
         for _ in range(rounds):
-            # They are still catching up then, in most rounds.
+            # In most rounds they are still catching up at the next fault.
             await stage.streaming()
             await load.grown_by(chance.randint(20, 300))
             await fault(stage, load)
@@ -260,7 +258,7 @@ async def stop_broker(stage: RabbitmqStage, _load: Load) -> None:
 
 
 async def alarms(stage: RabbitmqStage, _load: Load) -> None:
-    """Have the broker run low on memory, then on disk, again and again."""
+    """Raise the broker's memory and disk alarms alternately."""
     await asyncio.to_thread(stage.broker.control, "eval", ALARMS)
 
 

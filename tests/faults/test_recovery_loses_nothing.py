@@ -42,11 +42,9 @@ _log = logging.getLogger(__name__)
 
 
 class LongTransactions:
-    """Writers whose transactions last from one to three seconds, with savepoints.
+    """Writers whose transactions last one to three seconds, and use savepoints.
 
-    Attributes:
-        committed: ids of rows whose commit was answered.
-
+    ``committed`` holds the ids of rows whose commit was acknowledged.
     """
 
     def __init__(self, dsn: str, writers: int) -> None:
@@ -59,7 +57,7 @@ class LongTransactions:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Write while the block runs; every transaction is ended behind it."""
+        """Write during the block, and end every transaction when it exits."""
         async with asyncio.TaskGroup() as group:
             for number in range(self._writers):
                 group.create_task(self._write(number))
@@ -69,7 +67,7 @@ class LongTransactions:
                 self._is_stopping = True
 
     async def grown_by(self, count: int) -> None:
-        """Wait until so many more rows are committed."""
+        """Wait until ``count`` more rows are committed."""
         target = len(self.committed) + count
         await eventually(lambda: len(self.committed) >= target, 60.0)
 
@@ -102,13 +100,13 @@ class LongTransactions:
 
 
 class Prepared:
-    """A prepared transaction with a row in it, which outlives connections."""
+    """A prepared transaction with one row, which outlives its connection."""
 
     def __init__(self, source: Source) -> None:
         self._source = source
 
     async def prepare(self) -> str:
-        """Prepare it; return the row's id."""
+        """Prepare the transaction, and return the row's id."""
         async with await psycopg.AsyncConnection.connect(self._source.dsn) as link:
             cursor = await link.execute(INSERT, ("prepared",))
             (found,) = await cursor.fetchone() or ("",)
@@ -117,12 +115,11 @@ class Prepared:
         return str(found)
 
     async def commit(self) -> None:
-        """Commit it."""
         await self._source.execute("COMMIT PREPARED 'across the loss'")
 
 
 async def killed_at_some_moment(settings: dict[str, str], after_s: float) -> None:
-    """Start a resnapshot and kill it, unless it is through before."""
+    """Start a resnapshot, and kill it after a delay unless it has finished."""
     process = await warm.start("cdc.cli", ["resnapshot", "--yes"], settings)
     try:
         async with asyncio.timeout(after_s):
@@ -208,7 +205,7 @@ async def lost_and_found(stage: Stage, rounds: int, writers: int) -> None:
 
 
 async def everything(stage: Stage, wanted: set[str]) -> Counter[str]:
-    """Read the topic until every wanted id is there; return how often each is."""
+    """Read the topic until it has every wanted id; return the count of each."""
 
     async def read() -> Counter[str]:
         records = await stage.topics.read_to_end(stage.topic, 60.0)

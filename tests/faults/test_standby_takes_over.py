@@ -27,16 +27,16 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.faults, pytest.mark.postgres, pytest.mark.kafka]
 
 SENDER_TIMEOUT_S = 2.0
-"""Of the server that the fixture ``impatient`` starts."""
+"""The ``wal_sender_timeout`` of the ``impatient`` fixture's server."""
 
 SLACK_S = 10.0
-"""Other tests run on the machine: what is promised shows in the log."""
+"""Allows for a busy machine; the log shows the actual times."""
 
 _log = logging.getLogger(__name__)
 
 
 async def takes_over(relay: RelayProcess, since: float, deadline_s: float) -> float:
-    """Wait until a standby leads; return the seconds since then."""
+    """Wait until a standby leads, and return the seconds elapsed."""
     await relay.logged(deadline_s, event="state", state="streaming")
     seconds = time.monotonic() - since
     _log.info("took over after %.2f s", seconds)

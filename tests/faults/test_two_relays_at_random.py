@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.faults, pytest.mark.postgres, pytest.mark.kafka]
 MINUTES: Final = 10
 
 TAKE_OVER_LIMIT_S: Final = 30.0
-"""What hangs is told from what is slow: the times are reported."""
+"""Only distinguishes a hang from slowness; the actual times are reported."""
 
 FAULTS: Final = (signal.SIGTERM, signal.SIGKILL, signal.SIGSTOP)
 
@@ -34,9 +34,7 @@ _log = logging.getLogger(__name__)
 class Pair:
     """A leader and its standby.
 
-    Attributes:
-        took_s: by fault of the leader, how long it took until the other one streamed.
-
+    ``took_s`` records the takeover times for each kind of fault.
     """
 
     def __init__(self, stage: Stage, chance: random.Random) -> None:
@@ -51,7 +49,7 @@ class Pair:
         self.relays.append(relay)
 
     async def hit(self) -> None:
-        """Let something happen to either, and have it come back."""
+        """Inject a fault into one of the relays, and bring it back."""
         leader = await one_leads(*self.relays, deadline_s=TAKE_OVER_LIMIT_S)
         victim, fault = self._chance.choice(self.relays), self._chance.choice(FAULTS)
         (other,) = (relay for relay in self.relays if relay is not victim)

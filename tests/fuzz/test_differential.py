@@ -49,7 +49,7 @@ def prepared(inputs, plugin):
 
 
 @pytest.mark.parametrize("plugin", DECODERS)
-def test_core_takes_every_valid_row_and_no_invalid_one(plugin):
+def test_c_core_accepts_only_valid_rows(plugin):
     for seed in SEEDS:
         inputs = Inputs(seed)
         layout, decode, mapper = prepared(inputs, plugin)
@@ -82,7 +82,7 @@ def warmed(inputs, plugin):
 
 
 @pytest.mark.parametrize("plugin", DECODERS)
-def test_mutated_frames_are_handed_back_or_read_as_in_python(plugin):
+def test_mutated_frames_fall_back_to_python_or_decode_alike(plugin):
     begin, _ = boundaries(plugin, 1000, 7)
     for seed in SEEDS:
         inputs = Inputs(seed)

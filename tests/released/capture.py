@@ -64,7 +64,7 @@ def python(*arguments, env):
 
 
 def relay(sink, env, *, parks):
-    """Publish one event and, if it can, park two; return its list of them."""
+    """Publish one event, park two if the release can, and return its parked list."""
     name = sink.partition(":")[0]
     env = env | {"CDC_SINK": sink, "CDC_NAME": name, "CDC_SLOT__NAME": name}
     env |= {"CDC_ON_REFUSED": "park"} if parks else {}

@@ -98,7 +98,7 @@ def surface():
         path = ROOT / module.replace(".", "/")
         if path.is_dir() or path.with_suffix(".py").exists():
             yield from names(importlib.import_module(module))
-    # Another test holds this page to the code.
+    # Another test checks this page against the code.
     for page in ROOT.glob("docs/metrics.md"):
         for name in re.findall(
             r"^\| `(\w+_\w+)", page.read_text("utf-8"), re.MULTILINE

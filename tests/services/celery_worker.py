@@ -1,4 +1,4 @@
-"""A worker of Celery as a service runs it."""
+"""Runs a Celery worker as a subprocess."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ class CeleryWorker:
     """A running worker.
 
     Args:
-        app: the module with its app.
-        log: the file that it writes to.
-        environment: what the module reads.
-        arguments: further ones of the worker's.
+        app: the module that defines the Celery app.
+        log: the worker's log file.
+        environment: variables for that module.
+        arguments: extra command-line arguments for the worker.
 
     """
 

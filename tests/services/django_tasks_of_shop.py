@@ -1,4 +1,4 @@
-"""Tasks as Django has them, of its own since 6.0."""
+"""Tasks for Django's own task framework, which exists since Django 6.0."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ DONE: list[Any] = []
 
 @task()  # type: ignore[untyped-decorator]
 def ship(number: int) -> int:
-    """Do something."""
+    """A synchronous task."""
     DONE.append(number)
     return number
 
 
 @task(takes_context=True, queue_name="slow")  # type: ignore[untyped-decorator]
 async def ship_slowly(context: Any, number: int) -> None:
-    """Do something in a coroutine, and look at the attempt."""
+    """An asynchronous task that reads its attempt number."""
     DONE.append((context.task_result.id, context.attempt, number))

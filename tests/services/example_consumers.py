@@ -1,4 +1,4 @@
-"""The consumers of ``examples/`` as programs, and a shop that has orders for them."""
+"""Runs the consumers in ``examples/``, with a shop that emits orders for them."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ _PAUSE_S = 1.0
 
 
 class Example:
-    """An example that runs with names of one test's own.
+    """An example consumer, rewritten to use names that are unique to one test.
 
     Args:
-        example: its name.
-        name: of queue or topic, consumer and consumer group.
-        folder: where the program is written.
+        example: the example's name.
+        name: used for the queue or topic, the consumer and the consumer group.
+        folder: where the rewritten program is saved.
         shop: the database.
-        broker: its address, by the name of the variable.
+        broker: maps an environment variable to the broker's address.
 
     """
 
@@ -47,7 +47,7 @@ class Example:
         text = EXAMPLES[example]
         for theirs in ('"billing"', '"outbox.event.order"'):
             text = text.replace(theirs, f'"{name}"')
-        # Else one that was killed keeps its partitions for 45 s.
+        # Otherwise a killed consumer keeps its partitions for 45 s.
         text = text.replace('"group.id"', '"session.timeout.ms": 6000, "group.id"')
         scheme = "postgresql+asyncpg" if "sqlalchemy" in text else "postgresql"
         self._file = folder / "example.py"
@@ -57,7 +57,7 @@ class Example:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Run it while the block runs; then kill it."""
+        """Run the consumer during the block, then kill it."""
         process = await self._start()
         try:
             yield
@@ -68,7 +68,7 @@ class Example:
 
     @asynccontextmanager
     async def supervised(self) -> AsyncIterator[None]:
-        """Start it again whenever it ends, as systemd does, while the block runs."""
+        """Restart the consumer whenever it exits during the block, like systemd."""
 
         async def supervise() -> None:
             while True:
@@ -87,7 +87,7 @@ class Example:
                 await self._process.wait()
 
     def kill(self) -> None:
-        """Kill it, if it runs."""
+        """Kill the consumer if it is running."""
         if self._process is not None and self._process.returncode is None:
             self._process.kill()
 
@@ -99,7 +99,7 @@ class Example:
 
 
 async def open_shop(shop: Source, *options: str, **settings: str) -> dict[str, str]:
-    """Make what orders and a relay need; return the relay's environment."""
+    """Set up the shop's tables and outbox, and return the relay's environment."""
     await shop.execute("CREATE TABLE invoice (order_id text, total int)")
     relay = environment(shop, **settings)
     code, out, err = await cdc("init", "--yes", *options, settings=relay)
@@ -116,5 +116,5 @@ async def place(shop: Source, *orders: dict[str, Any]) -> None:
 
 
 async def invoices(shop: Source) -> int:
-    """Return how many invoices there are."""
+    """Count the invoices."""
     return int(await shop.value("SELECT count(*) FROM invoice"))

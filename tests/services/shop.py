@@ -1,6 +1,6 @@
-"""A shop with a task of Celery, as its service and its workers import it.
+"""A shop with one Celery task, imported by both its service and its workers.
 
-Workers are started with ``SHOP_BROKER`` and ``SHOP_DATABASE``.
+Workers are configured with ``SHOP_BROKER`` and ``SHOP_DATABASE``.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ def make_app(broker: str, queue: str = "celery", **options: Any) -> Celery:
     made = Celery("shop", broker=broker, set_as_current=False, **options)
     made.conf.task_default_queue = queue
     made.conf.broker_connection_retry_on_startup = True
-    # A worker that is killed leaves its task in the queue.
+    # A killed worker leaves its task in the queue.
     made.conf.task_acks_late = True
     made.conf.task_reject_on_worker_lost = True
     made.task(name="shop.ship", bind=True)(ship)
@@ -28,7 +28,7 @@ def make_app(broker: str, queue: str = "celery", **options: Any) -> Celery:
 
 
 def ship(self: Any, sent_by: str, number: int) -> None:
-    """Write down that the task was done."""
+    """Record that the task ran."""
     with psycopg.connect(os.environ["SHOP_DATABASE"]) as connection:
         connection.execute(
             "INSERT INTO done VALUES (%s, %s, %s)", (sent_by, number, self.request.id)

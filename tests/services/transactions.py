@@ -1,4 +1,4 @@
-"""A transaction as each library of a service opens it."""
+"""Opens a transaction with each of the supported database libraries."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from sqlalchemy.pool import NullPool
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
 
-# Django refuses to block an event loop; here that is only the test that waits.
+# Django refuses to block an event loop, but here only the test would wait.
 os.environ.setdefault("DJANGO_ALLOW_ASYNC_UNSAFE", "true")
 
 LIBRARIES = (
@@ -42,9 +42,9 @@ LIBRARIES = (
 
 @asynccontextmanager
 async def opened(library: str, dsn: str, *, begin: bool = True) -> AsyncIterator[Any]:
-    """Give a connection or session in a transaction; without ``begin``, in autocommit.
+    """Yield a connection or session: in a transaction, or else in autocommit mode.
 
-    The transaction commits at the end, and rolls back after an error.
+    With ``begin``, the transaction commits on exit, and rolls back after an error.
     """
     match library:
         case "psycopg" | "psycopg, raw cursors":
@@ -87,12 +87,12 @@ async def opened(library: str, dsn: str, *, begin: bool = True) -> AsyncIterator
 
 
 async def result(value: Any) -> Any:
-    """Return what a call gave, awaited where it has to be."""
+    """Return a call's result, awaiting it if necessary."""
     return await value if inspect.isawaitable(value) else value
 
 
 def uri(dsn: str, scheme: str = "postgresql") -> str:
-    """Return a database's address as a URI."""
+    """Convert a connection string to a URI."""
     parts = conninfo_to_dict(dsn)
     return (
         f"{scheme}://{parts.get('user', 'postgres')}:{parts.get('password', '')}"
@@ -102,7 +102,7 @@ def uri(dsn: str, scheme: str = "postgresql") -> str:
 
 @contextmanager
 def known_to_django(dsn: str) -> Iterator[str]:
-    """Make a database known to Django; give its alias."""
+    """Register a database with Django, and yield its alias."""
     if not settings.configured:
         settings.configure(
             USE_TZ=True, DATABASES={}, INSTALLED_APPS=["walferry.django"]
