@@ -18,6 +18,7 @@ import sys
 import weakref
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
 from walferry.connections import Query
@@ -50,6 +51,7 @@ _DISCARDED: Final = (
 _PSYCOPG2_STATUS_BEGIN: Final = 2
 
 _guards: Final[weakref.WeakKeyDictionary[Any, _Guard]] = weakref.WeakKeyDictionary()
+_committed_sessions: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
 _check_after_request: Final[ContextVar[list[Any]]] = ContextVar("walferry_unguarded")
 _log: Final = logging.getLogger("walferry")
 
@@ -65,7 +67,6 @@ class _Guard:
         # A reference cycle would keep a dropped session's connection out of the pool.
         self._connection = weakref.ref(connection)
         self.tables: set[str] = set()
-        self.scopes = 0
         # An id, because the exception's traceback refers to the connection.
         self.handled_error_id: int | None = None
         self.is_installed = "close" not in getattr(connection, "__dict__", ["close"])
@@ -74,8 +75,8 @@ class _Guard:
         if _is_session(connection):
             from sqlalchemy import event
 
-            session = getattr(connection, "sync_session", connection)
-            event.listen(session, "after_commit", self._after_commit)
+            _watch_commits()
+            event.listen(_sync_session(connection), "after_commit", self._after_commit)
 
     def __call__(self) -> Any:
         connection = self._connection()
@@ -93,20 +94,25 @@ class _Guard:
                 raise NoTransaction(_DISCARDED)
         finally:
             self.tables.clear()
+            _committed_sessions.discard(_sync_session(connection))
             closing = type(connection).close(connection)
             if inspect.isawaitable(closing):
                 await closing
 
     async def would_lose_rows(self, connection: Any) -> bool:
-        """Return whether the open transaction has written outbox rows and nothing else.
+        """Return whether closing would discard outbox rows by mistake.
 
-        Discarding them together with a business write is an ordinary rollback.
+        Discarding them together with a business write is an ordinary rollback, unless
+        the session has committed: the rows may then belong to the committed write.
         """
         # A failed transaction or a lost connection has already raised to the caller.
         with suppress(Exception):
             if self.tables and is_open(connection):
                 written = await ask(connection, _written_tables(self.tables))
-                return written | _unflushed(connection) == {"outbox"}
+                written |= _unflushed(connection)
+                if _sync_session(connection) in _committed_sessions:
+                    written.discard("other")
+                return written == {"outbox"}
         return False
 
     def _after_commit(self, session: Any) -> None:
@@ -114,8 +120,8 @@ class _Guard:
             self.tables.clear()
 
 
-def watch_task(connection: Any, table: str) -> None:
-    """Record that a task was written to ``table``, given as a quoted name."""
+def watch_row(connection: Any, table: str) -> None:
+    """Record that a task or event was written to ``table``, given as a quoted name."""
     connection = _unwrapped(connection)
     if _owns_transaction(connection):
         guard = _guard(connection)
@@ -129,21 +135,6 @@ def unwatch(connection: Any) -> None:
         guard.tables.clear()
 
 
-def watch_event(connection: Any, table: str) -> None:
-    """Record an event, unless closing is likely to be a deliberate rollback.
-
-    Tests commonly emit on a bare connection and then close it.
-    """
-    connection = _unwrapped(connection)
-    guard = _guards.get(connection) if hasattr(connection, "commit") else None
-    if (
-        (guard is not None and guard.scopes)
-        or hasattr(connection, "in_atomic_block")
-        or (_is_session(connection) and len(connection.identity_map) > 0)
-    ):
-        watch_task(connection, table)
-
-
 @contextmanager
 def watch_scope(connection: Any) -> Iterator[None]:
     """Watch a connection for the duration of a ``tasks_in()`` block."""
@@ -154,14 +145,11 @@ def watch_scope(connection: Any) -> Iterator[None]:
         return
     connection = _unwrapped(connection)
     guard = _guard(connection)
-    guard.scopes += 1
     try:
         yield
     except BaseException:
         guard.tables.clear()
         raise
-    finally:
-        guard.scopes -= 1
     if not guard.is_installed and hasattr(connection, "get_dsn_parameters"):
         _leave_psycopg2_scope(connection, guard)
 
@@ -197,6 +185,18 @@ def _leave_psycopg2_scope(connection: Any, guard: _Guard) -> None:
         )
 
 
+@cache
+def _watch_commits() -> None:
+    """Note the commits of all sessions, since one may precede the first outbox row."""
+    from sqlalchemy import event
+    from sqlalchemy.orm import Session
+
+    @event.listens_for(Session, "after_commit")
+    def note(session: Session) -> None:
+        if not session.in_nested_transaction():
+            _committed_sessions.add(session)
+
+
 def _guard(connection: Any) -> _Guard:
     if connection not in _guards:
         _guards[connection] = _Guard(connection)
@@ -216,6 +216,10 @@ def _unwrapped(connection: Any) -> Any:
 
 def _is_session(connection: Any) -> bool:
     return hasattr(connection, "identity_map")
+
+
+def _sync_session(connection: Any) -> Any:
+    return getattr(connection, "sync_session", connection)
 
 
 def _owns_transaction(connection: Any) -> bool:
@@ -239,7 +243,13 @@ def _unflushed(connection: Any) -> set[str]:
     if not _is_session(connection):
         return set()
     # `dirty` includes objects whose attributes were set to the values they had.
-    session = getattr(connection, "sync_session", connection)
+    session = _sync_session(connection)
     modified = filter(session.is_modified, session.dirty)
     changed = [*session.new, *modified, *session.deleted]
     return {"outbox" if isinstance(one, PendingRow) else "other" for one in changed}
+
+
+# Importing SQLAlchemy is slow, so a service that has not done so yet is watched from
+# its first session with a guard.
+if hasattr(sys.modules.get("sqlalchemy.orm"), "Session"):
+    _watch_commits()

@@ -7,7 +7,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Protocol, overload
 from uuid import UUID
 
-from walferry.close_guard import watch_event
+from walferry.close_guard import watch_row
 from walferry.connections import Query, run
 from walferry.errors import UsageError
 from walferry.event import BINARY, outbox_row, raw_payload
@@ -23,12 +23,30 @@ TABLE: Final = "public.outbox"
 _COLUMNS: Final = "id, aggregatetype, aggregateid, type, payload"
 # Cast through text, because a driver may be configured to encode jsonb itself.
 _JSONB: Final = "CAST(CAST(${} AS text) AS jsonb)"
+_BYTEA: Final = "CAST($5 AS bytea)"
+# No cast from text suits both jsonb and bytea. jsonb_populate_record() converts to the
+# type that the column has when the statement runs, which saves a query for each event.
+_COLUMN_TYPE: Final = """(
+SELECT (jsonb_populate_record(CAST(NULL AS {table}), jsonb_build_object('payload',
+    CASE CAST(pg_typeof(COALESCE((CAST(NULL AS {table})).payload, NULL)) AS text)
+        WHEN 'jsonb' THEN CAST(given AS jsonb)
+        WHEN 'json' THEN CAST(given AS jsonb)
+        WHEN 'bytea' THEN to_jsonb(convert_to(given, 'UTF8'))
+        ELSE to_jsonb(CAST(CAST(given AS jsonb) AS text))
+    END))).payload
+FROM (VALUES (CAST($5 AS text))) AS parameter (given))"""
+# That function sets the other columns to NULL, which a domain may forbid.
+_HAS_DOMAINS: Final = """
+SELECT bool_or(t.typtype = 'd')
+FROM pg_catalog.pg_attribute JOIN pg_catalog.pg_type AS t ON t.oid = atttypid
+WHERE attrelid = CAST(CAST($1 AS text) AS regclass)
+"""
 _IS_BYTEA: Final = """
-SELECT CAST('bytea' AS regtype) IN (t.oid, t.typbasetype) AS is_bytea
+SELECT true
 FROM pg_catalog.pg_attribute JOIN pg_catalog.pg_type AS t ON t.oid = atttypid
 WHERE attrelid = CAST(CAST($1 AS text) AS regclass) AND attname = 'payload'
+    AND CAST('bytea' AS regtype) IN (t.oid, t.typbasetype)
 """
-_ONLY_IF_BYTEA: Final = f"SELECT true FROM ({_IS_BYTEA}) AS payload WHERE is_bytea"
 _HAS_HEADERS: Final = """
 SELECT true FROM pg_catalog.pg_attribute
 WHERE attrelid = CAST(CAST($1 AS text) AS regclass) AND attname = 'headers'
@@ -114,7 +132,7 @@ def emit(  # noqa: PLR0913 - one argument per part of an event
     row = outbox_row(aggregate_type, key, event_type, value, headers, event_id)
     steps = _insert_event(row, raw, table, needs_headers=bool(headers))
     result = run(connection, steps, autocommit=autocommit)
-    watch_event(connection, quoted(table))
+    watch_row(connection, quoted(table))
     return result
 
 
@@ -122,35 +140,38 @@ def _insert_event(
     row: OutboxRow, raw: bytes | None, table: str, *, needs_headers: bool
 ) -> Steps[UUID]:
     """Insert an event, with its payload in the form that the column takes."""
-    is_bytea = yield from has_bytea_payload(table, recheck=raw is not None)
+    name = quoted(table)
     if raw is not None:
+        is_bytea = yield from has_bytea_payload(table, is_cached=True)
         row = row._replace(payload=raw_payload(raw, is_bytea=is_bytea))
-    elif is_bytea and isinstance(row.payload, str):
-        row = row._replace(payload=row.payload.encode())
-    steps = insert(row, table, needs_headers=needs_headers, is_bytea=is_bytea)
-    return (yield from steps)
+        payload = _BYTEA if is_bytea else _JSONB.format(5)
+    elif (yield Query(_HAS_DOMAINS, (name,), is_cached=True)) == [(False,)]:
+        payload = _COLUMN_TYPE.format(table=name)
+    elif (yield from has_bytea_payload(table)):
+        payload = "convert_to(CAST($5 AS text), 'UTF8')"
+    else:
+        payload = _JSONB.format(5)
+    return (yield from insert(row, table, needs_headers=needs_headers, payload=payload))
 
 
-def has_bytea_payload(table: str, *, recheck: bool) -> Steps[bool]:
-    """Return whether the payload column is ``bytea``.
-
-    With ``recheck`` only a positive answer is cached, so a conversion is noticed.
-    """
-    sql = _ONLY_IF_BYTEA if recheck else _IS_BYTEA
-    rows = yield Query(sql, (quoted(table),), is_cached=True)
-    return bool(rows and rows[0][0])
+def has_bytea_payload(table: str, *, is_cached: bool = False) -> Steps[bool]:
+    """Return whether the payload column is ``bytea``; only True is ever cached."""
+    return bool((yield Query(_IS_BYTEA, (quoted(table),), is_cached=is_cached)))
 
 
 def insert(
-    row: OutboxRow, table: str, *, needs_headers: bool = True, is_bytea: bool = False
+    row: OutboxRow,
+    table: str,
+    *,
+    needs_headers: bool = True,
+    payload: str = _JSONB.format(5),
 ) -> Steps[UUID]:
-    """Insert a row and return its id.
+    """Insert a row and return its id; ``payload`` is the SQL that converts ``$5``.
 
     Debezium's table has no headers column. Trace headers, which the caller did not ask
     for, are omitted there.
     """
     name = quoted(table)
-    payload = "CAST($5 AS bytea)" if is_bytea else _JSONB.format(5)
     values = f"CAST(CAST($1 AS text) AS uuid), $2, $3, $4, {payload}"
     if row.headers and (yield Query(_HAS_HEADERS, (name,), is_cached=True)):
         rest = f"({_COLUMNS}, headers) VALUES ({values}, {_JSONB.format(6)})"

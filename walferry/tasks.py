@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 
 from walferry.callers import is_entered_by_thread_pool
-from walferry.close_guard import watch_request, watch_scope, watch_task
+from walferry.close_guard import watch_request, watch_row, watch_scope
 from walferry.connections import IDLE, run
 from walferry.errors import NoTransaction, UsageError
 from walferry.outbox import TABLE, insert, quoted
@@ -162,7 +162,7 @@ def write_task(connection: Any, row: OutboxRow, table: str = TABLE) -> None:
         add_row(connection, row, table)
     else:
         _insert_now(connection, row, table)
-    watch_task(connection, quoted(table))
+    watch_row(connection, quoted(table))
 
 
 def _insert_now(connection: Any, row: OutboxRow, table: str) -> None:

@@ -58,7 +58,7 @@ def assert_emitted(
 
 
 def _read(table: str) -> Steps[list[Emitted]]:
-    is_bytea = yield from has_bytea_payload(table, recheck=True)
+    is_bytea = yield from has_bytea_payload(table)
     payload, parse = (
         ("payload", bytes) if is_bytea else ("CAST(payload AS text)", json.loads)
     )

@@ -118,7 +118,7 @@ async def test_dramatiq_message_after_the_commit_raises(database, engine):
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize(
     ("ending", "stored"),
-    [("close", 0), ("commit", 1), ("rollback", 0), ("raise", 0), ("change", 0)],
+    [("close", 0), ("commit", 1), ("rollback", 0), ("raise", 0)],
 )
 async def test_session_ends_after_the_scope(
     database, engine, task, is_async, ending, stored
@@ -131,9 +131,7 @@ async def test_session_ends_after_the_scope(
             task(order.id)
         if ending == "raise":
             raise ZeroDivisionError
-        if ending == "change":
-            session.add(Order())
-        elif ending != "close":
+        if ending != "close":
             await result(getattr(session, ending)())
 
     error = {"raise": ZeroDivisionError, "close": NoTransaction}.get(ending)
@@ -164,6 +162,30 @@ def test_without_a_scope_closing_the_session_raises(engine, task):
         assert order not in session
 
 
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("is_flushed", [False, True])
+@pytest.mark.parametrize("kind", ["task", "event"])
+async def test_other_change_does_not_hide_a_loss_after_the_commit(
+    database, engine, task, is_async, is_flushed, kind
+):
+    session = Session(engine)
+    if is_async:
+        url = uri(database.dsn, "postgresql+asyncpg")
+        session = AsyncSession(create_async_engine(url, poolclass=NullPool))
+    session.add(Order())
+    await result(session.commit())
+    session.add(Order())
+    await result(session.flush() if is_flushed else session.connection())
+    if kind == "task":
+        task(1, outbox=session)
+    else:
+        await result(emit(session, "order", 1, "Placed", {}))
+
+    with pytest.raises(NoTransaction, match="discarded"):
+        await result(session.close())
+    assert await database.value(STORED) == 0
+
+
 async def test_deliberate_rollbacks_stay_silent(database, engine, task):
     with Session(engine) as session, tasks_in(session):
         session.execute(text("INSERT INTO orders DEFAULT VALUES"))
@@ -174,7 +196,11 @@ async def test_deliberate_rollbacks_stay_silent(database, engine, task):
             task(order.id)
             raise ZeroDivisionError
     with Session(engine) as session:
+        session.add(Order())
         emit(session, "order", 1, "Placed", {})
+    with Session(engine) as session:
+        emit(session, "order", commit_order(session).id, "Placed", {})
+        session.rollback()
     assert await database.value(STORED) == 0
 
 
@@ -185,14 +211,15 @@ async def test_session_on_a_connection_leaves_the_commit_to_it(database, engine,
     assert await database.value(STORED) == 1
 
 
-async def test_closing_a_connection_raises(database, engine, task):
+@pytest.mark.parametrize("scope", [tasks_in, nullcontext])
+async def test_closing_a_connection_raises(database, engine, task, scope):
     connections = [
         engine.connect(),
         psycopg.connect(database.dsn),
         await psycopg.AsyncConnection.connect(database.dsn),
     ]
     for connection in connections:
-        with tasks_in(connection):
+        with scope(connection):
             await result(emit(connection, "order", 1, "Placed", {}))
         with pytest.raises(NoTransaction, match="discarded"):
             await result(connection.close())

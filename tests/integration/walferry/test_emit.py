@@ -99,3 +99,26 @@ async def test_bytea_column_stores_bytes_unchanged(database, library) -> None:
 
     stored = [binary, b"\\x00", b"", None, '{"a":"ü\\\\"}'.encode()]
     assert [event.payload for event in events] == stored
+
+
+@pytest.mark.parametrize("extra", ["", ", tenant required DEFAULT 'a'"])
+async def test_payload_follows_the_column_type_on_one_connection(
+    database, library, extra
+) -> None:
+    await database.execute(
+        "CREATE DOMAIN required AS text NOT NULL;"
+        f" CREATE TABLE events (LIKE outbox INCLUDING ALL{extra})"
+    )
+    text = '"ü\\\\"'
+    async with opened(library, database.dsn, begin=False) as connection:
+        for kind in ("jsonb", "bytea", "text", "json"):
+            await database.execute(
+                f"TRUNCATE events; ALTER TABLE events ALTER payload TYPE {kind}"
+                " USING NULL"
+            )
+            for payload in ("ü\\", None):
+                event = "order", 1, "Placed", payload
+                await result(emit(connection, *event, table="events", autocommit=True))
+            column = "convert_from(payload, 'UTF8')" if kind == "bytea" else "payload"
+            query = f"SELECT array_agg({column}::text ORDER BY id) FROM events"
+            assert await database.value(query) == [text, None]
