@@ -1,4 +1,4 @@
-"""Tells failures that pass by themselves from failures that an event causes.
+"""Distinguishes transient failures from those that an event causes.
 
 Drivers are recognized by their error attributes and class names; none is imported.
 """
@@ -6,6 +6,7 @@ Drivers are recognized by their error attributes and class names; none is import
 from __future__ import annotations
 
 from traceback import walk_tb
+from types import TracebackType
 from typing import TYPE_CHECKING, Final
 
 from walferry.errors import PermanentError, TransientError
@@ -31,24 +32,30 @@ _BUSY: Final = (
 
 
 def causes(error: object) -> Iterator[BaseException]:
-    """Yield an error and those that it was raised from, outermost first."""
-    seen = set()
+    """Yield an error and those that it wraps, outermost first.
+
+    Wrapping needs no ``from``. An error that an outer caller happened to be handling is
+    not included.
+    """
+    seen, frames = set(), set[object]()
     while isinstance(error, BaseException) and id(error) not in seen:
         seen.add(id(error))
+        frames.update(frame for frame, _ in walk_tb(error.__traceback__))
         yield error
-        error = error.__cause__
+        # A traceback begins at the frame that caught the error.
+        caught = error.__context__ and error.__context__.__traceback__
+        is_wrapped = isinstance(caught, TracebackType) and caught.tb_frame in frames
+        error = error.__cause__ or (error.__context__ if is_wrapped else None)
 
 
 def is_permanent(error: object) -> bool:
     """Return whether the handler has said that retrying is pointless."""
-    return isinstance(_mark(error), PermanentError)
+    return isinstance(_decisive(error), PermanentError)
 
 
 def is_transient(error: object) -> bool:
     """Return whether a retry can succeed without any change to the event."""
-    if (mark := _mark(error)) is not None:
-        return isinstance(mark, TransientError)
-    return is_disconnect(error) or any(map(_is_busy, causes(error)))
+    return _decisive(error) is not None and not is_permanent(error)
 
 
 def is_disconnect(error: object) -> bool:
@@ -56,9 +63,13 @@ def is_disconnect(error: object) -> bool:
     return any(map(_is_disconnect, causes(error)))
 
 
-def _mark(error: object) -> BaseException | None:
-    marks = (TransientError, PermanentError)
-    return next((one for one in causes(error) if isinstance(one, marks)), None)
+def _decisive(error: object) -> BaseException | None:
+    """Return the outermost cause that is known to be transient or permanent."""
+    for one in causes(error):
+        is_marked = isinstance(one, TransientError | PermanentError)
+        if is_marked or _is_busy(one) or _is_disconnect(one):
+            return one
+    return None
 
 
 def _is_busy(error: BaseException) -> bool:

@@ -224,6 +224,31 @@ def test_table_lock_raises_at_the_time_limit_and_parks_nothing(database, db):
     assert INBOX.process(db, event("a"), apply) == "applied"
 
 
+@pytest.mark.parametrize("wrapping", ["implicit", "from None", "second query"])
+def test_wrapped_lock_timeout_uses_no_attempt(db, wrapping):
+    scripts = [raising("55P03"), "SELECT"]
+
+    def handler(connection, _message):
+        try:
+            connection.execute(scripts.pop(0))
+        except psycopg.Error:
+            if wrapping == "from None":
+                raise LookupError from None
+            if wrapping == "second query":
+                connection.execute("SELECT")
+            raise LookupError  # noqa: B904
+
+    assert INBOX.process(db, event("a"), handler, retry_delay_s=0) == "applied"
+
+
+def test_error_that_the_caller_is_handling_excuses_no_failure(db):
+    try:
+        db.execute(raising("55P03"))
+    except psycopg.Error:
+        db.rollback()
+        assert INBOX.process(db, event("a"), fail, transient_timeout_s=0) == "parked"
+
+
 def test_handler_marks_errors_as_transient_or_permanent(db):
     inbox = Inbox("billing", attempts=2)
     errors = [TransientError(), TransientError(), PermanentError(), TransientError()]
