@@ -31,7 +31,7 @@ PATIENCE_S = 120.0
 async def away(
     scene: Scene, cluster: KafkaCluster, topic: str, fault: str
 ) -> AsyncIterator[None]:
-    """Make the leader of a topic's first partition unavailable during the block."""
+    """Fail or replace the leader of a topic's first partition during the block."""
     leader, *_ = await scene.stage.topics.leaders(topic)
     broker = cluster.brokers[leader]
     if fault == "moved":

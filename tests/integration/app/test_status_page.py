@@ -35,7 +35,7 @@ FROM generate_series(1, %s) AS n
 
 
 async def publish(outbox: Source, *, for_s: float) -> None:
-    """Insert some thousand events a second, now more and now fewer."""
+    """Insert a few thousand events a second, at a varying rate."""
     end = time.monotonic() + for_s
     while (left_s := end - time.monotonic()) > 0:
         await outbox.execute(INSERT, 30 + round(15 * math.sin(left_s / 20)))
@@ -43,7 +43,7 @@ async def publish(outbox: Source, *, for_s: float) -> None:
 
 
 @pytest.mark.timeout(600)
-async def test_the_page_shows_the_events_and_then_why_they_wait(
+async def test_page_shows_throughput_and_then_the_outage(
     source_of: Callable[..., Awaitable[Source]],
     kafka_proxy: Proxy,
     topic: str,

@@ -55,7 +55,7 @@ async def test_a_start_before_init_raises_no_alarm(
     async with Terminal("run", settings=environment(source, **own, **settings)) as seen:
         assert await seen.exited() == 3
 
-    # That is what the watch over the slot says of one that was lost.
+    # The slot watch prints this for a lost slot.
     assert "new changes are not retained" not in seen.text
     if broker == "there":
         assert "error" not in seen.text

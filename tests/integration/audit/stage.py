@@ -10,7 +10,7 @@ FINDINGS, UNHEALTHY, NOT_FOUND = 7, 8, 9
 
 
 async def ask(shop, *arguments, code=0, **settings):
-    """Run a command with --json, and return its answer."""
+    """Run a command with --json, and return its parsed output."""
     ended, out, err = await shop.cdc(*arguments, "--json", **settings)
     assert ended == code, out + err
     return json.loads(out)
@@ -57,7 +57,7 @@ async def passed(source, position):
 
 
 async def deliver(shop, **settings):
-    """Run a relay until it has passed every row."""
+    """Run a relay until its horizon has passed every row."""
     async with shop.process(CDC_STATUS_INTERVAL_S="0.2", **settings) as relay:
         await relay.streaming()
         await passed(shop.source, shop.position)

@@ -179,7 +179,7 @@ async def test_incremental_audit_advances_only_without_findings(shop, tmp_path):
         assert (code, "delete it to audit all rows" in err) == (2, True)
 
 
-async def test_audit_says_when_it_cannot_judge(shop):
+async def test_audit_reports_what_it_cannot_verify(shop):
     async def refusal(*arguments, **settings):
         code, out, err = await shop.cdc("audit", *arguments, **settings)
         assert (code in (2, 3, 4), out) == (True, "")

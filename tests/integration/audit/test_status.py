@@ -1,4 +1,4 @@
-"""``cdc status`` tells the truth about running, blocked and dead relays."""
+"""``cdc status`` reports running, blocked and dead relays correctly."""
 
 import re
 import signal

@@ -51,7 +51,7 @@ async def test_pruned_rows_are_found_in_the_sink_and_unknown_ids_say_what_was_se
     assert (await shop.cdc("trace"))[0] == 2
 
 
-async def test_inboxes_tell_who_applied_and_who_parked(shop):
+async def test_trace_shows_which_consumers_applied_or_parked_an_event(shop):
     source = shop.source
     (event_id,) = await insert(source, 1)
     await deliver(shop)

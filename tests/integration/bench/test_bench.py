@@ -1,4 +1,4 @@
-"""The benchmarks run from one command, and leave whole results behind."""
+"""The benchmarks run from one command, and write complete results."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ SMALL = ("--runs", "1", "--events", "2000", "--seconds", "2")
 async def running(
     folder: Path, *arguments: str
 ) -> AsyncIterator[asyncio.subprocess.Process]:
-    """Have the benchmarks running; none of them outlives the test."""
+    """Run the benchmarks during the block, and leave no process behind."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "bench", *SMALL, *arguments, "--folder", str(folder)),
         cwd=Path(__file__).parents[3],

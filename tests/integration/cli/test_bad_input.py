@@ -27,7 +27,7 @@ async def outbox(source_of: Callable[..., Awaitable[Source]]) -> Source:
 async def refused(
     source: Source, code: int, words: str, **settings: str
 ) -> dict[str, Any]:
-    """Run ``cdc run``, expect a refusal, and return what it said."""
+    """Run ``cdc run``, expect it to refuse to start, and return its message."""
     before = await source.slot_row()
     full = environment(source, CDC_SINK="jsonl", CDC_STARTUP_TIMEOUT_S="1") | settings
     async with RelayProcess(full, with_http=False) as relay:
@@ -44,52 +44,52 @@ async def refused(
         assert words in line["reason"], line
         assert "\n" not in line["reason"]
         return line
-    # Beside log lines, which are JSON here, there is one for the user.
+    # Apart from the JSON log lines, there is exactly one line, for the user.
     (only,) = [row for row in relay.stderr.splitlines() if not row.startswith("{")]
     assert only.startswith("cdc: ")
     assert words in only
     return {"reason": only, "remedy": only}
 
 
-async def test_invalid_dsn(outbox: Source) -> None:
+async def test_invalid_dsn_is_refused(outbox: Source) -> None:
     await refused(outbox, 2, "DSN", CDC_POSTGRES__DSN="user@host")
 
 
-async def test_unknown_setting(outbox: Source) -> None:
+async def test_unknown_setting_is_reported(outbox: Source) -> None:
     await refused(outbox, 2, "did you mean CDC_SLOT__NAME", CDC_SLOT__NAMES="x")
 
 
-async def test_illegal_constant_topic(outbox: Source) -> None:
+async def test_illegal_constant_topic_is_refused(outbox: Source) -> None:
     await refused(
         outbox, 2, "does not produce a legal topic", CDC_OUTBOX__TOPIC="bad topic/!"
     )
 
 
-async def test_missing_broker_address(outbox: Source) -> None:
+async def test_missing_broker_address_is_reported(outbox: Source) -> None:
     await refused(outbox, 2, "CDC_KAFKA__BOOTSTRAP_SERVERS", CDC_SINK="kafka")
 
 
-async def test_unloadable_sink(outbox: Source) -> None:
+async def test_unloadable_sink_is_reported(outbox: Source) -> None:
     await refused(outbox, 2, "nowhere:sink", CDC_SINK="nowhere:sink")
 
 
-async def test_unreachable_postgres(outbox: Source) -> None:
+async def test_unreachable_postgres_is_reported(outbox: Source) -> None:
     dsn = make_conninfo(outbox.dsn, port="1")
     line = await refused(outbox, 3, ":1/", CDC_POSTGRES__DSN=dsn)
     assert line["remedy"]
 
 
-async def test_missing_database(outbox: Source) -> None:
+async def test_missing_database_is_reported(outbox: Source) -> None:
     dsn = make_conninfo(outbox.dsn, dbname="nosuch")
     await refused(outbox, 3, "nosuch", CDC_POSTGRES__DSN=dsn)
 
 
-async def test_missing_role(outbox: Source) -> None:
+async def test_missing_role_is_reported(outbox: Source) -> None:
     dsn = make_conninfo(outbox.dsn, user="nobody_here")
     await refused(outbox, 3, "nobody_here", CDC_POSTGRES__DSN=dsn)
 
 
-async def test_role_without_replication(outbox: Source) -> None:
+async def test_role_without_replication_is_reported(outbox: Source) -> None:
     role = f"plain_{outbox.slot}"
     await outbox.execute(f"CREATE ROLE {role} LOGIN")
     dsn = make_conninfo(outbox.dsn, user=role)
@@ -98,38 +98,38 @@ async def test_role_without_replication(outbox: Source) -> None:
     await outbox.execute(f"DROP ROLE {role}")
 
 
-async def test_missing_table(outbox: Source) -> None:
+async def test_missing_table_is_reported(outbox: Source) -> None:
     await refused(outbox, 3, "public.outboxes", CDC_OUTBOX__TABLES="public.outboxes")
 
 
-async def test_table_name_in_wrong_case(outbox: Source) -> None:
+async def test_table_name_in_wrong_case_is_reported(outbox: Source) -> None:
     line = await refused(outbox, 3, "Outbox", CDC_OUTBOX__TABLES="public.Outbox")
     assert "public.outbox" in line["reason"] + line["remedy"]
 
 
-async def test_missing_column(outbox: Source) -> None:
+async def test_missing_column_is_reported(outbox: Source) -> None:
     line = await refused(
         outbox, 3, "aggregate_id", CDC_OUTBOX__COLUMNS__KEY="aggregate_id"
     )
     assert "aggregateid" in line["reason"] + line["remedy"]
 
 
-async def test_missing_publication(outbox: Source) -> None:
+async def test_missing_publication_is_reported(outbox: Source) -> None:
     await refused(outbox, 3, "nosuch", CDC_SLOT__PUBLICATION="nosuch")
 
 
-async def test_publication_without_the_table(outbox: Source) -> None:
+async def test_publication_without_the_table_is_refused(outbox: Source) -> None:
     await outbox.execute("ALTER PUBLICATION walferry DROP TABLE outbox")
     line = await refused(outbox, 3, "public.outbox")
     assert "ALTER PUBLICATION" in line["remedy"]
 
 
-async def test_missing_slot_at_startup(outbox: Source) -> None:
+async def test_missing_slot_is_reported_at_startup(outbox: Source) -> None:
     line = await refused(outbox, 3, "nosuch", CDC_SLOT__NAME="nosuch")
     assert "cdc init" in line["remedy"]
 
 
-async def test_slot_with_another_plugin(
+async def test_slot_with_another_plugin_is_refused(
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
     source = await source_of("15", "wal2json")
@@ -137,7 +137,7 @@ async def test_slot_with_another_plugin(
     await refused(source, 3, "wal2json", CDC_SLOT__PLUGIN="pgoutput")
 
 
-async def test_slot_in_another_database(
+async def test_slot_in_another_database_is_refused(
     outbox: Source, source_of: Callable[..., Awaitable[Source]]
 ) -> None:
     other = await source_of("18", "pgoutput")
@@ -145,7 +145,7 @@ async def test_slot_in_another_database(
     await refused(other, 3, outbox.database, CDC_SLOT__NAME=outbox.slot)
 
 
-async def test_unreachable_broker(outbox: Source) -> None:
+async def test_unreachable_broker_is_reported(outbox: Source) -> None:
     await refused(
         outbox,
         3,
@@ -155,7 +155,7 @@ async def test_unreachable_broker(outbox: Source) -> None:
     )
 
 
-async def test_missing_constant_topic(outbox: Source, kafka: Any) -> None:
+async def test_missing_constant_topic_is_reported(outbox: Source, kafka: Any) -> None:
     await refused(
         outbox,
         3,
@@ -166,11 +166,11 @@ async def test_missing_constant_topic(outbox: Source, kafka: Any) -> None:
     )
 
 
-async def test_missing_output_directory(outbox: Source) -> None:
+async def test_missing_output_directory_is_reported(outbox: Source) -> None:
     await refused(outbox, 2, "/no/such", CDC_JSONL__PATH="/no/such/folder/events")
 
 
-async def test_server_without_logical_decoding(
+async def test_server_without_logical_decoding_is_refused(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
@@ -180,7 +180,7 @@ async def test_server_without_logical_decoding(
     assert "wal_level" in line["remedy"]
 
 
-async def test_disallowed_plugin(
+async def test_disallowed_plugin_is_reported(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
@@ -202,7 +202,7 @@ async def test_disallowed_plugin(
     assert remedy in line["remedy"]
 
 
-async def test_port_in_use(outbox: Source, kafka: Any) -> None:
+async def test_port_in_use_is_reported(outbox: Source, kafka: Any) -> None:
     await refused(outbox, 3, "", CDC_HTTP__LISTEN=kafka.bootstrap_servers)
 
 

@@ -23,7 +23,7 @@ USAGE = 2
 async def shop(
     source_of: Callable[..., Awaitable[Source]], tmp_path: Path
 ) -> FileRelay:
-    """A relay that has carried three events, and was stopped in order."""
+    """A relay that has published three events and was stopped gracefully."""
     source = await source_of("18", "pgoutput")
     await source.create_outbox()
     shop = FileRelay(source=source, path=tmp_path / "events")
@@ -38,7 +38,7 @@ async def done(shop: FileRelay, command: str) -> str:
 
 
 async def test_prune_runs_from_cron_with_warnings(shop: FileRelay) -> None:
-    await shop.run_once()  # what is before its events is certainly acknowledged
+    await shop.run_once()  # so that all earlier events are certainly acknowledged
     code, _out, err = await shop.cdc("prune", "--keep", "0.001")
 
     assert code == 0, err

@@ -63,7 +63,7 @@ async def stored(positions: KafkaPositions) -> Position:
 
 
 async def carried(settings: dict[str, str], outbox: Source, topics: Topics) -> None:
-    """Carry one event with a relay that is stopped in order."""
+    """Publish one event with a relay, and stop it gracefully."""
     topic = settings["CDC_OUTBOX__TOPIC"]
     already = len(await topics.read_to_end(topic))
     async with RelayProcess(settings) as relay:

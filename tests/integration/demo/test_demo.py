@@ -25,7 +25,7 @@ SUMMARY = re.compile(
 )
 
 
-# With a file it runs from the wheel: see test_deployment.py.
+# test_deployment.py runs the demo with a file, from the wheel.
 @pytest.mark.parametrize(
     ("sink", "source"),
     [

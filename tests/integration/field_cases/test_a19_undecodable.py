@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 
     from tests.servers.postgres import Source
 
-# Each control character is six in wal2json's text, and a text ends at a gigabyte.
+# wal2json escapes each control character as six bytes, and its output is limited to 1
+# GB.
 TOO_LARGE = (
     "INSERT INTO outbox (aggregatetype, aggregateid, type, note)"
     " VALUES ('o', 'large', 't', repeat(E'\\x01', 200000000))"
@@ -65,7 +66,7 @@ async def test_a19_oversized_row_is_reported_and_can_be_skipped(
         assert keys() == ["before"]
         assert await relay.stop() == 0
 
-    # A walsender in the middle of such a row hears of nothing until it has failed.
+    # A walsender that is decoding such a row notices nothing until it fails.
     await source.slot_at_rest(120.0)
     code, _out, err = await cdc(
         "adopt", "--yes", "--accept-gap", gap, settings=settings

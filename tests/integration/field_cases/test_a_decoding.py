@@ -38,7 +38,7 @@ async def confirmed(source: Source) -> Lsn:
 
 
 async def reaches_the_end(source: Source) -> None:
-    """Wait until the slot has let go of everything written so far."""
+    """Wait until the slot has confirmed everything written so far."""
     end = Lsn.parse(await source.value("SELECT pg_current_wal_lsn()::text"))
 
     async def is_there() -> bool:
@@ -47,7 +47,7 @@ async def reaches_the_end(source: Source) -> None:
     await eventually(is_there, 15.0, what=f"the slot reaches {end}")
 
 
-async def test_a01_an_update_is_never_an_event_and_a_large_payload_is_whole(
+async def test_a01_update_is_not_an_event_and_large_payload_is_complete(
     source: Source,
 ) -> None:
     await source.create_outbox()
@@ -69,7 +69,7 @@ async def test_a01_an_update_is_never_an_event_and_a_large_payload_is_whole(
     assert skipped(metrics, "update") == 1
 
 
-async def test_a03_nan_and_infinities_stay_apart_from_null(source: Source) -> None:
+async def test_a03_nan_and_infinities_are_distinct_from_null(source: Source) -> None:
     """Limitation: wal2json itself prints them as null."""
     await source.create_outbox()
     await source.execute("ALTER TABLE outbox ADD amount numeric, ADD ratio float8")
@@ -130,7 +130,7 @@ async def test_a05_bytea_is_exact_whatever_the_roles_output_format(
     await source.execute(f"DROP ROLE {role}")
 
 
-async def test_a07_times_at_the_edges_are_the_text_that_postgres_prints(
+async def test_a07_extreme_times_match_the_postgres_text(
     source: Source,
 ) -> None:
     await source.create_outbox()
@@ -344,7 +344,7 @@ async def test_a15_table_with_rows_may_become_a_partition(
 
     expected = [b"first", b"second", b"third"]
     if (source.version, source.plugin) == ("14", "pgoutput"):
-        del expected[1:]  # see docs/operation.md: only the next connection has them
+        del expected[1:]  # only the next connection gets them; see docs/operation.md
     assert [event.key for event in sink.events] == expected
 
 

@@ -22,7 +22,7 @@ EVENTS = (
 )
 
 
-async def test_b01_exactly_the_surviving_events_of_savepoints_in_order(
+async def test_b01_only_surviving_savepoint_events_arrive_in_order(
     source: Source,
 ) -> None:
     """Also when the transaction is larger than the server decodes in memory."""
@@ -66,7 +66,7 @@ async def test_b03_events_follow_commit_order(
         async with running(relay_source(source), sink):
             await source.execute(EVENTS.format(2, 2))
             await sink.wait_for(1)
-        # The walsender goes away between the two commits.
+        # The walsender exits between the two commits.
         async with running(relay_source(source), sink):
             await first.execute("COMMIT")
             events = await sink.wait_for(2)
@@ -92,7 +92,7 @@ async def test_b05_a_row_that_is_deleted_at_once_is_published(source: Source) ->
     assert [event.value for event in events] == [b"1", b"2", b"null"]
 
 
-async def test_b05_kinds_of_inserts_and_of_upserts(source: Source) -> None:
+async def test_b05_every_kind_of_insert_is_published(source: Source) -> None:
     """COPY and multi-row inserts produce events; an upsert's update does not."""
     await source.create_outbox()
     sink = MemorySink()

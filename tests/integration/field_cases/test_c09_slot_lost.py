@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from tests.servers.postgres import Source
 
 COMBINATIONS = [("15", "wal2json"), ("15", "pgoutput"), ("18", "pgoutput")]
-# A megabyte a WAL file, and two of them kept for a slot.
+# WAL segments of 1 MB, of which a slot may retain two.
 SETTINGS = {
     "fsync": "off",
     "max_slot_wal_keep_size": "2MB",
@@ -35,7 +35,7 @@ FILL = (
 
 
 class TightServers:
-    """Servers that keep next to no WAL for a slot, started when asked for."""
+    """Servers that retain almost no WAL for a slot, each started on first use."""
 
     def __init__(self) -> None:
         self._servers: dict[str, LocalPostgres] = {}
@@ -65,7 +65,7 @@ async def shop(
     source_of: Callable[..., Awaitable[Source]],
     tmp_path: Path,
 ) -> FileRelay:
-    """A relay that has carried three events and was stopped in order."""
+    """A relay that has published three events and was stopped gracefully."""
     major, plugin = request.param
     source = await source_of(major, plugin, server=tight_servers[major])
     await source.create_outbox()
@@ -75,7 +75,7 @@ async def shop(
 
 
 async def lose_slot(source: Source) -> None:
-    """Write until the server has thrown away the WAL that the slot needs."""
+    """Write until the server has removed the WAL that the slot needs."""
 
     async def is_lost() -> bool:
         await source.fetch(FILL)
@@ -89,7 +89,7 @@ async def lose_slot(source: Source) -> None:
 
 
 def has_screen(text: str, shop: FileRelay) -> None:
-    """It is one screen, from what happened to the commands."""
+    """Assert that the report, from the cause to the commands, fits on one screen."""
     position = shop.position()
     assert position.last_transaction is not None
     assert "walferry stopped: slot " in text

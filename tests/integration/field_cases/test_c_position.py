@@ -121,11 +121,11 @@ async def test_c03_an_idle_relay_writes_no_wal(
         await source.insert_event()
         await sink.wait_for(1)
         before = await source.value("SELECT wal_records FROM pg_stat_wal")
-        # Ten status intervals: this is the one thing that only time can show.
+        # Wait ten status intervals: only elapsed time can show that nothing is written.
         await asyncio.sleep(2.0)
         after = await source.value("SELECT wal_records FROM pg_stat_wal")
 
-    assert after - before <= 2  # the server's own snapshot of running transactions
+    assert after - before <= 2  # the server's own running-xacts record
 
 
 @pytest.mark.parametrize(("major", "plugin"), COMBINATIONS)
@@ -195,7 +195,7 @@ async def test_c07_a_slot_in_use_is_waited_for_and_taken_over(
                 )
                 return line is not None
 
-            # It may have been first; then there is nothing to wait for.
+            # If it connected first, it has nothing to wait for.
             await eventually(waits, 20.0, what="the second relay waits")
             row = await source.slot_row()
             assert row is not None
@@ -267,7 +267,7 @@ async def test_c05_status_flows_while_a_very_large_message_is_half_received(
     subject = relay_source(source, dsn=source.dsn_through(slow))
 
     async with running(subject, sink) as session:
-        # 64 KiB at a time: a thousand pieces, and twelve seconds.
+        # A thousand chunks of 64 KiB, which take twelve seconds.
         slow.delay(0.0085, Direction.TO_CLIENT)
         row = await source.slot_row()
         assert row is not None

@@ -1,4 +1,4 @@
-"""Field cases D: publishing to a real Kafka, by ``cdc run`` as a process."""
+"""Field cases D: ``cdc run`` as a process, publishing to a real Kafka."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ def to_kafka(source: Source, servers: str, topic: str, **more: str) -> dict[str,
 
 
 async def confirmed(source: Source) -> Lsn:
-    """Return what a relay that has ended has confirmed."""
+    """Return the LSN that a stopped relay has confirmed."""
     row = await source.slot_at_rest()
     assert row is not None
     return Lsn.parse(row["confirmed_flush_lsn"])
 
 
 async def in_flight(relay: RelayProcess, count: int) -> None:
-    """Wait until so many events are."""
+    """Wait until ``count`` events are in flight."""
 
     async def are_there() -> bool:
         return await relay.metric("walferry_in_flight_events") == count
@@ -92,7 +92,7 @@ async def test_d01_unresponsive_broker_is_reported(
     async with RelayProcess(to_kafka(outbox, kafka_proxy.address, topic)) as relay:
         await relay.streaming()
         await outbox.insert_event()
-        # In the topic it is a moment before the relay knows.
+        # The event reaches the topic slightly before the relay counts it.
         await relay.shows("walferry_events_published_total", 1)
         await (kafka_proxy.cut() if trouble == "gone" else _stall(kafka_proxy))
         for _ in range(3):
@@ -321,7 +321,7 @@ async def test_e01_stop_drains_and_confirms_the_last_position(
     assert len(records) == 202
 
 
-async def test_e01_a_second_signal_ends_it_at_once(
+async def test_e01_second_signal_stops_the_relay_at_once(
     outbox: Source, kafka_proxy: Proxy, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic)
@@ -358,7 +358,8 @@ async def test_dead_broker_does_not_block_a_server_shutdown(
         await relay.streaming()
         kafka_proxy.stall()
         ids = []
-        # The first is on its way, the next in the queue, and publishing waits for room.
+        # The first event is in flight, the second is queued, and the third blocks
+        # publishing.
         for count in range(1, 4):
             ids.append(await source.insert_event())
             await in_flight(relay, count)

@@ -31,7 +31,7 @@ MANY = (
 
 
 class Lines:
-    """The events of a file of JSON lines."""
+    """The events in a JSON lines file."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -81,7 +81,7 @@ async def delivered_all(source: Source, lines: Lines) -> None:
 
 
 async def write_on(source: Source, stopping: asyncio.Event, writers: int = 6) -> None:
-    """Commit transactions of up to a second, with savepoints, until told to stop."""
+    """Commit transactions of up to a second, with savepoints, until stopped."""
 
     async def write(number: int) -> None:
         async with await connect(source.dsn) as link:
@@ -164,7 +164,7 @@ async def test_f01_first_snapshot_refuses_an_existing_slot(
     assert keys == ["in the slot only", "before the slot"]
 
 
-async def test_f03_resnapshot_after_slot_loss(
+async def test_f03_resnapshot_recovers_from_slot_loss(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
     tmp_path: Path,

@@ -42,7 +42,7 @@ async def guarded(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
 ) -> Source:
-    """A server that wants a password of the role ``app``."""
+    """A server that requires a password for the role ``app``."""
     server = private_postgres("18", hba=["host all app 127.0.0.1/32 scram-sha-256"])
     source = await source_of("18", "pgoutput", server=server)
     await source.create_outbox()
@@ -56,7 +56,7 @@ def dsn_parts(source: Source) -> dict[str, str]:
 
 
 def ways_in(source: Source, folder: Path, secret: str) -> dict[str, dict[str, str]]:
-    """Give the settings for every way in which a password can be handed over."""
+    """Return the settings for each way of supplying a password."""
     where = dsn_parts(source)
     file = folder / "password"
     file.write_text(secret + "\n")
@@ -136,7 +136,7 @@ async def test_g01_a_failure_names_the_target_and_no_secret(
     _, checked, check_err = await cdc(*flags, "check", settings=settings)
     _, _, init_err = await cdc(*flags, "init", "--yes", settings=settings)
 
-    # A mode that the server cannot serve is a matter of settings.
+    # An sslmode that the server does not support counts as a settings error.
     assert code == (2 if what == "TLS" else 3)
     assert parts["host"] in err
     assert_no_secret(out, err, checked, check_err, init_err)

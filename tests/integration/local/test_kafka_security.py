@@ -32,7 +32,7 @@ class UnsignedToken(AbstractTokenProvider):  # type: ignore[misc] # it has no ty
 
 async def send(topic: str, **options: Any) -> None:
     producer = AIOKafkaProducer(**options)
-    try:  # its context manager does not stop what failed to start
+    try:  # its context manager does not stop a client that failed to start
         await producer.start()
         await producer.send_and_wait(topic, b"let in")
     finally:

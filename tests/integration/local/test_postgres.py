@@ -47,7 +47,7 @@ def test_closed_server_leaves_nothing_behind(major: str) -> None:
     with pytest.raises(ProcessLookupError):
         os.kill(pid, 0)
     with socket.create_server(("127.0.0.1", server.port)):
-        pass  # the port can be had again
+        pass  # the port is free again
 
 
 def test_server_listens_only_on_loopback(
@@ -55,7 +55,7 @@ def test_server_listens_only_on_loopback(
 ) -> None:
     server = private_postgres("18")
     with pytest.raises(ConnectionRefusedError):
-        # Listening on every address would answer here, too.
+        # A server that listened on all addresses would accept this connection.
         socket.create_connection(("127.0.0.2", server.port), timeout=1)
 
 
@@ -214,7 +214,7 @@ def test_servers_from_one_template_are_distinct_clusters(major: str) -> None:
     with TemplatePostgres(major) as one, TemplatePostgres(major) as other:
         assert ask(one, identifier) != ask(other, identifier)
         one.kill()
-        one.start()  # reads WAL from before and after the change, and compares
+        one.start()  # recovery checks the identifier in WAL from before and after
         assert ask(one, "SELECT 1") == 1
 
 

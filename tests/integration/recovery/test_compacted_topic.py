@@ -60,7 +60,7 @@ class Shop:
         assert not await self.source.value(query, event_id)
 
     async def lose_record_of(self, event_id):
-        """With a new id, a row looks as if the log cleaner had removed its record."""
+        """Change a row's id, as if the log cleaner had removed its record."""
         update = "UPDATE outbox SET id = gen_random_uuid() WHERE id = %s"
         await self.source.execute(update, event_id)
 
@@ -189,7 +189,9 @@ async def test_lost_parking_store_does_not_overwrite_unconfirmed_events(shop, so
     (old,) = await shop.stream("k")
     async with RelayProcess(shop.settings) as relay:
         await relay.streaming()
-        await shop.source.insert_event(f"{shop.topic}.missing")  # holds the position
+        await shop.source.insert_event(
+            f"{shop.topic}.missing"
+        )  # holds back the position
         newest = await shop.insert("k")
         await shop.has(await shop.insert("last"))
     await shop.lose_record_of(old)
@@ -204,7 +206,9 @@ async def test_unconfirmed_event_does_not_hide_a_row_outside_the_publication(sho
     shop.settings["CDC_KAFKA__CREATE_TOPICS"] = "false"
     async with RelayProcess(shop.settings) as relay:
         await relay.streaming()
-        await shop.source.insert_event(f"{shop.topic}.missing")  # holds the position
+        await shop.source.insert_event(
+            f"{shop.topic}.missing"
+        )  # holds back the position
         old = await shop.insert("k")
         await shop.has(await shop.insert("last"))
     alter = f"ALTER PUBLICATION {shop.source.publication}"

@@ -23,12 +23,12 @@ pytestmark = pytest.mark.postgres
 
 INSERT = "INSERT INTO outbox (aggregatetype, aggregateid, type) VALUES"
 NO_TOPIC = f"{INSERT} (NULL, 'bad', 't')"
-# Not a character: it cannot be sent as UTF-8.
+# This byte is undefined in WIN1252, so it cannot be converted to UTF-8.
 UNDECODABLE = f"{INSERT} ('o', convert_from('\\x81', 'WIN1252'), 't')"
 
 
 async def commit_together(source: Source, bad: str) -> tuple[str, str]:
-    """Commit one event right before a bad row and one right behind it."""
+    """Commit one event just before a bad row, and one just after it."""
     links = [await connect(source.dsn) for _ in range(3)]
     ids = []
     for link, statement in zip(
@@ -40,7 +40,7 @@ async def commit_together(source: Source, bad: str) -> tuple[str, str]:
         cursor = await link.execute(f"{statement} RETURNING id::text".encode())
         ids += [row["id"] for row in await cursor.fetchall()]
     for link in links:
-        # Nothing but commits lies between the three.
+        # The three commit records are adjacent in the WAL.
         await link.execute("COMMIT")
         await link.close()
     return ids[0], ids[2]

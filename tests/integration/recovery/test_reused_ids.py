@@ -36,12 +36,12 @@ MANY = "INSERT INTO noise SELECT generate_series(1, 100)"
 
 
 class Restored:
-    """A relay whose server was replaced by a copy of an earlier day.
+    """A relay whose server was replaced by an earlier copy.
 
     Attributes:
-        shop: the relay, on the copy.
-        new: ids of rows written there, of transactions that the old server has had,
-            too, and of later ones.
+        shop: the relay, pointed at the copy.
+        new: the ids of rows written on the copy. Some have transaction ids that the old
+            server had used too, and some have later ones.
 
     """
 
@@ -58,9 +58,9 @@ class Restored:
 async def restored(
     source: Source, server: LocalPostgres, path: Path, table: str
 ) -> AsyncIterator[Restored]:
-    """Run a relay, put an earlier copy of its server back, and write on there.
+    """Run a relay, restore an earlier copy of its server, and write to the copy.
 
-    The copy has no slot, and its WAL and transactions are beyond where the relay was.
+    The copy has no slot, and its LSN and transaction ids are past the relay's position.
     """
     await source.execute("CREATE SEQUENCE numbers")
     await source.execute("CREATE TABLE noise (i int)")
@@ -76,7 +76,7 @@ async def restored(
         newest = int(await source.value("SELECT pg_current_xact_id()::text"))
 
         async def has_moved() -> bool:
-            # A horizon is made of a sample with an event behind it.
+            # The horizon advances only once an event follows a sample.
             await shop.has(await source.insert_event(key="lost with the volume"))
             return (shop.position().coverage.horizon or 0) > newest + 3
 
@@ -126,6 +126,6 @@ async def test_row_of_another_history_does_not_count_as_published(
             assert len([one for one in relay.log if one["event"] == "recovering"]) == 1
             assert await relay.stop() == 0
         assert sorted(found.published()) == sorted(found.new)
-        # What only this table can have given out is not repeated.
+        # Events are not duplicated if their ids cannot have been reused.
         repeated = len(shop.ids()) - len(set(shop.ids()))
         assert (repeated == 0) == kind.startswith("uuid")

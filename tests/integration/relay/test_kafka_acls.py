@@ -17,7 +17,7 @@ PAGE = Path(__file__).parents[3] / "docs" / "kafka.md"
 
 @pytest.fixture
 def broker(kafka_proxy_port, kafka_certificate):
-    """A broker that denies whatever the page does not grant."""
+    """A broker that denies whatever the documented ACLs do not grant."""
     with SharedKafka(
         KAFKA_VERSION,
         proxy_port=kafka_proxy_port,

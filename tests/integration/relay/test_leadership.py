@@ -24,7 +24,7 @@ async def shop(source: Source, tmp_path: Path) -> FileRelay:
 
 
 async def second_slot(shop: FileRelay) -> dict[str, str]:
-    """Make another slot of the same beginning; return the setting that names it."""
+    """Create another slot at the same LSN, and return the setting that selects it."""
     name = f"{shop.source.slot}_b"
     await shop.source.fetch(
         "SELECT pg_copy_logical_replication_slot(%s, %s)", shop.source.slot, name
@@ -33,7 +33,7 @@ async def second_slot(shop: FileRelay) -> dict[str, str]:
 
 
 async def stands_by(relay: RelayProcess, leader: RelayProcess) -> None:
-    """It is ready, says who leads, and publishes nothing."""
+    """Assert that the relay is ready, names the leader, and publishes nothing."""
     reason = await relay.standing_by()
     assert "relay shop is led by pid " in reason
     assert "(walferry shop, " in reason
@@ -44,7 +44,7 @@ async def stands_by(relay: RelayProcess, leader: RelayProcess) -> None:
 
 
 @pytest.mark.parametrize("ending", ["SIGTERM", "SIGKILL"])
-async def test_a_second_relay_of_a_name_stands_by_and_takes_over(
+async def test_second_relay_with_the_same_name_stands_by_and_takes_over(
     shop: FileRelay, ending: str
 ) -> None:
     """It has its own slot, so only the lock prevents duplicates."""
@@ -72,12 +72,12 @@ async def test_a_second_relay_of_a_name_stands_by_and_takes_over(
             assert await second.stop() == 0
     ids = shop.ids()
     if ending == "SIGTERM":
-        # What the first has delivered is in the other slot too, and is not sent again.
+        # The second slot also has the first relay's events, but they are not resent.
         assert ids == [*before, during, after]
     assert list(dict.fromkeys(ids)) == [*before, during, after]
 
 
-async def test_relays_of_two_names_do_not_wait_for_each_other(
+async def test_relays_with_different_names_do_not_wait_for_each_other(
     source_of: Callable[..., Awaitable[Source]], tmp_path: Path
 ) -> None:
     source = await source_of()

@@ -30,7 +30,7 @@ ALTER TABLE outbox ALTER id DROP NOT NULL
 
 
 async def shop_of(source: Source, tmp_path: Path) -> FileRelay:
-    """Give a relay whose table takes rows without an id."""
+    """Yield a relay whose table accepts rows without an id."""
     await source.create_outbox()
     for statement in UNCHECKED.split(";"):
         await source.execute(statement)
@@ -38,7 +38,7 @@ async def shop_of(source: Source, tmp_path: Path) -> FileRelay:
 
 
 async def parked(shop: FileRelay, *names: str) -> list[dict[str, Any]]:
-    """Return what is parked, as ``cdc parked`` says."""
+    """Return the events that ``cdc parked`` lists."""
     action = ["show", *names] if names else ["list", "--json"]
     code, out, err = await shop.cdc("parked", *action, **PARK)
     assert code == 0, err
@@ -86,7 +86,7 @@ async def test_unmappable_rows_are_parked_with_their_successors(
         *(None, "order", "k", "t", '{"n": 1}', None)
     ]
 
-    # Asked while no relay runs: the next one does it.
+    # No relay is running, so the next one carries out the request.
     code, out, err = await shop.cdc(
         "parked", "discard", no_id["position"], "--yes", **PARK
     )
@@ -118,7 +118,7 @@ async def test_printed_command_parks_the_event_that_stopped_the_relay(
         assert await relay.exited() == 5
     line = next(one for one in relay.log if one.get("event") == "giving_up")
     assert shop.ids() == []
-    # Whoever has no log at hand asks for a check.
+    # `cdc check` gives the same information to someone without the log.
     assert "relay shop stopped at the transaction" in (await shop.cdc("check"))[1]
 
     command = line["remedy"].partition("to continue without this event: ")[2]
@@ -139,7 +139,7 @@ async def test_printed_command_parks_the_event_that_stopped_the_relay(
         (left,) = await parked(shop)
         assert (left["id"], left["key"]) == (None, "b")
 
-        # It never can be delivered, and what comes behind it could.
+        # This event can never be delivered, but the one after it could.
         behind = await source.insert_event(key="b")
         await has_parked(shop, 2)
         told = await relay.logged(event="event_parked")

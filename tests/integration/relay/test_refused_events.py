@@ -284,6 +284,6 @@ async def test_thousands_of_parked_events_fit_a_topic_with_default_limits(
             "parked", "discard", "--all", "--yes", settings=settings
         )
         assert (code, out) == (0, "1 event discarded\n"), err
-        # What only waited for that one is sound.
+        # The events that only waited for that one are valid.
         await relay.shows("walferry_parked_events", 0)
         assert await relay.stop() == 0

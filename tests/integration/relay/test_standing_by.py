@@ -114,7 +114,7 @@ async def test_dsn_sets_how_soon_a_frozen_leader_is_replaced(
     address = f"postgresql://{user}@{host}:{parts['port']}/{shop.source.database}"
     settings: dict[str, Any] = {
         "CDC_POSTGRES__DSN": f"{address}?options=-c%20wal_sender_timeout%3D2s",
-        # A file would be locked by the frozen one.
+        # The frozen relay would keep a file locked.
         "CDC_JSONL__PATH": "-",
     }
     async with shop.process(**settings) as leader:

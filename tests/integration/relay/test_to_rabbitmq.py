@@ -96,7 +96,8 @@ async def test_rows_may_name_their_exchange_and_hold_a_prebuilt_message(
             )
             by_id: dict[str, Any] = {}
             async with asyncio.timeout(60):
-                # The refused row ends a session: what was not confirmed comes again.
+                # The rejected row ends a session, so unconfirmed events are
+                # redelivered.
                 while by_id.keys() != {event, task}:
                     found = await queues.read_to_end(topic, 30.0)
                     by_id = {one.properties.message_id: one for one in found}
@@ -256,7 +257,7 @@ async def test_stream_gets_each_row_once(
             assert (await relay.status())["delivery"] == "exactly_once"
             events.append(await source.insert_event())
             await eventually(has_each_once)
-            # What it had not told Postgres yet, the next one sends again.
+            # The next relay resends whatever this one had not confirmed to Postgres.
             await relay.kill()
 
 

@@ -26,7 +26,7 @@ CREATE TABLE outbox (
 async def plain(
     request: pytest.FixtureRequest, source_of: Callable[..., Awaitable[Source]]
 ) -> Source:
-    """The table that `cdc init` makes."""
+    """The table that `cdc init` creates."""
     source = await source_of(request.param, "pgoutput")
     await source.execute(OUTBOX)
     return source
@@ -34,7 +34,7 @@ async def plain(
 
 @pytest.fixture(params=["by place", "by age"])
 async def outbox(request: pytest.FixtureRequest, plain: Source) -> Source:
-    """The same, walked through in both ways."""
+    """That table, pruned once through its age index and once without it."""
     if request.param == "by age":
         await plain.execute("CREATE INDEX ON outbox (created_at)")
     return plain
@@ -44,7 +44,7 @@ async def outbox(request: pytest.FixtureRequest, plain: Source) -> Source:
 async def partitioned(
     request: pytest.FixtureRequest, source_of: Callable[..., Awaitable[Source]]
 ) -> Source:
-    """Partitions for 2001, for from 2002 to the end of time, and for the rest."""
+    """Three partitions: the year 2001, 2002 onwards, and a default."""
     source = await source_of(request.param, "pgoutput")
     await source.execute(PARTITIONED)
     for name, bounds in (

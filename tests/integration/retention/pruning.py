@@ -27,9 +27,10 @@ INSERT = (
 
 
 async def at_horizon(source: Source, horizon: int, *gaps: Gap) -> Position:
-    """Return the position of a relay that has published all below the horizon.
+    """Return a position that has published all rows below the horizon.
 
-    But for the gaps. It has known the outbox since its first transaction.
+    Rows in the given gaps are excepted. It covers the outbox from its first
+    transaction.
     """
     oid = await source.value("SELECT to_regclass('public.outbox')::oid::int8")
     return Position(
@@ -74,23 +75,22 @@ async def pruned(
 
 
 async def certain(source: Source, *gaps: Gap) -> Position:
-    """Return the position of a relay that has acknowledged all that is committed."""
+    """Return a position that has acknowledged everything committed so far."""
     query = "SELECT pg_snapshot_xmin(pg_current_snapshot())::text"
     return await at_horizon(source, int(await source.value(query)), *gaps)
 
 
 async def next_xid(source: Source) -> int:
-    """Return a transaction id that nobody has had yet."""
+    """Return an unused transaction id."""
     query = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text"
     return int(await source.value(query))
 
 
 async def gap_until_now(source: Source, first: int) -> Gap:
-    """Return a gap that the outbox has from a transaction on."""
+    """Return a gap from the given transaction until now."""
     latest = await source.value("SELECT max(created_at)::text FROM outbox")
     return Gap(first, await next_xid(source), Latest("created_at", latest))
 
 
 async def count(source: Source, table: str = "outbox") -> int:
-    """Count rows."""
     return int(await source.value(f"SELECT count(*) FROM {table}"))

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from tests.servers.postgres import Source
 
 AT_ONCE = Retention(keep_s=0.0001)
-# Pruning rests nine times as long as the server has worked for it: on a busy machine a
+# Pruning pauses nine times as long as the server worked for it, so on a busy machine a
 # round takes ten seconds instead of one.
 SOME_ROUNDS_S = 120.0
 
@@ -35,7 +35,7 @@ SOME_ROUNDS_S = 120.0
 async def pruning(
     source: Source, retention: Retention, position: Callable[[], Position | None]
 ) -> AsyncIterator[None]:
-    """Prune all the time; fail when it ends."""
+    """Prune continuously during the block; fail if the task ends."""
     pruner = Pruning(
         Target(dsn=SecretStr(source.dsn)),
         TABLES,
@@ -136,7 +136,7 @@ async def test_unacknowledged_rows_are_never_pruned(
         inserted.add(await source.insert_event("order", key))
 
     async def all_but_later_ones_are_deleted() -> bool:
-        # A horizon moves while the WAL does.
+        # The horizon advances only while WAL is written.
         await insert("later")
         query = "SELECT count(*) = 0 FROM outbox WHERE aggregateid <> 'later'"
         return bool(await source.value(query))
@@ -155,7 +155,7 @@ async def test_unacknowledged_rows_are_never_pruned(
         )
 
         script.hold.update(range(100_000))
-        # That takes longer than from one sample of the relay's to the next.
+        # This takes longer than the interval between two of the relay's samples.
         await eventually(much_is_withheld, 30.0, what="much is withheld")
         there = {row["id"] for row in await source.fetch("SELECT id::text FROM outbox")}
         assert inserted - {event.event_id for event in sink.events} <= there
@@ -189,7 +189,7 @@ async def test_a_table_stays_small_under_a_writer(
             written += 5
             there = await count(source)
             largest = max(largest, there)
-            # Emptied again and again, not only once.
+            # The table has been emptied several times.
             return written > 4 * largest and written >= 1000
 
         await eventually(

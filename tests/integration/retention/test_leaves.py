@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 @asynccontextmanager
 async def role(source: Source) -> AsyncIterator[str]:
-    """Make a role that may only log in."""
+    """Create a role that may only log in."""
     name = f"pruner {uuid.uuid4().hex[:8]}"
     await source.execute(f'CREATE ROLE "{name}" LOGIN')
     yield name

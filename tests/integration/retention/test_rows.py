@@ -61,7 +61,7 @@ async def test_unacknowledged_row_is_kept_whatever_its_age(
     await outbox.execute(INSERT, "2 hours", 5)
     position = await certain(outbox)
     await outbox.execute(INSERT, "10 years", 7)
-    # Its newer transaction counts, whatever was done to the row.
+    # An updated row is judged by the xid of its update.
     await outbox.execute(INSERT, "1 year", 1)
     await outbox.execute("UPDATE outbox SET type = 'u' WHERE aggregateid = '5'")
 

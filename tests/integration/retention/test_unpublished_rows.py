@@ -41,12 +41,12 @@ OLD = (
 )
 
 FORGET_YOUNG = "DELETE FROM outbox WHERE created_at > now() - interval '1 hour'"
-"""A row that tells an earlier time than those from before the relay is doubted, too."""
+"""A row with an earlier time than the rows that predate the relay is unproven too."""
 
 
 @pytest.fixture
 async def shop(source_of: Callable[..., Awaitable[Any]], tmp_path: Path) -> FileRelay:
-    """A service with an outbox, and no relay yet."""
+    """A database with an outbox, and no relay yet."""
     source = await source_of("18", "pgoutput")
     await source.execute(OUTBOX)
     return FileRelay(source=source, path=tmp_path / "events")
@@ -57,7 +57,7 @@ async def insert(shop: FileRelay, key: str, count: int, table: str = "outbox") -
 
 
 async def left(shop: FileRelay, table: str = "outbox") -> dict[str, int]:
-    """Count the old rows by their key."""
+    """Count the old rows per key."""
     rows = await shop.source.fetch(
         f"SELECT aggregateid, count(*) FROM {table}"
         " WHERE created_at < now() - interval '1 hour' GROUP BY 1"
@@ -68,16 +68,16 @@ async def left(shop: FileRelay, table: str = "outbox") -> dict[str, int]:
 async def pruned_to(
     shop: FileRelay, expected: dict[str, int], *, is_told: bool = True
 ) -> dict[str, Any] | None:
-    """Let a relay carry and prune until these old rows are left; no others may go.
+    """Run a relay that prunes, until exactly the expected old rows remain.
 
-    Returns what its log says of them.
+    Returns what it logged about them.
     """
     async with shop.process(**PRUNING) as relay:
         await relay.streaming()
         await insert(shop, "streamed", 3)
 
         async def is_done() -> bool:
-            await shop.source.insert_event(key="young")  # the horizon moves with these
+            await shop.source.insert_event(key="young")  # these advance the horizon
             return "streamed" not in await left(shop) and await left(shop) == expected
 
         await eventually(is_done, 30.0, what=f"the old rows left are {expected}")

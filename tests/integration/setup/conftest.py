@@ -25,7 +25,7 @@ class Project:
         return out + err
 
     async def check(self, status, **settings):
-        """Return detail and remedy of the results with a status, by name."""
+        """Return the detail and remedy of each result with this status, by name."""
         code, out, err = await cdc("check", "--json", settings=self.settings | settings)
         assert out, err
         results = json.loads(out)
@@ -47,7 +47,7 @@ async def project(source_of, tmp_path, monkeypatch):
 
 @pytest.fixture
 async def plain_role(project):
-    """Let the project connect as a role without any privilege."""
+    """Make the project connect as a role without any privileges."""
     role = f"role_{project.source.slot}"
     await project.sql(f"CREATE ROLE {role} LOGIN PASSWORD '{PASSWORD}'")
     project.settings["CDC_POSTGRES__DSN"] = make_conninfo(

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 def pytest_asyncio_loop_factories(
     item: pytest.Item,
 ) -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
-    """Name the loops that a test runs on."""
+    """Select the event loops that a test runs on."""
     loops: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {
         "uvloop": uvloop.new_event_loop
     }

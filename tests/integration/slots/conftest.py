@@ -26,7 +26,7 @@ MAJORS = [
 async def stage_of(
     private_postgres: Callable[..., Any],
 ) -> AsyncIterator[Callable[..., Awaitable[Stage]]]:
-    """Stages: ``await stage_of("18", max_slot_wal_keep_size="8MB")``."""
+    """A factory for stages: ``await stage_of("18", max_slot_wal_keep_size="8MB")``."""
     async with AsyncExitStack() as stack:
 
         async def make(major: str, **settings: str) -> Stage:
@@ -40,7 +40,7 @@ async def stage_of(
 
 @pytest.fixture(scope="module", params=["15", "18"])
 def stage_server(request: pytest.FixtureRequest) -> Iterator[LocalPostgres]:
-    """The server of a module's stages: oldest and newest of the ordinary run."""
+    """The server for a module's stages: the oldest and newest default version."""
     settings = TEST_SETTINGS | SETTINGS
     with TemplatePostgres(
         request.param, settings=settings, wal_segment_mb=SEGMENT_MB
@@ -50,12 +50,12 @@ def stage_server(request: pytest.FixtureRequest) -> Iterator[LocalPostgres]:
 
 @pytest.fixture
 async def stage(stage_server: LocalPostgres) -> AsyncIterator[Stage]:
-    """A stage on which nothing has happened yet."""
+    """A clean stage."""
     async with Stage(stage_server) as fresh:
         yield fresh
 
 
 @pytest.fixture
 def slots(capsys: pytest.CaptureFixture[str]) -> Command:
-    """The command."""
+    """Runs the ``slots`` command."""
     return Command(capsys)

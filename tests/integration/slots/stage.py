@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from slots.state import Slot
     from slots.watch import View
 
-# Small WAL files, so that megabytes are enough to get a slot into trouble.
+# With small WAL segments, a few megabytes are enough to endanger a slot.
 SEGMENT_MB = 1
 SETTINGS = {
     "max_prepared_transactions": "5",
@@ -37,7 +37,7 @@ SETTINGS = {
 
 
 class Stage:
-    """A server, a superuser's connection to it, and what is started on it."""
+    """A server, a superuser connection, and the sessions that a test starts on it."""
 
     def __init__(self, server: LocalPostgres) -> None:
         self.server = server
@@ -102,7 +102,7 @@ class Stage:
         await self.admin.execute(statement.encode())
 
     async def wal_position(self) -> Lsn:
-        """Return where the WAL ends."""
+        """Return the current WAL position."""
         position = (await catalog.read(self.admin)).server.wal_position
         assert position is not None
         return position
@@ -113,9 +113,9 @@ class Stage:
         await catalog.advance_slot(self.admin, slot, position)
 
     async def let_go(self, slot: str) -> None:
-        """Confirm everything, and have the server give the WAL free.
+        """Confirm everything, and make the server release the slot's WAL.
 
-        It does so with a running-xacts record, and making a slot writes one.
+        That takes a running-xacts record, which creating a slot writes.
         """
         await catalog.create_slot(self.admin, "passing", timeout_s=10)
         await catalog.drop_slot(self.admin, "passing")
@@ -131,7 +131,7 @@ class Stage:
 
 
 async def _clear(admin: Connection) -> None:
-    """Leave the server as it was made, for the next stage on it."""
+    """Reset the server for the next stage."""
     await admin.execute(
         "SELECT pg_catalog.pg_terminate_backend(pid, 10000)"
         " FROM pg_catalog.pg_stat_activity WHERE pid <> pg_catalog.pg_backend_pid()"
@@ -154,7 +154,7 @@ async def _names(admin: Connection, query: str) -> list[str]:
 
 
 class Watched:
-    """A watch that a test turns by hand."""
+    """A watch that the test polls explicitly."""
 
     def __init__(self, stage: Stage, limits: Limits, names: tuple[str, ...]) -> None:
         self.watch = Watch(stage.target, limits=limits, names=names)
@@ -169,7 +169,7 @@ class Watched:
         return await self.watch.poll()
 
     async def up(self) -> dict[str, Level]:
-        """Look, and return the alarms that are up."""
+        """Poll once, and return the active alarms."""
         view = await self.look()
         return {alarm.kind.value: alarm.level for alarm in view.alarms}
 
@@ -197,6 +197,6 @@ class Command:
         return json.loads(self.out)
 
     async def why(self, target: Target, slot: str) -> dict[str, Any]:
-        """Return the causes that ``slots why`` names, by who they are."""
+        """Return the causes that ``slots why`` reports, keyed by their culprit."""
         document = await self.json(target, "why", slot)
         return {cause["who"]: cause for cause in document["causes"]}

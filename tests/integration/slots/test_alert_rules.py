@@ -39,7 +39,7 @@ def promtool() -> str:
 
 
 class Recorder:
-    """A watch whose metrics are kept poll by poll, as Prometheus would scrape them."""
+    """A watch whose metrics are recorded at each poll, like Prometheus scrapes."""
 
     def __init__(self, stage: Stage, **limits: str) -> None:
         self._registry = CollectorRegistry()
@@ -75,7 +75,7 @@ class Recorder:
         ]
 
     def expectations(self) -> list[dict[str, Any]]:
-        """Return what has to fire after each poll: what the watch says is up."""
+        """Return the alerts that must fire after each poll: the watch's alarms."""
         return [
             {
                 "expr": 'ALERTS{alertstate="firing"}',
@@ -94,7 +94,7 @@ def _series(name: str, labels: dict[str, str]) -> str:
 
 
 def _value(value: float | None) -> str:
-    # A series that is not exposed any more goes stale at once.
+    # A series that is no longer exposed becomes stale immediately.
     return "stale" if value is None else repr(value)
 
 
@@ -119,7 +119,7 @@ def run_promtool(promtool: str, folder: Path, tests: list[dict[str, Any]]) -> No
         "evaluation_interval": "1m",
         "tests": [{"interval": "1m", **one} for one in tests],
     }
-    file.write_text(json.dumps(document), encoding="utf-8")  # YAML takes JSON
+    file.write_text(json.dumps(document), encoding="utf-8")  # JSON is valid YAML
     done = subprocess.run(
         [promtool, "test", "rules", str(file)],
         capture_output=True,

@@ -28,7 +28,7 @@ AWAY = Target(dsn=SecretStr("postgresql://u:s3cr3t@127.0.0.1:1/d"))
 
 @pytest.fixture
 async def stage(stage: Stage) -> Stage:
-    """A stage with a slot that nobody reads, 6 MB behind."""
+    """A stage with an inactive slot that lags by 6 MB."""
     await catalog.create_slot(stage.admin, "orders")
     await stage.write(6)
     return stage

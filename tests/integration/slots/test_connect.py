@@ -48,7 +48,7 @@ HOSTILE = {
 
 @pytest.fixture(scope="module", params=["15", "18"])
 def server(request: pytest.FixtureRequest) -> Iterator[LocalPostgres]:
-    """A server on which some roles need a password and one is turned away."""
+    """A server on which some roles need a password, and one is rejected."""
     rules = [
         f"host all {role} 127.0.0.1/32 {method}"
         for role, method in (("scram", "scram-sha-256"), ("unwanted", "reject"))

@@ -24,7 +24,7 @@ PAGE = Page(name="a", level="ok", sentence="All is well", advice=[], sections=[]
 
 
 class Told:
-    """What the endpoint is told to say; tests change it."""
+    """The state that the endpoint reports; tests change it."""
 
     def __init__(self) -> None:
         self.ready = (True, "streaming")

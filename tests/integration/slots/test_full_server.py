@@ -37,7 +37,7 @@ def small(
     major, _, language = request.param.partition(" in ")
     if language == "English":
         return private_postgres(major, settings=SETTINGS)
-    # gettext looks at LANGUAGE in any locale but C; Debian's server is translated.
+    # gettext honours LANGUAGE in any locale but C, and Debian's server is translated.
     monkeypatch.setenv("LANGUAGE", "de")
     return private_postgres(major, settings=SETTINGS | {"lc_messages": "C.utf8"})
 
@@ -48,7 +48,7 @@ def target_of(server: LocalPostgres, database: str = "postgres") -> Target:
 
 @contextlib.contextmanager
 def taken(server: LocalPostgres) -> Iterator[None]:
-    """Take every connection that is free."""
+    """Occupy every free connection."""
     with contextlib.ExitStack() as stack:
         for _ in range(int(SETTINGS["max_connections"])):
             stack.enter_context(psycopg.connect(server.dsn()))

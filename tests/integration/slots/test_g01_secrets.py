@@ -52,7 +52,7 @@ def server() -> Iterator[LocalPostgres]:
 
 
 def ways(server: LocalPostgres, folder: Path) -> dict[str, dict[str, str]]:
-    """Return the variables of each way to give the password."""
+    """Return the variables for each way of supplying the password."""
     place = f"127.0.0.1:{server.port}/postgres"
     pairs = f"host=127.0.0.1 port={server.port} user=scram dbname=postgres"
     file = folder / "password"

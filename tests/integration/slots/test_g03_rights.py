@@ -24,7 +24,7 @@ ROLES = {
 
 @pytest.fixture
 async def staged(stage: Stage) -> Stage:
-    """A slot with a consumer, held up by a transaction of somebody else's."""
+    """A slot with a consumer, held back by another role's transaction."""
     for statement in ROLES.values():
         await stage.admin.execute(statement.encode())
     await catalog.create_slot(stage.admin, "orders")

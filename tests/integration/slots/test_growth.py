@@ -28,11 +28,11 @@ pytestmark = pytest.mark.postgres
 
 _COMMIT = b"C"
 _BODY = 25
-"""Where a message of the plugin begins in a frame with WAL."""
+"""The offset of the plugin's message in an XLogData frame."""
 
 
 async def _confirm_own(stream: Connection) -> None:
-    """Confirm the transactions that come, and nothing else, as Debezium does."""
+    """Confirm only the transactions received, as Debezium does."""
     confirmed = ZERO
     while True:
         stream.pgconn.consume_input()
@@ -51,7 +51,7 @@ async def _confirm_own(stream: Connection) -> None:
 
 @contextlib.asynccontextmanager
 async def beside(work: Awaitable[None]) -> AsyncIterator[None]:
-    """Do something meanwhile."""
+    """Run a coroutine in the background during the block."""
     task = asyncio.ensure_future(work)
     try:
         yield
@@ -108,8 +108,8 @@ async def test_forecast_uses_disk_space_without_a_wal_limit(
 
         await eventually(has_time, 5.0, what="a time from the second look on")
 
-    # Nothing is written while it looks: the files of the WAL tell how that has grown,
-    # once there is one from after the first second of the server.
+    # Nothing is written during the command, so growth is derived from the WAL files.
+    # That needs a file from after the server's first second.
     async def is_told() -> bool:
         await stage.write(1)
         assert await slots(stage.target, "why", "--sample", "0.5s") == 0
@@ -126,7 +126,7 @@ async def test_remote_server_prompts_for_disk_size(
 ) -> None:
     stage = await stage_of("18", max_slot_wal_keep_size="-1")
     await catalog.create_slot(stage.admin, "orders")
-    # Who may not know where the data is sees what a client elsewhere sees.
+    # A role that may not read data_directory sees what a remote client sees.
     await stage.admin.execute("CREATE ROLE guest LOGIN")
     guest = stage.as_role("guest")
 

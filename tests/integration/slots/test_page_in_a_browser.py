@@ -77,7 +77,7 @@ async def test_text_is_escaped_and_commands_can_be_copied(browser: Browser) -> N
         )
         assert browser.problems == []
 
-    # As if it had been silent for a while.
+    # Pretend that the server has been silent for a minute.
     await browser.run("answeredAt = new Date(Date.now() - 60_000)")
 
     async def says_so() -> bool:

@@ -25,7 +25,7 @@ DEADLOCK_TIMEOUT_S = 1.0
 
 @pytest.fixture
 async def locked(source_of: Callable[..., Awaitable[Source]]) -> AsyncIterator[Source]:
-    """A database in which a migration keeps table ``locked``."""
+    """A database in which a migration holds a lock on the table ``locked``."""
     source = await source_of("18")
     await source.execute("CREATE TABLE public.locked (i int)")
     async with await connect_plainly(source.dsn) as migration, migration.transaction():

@@ -104,7 +104,7 @@ async def test_poll_is_one_round_trip_under_5_ms(stage_of: StageOf, major: str) 
         for _ in range(50):
             await catalog.read(stage.admin)
         costs.append((_cpu_ms(stage.admin.info.backend_pid) - before) / 50)
-    # The others had to share the processor's caches with what else runs.
+    # Use the best sample: the others shared the CPU caches with other processes.
     assert min(costs) < 5.0
 
 
@@ -125,7 +125,7 @@ async def test_3600_polls_of_50_slots_keep_memory_flat(stage_of: StageOf) -> Non
 
 
 def _cpu_ms(pid: int) -> float:
-    """Return the CPU time of a process: how long it waits for a CPU is not its cost."""
+    """Return a process's CPU time, which excludes time spent waiting for a CPU."""
     fields = Path(f"/proc/{pid}/stat").read_text("ascii").rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) * 1000 / os.sysconf("SC_CLK_TCK")
 

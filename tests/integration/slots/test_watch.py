@@ -126,7 +126,7 @@ async def test_alarms_are_posted_and_shown_when_raised_and_cleared(
             assert shown.get(f"walferry_slot_lag_bytes{LABELS}", 0) > 6_000_000
             return shown
 
-        # It may have looked while that was being written.
+        # The watch may have polled while the WAL was still being written.
         shown = await eventually(shows_all)
         assert any('alarm="lag"' in name for name in shown)
         status = json.loads((await watch.get("/status"))[1])

@@ -15,13 +15,13 @@ _GATE_LIMIT_S = 10.0
 
 
 class WebhookReceiver:
-    """Attributes tell and take what a test wants.
+    """A webhook whose behaviour a test controls through its attributes.
 
     Attributes:
-        answers: status codes of the next answers; 200 beyond them.
-        bodies: what was posted.
-        resume_filter: answers wait until it is set.
-        url: where it listens, with a secret in the path.
+        answers: the status codes of the next responses; 200 after those.
+        bodies: the request bodies received.
+        resume_filter: responses wait until this is set.
+        url: its URL, with a secret in the path.
 
     """
 
@@ -53,7 +53,7 @@ class WebhookReceiver:
 
     @contextmanager
     def serving(self) -> Iterator[WebhookReceiver]:
-        """Serve as long as the context lasts."""
+        """Serve during the block."""
         thread = threading.Thread(target=self._server.serve_forever)
         thread.start()
         try:

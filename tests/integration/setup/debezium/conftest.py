@@ -14,7 +14,7 @@ JSON = "org.apache.kafka.connect.json.JsonConverter"
 
 
 class Worker:
-    """Its converters are those that Kafka ships: JSON with schemas."""
+    """A Connect worker with Kafka's default converters: JSON with schemas."""
 
     def __init__(self, properties, port):
         self.properties = properties

@@ -108,7 +108,7 @@ PAYLOADS = [
 
 
 def normalised(value):
-    """Debezium merges the members of an array's objects in the order of a hash set."""
+    """Ignore member order: Debezium merges an array's objects through a hash set."""
     return json.loads(value) if value and b'{"lines":[' in value else value
 
 

@@ -48,7 +48,7 @@ async def write(source, done):
 
 
 async def confirms(source):
-    """Wait until whoever has the slot confirms all that is committed by now."""
+    """Wait until the slot's consumer has confirmed everything committed so far."""
     end = await source.value("SELECT pg_current_wal_lsn()::text")
     query = (
         "SELECT confirmed_flush_lsn > %s FROM pg_replication_slots WHERE slot_name = %s"
@@ -56,7 +56,7 @@ async def confirms(source):
     await eventually(lambda: source.value(query, end, source.slot), 90)
 
 
-async def test_takeover_and_way_back_lose_nothing_and_keep_keys_in_order(
+async def test_takeover_and_rollback_lose_nothing_and_keep_keys_in_order(
     worker, source_of, topics, topic, tmp_path, monkeypatch
 ):
     source = await source_of("15")

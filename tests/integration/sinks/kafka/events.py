@@ -28,7 +28,7 @@ def event(
     timestamp_ms: Any = _NOW,
     partition_key: Any = _NOW,
 ) -> Event:
-    """Make an event; the partition goes by the key unless told otherwise."""
+    """Build an event, which is partitioned by its key unless specified otherwise."""
     event_id = str(uuid.uuid4())
     return Event(
         event_id=event_id,
@@ -43,12 +43,11 @@ def event(
 
 
 def events(topic: str, count: int, *, key: bytes = b"key") -> list[Event]:
-    """Make events of one key whose values are their numbers."""
+    """Build events for one key, with consecutive numbers as their values."""
     return [event(topic, key, str(number).encode()) for number in range(count)]
 
 
 def batch(*of: Event | Sequence[Event]) -> EventBatch:
-    """Make a batch of events."""
     flat: list[Event] = []
     for one in of:
         if isinstance(one, Event):
@@ -61,12 +60,12 @@ def batch(*of: Event | Sequence[Event]) -> EventBatch:
 
 
 def now_ms() -> int:
-    """Return the time as Kafka counts it."""
+    """Return the current time in epoch milliseconds."""
     return time.time_ns() // 1_000_000
 
 
 def options(bootstrap_servers: str, **changes: Any) -> KafkaSettings:
-    """Describe a broker to the sink; ``ssl_`` and ``sasl_`` begin names of a group."""
+    """Return sink settings; the prefixes ``ssl_`` and ``sasl_`` select a group."""
     ssl, sasl = (
         {
             name.removeprefix(group): changes.pop(name)
@@ -84,18 +83,17 @@ def options(bootstrap_servers: str, **changes: Any) -> KafkaSettings:
 
 
 def positions_in(settings: KafkaSettings, topic: str) -> KafkaPositions:
-    """Return the positions that a topic keeps."""
+    """Return a position store on a topic."""
     return KafkaPositions(settings.model_copy(update={"state_topic": topic}))
 
 
 def values(records: Sequence[Any]) -> list[bytes]:
-    """Return the values of records."""
     return [record.value for record in records]
 
 
 @contextlib.asynccontextmanager
 async def entered(sink: KafkaSink) -> AsyncIterator[KafkaSink]:
-    """Enter a sink, and fail when leaving it takes longer than it may."""
+    """Enter a sink, and fail if closing it exceeds its time limit."""
     await sink.__aenter__()
     try:
         yield sink

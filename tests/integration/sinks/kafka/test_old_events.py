@@ -29,7 +29,7 @@ pytestmark = pytest.mark.kafka
 HOUR_MS = 3_600_000
 
 
-# A broker that forgets a producer a minute after its newest record, by that one's time.
+# This broker expires a producer one minute after the timestamp of its newest record.
 FORGETS = {
     "producer.id.expiration.ms": "60000",
     "producer.id.expiration.check.interval.ms": "200",

@@ -36,7 +36,7 @@ pytestmark = pytest.mark.kafka
 
 @pytest.fixture(autouse=True)
 async def quiet(caplog: pytest.LogCaptureFixture) -> AsyncIterator[None]:
-    """The event loop complains of nothing: no lost exception, no lost task."""
+    """Assert that the event loop logs no unretrieved exception or destroyed task."""
     loop = asyncio.get_running_loop()
     error_messages: list[str] = []
     loop.set_exception_handler(
@@ -45,7 +45,7 @@ async def quiet(caplog: pytest.LogCaptureFixture) -> AsyncIterator[None]:
     yield
     gc.collect()
     await asyncio.sleep(0)
-    # Only servers have that callback: it is the test proxy's, cancelled with it.
+    # Only servers have this callback, so it comes from the cancelled test proxy.
     noise = "StreamReaderProtocol.connection_made"
     assert [text for text in error_messages if noise not in text] == []
     left = [task for task in asyncio.all_tasks() if task is not asyncio.current_task()]
@@ -287,7 +287,7 @@ async def test_killed_and_restarted_broker_gets_everything_once(
 
 @pytest.fixture
 def attempts() -> Iterator[list[str]]:
-    """What the library would say of its attempts to connect."""
+    """The warnings that aiokafka logs about its connection attempts."""
     texts: list[str] = []
 
     def note(record: logging.LogRecord) -> bool:
@@ -313,7 +313,7 @@ async def test_library_warnings_repeat_at_most_every_half_minute(
     await topics.create(topic)
 
     async with entered(KafkaSink(options(kafka_proxy.address))) as sink:
-        caplog.clear()  # the test's own admin client, before there was a sink
+        caplog.clear()  # drop what the test's admin client logged
         await (await sink.publish(batch(event(topic, b"key", b"a secret"))))
         await kafka_proxy.cut()
         await sink.publish(batch(event(topic)))

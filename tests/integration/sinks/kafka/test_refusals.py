@@ -50,7 +50,7 @@ async def produce_proxy(
 
 
 async def resend(sink: KafkaSink, given: list[Event], *, attempts: int) -> int:
-    """Do what sessions do: enter, publish, and again after a retryable failure."""
+    """Enter the sink and publish, retrying after a retryable error like a relay."""
     for attempt in range(1, attempts + 1):
         async with entered(sink):
             try:
@@ -271,7 +271,7 @@ async def test_future_timestamp_is_replaced(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
     """The database's clock may be ahead of the broker's."""
-    # The default of Kafka 4; before it a broker took any future.
+    # This is Kafka 4's default; earlier brokers accepted any future timestamp.
     an_hour = {"message.timestamp.after.max.ms": "3600000"}
     await topics.create(topic, configs=an_hour)
     given = [event(topic, b"key", b"early", timestamp_ms=now_ms() + 3 * DAY_MS)]
@@ -359,7 +359,7 @@ async def test_persistent_unknown_error_is_a_rejection_the_second_time(
 
 
 async def flow(sink: KafkaSink, topic: str, *, for_s: float) -> None:
-    """Deliver one event after the other."""
+    """Deliver events one at a time."""
     loop = asyncio.get_running_loop()
     end = loop.time() + for_s
     while loop.time() < end:
@@ -394,7 +394,7 @@ async def test_stalled_topic_ends_only_one_session(
                 await delivery
         assert sink.troubles == []
 
-    # Twice is the one that had no outcome when the first session ended.
+    # The duplicate is the event that was in flight when the first session ended.
     assert values(await topics.read_to_end(stalled)) == [b"0", b"0", b"1", b"2"]
 
 

@@ -28,7 +28,7 @@ OTHER = "User:somebody-else"
 
 @pytest.fixture
 def login(kafka_security: KafkaSecurity) -> Any:
-    """How the relay gets in under a name, for which there may be rules."""
+    """The settings to log in as a named user, to whom ACLs can apply."""
     return {
         "security_protocol": "SASL_PLAINTEXT",
         "sasl_username": kafka_security.user,

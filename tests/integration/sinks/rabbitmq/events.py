@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def sink_to(url: str, exchange: str, relay: str = "", **options: Any) -> RabbitmqSink:
-    """Return a sink of a relay that leads."""
+    """Return the sink of a leading relay."""
     settings = RabbitmqSettings(url=SecretStr(url), exchange=exchange, **options)
     sink = RabbitmqSink(settings, relay or exchange, MemoryPositions())
     sink.is_leader = True
@@ -24,7 +24,7 @@ def sink_to(url: str, exchange: str, relay: str = "", **options: Any) -> Rabbitm
 
 
 def event(number: int, route: str = "a.b", value: bytes | None = b"") -> Event:
-    """Return the event of a number."""
+    """Return the event with this number."""
     name = str(number)
     position = f"0000-{number:016X}-00000000".encode()
     return Event(
@@ -45,10 +45,9 @@ def batch(*numbers: int, route: str = "a.b") -> EventBatch:
 
 
 async def numbers(queues: Queues, queue: str, count: int) -> list[int]:
-    """Read so many messages; return their numbers."""
+    """Read ``count`` messages, and return their numbers."""
     return numbers_of(await queues.read(queue, count))
 
 
 def numbers_of(messages: list[Received]) -> list[int]:
-    """Return the numbers of messages."""
     return [int(one.value) for one in messages]

@@ -31,7 +31,7 @@ pytestmark = pytest.mark.rabbitmq
 
 @pytest.fixture
 def tls_port() -> Iterator[int]:
-    """A port for TLS beside the others of a broker."""
+    """An extra port for the broker's TLS listener."""
     lease = PortLease()
     yield lease.port
     lease.release()
@@ -73,7 +73,7 @@ async def test_failed_login_is_reported_without_the_password(
 async def test_password_file_is_read_for_every_connection(
     rabbitmq: LocalRabbitmq, queues: Queues, topic: str, tmp_path: Path
 ) -> None:
-    del queues  # makes the exchange
+    del queues  # the fixture creates the exchange
     file = tmp_path / "password"
     url = f"amqp://guest:old@127.0.0.1:{rabbitmq.port}"
     sink = sink_to(url, topic, password_file=file)

@@ -45,14 +45,14 @@ async def test_each_event_is_read_as_json_and_acknowledged(
             while len(found) < EVENTS:
                 line = await process.stdout.readline()
                 assert line, "it has ended"
-                if line.startswith(b"["):  # others are its log
+                if line.startswith(b"["):  # other lines are its log
                     found.append(json.loads(line))
 
-        # FastStream works on several at a time.
+        # FastStream handles several messages concurrently.
         found.sort(key=lambda one: int(one[0]))
         assert found == [[str(one), {"number": one}] for one in numbers]
     finally:
         process.terminate()
         await process.communicate()
-    # What was not acknowledged would be there again.
+    # Unacknowledged messages would have been requeued.
     assert await queues.read_to_end(topic, 30.0) == []

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.rabbitmq
 
 
 def finished(number: int, queue: str, exchange: str = "", **message: Any) -> EventBatch:
-    """Return the event of a row that holds a message for a queue."""
+    """Return an event that holds a prebuilt message for a queue."""
     given = {"exchange": exchange, "routing_key": queue} | message
     one = event(number, value=f'"{number}"'.encode())
     one.headers.insert(2, (PREBUILT_HEADER, json.dumps(given).encode()))
@@ -77,7 +77,7 @@ async def test_messages_wait_for_their_exchange_and_others_flow(
         async with asyncio.timeout(10):
             await held
 
-        # It is known now, and gone: the next connection looks again.
+        # Delete an exchange that the sink has seen: the next connection checks again.
         await queues.ask(commands.Exchange.Delete(exchange=missing))
         with pytest.raises(Exception, match=f"no exchange '{missing}'"):
             await (await sink.publish(finished(3, "a", missing)))

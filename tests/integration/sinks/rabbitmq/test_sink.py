@@ -114,7 +114,7 @@ async def test_events_nacked_by_a_full_queue_wait_for_room(
         await eventually(is_delivered)
         await delivery
 
-    # One at a time after the first refusal: none overtakes another, or comes again.
+    # After the first nack, messages go one at a time: no reordering, no duplicates.
     assert numbers_of(await queues.read_to_end(topic, 10.0)) == list(range(20))
 
 
@@ -196,7 +196,7 @@ async def test_broker_alarm_is_reported_and_pauses_the_timeout(
             waiting: Any = await sink.publish(batch(2, 3))
             lines = await eventually(lambda: sink.troubles)
             assert "blocks publishers: low on memory" in lines[0]
-            # It takes longer than the limit of a delivery.
+            # The alarm outlasts the delivery timeout.
             await asyncio.to_thread(set_alarm, rabbitmq, "memory", is_on=True)
             assert not waiting.done()
         finally:

@@ -32,7 +32,7 @@ pytestmark = pytest.mark.rabbitmq
 
 
 def stream_to(url: str, stream: str, **options: Any) -> StreamSink:
-    """Return a sink of a relay that leads."""
+    """Return the sink of a leading relay."""
     settings = RabbitmqSettings(
         url=SecretStr(url), exchange=stream, stream=True, **options
     )
@@ -42,7 +42,7 @@ def stream_to(url: str, stream: str, **options: Any) -> StreamSink:
 
 
 async def publish_one_by_one(sink: StreamSink, numbers: range) -> None:
-    """Send each event when the one before it is confirmed."""
+    """Send each event once the previous one is confirmed."""
     async with asyncio.timeout(20):
         for number in numbers:
             await (await sink.publish(batch(number)))
@@ -50,7 +50,7 @@ async def publish_one_by_one(sink: StreamSink, numbers: range) -> None:
 
 @pytest.fixture
 async def streams(rabbitmq: LocalRabbitmq, topic: str) -> Streams:
-    """A stream called ``topic``, and what reads it."""
+    """A stream named ``topic``, and a reader for it."""
     assert await stream_to(rabbitmq.stream_url, topic).make() == [
         f"stream {topic} created"
     ]
@@ -217,7 +217,7 @@ async def test_disk_alarm_is_reported_and_causes_no_duplicates(
         async with sink:
             await (await sink.publish(batch(0)))
             await asyncio.to_thread(set_alarm, rabbitmq, "disk", is_on=True)
-            # What reaches the broker at once with the first is still taken.
+            # Messages that reach the broker together with the first are still accepted.
             with pytest.raises(SinkUncertain, match="has not confirmed") as silent:
                 await publish_one_by_one(sink, range(1, 10))
         with pytest.raises(SinkUnavailable, match="has an alarm") as refused:

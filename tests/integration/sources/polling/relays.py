@@ -38,7 +38,7 @@ class PollingRelay(FileRelay):
         return line["reason"], line["remedy"]
 
     async def follow(self, remedy, **changes):
-        """Run the command with which a remedy ends."""
+        """Run the command at the end of a remedy."""
         return await self.succeeds(
             *shlex.split(remedy.rpartition("cdc ")[2]), **changes
         )

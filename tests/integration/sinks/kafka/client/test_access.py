@@ -35,7 +35,7 @@ WRONG = "wr0ng-Ä/@:%"
 
 
 def unsigned_token(*, lasts_s: int) -> str:
-    # One issued in the broker's present millisecond may count as of the future.
+    # The broker may consider a token issued in the current millisecond premature.
     issued = int(time.time()) - 60
     claims = {"sub": "relay", "iat": issued, "exp": issued + lasts_s}
     parts = [{"alg": "none"}, claims]
@@ -45,7 +45,7 @@ def unsigned_token(*, lasts_s: int) -> str:
 
 @pytest.fixture
 def token_provider() -> Iterator[str]:
-    """A provider of tokens that the broker takes because they are not signed."""
+    """Provides unsigned tokens, which the test broker accepts."""
     module = types.ModuleType("unsigned_tokens")
     module.__dict__["provide"] = lambda: unsigned_token(lasts_s=600)
     sys.modules[module.__name__] = module
@@ -123,10 +123,10 @@ async def test_token_login_succeeds(
     ("token", "reason"),
     [
         ("not a token", "OAUTHBEARER"),
-        # This refusal comes without an error code, and the library overlooks it.
+        # This rejection has no error code, and aiokafka overlooks it.
         (unsigned_token(lasts_s=1), "the token is refused"),
     ],
-    ids=["no token", "expired"],  # several workers have to find the same tests
+    ids=["no token", "expired"],  # all xdist workers must collect the same test ids
 )
 async def test_invalid_or_expired_token_is_denied(
     kafka_security: KafkaSecurity, token_provider: str, token: str, reason: str

@@ -149,7 +149,7 @@ async def test_slow_topic_creation_delays_no_other_topic(
     await topics.create(topic)
     port = local_kafka.port("PROXIED")
     async with KafkaProxy(port, listen_port=kafka_proxy_port) as proxy:
-        # One broker cannot have three replicas, so it is tried again and again.
+        # A single broker cannot host three replicas, so creation keeps being retried.
         changes = {"create_topics": True, "topic_replication": 3}
         async with entered(KafkaSink(options(proxy.address, **changes))) as sink:
             await sink.publish(batch(event(f"{topic}.new")))
@@ -230,7 +230,7 @@ async def test_batch_for_a_removed_partition_fails_on_an_idle_topic(
 
 
 async def deliver_in_turn(sink: KafkaSink, given: list[Event]) -> None:
-    """Publish the second once the client knows how many partitions there are now."""
+    """Publish the second event once the client knows the new partition count."""
     client = sink._session.sender.producer.connections
     first = await sink.publish(batch(given[0]))
 

@@ -43,11 +43,11 @@ pytestmark = pytest.mark.kafka
 
 RELAY = "shop.walferry"
 COORDINATOR = "__transaction_state"
-"""Whoever leads its only partition is the coordinator."""
+"""The leader of this topic's only partition is the transaction coordinator."""
 
 
 def event(topic: str, lsn: int, *, key: bytes = b"key", number: int = 0) -> Event:
-    """Make an event of the transaction that commits at an LSN."""
+    """Build an event whose transaction commits at the given LSN."""
     event_id = str(uuid.uuid4()).encode()
     headers: list[tuple[str, bytes | None]] = [
         ("id", event_id),
@@ -59,7 +59,7 @@ def event(topic: str, lsn: int, *, key: bytes = b"key", number: int = 0) -> Even
 
 
 class Relay:
-    """A relay's sink, with what its session does around it."""
+    """A sink, driven the way a relay's session drives it."""
 
     def __init__(self, settings: KafkaSettings) -> None:
         self.sink = KafkaSink(settings, f"walferry-{RELAY}")
@@ -67,7 +67,7 @@ class Relay:
 
     @contextlib.asynccontextmanager
     async def leading(self) -> AsyncIterator[KafkaSink]:
-        """Read the position, publish as the relay's only start, and leave."""
+        """Read the position and act as the leader during the block."""
         async with self.sink.positions as positions:
             stored = await positions.read(RELAY)
             self.term = 1 if stored is None else stored.term + 1
@@ -77,7 +77,7 @@ class Relay:
                 yield self.sink
 
     async def store(self, lsn: int) -> None:
-        """Store that everything up to a position is published."""
+        """Store a position at this LSN."""
         position = Position(
             name=RELAY,
             term=self.term,
@@ -97,7 +97,7 @@ class Relay:
 
 @pytest.fixture
 async def settings(kafka: Any, topic: str) -> KafkaSettings:
-    """Those of a relay whose positions nobody else keeps."""
+    """Sink settings with a position topic that is unique to this test."""
     given = options(kafka.bootstrap_servers, state_topic=f"{topic}.positions")
     await KafkaSink(given).positions.make()
     return given
@@ -464,7 +464,6 @@ async def test_unreadable_partition_delays_no_other_topic(
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[KafkaCluster]:
-    """Three brokers."""
     with KafkaCluster(KAFKA_VERSION) as running:
         yield running
 
@@ -578,7 +577,7 @@ async def test_open_transaction_is_ended_promptly(
 
 
 def _cut_coordinator(sink: KafkaSink) -> None:
-    """Have the fence ask somebody who never answers."""
+    """Point the fence at a coordinator that never responds."""
 
     class Silent:
         async def send(self, *_args: object, **_options: object) -> None:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.kafka
 
-# Within what a broker takes as a time of creation.
+# Record timestamps must be recent enough for the broker to accept them.
 NOW_MS = time.time_ns() // 1_000_000
 
 
@@ -121,7 +121,7 @@ async def test_open_transaction_is_not_waited_for(
         await producer.commit_transaction()
 
     async def has_both() -> bool:
-        # The answer to the commit may come before its marker is in the partition.
+        # The commit's response may arrive before its marker is in the partition.
         return await held(read_back, topic) == ["a", "b"]
 
     await eventually(has_both, 10.0, what="the committed record is seen")
@@ -183,7 +183,7 @@ async def test_unordered_timestamps_hide_no_record(
         wanted = {one for one, time_ms in times.items() if time_ms >= since_ms}
         assert wanted <= set(seen)
         assert len(seen) == len(set(seen))
-        # From the first of them on, and no earlier.
+        # Reading starts at the first matching record, and no earlier.
         assert times[seen[0]] >= since_ms
 
     assert await held(read_back, topic, since_ms=max(times.values()) + 1) == []
@@ -319,7 +319,7 @@ async def test_unreachable_broker_error_names_the_address() -> None:
 
 
 async def delete_before(servers: str, topic: str, offset: int) -> None:
-    """Have a partition begin at an offset, as retention does."""
+    """Delete a partition's records before an offset, as retention does."""
     admin = AIOKafkaAdminClient(bootstrap_servers=servers)
     await admin.start()
     try:

@@ -46,7 +46,7 @@ def document(number: int) -> bytes:
 async def store(
     kafka: Any, topics: Topics, topic: str
 ) -> AsyncIterator[KafkaPositions]:
-    """A store over a topic of its own that exists."""
+    """A position store on an existing topic that is unique to this test."""
     await topics.create(topic, configs=COMPACTED)
     async with positions_in(options(kafka.bootstrap_servers), topic) as entered:
         yield entered
@@ -361,7 +361,7 @@ async def test_fifty_thousand_records_are_read_in_a_few_seconds(
 
 @contextlib.asynccontextmanager
 async def transactional(servers: str, name: str) -> AsyncIterator[AIOKafkaProducer]:
-    """A producer that is no relay."""
+    """A transactional producer that is not a relay."""
     async with AIOKafkaProducer(
         bootstrap_servers=servers, transactional_id=name
     ) as producer:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.kafka
 
 _TOPIC = 1
-"""Where a setting is from: ``ConfigSource.DYNAMIC_TOPIC_CONFIG`` of Kafka."""
+"""Kafka's ``ConfigSource.DYNAMIC_TOPIC_CONFIG``."""
 
 
 async def found(store: KafkaPositions) -> CheckResult:
@@ -37,7 +37,7 @@ async def found(store: KafkaPositions) -> CheckResult:
 
 
 async def configs_of(servers: str, topic: str) -> dict[str, str]:
-    """Return the topic's own settings, without what the brokers have by default."""
+    """Return the topic's own configs, without the broker defaults."""
     admin = AIOKafkaAdminClient(bootstrap_servers=servers)
     await admin.start()
     try:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 async def pair_of(
     private_postgres: Callable[..., Any], tmp_path: Path
 ) -> AsyncIterator[Callable[..., Awaitable[StandbyPair]]]:
-    """``await pair_of("18")``: a primary, its standby, and what ``cdc init`` makes."""
+    """``await pair_of("18")`` returns a primary and its standby after ``cdc init``."""
     async with contextlib.AsyncExitStack() as stack:
 
         async def make(major: str = "18", plugin: str = "pgoutput") -> StandbyPair:

@@ -134,7 +134,7 @@ async def test_lost_wal_without_events_is_harmless(
     assert lost
     assert lost.isdisjoint(position.coverage.samples)
     assert left.coverage.horizon is not None
-    # An older sample's, or one that the new server has given since.
+    # It is now an older sample's horizon, or one from the new server.
     assert position.coverage.horizon != left.coverage.horizon
 
 
@@ -153,7 +153,8 @@ async def test_standby_may_be_promoted_while_streaming(
         )
 
         async def is_made() -> bool:
-            # It waits for a word of the primary.
+            # Creating a slot on a standby waits for a running-xacts record from the
+            # primary.
             await pair.source.execute("SELECT pg_log_standby_snapshot()")
             return making.done()
 

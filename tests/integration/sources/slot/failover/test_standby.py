@@ -41,7 +41,7 @@ async def test_standby_that_delays_delivery_is_named_in_the_status(
             return STANDBY_SLOT in notice and "standby" in notice
 
         await eventually(is_told, 30.0, what="the notice is in /status")
-        # A single event is held: that is no size to speak of.
+        # Only one event is held back, so the lag in bytes is negligible.
         slots = Command(capsys)
         target = Target(dsn=SecretStr(pair.dsn_of(pair.primary)))
         assert await slots(target, "why", pair.source.slot) == 0
