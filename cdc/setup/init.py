@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from cdc.errors import CdcError, SettingsError
 from cdc.parking.store import required_parking_place
 from cdc.setup.plan import UP_TO_DATE
+from cdc.sinks.stores.parking_table import TableParking
 from cdc.sources.registry import setup_of
 from cdc.table.requirements.init import refuse_unfit_tables, table_steps
 from cdc.table.requirements.plan import execute, read_catalog
@@ -34,8 +35,11 @@ async def make_source(settings: Settings, queues: Sequence[str] = ()) -> list[st
             done += await has_queues.make_queue(name)
     if config.on_refused == "park":
         done += await required_parking_place(sink).make()
-    elif config.on_refused == "skip" and sink.parking is not None:
-        # Skips are recorded there if possible; released relays skip without access.
+    elif sink.parking is not None and (
+        config.on_refused == "skip" or isinstance(sink.parking, TableParking)
+    ):
+        # The relay runs without it, but records skips there. After a stop,
+        # `cdc parked park` needs it, and the relay's role may not create tables.
         with suppress(CdcError, SlotError):
             done += await sink.parking.make()
     return done + await setup_of(settings).init(positions)

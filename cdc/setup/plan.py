@@ -117,12 +117,12 @@ async def _sink_steps(
     steps = []
     for store in tables_of(sink):
         place = await store.place()
-        if isinstance(store, TableParking) and settings.on_refused != "park":
-            continue
+        is_needed = settings.on_refused == "park" or not isinstance(store, TableParking)
         if not place.exists:
             creates = f"table {place.schema}.{store.name}"
             obstacles = catalog.obstacles_to_creating(place.schema)
-            steps.append(Step((), creates=creates, obstacles=obstacles))
-        elif place.grant:
+            if is_needed or not obstacles:
+                steps.append(Step((), creates=creates, obstacles=obstacles))
+        elif place.grant and is_needed:
             steps.append(Step((), obstacles=[f"{store.name} needs: {place.grant}"]))
     return [*steps, Step(sink.setup_sql(role))]
