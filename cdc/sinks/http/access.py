@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import re
 import ssl
 import time
 from typing import TYPE_CHECKING, Final
@@ -22,6 +23,9 @@ if TYPE_CHECKING:
 CONNECT_LIMIT_S: Final = 10.0
 _REREAD_S: Final = 1.0
 _MAX_FILE_BYTES: Final = 64 << 10
+_CERTIFICATE_ALERT: Final = re.compile(
+    r"ALERT_(\w*CERTIFICATE\w*|UNKNOWN_CA|HANDSHAKE_FAILURE)"
+)
 
 
 class Authorization:
@@ -83,6 +87,25 @@ async def probe(endpoint: Endpoint, tls: ssl.SSLContext | None) -> None:
     transport.abort()
 
 
+def refused_certificate(
+    endpoint: Endpoint, exc: BaseException | None
+) -> SinkUnavailable | None:
+    """Describe a TLS alert about the client certificate; None for any other error.
+
+    With TLS 1.3 it arrives after the handshake, in place of the first response.
+    """
+    while exc is not None and not isinstance(exc, ssl.SSLError):
+        exc = exc.__cause__
+    if alert := _CERTIFICATE_ALERT.search(getattr(exc, "reason", None) or ""):
+        return SinkUnavailable(
+            f"{endpoint.origin} refused the TLS handshake:"
+            f" {alert[1].lower().replace('_', ' ')}",
+            hint="if it requires a client certificate, set CDC_HTTP_SINK__CERTFILE and"
+            " CDC_HTTP_SINK__KEYFILE to one that it trusts",
+        )
+    return None
+
+
 def unreachable(endpoint: Endpoint, exc: BaseException) -> SinkUnavailable:
     """Describe a failure to connect."""
     if isinstance(exc, ssl.SSLCertVerificationError):
@@ -91,6 +114,8 @@ def unreachable(endpoint: Endpoint, exc: BaseException) -> SinkUnavailable:
             f" {getattr(exc, 'verify_message', exc)}",
             hint=certificate_remedy(exc, "CDC_HTTP_SINK__CAFILE"),
         )
+    if refusal := refused_certificate(endpoint, exc):
+        return refusal
     if isinstance(exc, ConnectionError) and exc.errno:
         reason = os.strerror(exc.errno)
     else:

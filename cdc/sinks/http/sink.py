@@ -168,7 +168,7 @@ class HttpSink(Sender):
             raise access.unreachable(endpoint, TimeoutError("timed out")) from None
         except (aiohttp.ClientError, OSError) as exc:
             # Its text may contain the whole URL.
-            raise SinkUncertain(
+            raise access.refused_certificate(endpoint, exc) or SinkUncertain(
                 f"{endpoint.origin} sent no valid response ({type(exc).__name__})",
                 hint="the receiver's log may have the cause",
             ) from None

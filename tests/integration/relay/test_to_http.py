@@ -9,7 +9,7 @@ from pathlib import Path
 import httpx
 import pytest
 from aiohttp import web
-from psycopg.conninfo import conninfo_to_dict
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from sqlalchemy import URL
 
 from cdc.testing.contract import Destination, SinkContract
@@ -181,6 +181,63 @@ async def test_sigterm_in_a_backlog_is_clean_and_repeats_little(shop, receiver):
         assert await relay.stop() == 0
     # Only a transaction that spans the last finished batch is repeated.
     assert len(receiver.ids) < 2010
+
+
+async def test_resnapshot_sends_what_a_lost_slot_missed(shop, receiver):
+    async with shop.relay() as relay:
+        await relay.streaming()
+        await shop.commit(20, keys=3)
+        await relay.shows(PUBLISHED, 20)
+        assert await relay.stop() == 0
+    await shop.source.drop_slot()
+    await shop.commit(100, keys=3)
+    async with shop.relay() as relay:
+        await relay.logged(event="giving_up", kind="slot_lost")
+    assert len(receiver.ids) == 20
+
+    code, _, err = await cdc("resnapshot", "--yes", settings=shop.settings)
+
+    assert code == 0, err
+    recovered = [int(json.loads(one.body)) for one in receiver.requests[-100:]]
+    for key in range(3):
+        assert [n for n in recovered if n % 3 == key] == [*range(key, 100, 3)]
+    assert "walferry-replay" in receiver.requests[-1].headers
+    async with shop.relay() as relay:
+        await relay.streaming()
+        await shop.commit(10, keys=3)
+        await shop.has(130)
+        assert await relay.stop() == 0
+    rows = await shop.source.fetch("SELECT id::text FROM outbox")
+    assert set(receiver.ids) == {row["id"] for row in rows}
+
+
+async def test_restricted_role_can_park_after_a_stop(source_of, receiver, topic):
+    source = await source_of("18", "pgoutput")
+    shop = Shop(source, receiver)
+    await source.execute(
+        f"CREATE ROLE {topic} LOGIN REPLICATION;"
+        f" ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO {topic}"
+    )
+    try:
+        code, _, err = await cdc("init", settings=shop.settings)
+        assert code == 0, err
+        shop.settings["CDC_POSTGRES__DSN"] = make_conninfo(source.dsn, user=topic)
+        shop.responds(lambda n: 200 if n else 422)
+        await shop.commit(10, keys=10)
+        async with shop.relay() as relay:
+            assert await relay.exited() == 5
+        remedy = logged(relay, "giving_up")[0]["remedy"]
+        (command,) = re.findall(r"cdc (parked park [\w-]+)", remedy)
+
+        code, _, err = await cdc(*command.split(), settings=shop.settings)
+
+        assert code == 0, err
+        async with shop.relay() as relay:
+            await relay.streaming()
+            await relay.shows("walferry_parked_events", 1)
+            await shop.has(9)
+    finally:
+        await source.execute(f"DROP OWNED BY {topic}; DROP ROLE {topic}")
 
 
 async def test_documented_receiver_applies_each_event_once(shop, receiver, monkeypatch):

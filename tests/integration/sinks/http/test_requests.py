@@ -3,6 +3,7 @@
 import asyncio
 import ssl
 import time
+from contextlib import closing, suppress
 
 import pytest
 from aiohttp import web
@@ -168,3 +169,56 @@ async def test_private_ca_must_be_named(tmp_path):
             await sink.send(event())
 
     assert receiver.ids == ["e1"]
+
+
+@pytest.fixture
+def mutual_tls(tmp_path):
+    """A server context that accepts only the certificate named client."""
+    for name in ("server", "client", "stranger"):
+        make_certificate(tmp_path, name)
+    tls = ssl.create_default_context(
+        ssl.Purpose.CLIENT_AUTH, cafile=tmp_path / "client.crt"
+    )
+    tls.verify_mode = ssl.CERT_REQUIRED
+    tls.load_cert_chain(tmp_path / "server.crt", tmp_path / "server.key")
+    return tls
+
+
+def sink_with_certificate(url, folder, name):
+    files = {"certfile": folder / f"{name}.crt", "keyfile": folder / f"{name}.key"}
+    return sink_for(url, cafile=folder / "server.crt", **files if name else {})
+
+
+async def test_client_certificate_is_presented(mutual_tls, tmp_path):
+    async with Receiver().listening(mutual_tls) as receiver:
+        async with sink_with_certificate(receiver.url, tmp_path, "client") as sink:
+            await sink.send(event())
+        # This server closes the connection without saying why.
+        async with sink_with_certificate(receiver.url, tmp_path, "") as sink:
+            with pytest.raises((SinkUncertain, SinkUnavailable)):
+                await sink.send(event())
+
+    assert receiver.ids == ["e1"]
+
+
+@pytest.mark.parametrize("name", ["", "stranger"])
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+async def test_refused_client_certificate_is_named(mutual_tls, tmp_path, name, version):
+    async def refuse_with_alert(reader, writer):
+        incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        session = mutual_tls.wrap_bio(incoming, outgoing, server_side=True)
+        with closing(writer), suppress(ConnectionError):
+            while data := await reader.read(4096):
+                incoming.write(data)
+                with suppress(ssl.SSLError):
+                    session.do_handshake()
+                writer.write(outgoing.read())
+
+    mutual_tls.maximum_version = version
+    async with await asyncio.start_server(refuse_with_alert, "127.0.0.1", 0) as server:
+        url = f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        with pytest.raises(SinkUnavailable) as caught:
+            async with sink_with_certificate(url, tmp_path, name) as sink:
+                await sink.send(event())
+
+    assert "CDC_HTTP_SINK__CERTFILE" in caught.value.hint
