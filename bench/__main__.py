@@ -33,6 +33,7 @@ from bench.report import Report
 from bench.session import Options, Session
 from bench.source import SETTINGS
 from bench.tables import tables
+from bench.to_http import http
 from cdc.errors import RequirementMissing
 
 if TYPE_CHECKING:
@@ -51,6 +52,7 @@ SCENARIOS: Final[Mapping[str, Callable[[Session], Awaitable[None]]]] = {
     "fleet": fleet,
     "audit": audit,
     "rabbitmq": rabbitmq,
+    "http": http,
     "peers": peers,
 }
 DEFAULT: Final = tuple(name for name in SCENARIOS if name != "peers")
