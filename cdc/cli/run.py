@@ -98,7 +98,9 @@ def demo(
     sink: Annotated[
         str,
         typer.Option(
-            metavar="NAME", help="kafka, rabbitmq (if installed), http or jsonl."
+            metavar="NAME",
+            help="A built-in sink, as in CDC_SINK. Kafka is downloaded; other brokers"
+            " must be installed.",
         ),
     ] = "kafka",
     source: Annotated[
@@ -113,7 +115,7 @@ def demo(
         ),
     ] = False,
 ) -> None:
-    """Try walferry on a temporary Postgres and Kafka, or RabbitMQ.
+    """Try walferry on a temporary Postgres and Kafka, or another sink.
 
     Takes a few minutes, and removes everything again.
     """

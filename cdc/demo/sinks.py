@@ -15,9 +15,10 @@ from aiokafka import AIOKafkaConsumer
 from aiokafka.admin import AIOKafkaAdminClient, NewTopic
 from pamqp import commands
 from pamqp.header import ContentHeader
+from redis.asyncio import Redis
 from typing_extensions import override
 
-from cdc.local import LocalKafka, LocalRabbitmq
+from cdc.local import LocalKafka, LocalRabbitmq, LocalRedis
 from cdc.sinks.rabbitmq.address import parse_url
 from cdc.sinks.rabbitmq.connection import connect
 from walferry.webhook import read_request
@@ -191,9 +192,30 @@ class _Http(DemoSink):
             await asyncio.sleep(_POLL_S)
 
 
+class _Redis(DemoSink):
+    @override
+    def start(self, servers: ExitStack, say: Callable[[str], None]) -> dict[str, str]:
+        say("starting Redis")
+        self._url = servers.enter_context(LocalRedis({"maxmemory": "1gb"})).url
+        return {"CDC_REDIS__URL": self._url}
+
+    @override
+    async def read(self, received: Received) -> None:
+        async with Redis.from_url(self._url, decode_responses=True) as client:
+            start = "-"
+            while True:
+                entries: Any = await client.xrange(TOPIC, start, count=1000)
+                for entry_id, fields in entries:
+                    received.add(fields, fields["cdc.key"])
+                    start = f"({entry_id}"
+                if not entries:
+                    await asyncio.sleep(_POLL_S)
+
+
 DEMO_SINKS: Final[Mapping[str, type[DemoSink]]] = {
     "kafka": _Kafka,
     "rabbitmq": _Rabbitmq,
     "jsonl": _Jsonl,
     "http": _Http,
+    "redis": _Redis,
 }

@@ -1,9 +1,8 @@
-"""Runs local Postgres, Kafka and RabbitMQ servers for the demo, tests and benchmarks.
+"""Runs local Postgres servers and brokers for the demo, tests and benchmarks.
 
 The servers listen only on loopback and write to temporary folders. They are stopped and
 their folders removed however the parent process exits. Start reading at
-``postgres.py``; ``processes.py`` and ``cleanup.py`` manage all three servers'
-processes.
+``postgres.py``; ``processes.py`` and ``cleanup.py`` manage all their processes.
 """
 
 from cdc.local.kafka import LocalKafka
@@ -11,6 +10,7 @@ from cdc.local.kafka_jars import DEFAULT_KAFKA_VERSION
 from cdc.local.ports import PortLease
 from cdc.local.postgres import LocalPostgres
 from cdc.local.rabbitmq import NEWEST_RABBITMQ, LocalRabbitmq
+from cdc.local.redis import LocalRedis
 
 __all__ = [
     "DEFAULT_KAFKA_VERSION",
@@ -18,5 +18,6 @@ __all__ = [
     "LocalKafka",
     "LocalPostgres",
     "LocalRabbitmq",
+    "LocalRedis",
     "PortLease",
 ]

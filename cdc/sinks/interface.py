@@ -174,6 +174,8 @@ class Sink(ABC):
         has_queues: whether it implements ``make_queue`` and ``check_queue``, for
             ``--queue``.
         taken: acknowledged events by topic, for the status page.
+        durability: for ``/status``: what the broker has done with an event before its
+            position is stored, if that depends on the broker's configuration.
         lost_topics: topics that were deleted, recreated or truncated after events were
             published to them, with the Unix time of the discovery in milliseconds.
         before_send: set by the relay. A sink that buffers events calls it right before
@@ -196,6 +198,7 @@ class Sink(ABC):
     has_queues: bool = False
     max_event_bytes: int | None = None
     taken: Mapping[str, Taken] = MappingProxyType({})
+    durability: str = ""
     lost_topics: Mapping[str, int] = MappingProxyType({})
     before_send: Callable[[], None] | None = None
     is_leader: bool = False

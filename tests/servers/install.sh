@@ -1,8 +1,8 @@
 #!/bin/sh
 # See to it that what the tests run and no Python package brings is installed: Debian's
-# Postgres 15 with wal2json, PgBouncer, RabbitMQ, openssl, curl, a headless browser for
-# the status page, and the tools that read the alert rules and the compose file. Nothing
-# is started here; the tests do that.
+# Postgres 15 with wal2json, PgBouncer, RabbitMQ, Redis, openssl, curl, a headless
+# browser for the status page, and the tools that read the alert rules and the compose
+# file. Nothing is started here; the tests do that.
 set -eu
 
 missing() {
@@ -12,6 +12,7 @@ missing() {
         echo postgresql-15 postgresql-15-wal2json
     [ -d /usr/lib/rabbitmq/lib ] || echo rabbitmq-server
     [ -x /usr/sbin/pgbouncer ] || command -v pgbouncer >/dev/null || echo pgbouncer
+    command -v redis-server >/dev/null || echo redis-server
     command -v openssl >/dev/null || echo openssl
     command -v curl >/dev/null || echo curl
     { command -v chromium-headless-shell || command -v chromium ||
@@ -54,6 +55,9 @@ case $packages in
 esac
 case $packages in
 *rabbitmq*) systemctl disable --quiet rabbitmq-server 2>/dev/null || true ;;
+esac
+case $packages in
+*redis*) systemctl disable --quiet redis-server 2>/dev/null || true ;;
 esac
 if [ -n "$(missing)" ]; then
     echo "still missing after apt-get: $(missing)" >&2

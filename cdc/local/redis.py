@@ -1,0 +1,122 @@
+"""Runs a Redis or Valkey server."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import signal
+import socket
+from typing import TYPE_CHECKING, Self
+
+from cdc.errors import RequirementMissing
+from cdc.local import cleanup
+from cdc.local.ports import LOOPBACK, PortLease
+from cdc.local.processes import Program
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from pathlib import Path
+
+_DEADLINE_S = 60.0
+
+
+class LocalRedis:
+    """A server on loopback, without a password, whose data lives as long as this does.
+
+    Args:
+        settings: entries for redis.conf. By default there are no snapshots, and there
+            is an append-only file.
+        program: the server's binary; by default the one on the PATH.
+
+    Attributes:
+        settings: may be changed before the next :meth:`start`.
+
+    """
+
+    def __init__(
+        self, settings: Mapping[str, str] | None = None, program: Path | None = None
+    ) -> None:
+        self._binary = str(program) if program else _installed()
+        self._lease = PortLease()
+        self._program: Program | None = None
+        self.port = self._lease.port
+        self.folder = cleanup.make_folder("redis")
+        self.log = self.folder / "server.log"
+        self.settings = {
+            "bind": LOOPBACK,
+            "port": str(self.port),
+            "save": '""',
+            "appendonly": "yes",
+            **(settings or {}),
+        }
+
+    def __enter__(self) -> Self:
+        try:
+            self.start()
+        except BaseException:
+            self.close()
+            raise
+        return self
+
+    def __exit__(self, *_exc: object) -> None:
+        self.close()
+
+    @property
+    def url(self) -> str:
+        """The URL for clients."""
+        return f"redis://{LOOPBACK}:{self.port}/0"
+
+    def start(self) -> None:
+        """Start the server, and wait until it has loaded its data."""
+        if self._program is None:
+            config = self.folder / "redis.conf"
+            lines = (f"{name} {value}\n" for name, value in self.settings.items())
+            config.write_text("".join(lines), "utf-8")
+            argv = [self._binary, str(config)]
+            self._program = Program(argv, log=self.log, cwd=self.folder)
+            self._program.wait_ready(self._is_ready, _DEADLINE_S)
+
+    def send(self, number: signal.Signals) -> None:
+        """Send the running server a signal, such as SIGSTOP."""
+        if self._program is not None:
+            self._program.send(number)
+
+    def stop(self) -> None:
+        """Shut the server down cleanly and keep its data."""
+        if self._program is not None:
+            self._program.send(signal.SIGTERM)
+            self._program.wait_end(_DEADLINE_S)
+        self._program = None
+
+    def kill(self) -> None:
+        """Kill the server with SIGKILL and keep its data."""
+        if self._program is not None:
+            self._program.kill()
+        self._program = None
+
+    def close(self) -> None:
+        """Kill the server, remove its data and release its port."""
+        try:
+            self.kill()
+        finally:
+            cleanup.remove_folder(self.folder)
+            self._lease.release()
+
+    def _is_ready(self) -> bool:
+        with (
+            contextlib.suppress(OSError),
+            socket.create_connection((LOOPBACK, self.port), timeout=5) as link,
+        ):
+            link.sendall(b"PING\r\n")
+            reply = link.recv(64)
+            return bool(reply) and not reply.startswith(b"-LOADING")
+        return False
+
+
+def _installed() -> str:
+    if found := shutil.which("redis-server") or shutil.which("valkey-server"):
+        return found
+    raise RequirementMissing(
+        "Redis is not installed",
+        hint="apt-get install redis-server, or brew install redis",
+    )

@@ -1,0 +1,5 @@
+"""Appends events to Redis Streams, and Celery tasks to kombu's lists.
+
+Start at ``sink``. ``session`` appends each event once, ``barrier`` makes the appends
+durable, and ``positions`` stores a position only after that.
+"""

@@ -1,0 +1,115 @@
+"""Waits until the appends so far are as durable as the server can make them."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import TYPE_CHECKING, Final
+
+from cdc.errors import SinkUncertain
+from cdc.sinks.redis.server import Durability
+from slots.text import counted
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from cdc.sinks.redis.connection import Connection
+    from cdc.sinks.redis.server import Server
+    from cdc.sinks.redis.settings import RedisSettings
+
+FSYNC_DELAY_S: Final = 2.0
+"""With ``appendfsync everysec``, a disk that keeps up has a write after this long."""
+
+_STEP_MS: Final = 1000
+_TROUBLE_S: Final = 5.0
+
+
+class Barrier:
+    """Runs on its own connection, which it blocks for up to a second at a time.
+
+    Attributes:
+        durability: as of the last call of :meth:`assess`.
+        trouble: what a slow wait is waiting for.
+
+    """
+
+    def __init__(self, connection: Connection, settings: RedisSettings) -> None:
+        self._connection = connection
+        self._settings = settings
+        self._appendfsync = ""
+        self._has_waitaof = False
+        self._turn = asyncio.Lock()
+        self._started = self._passed = 0
+        self.durability = Durability("", 0)
+        self.trouble = ""
+
+    async def probe(self) -> Server:
+        """Find out what the server offers; raise if the relay cannot use it."""
+        server = await self._connection.server()
+        server.require_usable()
+        ask = self._connection.ask_if_allowed
+        setting = await ask("CONFIG", "GET", "appendfsync")
+        self._appendfsync = setting[1].decode() if setting else ""
+        self._has_waitaof = await ask("WAITAOF", 0, 0, 1) is not None
+        self.assess(server)
+        return server
+
+    def assess(self, server: Server) -> Durability:
+        """Adapt to the server's current persistence and replicas."""
+        disk = server.disk(appendfsync=self._appendfsync, has_waitaof=self._has_waitaof)
+        self.durability = Durability(
+            disk if self._settings.wait_for_aof else "",
+            max(server.online_replicas, self._settings.min_replicas),
+        )
+        return self.durability
+
+    async def wait(self, touch: Callable[[Connection], Awaitable[None]]) -> None:
+        """Return once all earlier writes are durable. Concurrent calls share a wait.
+
+        Args:
+            touch: writes on the connection, and raises if the appends are gone.
+
+        """
+        needed = self._started + 1
+        async with self._turn:
+            if self._passed < needed:
+                self._started += 1
+                try:
+                    await self._wait(touch)
+                finally:
+                    self.trouble = ""
+                self._passed = self._started
+
+    async def _wait(self, touch: Callable[[Connection], Awaitable[None]]) -> None:
+        began_at = time.monotonic()
+        await touch(self._connection)
+        while missing := await self._missing():
+            what, remedy = missing
+            waited_s = time.monotonic() - began_at
+            text = f"{self._connection.where} has not confirmed {what}"
+            if waited_s > self._settings.timeout_s:
+                raise SinkUncertain(f"{text} in {waited_s:.0f} s", hint=remedy)
+            if waited_s > _TROUBLE_S:
+                self.trouble = f"{text}: {remedy}"
+        if self.durability.disk == "delay":
+            await asyncio.sleep(FSYNC_DELAY_S)
+            await touch(self._connection)
+
+    async def _missing(self) -> tuple[str, str] | None:
+        """Wait briefly; return what is still unconfirmed, and the remedy."""
+        await self.probe()  # a replica may have left, or the settings have changed
+        ask, (disk, replicas) = self._connection.ask, self.durability
+        step_ms = min(_STEP_MS, int(self._settings.timeout_s * 500) + 1)
+        # With `always`, the reply to a write follows its fsync.
+        if disk == "fsync" and self._has_waitaof:
+            is_synced, _ = await ask("WAITAOF", 1, 0, step_ms)
+            if not is_synced:
+                return "an fsync", (
+                    "check its disk; with appendfsync no, set"
+                    " CDC_REDIS__WAIT_FOR_AOF=false"
+                )
+        if replicas and await ask("WAIT", replicas, step_ms) < replicas:
+            return f"writes on {counted(replicas, 'replica')}", (
+                "check its replicas, and CDC_REDIS__MIN_REPLICAS"
+            )
+        return None

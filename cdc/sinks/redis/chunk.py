@@ -1,0 +1,124 @@
+"""Encodes a batch as the argument of the script that appends it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgpack
+import structlog
+
+from cdc.errors import RecordRefused, RecordTooLarge
+from cdc.outbox.event import reference_of, without_detected_headers
+from cdc.outbox.event_position import POSITION
+from cdc.outbox.headers import PREBUILT_HEADER
+from cdc.sinks.redis.address import parse_url
+from cdc.sinks.redis.entry import MAX_HEADERS, xadd
+from cdc.sinks.redis.task import Task
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from cdc.outbox import Event
+    from cdc.sinks.redis.connection import Connection
+    from cdc.sinks.redis.entry import Command
+    from cdc.sinks.redis.settings import RedisSettings
+
+_log = structlog.get_logger("cdc.sinks.redis")
+
+
+class Chunk:
+    """The commands for a batch's events, up to the first event that is rejected.
+
+    Attributes:
+        events: the event of each command; a task may have several commands.
+        refusal: why the event after the last one is rejected, if any is.
+
+    """
+
+    def __init__(self, connection: Connection, settings: RedisSettings) -> None:
+        self._connection = connection
+        self._settings = settings
+        self._commands: list[Command] = []
+        self._positions: list[bytes] = []
+        self._task_topics: set[str] = set()
+        self._bindings: dict[str, list[bytes]] = {"": []}
+        self.events: list[Event] = []
+        self.refusal: RecordRefused | None = None
+
+    async def fill(self, events: Sequence[Event], appended: bytes | None) -> None:
+        """Encode the events after the position ``appended``; all if that is None."""
+        most = self._settings.max_event_bytes
+        try:
+            for event in events:
+                headers, position = dict(event.headers), b""
+                if appended is not None:
+                    position = headers[POSITION] or b""
+                    if position <= appended:
+                        continue
+                if event.size_bytes > most or len(event.headers) > MAX_HEADERS:
+                    event = self._within_limits(event)  # noqa: PLW2901
+                if PREBUILT_HEADER in headers:
+                    await self._add_task(event, position)
+                    continue
+                self._commands.append(xadd(event))
+                self._positions.append(position)
+                self.events.append(event)
+        except RecordRefused as exc:
+            self.refusal = exc
+
+    def pack(self) -> tuple[list[str | bytes], bytes]:
+        """Return the keys that the commands write, and the script's argument."""
+        keys = {one[1]: one[0] for one in self._commands if one[0] != "PUBLISH"}
+        streams = [key for key, command in keys.items() if command == "XADD"]
+        content = self._commands, self._positions, streams, [*self._task_topics]
+        # Redis' MessagePack decoder predates the type for binary data.
+        return [*keys], msgpack.packb(content, use_bin_type=False)
+
+    async def _add_task(self, event: Event, position: bytes) -> None:
+        database = parse_url(self._settings.url.get_secret_value()).database
+        try:
+            task = Task(event, database=database, prefix=self._settings.task_key_prefix)
+            key = task.bindings_key
+            if key not in self._bindings:
+                self._bindings[key] = await self._connection.ask("SMEMBERS", key)
+            commands = task.commands(self._bindings[key])
+        except ValueError as exc:
+            raise refusal_of(
+                event, str(exc), "correct the task's routing, or CDC_REDIS__URL"
+            ) from None
+        self._task_topics.add(event.topic)
+        for command in commands:
+            self._commands.append(command)
+            self._positions.append(position if command is commands[-1] else b"")
+            self.events.append(event)
+
+    def _within_limits(self, event: Event) -> Event:
+        size, most = len(event.value or b""), self._settings.max_event_bytes
+        if size > most:
+            raise RecordTooLarge(
+                f"event {event.event_id} is too large: {size} bytes, {most} are"
+                " allowed",
+                hint="raise CDC_REDIS__MAX_EVENT_BYTES",
+                topic=event.topic,
+                limit_bytes=most + 1,
+                size_bytes=size,
+                event_position=reference_of(event.headers),
+            )
+        if len(event.headers) <= MAX_HEADERS:
+            return event
+        reason = f"it has {len(event.headers)} headers, {MAX_HEADERS} are allowed"
+        plain = without_detected_headers(event)
+        if plain is None or len(plain.headers) > MAX_HEADERS:
+            raise refusal_of(event, reason, "move some headers into the payload")
+        _log.warning(
+            "headers_dropped", event_id=event.event_id, topic=event.topic, reason=reason
+        )
+        return plain
+
+
+def refusal_of(event: Event, reason: str, remedy: str) -> RecordRefused:
+    return RecordRefused(
+        f"event {event.event_id} was rejected: {reason}",
+        hint=remedy,
+        event_position=reference_of(event.headers),
+    )

@@ -1,0 +1,73 @@
+"""An event as a stream entry, and back. Pure.
+
+The fields are ``cdc.key``, ``cdc.payload`` and then the headers, in order. Rows cannot
+set a header that begins with ``cdc.``, so no name collides. Redis has no null: a null
+key or payload is omitted, and a null header is a field ``cdc.null`` with its name.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from cdc.sinks.reader import Record
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from cdc.outbox import Event
+
+Command: TypeAlias = list[str | bytes]
+
+MAX_HEADERS: Final = 3000
+"""Lua passes at most 8,000 values to a command."""
+
+_SEQUENCES: Final = 1_000_000
+
+
+class EntryId(int):
+    """An entry's id as an increasing number, which prints as Redis writes it."""
+
+    __slots__ = ()
+
+    @classmethod
+    def parse(cls, text: bytes) -> EntryId:
+        time_ms, sequence = map(int, text.split(b"-"))
+        return cls(time_ms * _SEQUENCES + min(sequence, _SEQUENCES - 1))
+
+    @property
+    def time_ms(self) -> int:
+        """When the entry was appended, by the server's clock."""
+        return self // _SEQUENCES
+
+    def __str__(self) -> str:
+        return f"{self.time_ms}-{self % _SEQUENCES}"
+
+
+def xadd(event: Event) -> Command:
+    """Return the command that appends an event to its stream."""
+    command: Command = ["XADD", event.topic, "*"]
+    if event.key is not None:
+        command += "cdc.key", event.key
+    if event.value is not None:
+        command += "cdc.payload", event.value
+    for header in event.headers:
+        command += ("cdc.null", header[0]) if header[1] is None else header  # type: ignore[arg-type]
+    return command
+
+
+def record_of(entry_id: bytes, fields: Sequence[bytes]) -> Record:
+    """Decode an entry, which may be another producer's."""
+    key = payload = None
+    headers: list[tuple[str, bytes | None]] = []
+    for name, value in zip(fields[::2], fields[1::2], strict=True):
+        if name == b"cdc.key":
+            key = value
+        elif name == b"cdc.payload":
+            payload = value
+        elif name == b"cdc.null":
+            headers.append((value.decode(errors="replace"), None))
+        else:
+            headers.append((name.decode(errors="replace"), value))
+    event_id = (dict(headers).get("id") or b"").decode(errors="replace")
+    offset = EntryId.parse(entry_id)
+    return Record(event_id, key, payload, headers, offset.time_ms, 0, offset)

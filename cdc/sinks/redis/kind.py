@@ -1,0 +1,35 @@
+"""The descriptor of the Redis sink."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from cdc.outbox import Template
+from cdc.sinks.interface import Naming
+from cdc.sinks.kind import SinkKind
+from cdc.sinks.redis.keys import check_stream_name
+from cdc.sinks.redis.settings import RedisSettings
+
+if TYPE_CHECKING:
+    from cdc.sinks.kind import OutboxNaming
+
+_NEEDS_HEADERS: Final = "it is a Celery task: set CDC_OUTBOX__COLUMNS__HEADERS=headers"
+
+
+def _naming(_settings: RedisSettings, outbox: OutboxNaming) -> Naming:
+    no_finished = "" if outbox.has_headers_column else _NEEDS_HEADERS
+    return Naming(outbox.topic, check_stream_name, no_finished)
+
+
+def _check_topic(template: str) -> None:
+    if wrong := check_stream_name(Template.parse(template).text):
+        raise ValueError(wrong)
+
+
+KIND: Final = SinkKind(
+    group="redis",
+    settings=RedisSettings,
+    naming=_naming,
+    check_topic=_check_topic,
+    sentences={"redis_not_durable": "{reason}", "redis_lost_writes": "{reason}"},
+)

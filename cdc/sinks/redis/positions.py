@@ -1,0 +1,104 @@
+"""Stores the position in Postgres, once Redis has made its events durable."""
+
+from __future__ import annotations
+
+import json
+import secrets
+import time
+from contextlib import suppress
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Final
+
+from pydantic import TypeAdapter, ValidationError
+
+from cdc.position import parse
+from cdc.position.losses import lost_topics
+from cdc.sinks.redis.connection import connect
+from cdc.sinks.redis.keys import keys_of, state_key
+from cdc.sinks.redis.receipt import Receipt
+from cdc.sinks.stores.position_table import TablePositions
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Sequence
+
+    from cdc.sinks import StoredPosition
+    from cdc.sinks.redis.settings import RedisSettings
+    from slots.postgres import Target
+
+_MEMBER: Final = "redis"
+_RECEIPT: Final = TypeAdapter(Receipt)
+
+
+class RedisPositions(TablePositions):
+    """Adds the receipt to the relay's position, so that one write stores both.
+
+    Attributes:
+        receipt: the stored one.
+        make_durable: set while a leader appends; returns the receipt to store.
+        losses: when each topic was found to have lost events, in Unix milliseconds.
+
+    """
+
+    def __init__(
+        self,
+        source: Target,
+        schemas: Sequence[str],
+        settings: RedisSettings,
+        relay: str,
+    ) -> None:
+        super().__init__(source, fallbacks=schemas)
+        self._settings = settings
+        self._relay = relay
+        self._last: StoredPosition | None = None
+        self.receipt = Receipt(state_id=secrets.token_hex(4))
+        self.make_durable: Callable[[], Awaitable[Receipt]] | None = None
+        self.losses: dict[str, int] = {}
+
+    async def read(self, name: str) -> StoredPosition | None:
+        stored = await super().read(name)
+        if name == self._relay:
+            self._last = stored
+            members = json.loads(stored.document) if stored else None
+            # Another sink's position has no receipt.
+            if isinstance(members, dict):
+                with suppress(ValidationError):
+                    self.receipt = _RECEIPT.validate_python(members.get(_MEMBER))
+        return stored
+
+    async def write(self, kept: StoredPosition) -> None:
+        """Wait for the durability barrier, and then store the position."""
+        if kept.name != self._relay:
+            await super().write(kept)
+            return
+        receipt = await self.make_durable() if self.make_durable else self.receipt
+        document = kept.document
+        with suppress(ValueError):  # an unreadable position is the relay's to report
+            if self.losses:
+                # The new receipt erases the evidence, so the alarm must not come later.
+                position = parse(document)
+                lost = lost_topics(position, self.losses, time.time() * 1000)
+                document = position.with_recovery(lost_topics=lost).document()
+        members = {**json.loads(document), _MEMBER: asdict(receipt)}
+        await super().write(kept._replace(document=json.dumps(members).encode()))
+        self._last, self.receipt = kept, receipt
+
+    async def store_losses(self) -> None:
+        """Store the alarm now: a crash, or later appends, would hide the loss."""
+        if self._last is not None:
+            await self.write(self._last)
+
+    async def newest_published(self) -> str:
+        async with connect(self._settings) as connection:
+            position: bytes | None = await connection.ask("HGET", self._key, "position")
+        return (position or b"").decode()
+
+    async def remove_position(self, name: str) -> None:
+        """Remove the relay's keys too, first: only the position names its state."""
+        if name == self._relay:
+            async with connect(self._settings) as connection:
+                await connection.ask("DEL", self._key, *keys_of(name))
+        await super().remove_position(name)
+
+    @property
+    def _key(self) -> str:
+        return state_key(self._relay, self.receipt.state_id)

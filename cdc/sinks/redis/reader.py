@@ -1,0 +1,116 @@
+"""Reads streams back, for recovery, audit and trace."""
+
+from __future__ import annotations
+
+import math
+from contextlib import AsyncExitStack
+from typing import TYPE_CHECKING, Any, Final
+
+from cdc.sinks.reader import Cleanup, PartitionStart, RecordReader, Retained
+from cdc.sinks.redis.connection import connect
+from cdc.sinks.redis.entry import EntryId, record_of
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Mapping, Sequence
+    from typing import Self
+
+    from cdc.sinks.reader import Record
+    from cdc.sinks.redis.connection import Connection
+    from cdc.sinks.redis.keys import Keys
+    from cdc.sinks.redis.settings import RedisSettings
+
+_CHUNK_BYTES: Final = 1 << 20
+_MAX_COUNT: Final = 1000
+
+
+class StreamReader(RecordReader):
+    """A stream is a topic with one partition, and an entry's id is its offset."""
+
+    _connection: Connection
+
+    def __init__(self, settings: RedisSettings, keys: Keys) -> None:
+        self._settings = settings
+        self._keys = keys
+        self._stack = AsyncExitStack()
+        self._entered = 0
+
+    async def __aenter__(self) -> Self:
+        if not self._entered:
+            opening = connect(self._settings)
+            self._connection = await self._stack.enter_async_context(opening)
+        self._entered += 1
+        return self
+
+    async def __aexit__(self, *exc: object) -> None:
+        self._entered -= 1
+        if not self._entered:
+            await self._stack.aclose()
+
+    async def records(
+        self, topic: str, *, since_ms: int = 0, partition: int | None = None
+    ) -> AsyncGenerator[list[Record], None]:
+        del partition
+        stream = await self._describe(topic)
+        start, count = b"%d" % max(0, since_ms), 4
+        while stream and (
+            entries := await self._connection.ask(
+                "XRANGE", topic, start, stream[b"last-generated-id"], "COUNT", count
+            )
+        ):
+            yield [record_of(*entry) for entry in entries]
+            if entries[-1][0] == stream[b"last-generated-id"]:
+                return
+            start = b"(" + entries[-1][0]
+            # XRANGE has no limit in bytes, so the count follows the entries' size.
+            largest = max(sum(map(len, fields)) for _, fields in entries)
+            count = min(_CHUNK_BYTES // (largest + 1) + 1, 4 * count, _MAX_COUNT)
+
+    async def retained(self, topic: str) -> Retained:
+        stream = await self._describe(topic)
+        if not stream or stream[b"entries-added"] == stream[b"length"]:
+            return Retained(exists=bool(stream))
+        first = stream[b"first-entry"] or [stream[b"last-generated-id"]]
+        return Retained(floor_ms=EntryId.parse(first[0]).time_ms)
+
+    async def cleanup(self, topic: str) -> Cleanup:
+        """Only trimming explains an absent entry; tasks leave their queue anyway."""
+        ask, settings = self._connection.ask, self._settings
+        if await ask("SISMEMBER", self._keys.tasks, topic):
+            return Cleanup([PartitionStart(is_truncated=True, first_ms=None)])
+        floor_ms = (await self.retained(topic)).floor_ms
+        seconds, _ = await ask("TIME")
+        limit_ms = (int(seconds) + 1 - settings.keep_s) * 1000
+        return Cleanup(
+            [PartitionStart(floor_ms is not None, floor_ms)],
+            # Without the relay's trimming, the policy is someone else's.
+            expiry_limit_ms=limit_ms if settings.trim else math.inf,
+        )
+
+    async def topics(self) -> list[str]:
+        names = await self._connection.ask("SMEMBERS", self._keys.streams)
+        return sorted(name.decode() for name in names)
+
+    async def group_offsets(self, topic: str) -> Mapping[str, Mapping[int, int]]:
+        """Return the first entry that each group has not acknowledged."""
+        ask, offsets = self._connection.ask, {}
+        groups = (
+            await ask("XINFO", "GROUPS", topic) if await self._exists(topic) else []
+        )
+        for group in map(_named, groups):
+            _, oldest, *_ = await ask("XPENDING", topic, group[b"name"])
+            unread = EntryId.parse(group[b"last-delivered-id"]) + 1
+            name = group[b"name"].decode(errors="replace")
+            offsets[name] = {0: EntryId.parse(oldest) if oldest else unread}
+        return offsets
+
+    async def _exists(self, topic: str) -> bool:
+        return bool(await self._connection.ask("TYPE", topic) == b"stream")
+
+    async def _describe(self, topic: str) -> dict[bytes, Any]:
+        if not await self._exists(topic):
+            return {}
+        return _named(await self._connection.ask("XINFO", "STREAM", topic))
+
+
+def _named(reply: Sequence[Any]) -> dict[bytes, Any]:
+    return dict(zip(reply[::2], reply[1::2], strict=True))

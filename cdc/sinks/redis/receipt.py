@@ -1,0 +1,47 @@
+"""What Postgres remembers of the appends to Redis. Pure.
+
+A Redis that restarts empty looks like a new one, so the evidence has to be elsewhere.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+_MAX_TOPICS: Final = 50
+"""Topics come from rows, and the stored position has to stay small."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Receipt:
+    """How far Redis has acknowledged a relay's appends.
+
+    Attributes:
+        state_id: part of the name of the relay's state in Redis.
+        serial: the number of the last append.
+        topics: the number of the last append to each of the most recent topics.
+
+    """
+
+    state_id: str
+    serial: int = 0
+    topics: dict[str, int] = field(default_factory=dict)
+
+    def after(self, serial: int, topics: Iterable[str]) -> Receipt:
+        """Return the receipt that includes another append."""
+        known = self.topics | dict.fromkeys(topics, serial)
+        if len(known) > _MAX_TOPICS:
+            known = dict(sorted(known.items(), key=lambda one: one[1])[-_MAX_TOPICS:])
+        return replace(self, serial=serial, topics=known)
+
+    def lost_topics(self, serial: int) -> list[str]:
+        """Return the topics that lack events if Redis has appends up to ``serial``."""
+        return [topic for topic, last in self.topics.items() if last > serial]
+
+    def rewound(self, serial: int) -> Receipt:
+        """Return the receipt without the appends after ``serial``."""
+        topics = {topic: min(last, serial) for topic, last in self.topics.items()}
+        return replace(self, serial=min(self.serial, serial), topics=topics)

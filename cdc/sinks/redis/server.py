@@ -1,0 +1,102 @@
+"""What a server's ``INFO`` means for the relay. Pure."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import Final, Literal, NamedTuple, TypeAlias
+
+from cdc.errors import RequirementMissing, SinkUnavailable
+
+INFO: Final = ("INFO", "server", "memory", "persistence", "replication")
+"""Managed services forbid ``CONFIG``, but not this."""
+
+_OLDEST_MAJOR: Final = 7
+"""Earlier versions cannot run a script that frees memory on a full server."""
+
+Disk: TypeAlias = Literal["fsync", "delay", ""]
+
+
+class Durability(NamedTuple):
+    """What the relay waits for before it stores a position.
+
+    Attributes:
+        disk: a confirmed fsync, a delay that normally covers one, or nothing.
+        replicas: how many must have the writes.
+
+    """
+
+    disk: Disk
+    replicas: int
+
+    def __str__(self) -> str:
+        parts = [self.disk, "replicas" if self.replicas else ""]
+        return "+".join(filter(None, parts)) or "memory"
+
+
+@dataclass(frozen=True, slots=True)
+class Server:
+    """The fields of ``INFO``, and how messages name the server."""
+
+    where: str
+    fields: dict[str, str]
+
+    @classmethod
+    def parse(cls, where: str, info: bytes) -> Server:
+        lines = info.decode(errors="replace").splitlines()
+        return cls(where, dict(line.split(":", 1) for line in lines if ":" in line))
+
+    @property
+    def product(self) -> str:
+        """Its name and version."""
+        if version := self.fields.get("valkey_version"):
+            return f"Valkey {version}"
+        return f"Redis {self.fields.get('redis_version', '')}".strip()
+
+    def number(self, name: str) -> int:
+        """Return a numeric field; 0 if the server omits it."""
+        found = re.match(r"\d+", self.fields.get(name, ""))
+        return int(found[0]) if found else 0
+
+    def require_usable(self) -> None:
+        """Raise RequirementMissing, or SinkUnavailable for a replica."""
+        mode = self.fields.get("server_mode") or self.fields.get("redis_mode")
+        if mode in ("cluster", "sentinel"):
+            raise RequirementMissing(
+                f"{self.where} runs as Redis {mode.title()}, which is not supported",
+                hint="set CDC_REDIS__URL to a standalone primary",
+            )
+        if self.number("redis_version") < _OLDEST_MAJOR:
+            raise RequirementMissing(
+                f"{self.where} is {self.product}",
+                hint="use Redis 7 or later, or Valkey",
+            )
+        if self.fields.get("role") == "slave":
+            raise SinkUnavailable(
+                f"{self.where} is a replica",
+                hint="set CDC_REDIS__URL to the primary; during a failover this is"
+                " temporary",
+            )
+        policy = self.fields.get("maxmemory_policy", "")
+        if policy.startswith("allkeys-") and self.number("maxmemory"):
+            raise RequirementMissing(
+                f"{self.where} has maxmemory-policy {policy}, which evicts whole"
+                " streams and task queues",
+                hint="CONFIG SET maxmemory-policy noeviction",
+            )
+
+    @property
+    def online_replicas(self) -> int:
+        """The replicas that could be promoted now."""
+        return sum(
+            name.startswith("slave") and "state=online" in value
+            for name, value in self.fields.items()
+        )
+
+    def disk(self, *, appendfsync: str, has_waitaof: bool) -> Disk:
+        """Choose the wait for the disk; ``appendfsync`` is empty if it is unknown."""
+        if not self.number("aof_enabled") or appendfsync == "no":
+            return ""
+        # With everysec, Valkey 9.1 answers WAITAOF before the fsync.
+        is_trusted = has_waitaof and "valkey_version" not in self.fields
+        return "fsync" if is_trusted or appendfsync == "always" else "delay"

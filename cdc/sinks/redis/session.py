@@ -1,0 +1,197 @@
+"""Appends batches in order, from entering the sink to leaving it.
+
+A leader first claims the relay's state in Redis. That fences earlier sessions, and
+tells it the position of their last event, up to which it omits what is resent. Each
+append stores its last position in the same script, so the two are never apart.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from cdc.errors import SinkUncertain
+from cdc.outbox.event import position_of
+from cdc.sinks.redis import scripts
+from cdc.sinks.redis.chunk import Chunk, refusal_of
+from cdc.sinks.redis.connection import error_of
+from cdc.sinks.redis.keys import keys_of, state_key
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+    from typing import Any
+
+    from cdc.errors import CdcError
+    from cdc.outbox import Event, EventBatch
+    from cdc.sinks.redis.barrier import Barrier
+    from cdc.sinks.redis.connection import Connection
+    from cdc.sinks.redis.receipt import Receipt
+    from cdc.sinks.redis.settings import RedisSettings
+
+_FULL_POLL_S: Final = 0.25
+_UNUSABLE_KEY: Final = ("WRONGTYPE", "exhausted the last possible ID")
+_MIB: Final = 1 << 20
+
+_log = structlog.get_logger("cdc.sinks.redis")
+
+
+class Session:
+    """One session's appends. The caller runs one :meth:`append` at a time.
+
+    Args:
+        receipt: the stored one.
+        on_deleted: called with streams that turn out to have been deleted.
+
+    Attributes:
+        receipt: includes the appends that are not durable yet.
+        trouble: why appending is paused; empty if it is not.
+
+    """
+
+    def __init__(
+        self,
+        connection: Connection,
+        barrier: Barrier,
+        settings: RedisSettings,
+        relay: str,
+        receipt: Receipt,
+        on_deleted: Callable[[Iterable[str]], None],
+    ) -> None:
+        self._connection = connection
+        self._barrier = barrier
+        self._settings = settings
+        self._keys = keys_of(relay)
+        self._state = state_key(relay, receipt.state_id)
+        self._on_deleted = on_deleted
+        self._owner = self._history = ""
+        self._appended = b""
+        self.receipt = self._durable = receipt
+        self.trouble = ""
+
+    async def claim(self, history: str) -> list[str]:
+        """Become the only session that appends; return the topics that lost events."""
+        self._owner, self._history = secrets.token_hex(8), history
+        count, last_history, position = await self._connection.ask(
+            "EVAL", scripts.CLAIM, 1, self._state, self._owner
+        )
+        # In another history, the same position may belong to another event.
+        if last_history == history.encode():
+            self._appended = position
+        serial = int(count or 0)
+        lost = self.receipt.lost_topics(serial)
+        self._durable = self.receipt.rewound(serial)
+        self.receipt = self._durable.after(serial, ())
+        return lost
+
+    def has(self, event: Event) -> bool:
+        """Return whether an earlier session has appended an event."""
+        return b"" < position_of(event.headers).encode() <= self._appended
+
+    def is_streamed(self, batch: EventBatch) -> bool:
+        """Return whether a batch is resent until a position after it is stored."""
+        has_position = position_of(batch.events[0].headers)
+        return bool(self._owner and has_position and not batch.is_late)
+
+    async def encode(self, batch: EventBatch) -> Chunk:
+        """Encode the events that are not appended yet."""
+        chunk, is_streamed = (
+            Chunk(self._connection, self._settings),
+            self.is_streamed(batch),
+        )
+        await chunk.fill(batch.events, self._appended if is_streamed else None)
+        if chunk.refusal and not is_streamed:
+            # Nothing would keep the earlier events from being appended twice.
+            raise chunk.refusal
+        return chunk
+
+    async def append(
+        self, chunk: Chunk, topics: Iterable[str], before_send: Callable[[], None]
+    ) -> None:
+        """Append a chunk, waiting for memory if necessary; raise what stops it."""
+        serial, done, failure = self.receipt.serial, 0, b""
+        if chunk.events:
+            serial, done, failure, deleted = await self._run(chunk, before_send)
+            self._on_deleted(name.decode() for name in deleted)
+        if self._owner:
+            self.receipt = self.receipt.after(serial, topics)
+        if failure:
+            raise self._error_at(chunk.events[done], failure.decode(errors="replace"))
+        if chunk.refusal:
+            raise chunk.refusal
+
+    async def make_durable(self) -> Receipt:
+        """Wait for the barrier; return the receipt that it covers."""
+        receipt = self.receipt
+        if not self._owner or receipt.serial > self._durable.serial:
+            await self._barrier.wait(self._touch)
+        self._durable = receipt
+        return receipt
+
+    async def verify(self) -> None:
+        """Raise unless the relay's state is still there, and still this session's."""
+        if self._owner:
+            owner = await self._connection.ask("HGET", self._state, "owner")
+            if owner != self._owner.encode():
+                raise self._fenced()
+
+    async def _run(self, chunk: Chunk, before_send: Callable[[], None]) -> list[Any]:
+        written, content = chunk.pack()
+        keys = [self._state, self._keys.streams, self._keys.tasks, *written]
+        percent = self._settings.max_memory_percent
+        while True:
+            before_send()
+            outcome, *details = await self._connection.ask(
+                *("EVAL", scripts.APPEND, len(keys), *keys),
+                *(self._owner, self._history, percent, content),
+            )
+            if outcome == b"fenced":
+                raise self._fenced()
+            if outcome == b"done":
+                if self.trouble:
+                    _log.info("delivery_resumed")
+                self.trouble = ""
+                return list(details)
+            self._pause(*details)
+            await asyncio.sleep(_FULL_POLL_S)
+
+    def _pause(self, used: int, most: int) -> None:
+        is_new = not self.trouble
+        self.trouble = (
+            f"{self._connection.where} uses {used / _MIB:.1f} of {most / _MIB:.1f} MiB,"
+            f" and the relay fills at most {self._settings.max_memory_percent} % of"
+            " maxmemory"
+        )
+        if is_new:
+            _log.warning(
+                "delivery_delayed",
+                trouble=self.trouble,
+                remedy="let consumers catch up, lower CDC_REDIS__KEEP_S, or raise"
+                " maxmemory",
+            )
+
+    async def _touch(self, connection: Connection) -> None:
+        keys, serial = (self._state, self._keys.barrier), self.receipt.serial
+        if not await connection.ask(
+            "EVAL", scripts.TOUCH, 2, *keys, self._owner, serial
+        ):
+            raise self._fenced()
+
+    def _fenced(self) -> SinkUncertain:
+        return SinkUncertain(
+            f"{self._connection.where} has lost the relay's state, or another relay"
+            " has taken over",
+            hint="the relay reconnects, and reports any events that are gone",
+        )
+
+    def _error_at(self, event: Event, reply: str) -> CdcError:
+        if any(words in reply for words in _UNUSABLE_KEY):
+            return refusal_of(
+                event,
+                f"its stream or queue cannot be appended to (topic {event.topic}):"
+                f" {reply}",
+                "rename or delete that key in Redis",
+            )
+        return error_of(self._connection.where, reply)

@@ -1,0 +1,247 @@
+"""The Redis sink.
+
+A streamed batch is acknowledged once it is appended, and the durability barrier comes
+before the position is stored. The barrier takes up to a second, and the relay would
+otherwise mistake that for a busy broker and delay its batches. Nothing resends replayed
+or parked events, so their batches wait for the barrier themselves.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from contextlib import AsyncExitStack
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from cdc.check_result import Status
+from cdc.errors import RecordRefused, SettingsError, SinkUncertain
+from cdc.sinks.interface import Sink, Taken
+from cdc.sinks.redis.barrier import Barrier
+from cdc.sinks.redis.checks import check_durability, check_server
+from cdc.sinks.redis.connection import connect
+from cdc.sinks.redis.keys import keys_of
+from cdc.sinks.redis.positions import RedisPositions
+from cdc.sinks.redis.reader import StreamReader
+from cdc.sinks.redis.session import Session
+from cdc.sinks.redis.trimming import Trimming
+from cdc.sinks.stores.parking_table import TableParking
+from cdc.sinks.stores.source_table import setup_sql_of
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine, Iterable, Sequence
+    from typing import Any, Self
+
+    from cdc.check_result import CheckResult
+    from cdc.outbox import Event, EventBatch
+    from cdc.sinks.interface import Delivery
+    from cdc.sinks.redis.chunk import Chunk
+    from cdc.sinks.redis.connection import Connection
+    from cdc.sinks.redis.settings import RedisSettings
+    from slots.postgres import Target
+
+_MONITOR_S: Final = 1.0
+_MAX_TOPICS: Final = 1000
+"""Topics come from rows, so the counts for the status page need a bound."""
+
+_MAX_LOST: Final = 100
+"""Lost topics are stored with the position, which has to stay small."""
+
+_log = structlog.get_logger("cdc.sinks.redis")
+
+
+def from_settings(
+    settings: RedisSettings,
+    *,
+    relay: str,
+    constant_topics: Sequence[str],
+    source: Target,
+    schemas: Sequence[str] = (),
+) -> RedisSink:
+    """Return the sink; raise SettingsError without a URL."""
+    del constant_topics
+    if not settings.url.get_secret_value():
+        raise SettingsError(
+            "CDC_REDIS__URL: not set", hint="set it to redis://host:6379/0"
+        )
+    sink = RedisSink(settings, relay, RedisPositions(source, schemas, settings, relay))
+    sink.parking = TableParking(source, fallbacks=schemas)
+    return sink
+
+
+class RedisSink(Sink):
+    """Appends one batch at a time, and encodes the next one meanwhile."""
+
+    # One position covers all streams, so events must arrive in its order.
+    orders_across_topics = True
+    # A script blocks the server: for a few milliseconds at this size.
+    preferred_batch_bytes = 256 << 10
+
+    _session: Session | None = None
+    _barrier: Barrier
+    _stack: AsyncExitStack
+    _monitor: asyncio.Task[None]
+    _appending: asyncio.Task[None] | None = None
+
+    def __init__(
+        self, settings: RedisSettings, relay: str, positions: RedisPositions
+    ) -> None:
+        self._settings = settings
+        self._relay = relay
+        self._taken: dict[str, Taken] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._positions = positions
+        self.positions = positions
+        self.taken = self._taken
+        self.lost_topics = positions.losses
+        self.max_event_bytes = settings.max_event_bytes
+        self.published_ids = self.record_reader = StreamReader(settings, keys_of(relay))
+
+    async def __aenter__(self) -> Self:
+        async with AsyncExitStack() as stack:
+            stack.callback(self._reset)
+            # If the server is replaced after this, the first connection breaks.
+            connection = await stack.enter_async_context(connect(self._settings))
+            blocking = await stack.enter_async_context(connect(self._settings))
+            stack.push_async_callback(self._cancel_tasks)
+            await self._open(connection, Barrier(blocking, self._settings))
+            self._stack = stack.pop_all()
+        return self
+
+    async def __aexit__(self, *exc: object) -> None:
+        await self._stack.aclose()
+
+    async def publish(self, batch: EventBatch) -> Delivery:
+        """Start appending a batch, as soon as the previous one is appended."""
+        session = self._session
+        if session is None:
+            raise SinkUncertain("the sink is not connected")
+        chunk = await session.encode(batch)
+        if self._appending is not None:
+            # After a failure no batch may follow: its position would cover the gap.
+            await asyncio.shield(self._appending)
+        appending = self._appending = self._spawn(self._append(session, batch, chunk))
+        await asyncio.sleep(0)  # send it before the next batch is built
+        if session.is_streamed(batch):
+            return appending
+        return self._spawn(_then_durable(appending, session))
+
+    async def until_lost(self) -> None:
+        await asyncio.shield(self._monitor)
+
+    @property
+    def troubles(self) -> Sequence[str]:
+        """A pause for memory, and a slow durability barrier."""
+        if self._session is None:
+            return ()
+        return [one for one in (self._session.trouble, self._barrier.trouble) if one]
+
+    @property
+    def appends_once(self) -> bool:
+        """The position of the last appended event is stored with it."""
+        return True
+
+    def has(self, event: Event) -> bool:
+        return self._session is not None and self._session.has(event)
+
+    async def check(self, constant_topics: Sequence[str]) -> list[CheckResult]:
+        """Check the server, and then the position table."""
+        keys = keys_of(self._relay)
+        found = await check_server(self._settings, keys, constant_topics)
+        return [*found, *await self.positions.check()]
+
+    def setup_sql(self, role: str) -> list[str]:
+        """Return the SQL for the tables of positions and parked events."""
+        return setup_sql_of(self, role)
+
+    async def _open(self, connection: Connection, barrier: Barrier) -> None:
+        positions, server = self._positions, await barrier.probe()
+        session = Session(
+            connection,
+            barrier,
+            self._settings,
+            self._relay,
+            positions.receipt,
+            self._note_lost,
+        )
+        if self.is_leader:
+            found = check_durability(server, barrier.durability)
+            if found.status is not Status.OK:
+                _log.warning(
+                    "redis_not_durable", reason=found.detail, remedy=found.remedy
+                )
+            lost = await session.claim(self.history)
+            positions.make_durable = session.make_durable
+            if lost:
+                self._note_lost(lost)
+                await positions.store_losses()
+        self._session, self._barrier = session, barrier
+        self.durability = str(barrier.durability)
+        self._monitor = self._spawn(self._watch(connection, session))
+
+    def _reset(self) -> None:
+        self._session = self._appending = self._positions.make_durable = None
+        self.is_leader, self.before_send, self.durability = False, None, ""
+
+    async def _append(self, session: Session, batch: EventBatch, chunk: Chunk) -> None:
+        counts = Counter([event.topic for event in batch.events])
+        await session.append(chunk, counts, self.before_send or (lambda: None))
+        for topic, count in counts.items():
+            before = self._taken.get(topic)
+            if before is not None or len(self._taken) < _MAX_TOPICS:
+                total = before.events + count if before else count
+                self._taken[topic] = Taken(total, time.time())
+
+    async def _watch(self, connection: Connection, session: Session) -> None:
+        """Notice changes to the server while the outbox is idle, and trim."""
+        trimming = Trimming(connection, self._settings, keys_of(self._relay))
+        while True:
+            await asyncio.sleep(_MONITOR_S)
+            server = await connection.server()
+            server.require_usable()
+            self.durability = str(self._barrier.assess(server))
+            await session.verify()
+            if self.is_leader:
+                self._note_lost(await trimming.step())
+
+    def _note_lost(self, topics: Iterable[str]) -> None:
+        losses = self._positions.losses
+        for topic in topics:
+            losses.pop(topic, None)
+            losses[topic] = time.time_ns() // 1_000_000
+            if len(losses) > _MAX_LOST:
+                del losses[next(iter(losses))]
+            _log.error(
+                "redis_lost_writes",
+                reason=f"Redis has lost acknowledged events of topic {topic}",
+                remedy="`cdc audit` lists them, and prints the command that publishes"
+                " them again",
+            )
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(work, name="redis")
+        self._tasks.add(task)
+        task.add_done_callback(self._finished)
+        return task
+
+    def _finished(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled():
+            task.exception()  # nobody may be left to await it
+
+    async def _cancel_tasks(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+
+async def _then_durable(appending: asyncio.Task[None], session: Session) -> None:
+    try:
+        await appending
+    except RecordRefused:
+        # The caller reads back the earlier events, and takes them as delivered.
+        await session.make_durable()
+        raise
+    await session.make_durable()

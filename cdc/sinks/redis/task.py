@@ -1,0 +1,182 @@
+"""A Celery task's row as the message that kombu's Redis transport writes. Pure.
+
+The row is a prebuilt AMQP message. A service whose broker is Redis adds a ``redis``
+object to it, with the transport options that decide the keys.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from base64 import b64decode, b64encode
+from bisect import bisect
+from datetime import UTC, datetime
+from decimal import Decimal
+from functools import reduce
+from operator import getitem
+from typing import TYPE_CHECKING, Any, Final, Literal
+
+from pydantic import BaseModel, Field, ValidationError
+
+from cdc.outbox.headers import PREBUILT_HEADER
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from cdc.outbox import Event
+    from cdc.sinks.redis.entry import Command
+
+_MAX_PRIORITY: Final = 9
+_TYPED: Final[dict[str, Callable[[Any], tuple[str, str]]]] = {
+    "base64": lambda text: ("base64", text),
+    "timestamp": lambda at: ("datetime", datetime.fromtimestamp(at, UTC).isoformat()),
+    "decimal": lambda parts: ("decimal", str(Decimal(parts[1]).scaleb(-parts[0]))),
+}
+"""For each kind in ``typed_headers``, the type and value in kombu's JSON."""
+
+
+class Transport(BaseModel):
+    """The ``redis`` object; the defaults are kombu's.
+
+    Attributes:
+        bindings: routing key, pattern and queue of what the sender would have declared.
+        channel: set for a monitoring event, which is published instead of queued.
+
+    """
+
+    database: int | None = None
+    prefix: str = ""
+    separator: str = Field("\x06\x16", min_length=1)
+    priority_steps: list[int] = Field([0, 3, 6, 9], min_length=1)
+    bindings: list[tuple[str, str, str]] = []
+    channel: str = ""
+
+
+class _Header(BaseModel):
+    exchange: str
+    routing_key: str
+    mandatory: bool = True
+    body: Literal["text", "base64"] = "text"
+    properties: dict[str, Any] = {}
+    typed_headers: list[Any] = []
+    redis: Transport | None = None
+
+
+class Task:
+    """A decoded task row. Raises ValueError, which says what is wrong with the row.
+
+    Args:
+        event: has the header of a prebuilt message.
+        database: the one that the relay writes to.
+        prefix: of the keys, for a row that was written for another broker.
+
+    """
+
+    def __init__(self, event: Event, *, database: int, prefix: str) -> None:
+        try:
+            header = _Header.model_validate_json(
+                dict(event.headers)[PREBUILT_HEADER] or b""
+            )
+        except ValidationError as exc:
+            error = exc.errors()[0]
+            place = ".".join(map(str, (PREBUILT_HEADER, *error["loc"])))
+            raise ValueError(f"header {place} is invalid: {error['msg']}") from None
+        self._header = header
+        self._transport = header.redis or Transport.model_validate({"prefix": prefix})
+        if self._transport.database not in (None, database):
+            raise ValueError(
+                f"its workers read database {self._transport.database}, but"
+                f" CDC_REDIS__URL names database {database}"
+            )
+        self._message = _message(event, header)
+
+    @property
+    def bindings_key(self) -> str:
+        """The set that binds queues to its exchange; empty if it needs none."""
+        exchange, transport = self._header.exchange, self._transport
+        if not exchange or transport.channel:
+            return ""
+        return f"{transport.prefix}_kombu.binding.{exchange}"
+
+    def commands(self, bindings: Iterable[bytes]) -> list[Command]:
+        """Return what delivers the task, given the members of :attr:`bindings_key`."""
+        header, transport = self._header, self._transport
+        if transport.channel:
+            return [["PUBLISH", transport.prefix + transport.channel, self._message]]
+        queues = self._bound(bindings) if header.exchange else [header.routing_key]
+        if header.mandatory and not any(queues):
+            raise ValueError(
+                f"no queue is bound to exchange {header.exchange!r} with routing key"
+                f" {header.routing_key!r}; broadcast tasks are not supported"
+            )
+        priority, steps = header.properties.get("priority"), transport.priority_steps
+        number = priority if isinstance(priority, int) else 0
+        step = steps[bisect(steps, max(0, min(number, _MAX_PRIORITY))) - 1]
+        suffix = f"{transport.separator}{step}" if step else ""
+        return [
+            ["LPUSH", transport.prefix + queue + suffix, self._message]
+            for queue in queues
+            if queue
+        ]
+
+    def _bound(self, members: Iterable[bytes]) -> list[str]:
+        transport, key = self._transport, self._header.routing_key
+        stored = (
+            tuple(one.decode(errors="replace").split(transport.separator, 2))
+            for one in members
+        )
+        queues = set()
+        for binding in (*transport.bindings, *stored):
+            match binding:
+                # Only the bindings of a topic exchange have a pattern.
+                case (own, pattern, queue) if (
+                    _matches(pattern, key) if pattern else own == key
+                ):
+                    queues.add(queue)
+        return sorted(queues)
+
+
+def _matches(pattern: str, routing_key: str) -> bool:
+    try:
+        return re.match(pattern, routing_key) is not None
+    except re.error:
+        return False
+
+
+def _message(event: Event, header: _Header) -> str:
+    properties = dict(header.properties)
+    headers = properties.pop("headers", None) or {}
+    try:
+        for (*parents, last), kind, exact in header.typed_headers:
+            name, value = _TYPED[kind](exact)
+            typed = {"__type__": name, "__value__": value}
+            reduce(getitem, parents, headers)[last] = typed
+    except (LookupError, TypeError, ValueError, ArithmeticError, OSError):
+        raise ValueError("typed_headers must list [path, type, value]") from None
+    message = {
+        "body": b64encode(_body(event.value, header.body)).decode(),
+        "content-encoding": properties.pop("content_encoding", None),
+        "content-type": properties.pop("content_type", None),
+        "headers": headers,
+        "properties": {
+            "priority": 0,
+            **properties,
+            "delivery_info": {
+                "exchange": header.exchange,
+                "routing_key": header.routing_key,
+            },
+            "body_encoding": "base64",
+            "delivery_tag": event.event_id,
+        },
+    }
+    return json.dumps(message)
+
+
+def _body(payload: bytes | None, form: str) -> bytes:
+    try:
+        text = json.loads(payload or b"")
+        return str.encode(text) if form == "text" else b64decode(text, validate=True)
+    except (ValueError, TypeError, RecursionError):
+        raise ValueError(
+            f"the payload must be a JSON string with the message's body as {form}"
+        ) from None
