@@ -326,6 +326,7 @@ class Service:
             "plugin": self._config.source.plugin,
             "sink": self._settings.sink,
             "delivery": "exactly_once" if self._appends_once() else "at_least_once",
+            "durability": self._sink.durability,
             "state": self.supervisor.state.value,
             "ready": found.is_ready,
             "reason": found.reason,
