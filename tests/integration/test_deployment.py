@@ -24,7 +24,7 @@ INSTALL_TIMEOUT_S = 240
 
 
 def run(*command: str | Path, cwd: Path = ROOT) -> subprocess.CompletedProcess[str]:
-    # Whoever runs the tests may have settings of their own.
+    # Ignore the developer's own settings.
     environment = {
         name: value
         for name, value in os.environ.items()

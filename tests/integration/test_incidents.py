@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.postgres
 
-# A megabyte a WAL file, two of them kept for a slot, and no checkpoint unasked.
+# WAL segments of 1 MB, of which a slot may retain two, and no automatic checkpoints.
 TIGHT = {
     "max_slot_wal_keep_size": "2MB",
     "max_wal_size": "256MB",
@@ -52,9 +52,9 @@ def tight_server() -> Iterator[LocalPostgres]:
 async def tight(
     tight_server: LocalPostgres, tmp_path: Path
 ) -> AsyncIterator[FileRelay]:
-    """A relay that has carried three events, where a slot may keep 2 MB.
+    """A relay that has published three events, where a slot may retain 2 MB.
 
-    Its slot is the only one, and its name says nothing of walferry.
+    Its slot is the only one, and has a name that does not mention walferry.
     """
     async with Source(tight_server, "18", "pgoutput") as source:
         source.slot = "orders"
@@ -70,7 +70,7 @@ async def tight(
 async def shop(
     source_of: Callable[..., Awaitable[Source]], tmp_path: Path
 ) -> FileRelay:
-    """A relay that has carried three events and was stopped in order."""
+    """A relay that has published three events and was stopped gracefully."""
     source = await source_of("18", "pgoutput")
     await source.create_outbox()
     shop = FileRelay(source=source, path=tmp_path / "events")
@@ -84,7 +84,7 @@ def slots(capsys: pytest.CaptureFixture[str]) -> Command:
 
 
 def commands(text: str) -> list[list[str]]:
-    """Return the arguments of each ``cdc`` command that a text has in backticks."""
+    """Return the arguments of each backquoted ``cdc`` command in a text."""
     return [shlex.split(found) for found in re.findall(r"`cdc ([^`]+)`", text)]
 
 
@@ -96,7 +96,7 @@ async def type_in(shop: FileRelay, arguments: list[str], **changes: str) -> None
 
 
 async def type_sql(source: Source, text: str) -> None:
-    """Run the first statements that a text has, as an administrator of the server."""
+    """Run the first SQL statements in a text, as the server's administrator."""
     found = STATEMENTS.search(text.replace("then, separately: ", ""))
     assert found is not None, text
     async with await connect(source.server.dsn(source.database)) as admin:
@@ -105,7 +105,7 @@ async def type_sql(source: Source, text: str) -> None:
 
 
 async def do_as_told(shop: FileRelay) -> list[str]:
-    """Type the first remedy of ``cdc check`` until nothing fails; return what did."""
+    """Run the first remedy of ``cdc check`` until it passes; return the failures."""
     done: list[str] = []
     while True:
         _code, out, _err = await shop.cdc("check", "--json")
@@ -131,7 +131,7 @@ async def write_wal(source: Source, megabytes: int) -> None:
 
 
 async def lose_slot(source: Source) -> None:
-    """Write until the server has thrown away the WAL that the slot needs."""
+    """Write until the server has removed the WAL that the slot needs."""
 
     async def is_lost() -> bool:
         await write_wal(source, 5)
@@ -144,7 +144,7 @@ async def lose_slot(source: Source) -> None:
 
 
 async def flows_again(shop: FileRelay, *missed: str) -> None:
-    """Start the relay: what was missed and what is new has to arrive, once."""
+    """Start the relay, and assert that missed and new events each arrive once."""
     async with shop.process() as relay:
         await relay.streaming()
         await shop.has(*missed, await shop.source.insert_event())
@@ -193,7 +193,8 @@ async def test_slot_at_its_limit_is_saved_and_relay_continues(
     await type_sql(tight.source, slots.out)
 
     async def is_in_force() -> bool:
-        # A new connection is made when all processes of the server have been told.
+        # Reconnect: a new connection is accepted only after all backends were
+        # signalled.
         await tight.source.disconnect()
         return bool(await tight.source.value("SHOW max_slot_wal_keep_size") != "2MB")
 
@@ -228,7 +229,7 @@ async def test_events_blocked_by_standby_arrive_after_remedy(
             _code, out, _err = await tight.cdc("check", "--json")
             check = next(it for it in json.loads(out) if it["name"] == "slot.standbys")
             assert "synchronized_standby_slots = ''" in check["remedy"]
-            # It is the slot to look at first, and to drop it would help nobody.
+            # This slot is the most urgent one, but dropping it would not help.
             assert await slots(None, "why", "gone", "--sample", "0") == 0
             assert "first ALTER SYSTEM SET synchronized_standby_slots" in slots.out
             assert await slots(None, *command.split(), "--sample", "0") == 0

@@ -56,7 +56,7 @@ def test_sample_run_places_every_order(orders: int) -> None:
 
 @pytest.fixture
 def programs() -> Iterator[list[Program]]:
-    """Programs that end with the test."""
+    """Starts programs that are stopped when the test ends."""
     started: list[Program] = []
     yield started
     for program in started:
@@ -102,7 +102,7 @@ async def test_tutorial_commands_produce_invoice_and_receipt(
                     environment=environment,
                 )
             )
-        # The shop may not listen yet: a reader types it a minute later.
+        # The shop may not be listening yet; a reader would type this a minute later.
         patient = "curl --retry-connrefused --retry 60 --retry-delay 1"
         order = shell(ordering.strip().replace("curl", patient))
         answer = await asyncio.to_thread(run, order, cwd=SHOP, environment=environment)

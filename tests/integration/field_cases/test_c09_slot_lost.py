@@ -89,7 +89,7 @@ async def lose_slot(source: Source) -> None:
 
 
 def has_screen(text: str, shop: FileRelay) -> None:
-    """Assert that the report, from the cause to the commands, fits on one screen."""
+    """Assert that the report has every part, from the cause to the commands."""
     position = shop.position()
     assert position.last_transaction is not None
     assert "walferry stopped: slot " in text

@@ -30,7 +30,7 @@ ALTER TABLE outbox ALTER id DROP NOT NULL
 
 
 async def shop_of(source: Source, tmp_path: Path) -> FileRelay:
-    """Yield a relay whose table accepts rows without an id."""
+    """Return a relay whose table accepts rows without an id."""
     await source.create_outbox()
     for statement in UNCHECKED.split(";"):
         await source.execute(statement)

@@ -41,7 +41,7 @@ OLD = (
 )
 
 FORGET_YOUNG = "DELETE FROM outbox WHERE created_at > now() - interval '1 hour'"
-"""A row with an earlier time than the rows that predate the relay is unproven too."""
+"""Deletes recent rows, because any row older than an unproven one is unproven too."""
 
 
 @pytest.fixture

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 pytestmark = [
     pytest.mark.postgres,
     pytest.mark.rabbitmq,
-    # Dramatiq's choice.
+    # Dramatiq itself uses it.
     pytest.mark.filterwarnings("ignore:BlockingConnection is deprecated"),
 ]
 

@@ -77,7 +77,7 @@ async def bill_all(shop: Source, relay: dict[str, str], consumer: Example) -> No
     async with consumer.running(), RelayProcess(relay) as process:
         await eventually(lambda: billed(half), 120, what="one half is billed")
         # The relay stores its position after the first of these, and then not for three
-        # seconds: it sends the others again, to RabbitMQ at least.
+        # seconds. It therefore resends the others, at least to RabbitMQ.
         await place(shop, orders[half])
         await eventually(lambda: billed(half + 1), 60, what="one more is billed")
         await place(shop, *orders[half + 1 : -1])

@@ -287,7 +287,7 @@ async def test_killed_and_restarted_broker_gets_everything_once(
 
 @pytest.fixture
 def attempts() -> Iterator[list[str]]:
-    """The warnings that aiokafka logs about its connection attempts."""
+    """Collect aiokafka's log messages before our filter suppresses any."""
     texts: list[str] = []
 
     def note(record: logging.LogRecord) -> bool:

@@ -43,7 +43,7 @@ async def test_rows_since_init_arrive_once_and_in_order(shop):
         await relay.streaming()
         _, out, _ = await shop.cdc("init", **BOTH)
         passed = await insert(shop)
-        await shop.cdc("init", **BOTH)  # must not move the beginning
+        await shop.cdc("init", **BOTH)  # must not move the table's starting point
         await shop.source.insert_event()
         await eventually(lambda: shop.position().last_transaction)
         assert await relay.stop() == 0

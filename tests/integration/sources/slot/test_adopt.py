@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 async def shop(source: Source, tmp_path: Path) -> FileRelay:
-    """A relay that has carried three events and was stopped in order."""
+    """A relay that has published three events and was stopped gracefully."""
     await source.create_outbox()
     shop = FileRelay(source=source, path=tmp_path / "events")
     await shop.run_once()
@@ -33,7 +33,7 @@ async def wal_end(shop: FileRelay) -> Lsn:
 
 
 async def adopted(shop: FileRelay, *arguments: str) -> str:
-    """Adopt, and return what was said to be done."""
+    """Run ``cdc adopt``, and return its report."""
     code, out, err = await shop.cdc("adopt", "--yes", *arguments)
     assert code == 0, err
     assert err == ""
@@ -41,7 +41,7 @@ async def adopted(shop: FileRelay, *arguments: str) -> str:
 
 
 async def refused(shop: FileRelay, *arguments: str, code: int = OPERATOR) -> str:
-    """Try to adopt, and return why it is not done; nothing has changed."""
+    """Assert that ``cdc adopt`` refuses and changes nothing; return its message."""
     position, slot = shop.position(), await shop.source.slot_at_rest()
     got, out, err = await shop.cdc("adopt", "--yes", *arguments)
     assert (got, out) == (code, ""), err
@@ -52,7 +52,7 @@ async def refused(shop: FileRelay, *arguments: str, code: int = OPERATOR) -> str
 
 
 async def carries(shop: FileRelay, *ids: str) -> None:
-    """The relay streams again, brings these, and is stopped in order."""
+    """Assert that the relay resumes, publishes these events, and stops cleanly."""
     async with shop.process() as relay:
         await relay.streaming()
         await shop.has(*ids, await shop.source.insert_event(key="fresh"))
@@ -181,7 +181,7 @@ async def test_a_running_relay_is_left_alone(shop: FileRelay) -> None:
 async def elsewhere(
     source_of: Callable[..., Awaitable[Source]], shop: FileRelay
 ) -> FileRelay:
-    """The same relay on another cluster, with an outbox of its own."""
+    """The same relay, pointed at another cluster with its own outbox."""
     there = "15" if shop.source.version == "18" else "18"
     plugin = "pgoutput" if there == "18" else shop.source.plugin
     source = await source_of(there, plugin)
@@ -198,7 +198,7 @@ async def test_another_cluster_under_the_same_name_begins_an_epoch(
     stderr = await elsewhere.refuses()
     assert f"left cluster {stored.identity.system_id} at {stored.end_lsn}" in stderr
     assert "CDC_NAME=..." in stderr
-    # Positions of two clusters have nothing to do with each other: no gap between them.
+    # LSNs of different clusters are unrelated, so there is no gap to accept.
     err = await refused(elsewhere, "--accept-gap", str(stored.end_lsn))
     assert "  cdc adopt\n" in stderr
     assert "cdc adopt" in err
@@ -217,7 +217,7 @@ async def test_another_cluster_under_the_same_name_begins_an_epoch(
     positions = [dict(event["headers"])["cdc.position"] for event in shop.events()]
     assert [position[:4] for position in positions] == ["0000"] * 3 + ["0001"] * 2
     assert positions == sorted(positions)
-    # The first cluster is now the other one.
+    # Now the first cluster is the foreign one.
     assert "left cluster" in await shop.refuses()
 
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 async def shop(source: Source, tmp_path: Path) -> FileRelay:
-    """A relay that has carried three events and was stopped in order."""
+    """A relay that has published three events and was stopped gracefully."""
     await source.create_outbox()
     shop = FileRelay(source=source, path=tmp_path / "events")
     await shop.run_once()
@@ -31,7 +31,7 @@ async def shop(source: Source, tmp_path: Path) -> FileRelay:
 async def newest(
     source_of: Callable[..., Awaitable[Source]], tmp_path: Path
 ) -> FileRelay:
-    """The same, of one server and plugin only."""
+    """Like ``shop``, but for only one server version and plugin."""
     source = await source_of()
     await source.create_outbox()
     shop = FileRelay(source=source, path=tmp_path / "events")
@@ -40,7 +40,7 @@ async def newest(
 
 
 async def read_some(source: Source) -> int:
-    """Read from the slot as another consumer would; return how much came."""
+    """Consume from the slot like another client; return how much was read."""
     options = {
         "pgoutput": "'proto_version', '1', 'publication_names', 'walferry'",
         "wal2json": "'format-version', '2'",

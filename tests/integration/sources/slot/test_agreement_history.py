@@ -34,7 +34,7 @@ async def shop(
     source_of: Callable[..., Awaitable[Source]],
     tmp_path: Path,
 ) -> FileRelay:
-    """A relay that has carried three events from a server that may be copied."""
+    """A relay that has published three events from a server that can be copied."""
     major, plugin = request.param
     source = await source_of(major, plugin, server=private_postgres(major))
     await source.create_outbox()
@@ -45,7 +45,7 @@ async def shop(
 
 @asynccontextmanager
 async def put_back(copy: LocalPostgres, shop: FileRelay) -> AsyncIterator[FileRelay]:
-    """Run a copy in the place of the server, which is down by now."""
+    """Start a copy in place of the server, which must be down."""
     with copy:
         there = shop.on(copy)
         yield there
@@ -53,14 +53,14 @@ async def put_back(copy: LocalPostgres, shop: FileRelay) -> AsyncIterator[FileRe
 
 
 async def carried_on(shop: FileRelay) -> None:
-    """Let the relay carry more events, behind a megabyte of foreign WAL."""
+    """Write a megabyte of unrelated WAL, then let the relay publish more events."""
     for _ in range(10):
         await shop.source.fetch(FOREIGN_WAL)
     await shop.run_once(4)
 
 
 async def copied(shop: FileRelay) -> LocalPostgres:
-    """Copy the data folder, slot included, and let the server go on."""
+    """Copy the data directory, including the slot, and restart the server."""
     server = shop.source.server
     await shop.source.disconnect()
     server.stop()
@@ -70,13 +70,14 @@ async def copied(shop: FileRelay) -> LocalPostgres:
 
 
 async def written_past(there: FileRelay, position: Lsn) -> list[str]:
-    """Commit events until the server's WAL ends behind a position."""
+    """Commit events until the server's WAL is past an LSN."""
     ids: list[str] = []
 
     async def is_past() -> bool:
         ids.append(await there.source.insert_event(key="anew"))
         await there.source.fetch(FOREIGN_WAL)
-        # A relay goes by what is flushed, and a message is not until somebody commits.
+        # The relay uses the flush LSN, and a logical message is flushed only by a later
+        # commit.
         end = await there.source.value("SELECT pg_current_wal_flush_lsn()::text")
         return Lsn.parse(end) > position
 
@@ -85,9 +86,9 @@ async def written_past(there: FileRelay, position: Lsn) -> list[str]:
 
 
 async def doubts(there: FileRelay) -> str:
-    """Start the relay: it has to stop with nothing published and nothing confirmed.
+    """Start the relay, which must stop without publishing or confirming anything.
 
-    Returns what it wrote to stderr.
+    Returns its standard error.
     """
     events, end_lsn = there.events(), there.position().end_lsn
     slot_at = await there.slot_at()
@@ -117,7 +118,7 @@ async def test_restored_volume_with_new_writes_publishes_nothing(
         stderr = await doubts(there)
         assert "the last one delivered, does not end at" in stderr
 
-        # What the stream has shown is remembered: it is said before any stream.
+        # The mismatch is stored, so the next start reports it before streaming.
         assert "does not end at" in await there.refuses()
 
 
@@ -226,7 +227,7 @@ async def forgetful(
     source_of: Callable[..., Awaitable[Source]],
     tmp_path: Path,
 ) -> FileRelay:
-    """A relay on a server that forgets where a slot is, with two published tables."""
+    """A relay with two tables, on a server whose restart moves the slot back."""
     source = await source_of("15", "pgoutput", server=private_postgres("15"))
     await source.create_outbox()
     await source.execute("CREATE TABLE returns (LIKE outbox INCLUDING ALL)")

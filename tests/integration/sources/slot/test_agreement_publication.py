@@ -49,7 +49,7 @@ async def shop(
     source_of: Callable[..., Awaitable[Source]],
     tmp_path: Path,
 ) -> FileRelay:
-    """A relay with a publication that has everything."""
+    """A relay with a complete publication."""
     source = await source_of(request.param, "pgoutput")
     await source.create_outbox()
     return FileRelay(source=source, path=tmp_path / "events")
@@ -59,7 +59,7 @@ async def shop(
 async def on_18(
     source_of: Callable[..., Awaitable[Source]], tmp_path: Path
 ) -> FileRelay:
-    """Likewise, for what does not depend on the server's version."""
+    """Like ``shop``, for tests that do not depend on the server version."""
     source = await source_of("18", "pgoutput")
     await source.create_outbox()
     return FileRelay(source=source, path=tmp_path / "events")
@@ -71,7 +71,7 @@ async def execute(source: Source, *statements: str) -> None:
 
 
 async def gap_accepted(shop: FileRelay) -> None:
-    """It is refused, and then taken with the position that the relay names."""
+    """Assert that the relay refuses to start, then accept the gap that it reports."""
     stderr = await shop.refuses()
     assert "changed in the publication, or removed and added again" in stderr
     code, out, err = await shop.cdc(
@@ -239,7 +239,7 @@ async def test_running_relay_publishes_nothing_after_a_gap(
         assert "changed in the publication, or removed and added again" in relay.stderr
     assert code in (3, 4)
     assert shop.ids() in ([first], [first, before])
-    # Nobody has decided: it says so again.
+    # Until an operator decides, every start reports it.
     assert "removed and added again" in await shop.refuses()
 
 
@@ -258,7 +258,7 @@ async def test_a_gap_that_lies_inside_one_transaction_is_noticed_too(
         assert await relay.exited() == 4
 
     assert shop.ids() == first
-    # What it shows is where it is, not where it began, and its command is taken.
+    # The report shows the current position, not the initial one, and its command works.
     last_transaction = shop.position().last_transaction
     assert last_transaction is not None
     assert (
@@ -533,6 +533,6 @@ async def test_a_second_outbox_table_is_no_alarm(shop: FileRelay) -> None:
         assert await relay.stop() == 0
     assert [event["key"] for event in shop.events()] == ["1"] * 3 + ["between", "1"]
     assert shop.ids()[:3] == first
-    # It goes on as it is: with both, and with one.
+    # The relay runs without intervention, with both tables or with one.
     await shop.run_once(1, **both)
     await shop.run_once(1)

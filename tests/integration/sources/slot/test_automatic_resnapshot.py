@@ -25,7 +25,7 @@ pytestmark = pytest.mark.postgres
 
 
 async def shows_outage(relay: RelayProcess, begins: str) -> str:
-    """Return the remedy of the alarm that names where the outage began."""
+    """Return the remedy of the alarm that reports where the outage began."""
     alarm = await relay.logged(event="alarm_raised", alarm="outage")
     assert begins in alarm["detail"]
     assert begins in (await relay.status())["outage"]

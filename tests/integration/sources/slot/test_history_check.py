@@ -37,7 +37,7 @@ THIS_PROCESS = 2
 
 
 class Case:
-    """An outbox, and a relay that had passed all of its rows when it last looked."""
+    """An outbox, and a position whose horizon is past all of its rows."""
 
     def __init__(self, source: Source) -> None:
         self.source = source
@@ -59,7 +59,7 @@ class Case:
     async def passed(
         self, *, at_ms: float, last_transaction: LastTransaction | None = None
     ) -> None:
-        """Sample all transactions there are, as of a time."""
+        """Record a sample of all transactions so far, dated ``at_ms``."""
         newest = int(await self.source.value("SELECT pg_current_xact_id()::text"))
         samples = (
             TransactionSample(3, 3, Lsn(100), round(at_ms)),
@@ -147,7 +147,7 @@ async def test_row_without_a_time_proves_nothing(
     _position, doubt = await case.judged()
     assert "1 row has no usable timestamp" in doubt
 
-    # The server process that the relay was on cannot have another history.
+    # The history cannot have changed if the server process is still the same.
     assert await case.judged(started_us=THIS_PROCESS) == (case.position, "")
 
 

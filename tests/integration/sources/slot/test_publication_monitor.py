@@ -48,7 +48,7 @@ def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @asynccontextmanager
 async def locked(source: Source, tables: str) -> AsyncIterator[None]:
-    """Keep tables locked, as VACUUM FULL or a migration does."""
+    """Hold table locks during the block, like VACUUM FULL or a migration."""
     async with await connect(source.dsn) as migration, migration.transaction():
         await migration.execute(f"LOCK TABLE {tables}".encode())
         yield
@@ -152,7 +152,7 @@ async def test_silently_dropped_connection_is_detected_within_seconds(
 
 
 class Listener:
-    """Takes note of what a stream would be told."""
+    """Stands in for the stream, and records what the monitor reports to it."""
 
     def __init__(self) -> None:
         self.told: list[bool] = []
@@ -182,7 +182,7 @@ async def test_server_without_free_connections_is_not_considered_dead(
 
 
 async def _told(target: Target) -> list[bool]:
-    """Return what a stream is told after the first looks that failed."""
+    """Return what the monitor reports to the stream after its first failed polls."""
     listener = Listener()
     nothing = cast("Any", None)
     monitor = PublicationMonitor(target, nothing, nothing, nothing, interval_s=0.05)
@@ -202,7 +202,7 @@ async def test_no_sample_is_taken_from_another_server(
     source = await source_of("18")
     await source.create_outbox()
     described = relay_source(source)
-    # A sample would have to be given to somebody who keeps the position.
+    # There is no checkpointer, so taking a sample would fail the test.
     nobody = cast("Any", None)
     monitor = PublicationMonitor(
         described.target, described.source, nobody, nobody, interval_s=0.05

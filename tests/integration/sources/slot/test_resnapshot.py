@@ -53,7 +53,7 @@ async def streamed(
     """Run the relay until it has delivered everything and sampled transactions."""
 
     async def has_horizon() -> bool:
-        # It moves with an event behind a sample.
+        # The horizon advances once an event follows a sample.
         await source.insert_event(key="on its way")
         return stored(store).coverage.horizon is not None
 
@@ -99,7 +99,7 @@ async def test_existing_slot_is_dropped_only_with_confirmation(outbox: Source) -
     await streamed(outbox, relay, sink, store)
     row = await outbox.slot_at_rest()
 
-    for _ in range(2):  # a refusal is no word
+    for _ in range(2):  # a refused attempt does not count as confirmation
         with pytest.raises(OperatorNeeded) as refused:
             await resnapshot_of(relay, sink, store, may_drop=False).run()
         assert "--yes" in refused.value.hint
@@ -133,11 +133,11 @@ async def test_crashed_resnapshot_is_resumed(outbox: Source) -> None:
         await resnapshot_of(relay, broken, store).run()
     assert stored(store).recovery.unfinished is not None
 
-    # The slot of the first attempt is ours: it is dropped without being told to.
+    # The first attempt created this slot, so it is dropped without confirmation.
     again = resnapshot_of(relay, broken, store, may_drop=False)
     report = await again.run()
 
-    assert report.progress.published == 0  # the lost answer was of a delivery
+    assert report.progress.published == 0  # only the acknowledgement had been lost
     assert stored(store).recovery.unfinished is None
     counts = [event.event_id for event in broken.events]
     assert sorted(counts) == sorted(await ids(outbox))
@@ -330,7 +330,7 @@ async def test_overlap_is_dropped_if_no_snapshot_can_be_exported(
         writers = [group.create_task(write(number)) for number in range(8)]
         before = await count(source)
         await eventually(lambda: grown(source, before + 500), 30.0)
-        for _ in range(10):  # at a lucky moment the server exports one after all
+        for _ in range(10):  # with lucky timing, the server can export one anyway
             await resnapshot_of(relay, sink, store).run()
             if stored(store).recovery.overlap is not None:
                 break
@@ -372,7 +372,7 @@ async def test_publication_gap_during_publishing_is_detected(
     with pytest.raises(SourceMismatch, match="removed and added again"):
         await resnapshot_of(relay, sink, store).run()
 
-    # The relay says so again, and the next resnapshot brings it back.
+    # The relay reports the gap again, and the next resnapshot recovers the row.
     with pytest.raises(SourceMismatch, match="removed and added again"):
         async with running(relay, sink, store=store):
             pass

@@ -1,4 +1,4 @@
-"""A real session carries rows from a real server to a well-behaved sink."""
+"""A session relays rows from a real server to a well-behaved sink."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ async def test_a_second_session_repeats_nothing_that_was_confirmed(
     assert [event.key for event in sink.events] == [b"k-1", b"k-2", b"k-3"]
 
 
-async def test_types_with_names_that_need_quotes_are_carried(source: Source) -> None:
+async def test_types_whose_names_need_quotes_are_decoded(source: Source) -> None:
     """wal2json prints such a name as broken JSON, so it is asked for oids instead."""
     await source.create_outbox()
     await source.execute('CREATE SCHEMA "Shop"')

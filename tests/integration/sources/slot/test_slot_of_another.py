@@ -23,7 +23,7 @@ RESNAPSHOT: dict[str, Any] = {"CDC_ON_SLOT_LOSS": "resnapshot"}
 
 @asynccontextmanager
 async def another_consumer(source: Source) -> AsyncIterator[None]:
-    """Stream from the slot as a stranger would, and confirm what has come."""
+    """Stream from the slot like another client, and confirm what arrives."""
     process = await asyncio.create_subprocess_exec(
         *("pg_recvlogical", "--start", "--slot", source.slot, "--dbname", source.dsn),
         *("-o", "proto_version=1", "-o", f"publication_names={source.publication}"),
@@ -44,7 +44,7 @@ async def in_use(source: Source) -> bool:
 
 
 async def it_confirms(source: Source) -> None:
-    """Wait until the other consumer has had everything there is."""
+    """Wait until the other consumer has confirmed everything."""
     end = await source.value("SELECT pg_current_wal_lsn()")
 
     async def has_confirmed() -> bool:

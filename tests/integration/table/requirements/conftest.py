@@ -32,7 +32,7 @@ async def stage(major: str, source_of: Callable[..., Awaitable[Source]]) -> Stag
 
 @pytest.fixture
 async def bare_stage(major: str, source_of: Callable[..., Awaitable[Source]]) -> Stage:
-    """A source with nothing in it, for pgoutput."""
+    """An empty source database, for pgoutput."""
     return Stage(await source_of(major, "pgoutput"))
 
 
@@ -40,7 +40,7 @@ async def bare_stage(major: str, source_of: Callable[..., Awaitable[Source]]) ->
 async def role(
     major: str, postgres_servers: Any
 ) -> AsyncIterator[Callable[..., Awaitable[str]]]:
-    """Makes roles that live for one test, with attributes: ``role("REPLICATION")``."""
+    """A factory for roles that last for one test: ``role("REPLICATION")``."""
     made: list[str] = []
     async with await psycopg.AsyncConnection.connect(
         postgres_servers[major].dsn(), autocommit=True

@@ -53,7 +53,7 @@ def before(newest: int) -> list[str]:
 
 
 class Stage:
-    """A source, and what a run would ask of it."""
+    """A source database, and the configuration that a relay would use for it."""
 
     def __init__(self, source: Source) -> None:
         self.source = source
@@ -65,7 +65,7 @@ class Stage:
         groups: tuple[tuple[str, ...], ...] = DEFAULT_GROUPS,
         **changes: str,
     ) -> SourceConfig:
-        """Return what the default settings would ask for, with changes."""
+        """Return the default source configuration, with overrides."""
         names: dict[str, Any] = {
             "slot": self.source.slot,
             "plugin": self.source.plugin,
@@ -77,7 +77,7 @@ class Stage:
 
     @property
     def target(self) -> Target:
-        """Return how to get in, as the role of the moment."""
+        """Return the connection parameters of the current role."""
         return Target(dsn=SecretStr(self.dsn))
 
     def act_as(self, role: str) -> None:
@@ -99,19 +99,19 @@ class Stage:
     async def finding(
         self, name: str, wanted: SourceConfig | None = None
     ) -> CheckResult:
-        """Return the worst finding of a name."""
+        """Return the most severe result with this name."""
         found = [each for each in await self.findings(wanted) if each.name == name]
         assert found, f"no finding is called {name}"
         order = list(Status)
         return max(found, key=lambda each: order.index(each.status))
 
     async def facts(self, wanted: SourceConfig | None = None) -> SourceInfo:
-        """Start a session's first half."""
+        """Run the checks with which a session starts, and return what they read."""
         async with await connect(self.target) as connection:
             return await require(connection, wanted or self.wanted())
 
     async def stream(self) -> psycopg.AsyncConnection[Any]:
-        """Take the slot, as somebody else; closing the connection gives it back."""
+        """Occupy the slot like another consumer, until the connection is closed."""
         connection = await psycopg.AsyncConnection.connect(
             make_conninfo(
                 self.source.dsn, replication="database", application_name="other-relay"
@@ -125,7 +125,7 @@ class Stage:
         return connection
 
     async def run(self, statements: str, dsn: str | None = None) -> None:
-        """Run statements as the administrator, each one by itself."""
+        """Run statements as the administrator, one at a time."""
         async with await psycopg.AsyncConnection.connect(
             dsn or self.source.dsn, autocommit=True
         ) as connection:

@@ -24,7 +24,7 @@ GENERATED = (
     "ALTER TABLE outbox DROP COLUMN type;"
     "ALTER TABLE outbox ADD type text GENERATED ALWAYS AS ('t') STORED"
 )
-# Since which version, what breaks it, what is found.
+# The minimum server version, the SQL that breaks the requirement, and the failed check.
 BROKEN = {
     "publication gone": (14, "DROP PUBLICATION walferry", "publication.exists"),
     "table not published": (

@@ -30,7 +30,7 @@ GSS_REQUEST = struct.pack("!I", 80877104)
 
 @asynccontextmanager
 async def pooler_in_front_of(host: str, port: int) -> AsyncIterator[int]:
-    """Answer as poolers do: with a process id of one's own in BackendKeyData."""
+    """Proxy like a pooler, which puts its own process id in BackendKeyData."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         up_reader, up_writer = await asyncio.open_connection(host, port)
@@ -76,7 +76,7 @@ async def test_pooler_is_detected_by_its_fake_pid(
     assert (await stage.finding("postgres.direct")).status is Status.OK
     host, port = stage.source.host_and_port
     async with pooler_in_front_of(host, port) as pooler_port:
-        # Encryption would be asked for first, in a form this pooler does not speak.
+        # This fake pooler does not understand the initial encryption request.
         stage.dsn = make_conninfo(
             stage.dsn, port=pooler_port, sslmode="disable", gssencmode="disable"
         )
@@ -90,7 +90,7 @@ async def test_pooler_is_detected_by_its_fake_pid(
 
 
 async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Answer as PgBouncer 1.18 does, with its default settings."""
+    """Reject the connection as PgBouncer 1.18 does by default."""
     while (body := await next_body(reader))[:4] in (SSL_REQUEST, GSS_REQUEST):
         writer.write(b"N")
     assert b"\0options\0" in body

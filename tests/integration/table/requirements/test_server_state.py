@@ -158,7 +158,7 @@ async def test_lost_slot_has_its_own_error(
 
     found = await stage.finding("slot.wal_status")
     assert found.status is Status.FAILURE
-    assert str(Lsn.parse(confirmed)) in found.detail  # 19 writes 0/00ABCDEF
+    assert str(Lsn.parse(confirmed)) in found.detail  # Postgres 19 pads: 0/00ABCDEF
     with pytest.raises(SlotLost, match="is lost"):
         await stage.facts()
     with pytest.raises(RequirementMissing, match="is lost"):
@@ -256,7 +256,7 @@ async def test_unconvertible_encoding_is_rejected(
         await source.execute(f"DROP DATABASE {database}")
 
 
-@pytest.mark.parametrize("major", ["15", "18"])  # those that have pg_basebackup
+@pytest.mark.parametrize("major", ["15", "18"])  # the versions with pg_basebackup
 async def test_standby_fails_before_16_and_warns_from_16(
     private_postgres: MakePostgres, source_of: MakeSource, major: str
 ) -> None:

@@ -78,7 +78,7 @@ async def test_publication_contents_match_server(
     source = await source_of(version)
     for statement in TABLES.split(";"):
         await source.execute(statement)
-    await source.execute("SET jit = off")  # a second for each look at the server's view
+    await source.execute("SET jit = off")  # JIT adds a second to each query of the view
     async with await connect(Target(dsn=SecretStr(source.dsn))) as connection:
         number = connection.info.server_version
         for publication in (
@@ -137,12 +137,13 @@ async def _said(
 ) -> dict[tuple[str, str], tuple[set[str], str | None]]:
     rows = await source.fetch("SELECT * FROM pg_publication_tables")
     if version < 150000:
-        # The view names no columns: all are sent but for generated ones.
+        # This view lists no columns: all are sent, except generated ones.
         return {
             (schema, table): ({"a", "b"} if (schema, table) == PLAIN else {"a"}, None)
             for schema, table in ((row["schemaname"], row["tablename"]) for row in rows)
         }
-    # Up to 15 the view names generated columns, which no server before 18 sends.
+    # Up to Postgres 15 the view lists generated columns, although no server before 18
+    # sends them.
     never = {"made"} if version < 160000 else set()
     return {
         (row["schemaname"], row["tablename"]): (

@@ -29,7 +29,7 @@ def tracking_server(request: pytest.FixtureRequest) -> Iterator[LocalPostgres]:
 async def tracking(
     tracking_server: LocalPostgres, source_of: Callable[..., Awaitable[Source]]
 ) -> Source:
-    """A fresh database on it, with an outbox."""
+    """A fresh database with an outbox, on a server with commit timestamps."""
     source = await source_of(
         tracking_server.version, "pgoutput", server=tracking_server
     )

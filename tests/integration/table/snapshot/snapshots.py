@@ -25,7 +25,7 @@ OURS = {"cdc.position", "cdc.xid", "cdc.last", "cdc.committed", "cdc.replay"}
 async def opened(
     relay: RelayConfig, name: str | None = None, *, dsn: str | None = None
 ) -> AsyncIterator[Snapshot]:
-    """Open a snapshot of a test's database on a connection of its own."""
+    """Open a snapshot of a test's database on a separate connection."""
     target = relay.target if dsn is None else Target(dsn=SecretStr(dsn))
     async with (
         await connect(target) as connection,
@@ -37,9 +37,9 @@ async def opened(
 async def events_of(
     snapshot: Snapshot, relay: RelayConfig, bounds: Bounds, **options: Any
 ) -> list[Event]:
-    """Return the rows inside the bounds as events; they have to be as many as counted.
+    """Return the rows within the bounds as events, and check the surveyed count.
 
-    Every option is one of ``Snapshot.events``.
+    Options are passed to ``Snapshot.events``.
     """
     options = {"run_id": "r-1"} | options
     events: list[Event] = []
@@ -55,7 +55,7 @@ async def events_of(
 async def replayed(
     relay: RelayConfig, bounds: Bounds | None = None, **options: Any
 ) -> list[Event]:
-    """Return the rows inside the bounds, as a snapshot of now shows them."""
+    """Return the rows within the bounds, from a new snapshot."""
     async with opened(relay) as snapshot:
         return await events_of(snapshot, relay, bounds or Bounds(), **options)
 
@@ -66,6 +66,6 @@ def keys(events: list[Event]) -> list[str]:
 
 
 def without_marks(event: Event) -> tuple[object, ...]:
-    """Return what does not depend on how the event was read."""
+    """Return the parts of an event that do not depend on how it was read."""
     headers = [pair for pair in event.headers if pair[0] not in OURS]
     return (*event[:4], headers, event.partition_key)

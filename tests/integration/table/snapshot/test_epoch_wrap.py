@@ -22,13 +22,14 @@ if TYPE_CHECKING:
 
 EPOCH = 1 << 32
 NEXT = EPOCH - 100
-# Transactions in a file of pg_xact: two bits each, 32 pages of 8 KiB (slru.h, clog.c).
+# Transactions per pg_xact segment: two bits each, in 32 pages of 8 KiB (slru.h,
+# clog.c).
 IN_ONE_FILE = 32 * 8192 * 4
 FILE_BYTES = 32 * 8192
 
 
 def set_next_transaction(server: LocalPostgres) -> None:
-    """Put a server near the end of epoch 6; what it has is frozen before."""
+    """Freeze all rows, then move the next xid to near the end of epoch 6."""
     for database in ("postgres", "template1"):
         with psycopg.connect(server.dsn(database), autocommit=True) as connection:
             connection.execute("VACUUM (FREEZE)")

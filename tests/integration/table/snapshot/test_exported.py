@@ -24,7 +24,7 @@ INSERT = (
 
 
 class Writer:
-    """Short transactions with savepoints, some rolled back, a moment apart."""
+    """Runs a series of short transactions with savepoints, and rolls some back."""
 
     def __init__(self, source: Source) -> None:
         self._source = source

@@ -35,7 +35,7 @@ MB = 1 << 20
 
 
 def memory_bytes(field: str) -> int:
-    """Return a line of the process's status: VmRSS is now, VmHWM the peak."""
+    """Return a field of /proc/self/status: VmRSS is current, and VmHWM the peak."""
     for line in Path("/proc/self/status").read_text().splitlines():
         name, _, value = line.partition(":")
         if name == field:
@@ -44,13 +44,13 @@ def memory_bytes(field: str) -> int:
 
 
 def forget_peak() -> int:
-    """Begin a new peak; return the memory used now."""
+    """Reset the peak memory, and return the current usage."""
     Path("/proc/self/clear_refs").write_text("5")
     return memory_bytes("VmRSS")
 
 
 async def pass_through(relay: RelayConfig) -> tuple[int, int, int]:
-    """Read all rows and keep none; return their number, bytes and biggest piece."""
+    """Read and discard all rows; return their count, size and largest piece."""
     count = size_bytes = biggest = 0
     async with opened(relay) as snapshot:
         reading = snapshot.events(relay.source, relay.mapping, Bounds(), run_id="r")
@@ -135,7 +135,7 @@ async def test_reading_can_stop_immediately(plain: Source, payload_bytes: int) -
     began = time.monotonic()
     await first_piece(connection, relay)
     assert time.monotonic() - began < 20
-    # In the middle of an answer nothing else can be asked; between two, all can.
+    # Stopping mid-result closes the connection; between results it stays usable.
     assert connection.closed or payload_bytes == 10
     await connection.close()
 

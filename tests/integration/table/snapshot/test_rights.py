@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 @asynccontextmanager
 async def role(source: Source) -> AsyncIterator[str]:
-    """Make a role that may only log in."""
+    """Create a role that may only log in."""
     name = f"reader {uuid.uuid4().hex[:8]}"
     await source.execute(f'CREATE ROLE "{name}" LOGIN')
     yield name
@@ -126,6 +126,6 @@ async def test_expired_exported_snapshot_is_reported(plain: Source) -> None:
         with pytest.raises(ServerRefused, match="snapshot 00000003-1 is gone"):
             async with open_snapshot(connection, "00000003-1"):
                 pytest.fail("it was opened")
-        # The connection is as it was.
+        # The connection is still usable.
         async with open_snapshot(connection, None) as snapshot:
             assert await events_of(snapshot, relay, Bounds()) == []
