@@ -177,6 +177,33 @@ def relays(*entries):
     return {"relays": list(entries)}
 
 
+def pair(*dsns, kind="settings", **settings):
+    """Return two entries with the same settings, and a DSN each if there are any."""
+    entries = [{"name": name, "settings": dict(settings)} for name in "ab"]
+    for entry, dsn in zip(entries, dsns, strict=False):
+        entry.setdefault(kind, {})["CDC_POSTGRES__DSN"] = dsn
+    return relays(*entries)
+
+
+SECRET = {"name": "one", "key": "dsn"}
+DEFAULTS = dict.fromkeys(["CDC_NAME", "CDC_SLOT__NAME", "CDC_SLOT__PUBLICATION"])
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        pair("postgresql://one/shop", "postgresql://two/shop", CDC_SLOT__NAME=None),
+        pair("host=db port=5433", "host=db", CDC_SLOT__NAME="old"),
+        pair(SECRET, SECRET | {"name": "2"}, kind="secretSettings", CDC_SLOT__NAME="s"),
+        pair(CDC_NAME=None),
+    ],
+)
+def test_entries_may_repeat_a_setting_that_does_not_collide(values):
+    rendered = objects(render(values=MINIMAL | values))
+
+    assert [one["kind"] for one in rendered].count("Deployment") == 2
+
+
 @pytest.mark.parametrize(
     ("values", "named"),
     [
@@ -190,6 +217,14 @@ def relays(*entries):
             relays({"name": "a"}, {"name": "b", "settings": {"CDC_NAME": "a"}}),
             "CDC_NAME",
         ),
+        (pair(CDC_SLOT__NAME="one"), "slot one"),
+        (pair(CDC_SLOT__NAME=None), "slot walferry"),
+        (
+            pair("postgres://a@db:5432/a", "dbname=b host=db", CDC_SLOT__NAME="one"),
+            "slot one",
+        ),
+        (pair(SECRET, SECRET, kind="secretSettings", CDC_SLOT__NAME="one"), "slot one"),
+        (pair("host=one dbname=shop", "host=two dbname=shop", **DEFAULTS), "CDC_NAME"),
         (relays({"name": "a", "fullnameOverride": "a" * 50}), "fullnameOverride"),
         ({"settings": {"CDC_SLOT__NAME": "one"}}, "CDC_SLOT__NAME"),
         ({"settings": {"kafka": {"bootstrap_servers": "a"}}}, "kafka"),

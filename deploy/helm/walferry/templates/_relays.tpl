@@ -35,16 +35,62 @@ instead of .Values.relays, so that inheritance and validation are in one place.
   {{- if not (regexMatch ":[0-9]+$" ($relay.env.settings.CDC_HTTP__LISTEN | default "")) -}}
     {{- fail (printf "relay %s: the probes need CDC_HTTP__LISTEN in `settings`, such as 0.0.0.0:8080" $entry.name) -}}
   {{- end -}}
-  {{- range $what, $value := dict "name" $entry.name "fullnameOverride" $fullname "CDC_NAME" $relay.env.settings.CDC_NAME -}}
-    {{- $key := printf "%s %s" $what $value -}}
-    {{- if and $value (hasKey $owners $key) -}}
-      {{- fail (printf "relays %s and %s both have the %s; give each its own" (get $owners $key) $entry.name $key) -}}
+  {{- range $claim := include "walferry.claims" $relay | fromJsonArray -}}
+    {{- $key := printf "%s %s" $claim.what $claim.scope -}}
+    {{- if hasKey $owners $key -}}
+      {{- fail (printf "relays %s and %s both have the %s; %s" (get $owners $key) $entry.name $claim.what ($claim.remedy | default "give each its own")) -}}
     {{- end -}}
     {{- $_ := set $owners $key $entry.name -}}
   {{- end -}}
   {{- $relays = append $relays $relay -}}
 {{- end -}}
 {{- toJson $relays -}}
+{{- end -}}
+
+{{/*
+A JSON list of what no other relay may have within the same scope. A setting that is null
+counts with walferry's default. {database} is not filled in: the DSN may be a secret, and
+shards often have the same database name.
+*/}}
+{{- define "walferry.claims" -}}
+{{- $slot := include "walferry.setting" (list .env "CDC_SLOT__NAME") | default "walferry" -}}
+{{- $name := include "walferry.setting" (list .env "CDC_NAME") | default "{database}.{slot}" | replace "{slot}" $slot -}}
+{{- $spellOut := "" -}}
+{{- if contains "{database}" $name -}}
+  {{- $spellOut = "set CDC_NAME in each entry's `settings`, for an existing relay to the name that `cdc status` shows" -}}
+{{- end -}}
+{{- list
+  (dict "what" (printf "name %s" .name))
+  (dict "what" (printf "fullnameOverride %s" .fullname))
+  (dict "what" (printf "slot %s" $slot) "scope" (include "walferry.server" .) "remedy" "on one Postgres server, each needs its own CDC_SLOT__NAME")
+  (dict "what" (printf "CDC_NAME %s" $name) "remedy" $spellOut)
+  | toJson -}}
+{{- end -}}
+
+{{/* The value of a setting or the reference to its Secret, given (environment, name). */}}
+{{- define "walferry.setting" -}}
+{{- with get (first .).secretSettings (last .) }}from Secret {{ .name }}/{{ .key }}
+{{- else }}{{ get (first .).settings (last .) }}
+{{- end -}}
+{{- end -}}
+
+{{/*
+Text that is equal for two relays whose values point to the same Postgres server: the
+DSN's host and port, or else whatever may supply them.
+*/}}
+{{- define "walferry.server" -}}
+{{- $dsn := get .env.settings "CDC_POSTGRES__DSN" -}}
+{{- $parts := list (regexReplaceAll "^.*[/@]" (regexFind "://[^/?]*" $dsn) "") -}}
+{{- range regexFindAll "\\b(host|hostaddr|port|service)\\s*=\\s*[^\\s&]+" $dsn -1 | sortAlpha -}}
+  {{- $parts = append $parts (splitList "=" . | last | trim | trimAll "'") -}}
+{{- end -}}
+{{- with compact $parts -}}
+  {{- join ":" . | lower | trimSuffix ":5432" -}}
+{{- else -}}
+  {{- range $name := list "PGHOST" "PGHOSTADDR" "PGPORT" "PGSERVICE" -}}
+    {{- include "walferry.setting" (list $.env $name) }} {{ end -}}
+  {{- toJson (list (get .env.secretSettings "CDC_POSTGRES__DSN") .envFrom) -}}
+{{- end -}}
 {{- end -}}
 
 {{/*
