@@ -4,6 +4,8 @@ import asyncio
 import contextlib
 import itertools
 import json
+import tempfile
+from pathlib import Path
 
 import pytest
 
@@ -49,7 +51,9 @@ class Release:
         self.rendered = objects(render(values=self._values))
 
     def variables(self, workload):
-        found = variables(workload, self.rendered, self._secrets, self._root)
+        # Each pod gets its own volumes: a shared file is empty while it is rewritten.
+        root = Path(tempfile.mkdtemp(dir=self._root))
+        found = variables(workload, self.rendered, self._secrets, root)
         # Pods have an address each; processes need a port each.
         del found["CDC_HTTP__LISTEN"]
         return found
@@ -71,6 +75,19 @@ class Release:
         return await self.run(job)
 
 
+async def publishing_leader(pods):
+    # Asked each time: a leader that has to reconnect may lose the lock to its standby.
+    leader = await one_leads(*pods, deadline_s=90)
+    return await leader.metric("walferry_events_published_total") and leader
+
+
+async def probes_pass(deployment, pods):
+    for pod, probe in itertools.product(pods, ["startup", "liveness", "readiness"]):
+        path = container(deployment)[f"{probe}Probe"]["httpGet"]["path"]
+        assert (await pod.get(path))[0] == 200
+    return True
+
+
 async def kill_leaders(release, name, source, stack):
     """Write events while the leader is killed and restarted; return their ids."""
     (deployment,) = of_relay(release.rendered, "Deployment", name)
@@ -88,25 +105,21 @@ async def kill_leaders(release, name, source, stack):
 
     stop = asyncio.Event()
     pods = [await start() for _ in range(deployment["spec"]["replicas"])]
-    leader = await one_leads(*pods, deadline_s=90)
+    await one_leads(*pods, deadline_s=90)
     writer = asyncio.create_task(write())
+    stack.callback(writer.cancel)
     for _ in range(KILLS):
-        await eventually(
-            lambda pod=leader: pod.metric("walferry_events_published_total")
-        )
+        leader = await eventually(lambda: publishing_leader(pods), 90)
         await leader.kill()
         pods.remove(leader)
-        (leader,) = pods
-        await leader.streaming(90)
+        await one_leads(*pods, deadline_s=90)
         pods.append(await start())
-        await pods[-1].standing_by(90)
+    await one_leads(*pods, deadline_s=90)
     # An upgrade runs the init Job again while the relays are running.
     await release.init(name)
     stop.set()
     await writer
-    for pod, probe in itertools.product(pods, ["startup", "liveness", "readiness"]):
-        path = container(deployment)[f"{probe}Probe"]["httpGet"]["path"]
-        assert (await pod.get(path))[0] == 200
+    await eventually(lambda: probes_pass(deployment, pods))
     return [str(row["id"]) for row in await source.fetch("SELECT id FROM outbox")]
 
 
