@@ -16,6 +16,7 @@ import psycopg
 from psycopg import sql
 from psycopg.pq import TransactionStatus
 
+from slots.errors import ServerUnavailable
 from slots.postgres.connection import Connection
 
 if TYPE_CHECKING:
@@ -28,6 +29,10 @@ _NOT_TRANSACTIONAL: Final = re.compile(
     rb"\s*(COMMIT|ROLLBACK|(CREATE|DROP|REINDEX) INDEX CONCURRENTLY"
     rb"|ALTER TABLE .* CONCURRENTLY\s*$)",
     re.IGNORECASE | re.DOTALL,
+)
+_POOLER_REMEDY: Final = (
+    "with a pooler, check that it is not paused and has a free server connection"
+    f" (PgBouncer: SHOW DATABASES, SHOW POOLS); otherwise {ServerUnavailable.hint}"
 )
 
 
@@ -62,6 +67,17 @@ class PooledConnection(Connection):
         async with self.turn, self.within(None):
             await self.apply_settings()
         return before
+
+    @asynccontextmanager
+    async def within(self, limit_s: float | None) -> AsyncIterator[None]:
+        """Also name the pooler as a suspect when the server does not respond."""
+        try:
+            async with super().within(limit_s):
+                yield
+        except ServerUnavailable as exc:
+            if exc.hint == ServerUnavailable.hint:
+                exc.hint = _POOLER_REMEDY
+            raise
 
     async def apply_settings(self) -> None:
         """Apply the settings to the open transaction, if there is one."""

@@ -57,6 +57,7 @@ class TransactionLock:
         self._wait_s = _ANSWER_LIMIT_S
         self._mutex = asyncio.Lock()
         self._loss = ""
+        self._remedy: str | None = None
 
     async def take(self, wait_s: float) -> bool:
         """Try for up to ``wait_s``; tell whether the lock was acquired."""
@@ -100,15 +101,17 @@ class TransactionLock:
                 await self._holder.close()
                 await self._spare.close()
                 if isinstance(exc, SlotError):
+                    self._remedy = exc.hint
                     text = f"this relay has lost its leader lock: {exc}"
-                    raise ServerUnavailable(text) from exc
+                    raise ServerUnavailable(text, hint=exc.hint) from exc
                 raise
             self._holder, self._spare, self._held = self._spare, self._holder, extended
 
     def check(self) -> None:
         """Raise StreamLost if another relay may have the lock by now; never waits."""
         if self._loss:
-            raise StreamLost(f"this relay has lost its lock: {self._loss}")
+            text = f"this relay has lost its lock: {self._loss}"
+            raise StreamLost(text, hint=self._remedy)
         try:
             self._held.check()
         except StreamLost as exc:
