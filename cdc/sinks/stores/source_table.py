@@ -32,13 +32,14 @@ T = TypeVar("T")
 _LIMIT_S: Final = 10.0
 _SETTINGS: Final = {
     "statement_timeout": "8s",
-    "lock_timeout": "0",
+    "lock_timeout": "3s",
     "synchronous_commit": "on",
 }
 """Overrides the defaults of the role and the database. A write must be durable when it
-returns, and must wait for a concurrent write instead of failing. The server must also
-cancel a blocked statement before the client times out: a blocked backend does not
-notice a disconnect, so each attempt would leak a session.
+returns. It waits for a concurrent write, but not for a migration: its open transaction
+would hold up VACUUM and a pooler's PAUSE. The server must also cancel a slow statement
+before the client times out: a blocked backend does not notice a disconnect, so each
+attempt would leak a session.
 """
 
 _GRANT: Final = (
@@ -85,7 +86,7 @@ _HAS_ROWS: Final = "SELECT 1 FROM {{}} WHERE {} LIMIT 1"
 _NO_TABLE: Final = "42P01"
 _NO_SCHEMA: Final = "3F000"
 _DUPLICATE: Final = "23505"
-_CANCELED: Final = "57014"
+_TIMED_OUT: Final = ("57014", "55P03")
 _READ_ONLY: Final = "25006"
 
 
@@ -331,7 +332,7 @@ class SourceTable:
             return await self._run_once(work)
         except ServerUnavailable as exc:
             await self._disconnect()
-            if not is_old or exc.sqlstate in (_CANCELED, _READ_ONLY):
+            if not is_old or exc.sqlstate in (*_TIMED_OUT, _READ_ONLY):
                 raise
         return await self._run_once(work)
 
@@ -362,9 +363,9 @@ class SourceTable:
         where = address(self._target)
         if exc.sqlstate == _NO_TABLE:
             return self._missing()
-        if exc.sqlstate == _CANCELED:
+        if exc.sqlstate in _TIMED_OUT:
             text = f"{where}: table {self._place} could not be used in time"
-            return ServerUnavailable(text, hint=_LOCKED, sqlstate=_CANCELED)
+            return ServerUnavailable(text, hint=_LOCKED, sqlstate=exc.sqlstate)
         if exc.sqlstate == _READ_ONLY:
             text = f"{where}: a standby, where nothing can be stored"
             return ServerUnavailable(text, hint=_STANDBY, sqlstate=_READ_ONLY)

@@ -215,8 +215,9 @@ async def test_server_cancels_a_statement_on_a_locked_table(
 ) -> None:
     """Otherwise each attempt leaves a waiting session, until connections run out."""
     between = await proxy(*database.host_and_port)
-    shorter = source_table._SETTINGS | {"statement_timeout": "400ms"}
-    monkeypatch.setattr(source_table, "_SETTINGS", shorter)
+    # Without the statement timeout, only the lock timeout can end the wait in time.
+    settings = source_table._SETTINGS | {"statement_timeout": "0"}
+    monkeypatch.setattr(source_table, "_SETTINGS", settings)
     blocker = await connect(database.dsn)
     dsn = SecretStr(database.dsn_through(between))
     async with blocker, TablePositions(Target(dsn=dsn)) as locked:
