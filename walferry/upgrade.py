@@ -32,9 +32,13 @@ _OID: Final = """(
         SELECT oid FROM pg_class WHERE relname = CAST(parts[2] AS name)
             AND relnamespace = (
                 SELECT oid FROM pg_namespace WHERE nspname = CAST(parts[1] AS name))
-    ) END FROM CAST($1 AS text) AS given, parse_ident(given) AS parts)"""
-# Both queries run once per table. OFFSET 0 keeps their subqueries from being flattened
-# into plans that visit every sequence or index of the database.
+    ) END FROM parse_ident(given) AS parts)"""
+# Runs a query for each name. OFFSET 0, here and below, keeps a subquery from being
+# flattened into a plan that visits every table, sequence or index of the database.
+_FOR_EACH: Final = """
+SELECT given, found.*
+FROM unnest(CAST($1 AS text[])) AS given, LATERAL ({} OFFSET 0) AS found
+"""
 _LAYOUT: Final = f"""
 SELECT format('%I.%I', n.nspname, c.relname), quote_ident(n.nspname),
     c.relkind = 'p' OR c.relhassubclass,
@@ -63,7 +67,8 @@ LEFT JOIN pg_class AS s ON s.oid = drawn.relid
 LEFT JOIN pg_namespace AS sn ON sn.oid = s.relnamespace
 WHERE c.oid = {_OID} AND c.relkind IN ('r', 'p')
 """  # noqa: S608 - constants only
-# Leaves first: the index of a partitioned table then only attaches theirs.
+# Leaves first: the index of a partitioned table then only attaches theirs. Columns are
+# compared by number because pg_get_indexdef() waits for a lock on the table.
 _UNINDEXED: Final = f"""
 WITH RECURSIVE tree (relid, depth) AS (
     SELECT {_OID}, 0
@@ -72,8 +77,9 @@ WITH RECURSIVE tree (relid, depth) AS (
     SELECT indrelid, indisvalid,
         (SELECT relname FROM pg_class WHERE oid = indexrelid) AS relname
     FROM tree, LATERAL (SELECT * FROM pg_index WHERE indrelid = relid OFFSET 0) AS i
-    WHERE indpred IS NULL AND pg_get_indexdef(indexrelid, 1, false) = 'txid'
-        AND pg_get_indexdef(indexrelid, 2, false) = 'seq'
+    WHERE indpred IS NULL AND ARRAY[indkey[0], indkey[1]] = ARRAY(
+        SELECT attnum FROM pg_attribute
+        WHERE attrelid = relid AND attname IN ('txid', 'seq') ORDER BY attname DESC)
 )
 SELECT format('%I.%I', n.nspname, c.relname), c.relkind = 'p',
     ARRAY(SELECT format('%I.%I', n.nspname, relname)
@@ -151,19 +157,25 @@ def new_table_statement(schema: str | None, name: str) -> str:
 
 
 def _plan(tables: Sequence[str], new: Collection[str] = ()) -> Steps[list[str]]:
+    names = list(dict.fromkeys(map(quoted, tables)))
+    existing = [name for name in names if name not in new]
+    rows = yield Query(_FOR_EACH.format(_LAYOUT), (existing,))
+    found = {name: _Layout(*layout) for name, *layout in rows}
     layouts: list[_Layout] = []
-    indexes: list[str] = []
-    for table in dict.fromkeys(map(quoted, tables)):
+    for table in names:
         if table in new:
             schema = re.findall('(?:"[^"]*")+', table)[0]
             layouts.append(_DEFAULT_LAYOUT._replace(table=table, schema=schema))
-            continue
-        rows = yield Query(_LAYOUT, (table,))
-        if not rows:
+        elif table in found:
+            layouts.append(found[table])
+        else:
             raise UsageError(f"table {table} does not exist: create it with 'cdc init'")
-        layouts.append(_Layout(*rows[0]))
-        for name, is_partitioned, invalid in (yield Query(_UNINDEXED, (table,))):
-            indexes += _index(name, invalid, is_partitioned=is_partitioned)
+    rows = yield Query(_FOR_EACH.format(_UNINDEXED), (existing,))
+    indexes = [
+        statement
+        for _, name, is_partitioned, invalid in rows
+        for statement in _index(name, invalid, is_partitioned=is_partitioned)
+    ]
     changes = list(_changes(layouts))
     return [_atomically(changes), *indexes] if changes else indexes
 

@@ -46,6 +46,8 @@ PINNED_SETTINGS: Final = {
     "default_transaction_read_only": "off",
     # Compiling a catalog query for many tables takes far longer than running it.
     "jit": "off",
+    # Turned off for single queries; a pooled connection needs a value to return to.
+    "enable_seqscan": "on",
 }
 """Session settings that override role and database defaults.
 

@@ -222,15 +222,26 @@ async def statement_limit(
     0 disables either; lock waits are then bounded only by the statement timeout. A
     transaction that is open on entry must still be open on exit.
     """
-    before = await connection.configure(
-        {
-            "statement_timeout": f"{round(seconds * 1000)}ms",
-            "lock_timeout": f"{round(lock_s * 1000)}ms",
-        }
-    )
-    try:
+    timeouts = {
+        "statement_timeout": f"{round(seconds * 1000)}ms",
+        "lock_timeout": f"{round(lock_s * 1000)}ms",
+    }
+    async with configured(connection, timeouts):
         with client_limit(connection, seconds and seconds + _MARGIN_S):
             yield
+
+
+@asynccontextmanager
+async def configured(
+    connection: Connection, settings: Mapping[str, str]
+) -> AsyncIterator[None]:
+    """Change settings inside the block.
+
+    A transaction that is open on entry must still be open on exit.
+    """
+    before = await connection.configure(settings)
+    try:
+        yield
     finally:
         # If the connection breaks here, its next user gets the error.
         if connection.pgconn.transaction_status in _NO_QUERY_RUNNING:

@@ -21,7 +21,7 @@ from cdc.position import (
 from cdc.position.identity import recorded_tables
 from cdc.position.publication_changes import NAME
 from cdc.table.catalog.identity import read_catalog
-from cdc.table.catalog.lookup import NAMED_TABLES, names_of
+from cdc.table.catalog.lookup import NAMED_TABLES, index_lookups, names_of
 from cdc.table.catalog.row_transactions import latest_time
 from slots.catalog import get_slot
 from slots.errors import ServerRefused
@@ -48,7 +48,8 @@ named AS MATERIALIZED (
     SELECT w.schema || '.' || w.name AS shown, c.oid, c.relkind, c.relpersistence,
            c.reltype, c.reltoastrelid, (
                SELECT pg_catalog.to_jsonb(r) FROM pg_catalog.pg_publication_rel r
-                WHERE r.prrelid = c.oid AND r.prpubid = (SELECT oid FROM published)
+                WHERE r.prrelid = c.oid
+                  AND r.prpubid::int8 = (SELECT oid::int8 FROM published)
            ) AS entry
       FROM {NAMED_TABLES}),
 configured AS (SELECT * FROM named WHERE oid IS NOT NULL)
@@ -68,7 +69,8 @@ SELECT 'table ' || w.shown, r.version
                SELECT relid::oid FROM pg_catalog.pg_partition_ancestors(w.oid)) AS t,
               LATERAL (SELECT r.xmin, r.* FROM pg_catalog.pg_publication_rel r
                         WHERE r.prrelid = t.oid
-                          AND r.prpubid = (SELECT oid FROM published) OFFSET 0) AS r
+                          AND r.prpubid::int8 = (SELECT oid::int8 FROM published)
+                       OFFSET 0) AS r
         WHERE pg_catalog.to_jsonb(r) ->> 'prexcept' IS DISTINCT FROM 'true'
         ORDER BY r.prrelid <> w.oid, r.oid LIMIT 1) r
 UNION ALL
@@ -225,9 +227,9 @@ async def read_publication(connection: Connection, config: SourceConfig) -> Publ
         "storage": STORAGE,
         "row_filter": ROW_FILTER,
     }
-    found: dict[str, str | None] = dict(
-        await connection.rows(query.encode(), parameters)
-    )
+    async with index_lookups(connection):
+        rows = await connection.rows(query.encode(), parameters)
+    found: dict[str, str | None] = dict(rows)
     parts = {part: version for part, version in found.items() if version is not None}
     tables = {
         f"{table.schema}.{table.name}": (

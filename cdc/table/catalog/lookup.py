@@ -3,16 +3,25 @@
 Right after a migration the catalog's statistics are stale, and with a schema per tenant
 all tables have the same name. Given a plain join, the planner then compares each table
 with every other. ``OFFSET 0`` keeps it from turning a lookup into a join.
+
+A catalog that was analyzed while it was empty looks so small that the planner scans it
+for each lookup, or picks any of its indexes. So such queries run in
+:func:`index_lookups`, and compare other indexed columns through a cast to ``int8``,
+which leaves only the selective index.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from slots.postgres.connection import configured
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
+    from contextlib import AbstractAsyncContextManager
 
     from cdc.outbox import TableName
+    from slots.postgres import Connection
 
 NAMED_TABLES: Final = """
        ROWS FROM (pg_catalog.unnest(%(schemas)s::text[]),
@@ -34,3 +43,8 @@ def names_of(tables: Sequence[TableName]) -> dict[str, list[str]]:
         "schemas": [table.schema for table in tables],
         "names": [table.name for table in tables],
     }
+
+
+def index_lookups(connection: Connection) -> AbstractAsyncContextManager[None]:
+    """Make the planner use indexes inside the block, whatever its statistics say."""
+    return configured(connection, {"enable_seqscan": "off"})

@@ -18,7 +18,7 @@ from psycopg import sql
 
 from cdc.outbox import TableName
 from cdc.table.catalog.discovery import read_table_names
-from cdc.table.catalog.lookup import NAMED_TABLES, names_of
+from cdc.table.catalog.lookup import NAMED_TABLES, index_lookups, names_of
 from cdc.table.catalog.statements import statement
 from cdc.table.catalog.xid_sql import full_xid
 from slots.errors import PermissionDenied
@@ -100,7 +100,7 @@ SELECT w.schema, w.name,
   LEFT JOIN pg_catalog.pg_publication p ON p.pubname = %(publication)s
   LEFT JOIN LATERAL (
        SELECT * FROM pg_catalog.pg_publication_rel
-        WHERE prrelid = c.oid AND prpubid = p.oid OFFSET 0) AS l ON true
+        WHERE prrelid = c.oid AND prpubid::int8 = p.oid::int8 OFFSET 0) AS l ON true
   CROSS JOIN LATERAL (
        SELECT pg_catalog.to_jsonb(l) -> 'prattrs' AS columns,
               pg_catalog.to_jsonb(p) ->> 'pubgencols' AS generated OFFSET 0) AS sent
@@ -111,7 +111,8 @@ SELECT w.schema, w.name,
                   AS by_ancestor
          FROM (SELECT t.oid, EXISTS (
                           SELECT FROM pg_catalog.pg_publication_rel r
-                           WHERE r.prpubid = p.oid AND r.prrelid = t.oid OFFSET 0
+                           WHERE r.prrelid = t.oid
+                             AND r.prpubid::int8 = p.oid::int8 OFFSET 0
                       ) OR EXISTS (
                           SELECT FROM {published_schemas} s
                            WHERE s.pnpubid = p.oid AND s.pnnspid = (
@@ -295,7 +296,8 @@ async def read_tables(
         row_filter=_ROW_FILTER if has_lists and row_filters else "NULL::text",
     )
     parameters = {**names_of(list(tables)), "publication": publication}
-    return await connection.records(Table, query.encode(), parameters)
+    async with index_lookups(connection):
+        return await connection.records(Table, query.encode(), parameters)
 
 
 async def read_candidates(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from cdc.errors import RequirementMissing
+from cdc.table.catalog.lookup import index_lookups
 from slots.errors import PermissionDenied, SlotError
 from slots.postgres import SCAN_LIMIT_S, statement_limit
 from walferry.errors import UsageError
@@ -23,7 +24,13 @@ async def pending_upgrade(
 ) -> list[str]:
     """Return the statements that the outbox tables need once ``new`` are created."""
     try:
-        async with connection.within(None):
+        # The library bypasses our cursor, so only a transaction gives its queries the
+        # timeouts of a pooled connection.
+        async with (
+            index_lookups(connection),
+            connection.within(None),
+            connection.transaction(),
+        ):
             return list(
                 await planned_statements(
                     connection, [*map(str, config.tables)], [*map(str, new)]

@@ -17,6 +17,7 @@ from cdc.table.catalog.identity import read_catalog
 from cdc.table.catalog.partitions import read_partitions
 from cdc.table.catalog.source_config import SourceConfig
 from cdc.table.catalog.tables import read_tables
+from cdc.table.requirements.upgrade import pending_upgrade
 from slots.lsn import ZERO
 from slots.postgres import Target, connect
 from tests.integration.sources.polling.relays import PollingRelay
@@ -58,7 +59,6 @@ async def _rows_read(connection, work):
 
 @pytest.mark.parametrize("version", ["15", "18"])
 async def test_catalog_queries_read_few_rows_per_table(source_of, version):
-    # With fewer, some catalogs have so few pages that the planner prefers to scan them.
     source, tables = await source_of(version), tenants(1000)
     config = SourceConfig(
         slot=source.slot,
@@ -72,6 +72,12 @@ async def test_catalog_queries_read_few_rows_per_table(source_of, version):
     )
     position = Position(name="own", term=1, epoch=0, end_lsn=ZERO, identity=identity)
     async with await connect(Target(dsn=SecretStr(source.dsn))) as connection:
+        # The worst statistics: the catalog has pages, and was analyzed without rows.
+        await connection.run(
+            "CREATE TABLE public.gone (); CREATE PUBLICATION gone FOR TABLE public.gone"
+        )
+        await connection.run("DROP PUBLICATION gone")
+        await connection.run("ANALYZE pg_catalog.pg_publication_rel")
         await connection.run(
             "".join(
                 f"CREATE SCHEMA {one.schema}; CREATE TABLE {one} (id int PRIMARY KEY);"
@@ -79,9 +85,6 @@ async def test_catalog_queries_read_few_rows_per_table(source_of, version):
             )
             + f"CREATE PUBLICATION {source.slot} FOR TABLE {','.join(map(str, tables))}"
         )
-        # A reused database may have been analyzed while this catalog was empty. Until
-        # autovacuum corrects that, the planner scans its few pages for each table.
-        await connection.run("ANALYZE pg_catalog.pg_publication_rel")
         await connection.rows(
             "SELECT pg_create_logical_replication_slot(%s, 'pgoutput')", [source.slot]
         )
@@ -92,6 +95,7 @@ async def test_catalog_queries_read_few_rows_per_table(source_of, version):
             assert not (await read_publication(connection, config)).outside
             await read_publication(connection, replace(config, publication="missing"))
             await read_catalog(connection, config)
+            assert len(await pending_upgrade(connection, config)) == len(tables) + 1
 
         async def one_table():
             (table,) = await read_tables(connection, tables[:1], source.slot)

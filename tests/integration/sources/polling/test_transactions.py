@@ -9,11 +9,16 @@ from psycopg.conninfo import make_conninfo
 
 from cdc.relay.lock import key_of
 from tests.servers.pgbouncer import pgbouncer
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
 
 HOLDERS = """
 SELECT array_agg(DISTINCT virtualtransaction) FROM pg_locks WHERE locktype = 'advisory'
+   AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+"""
+WAITERS = """
+SELECT virtualtransaction FROM pg_locks WHERE NOT granted AND relation = %s::regclass
    AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
 """
 
@@ -40,8 +45,33 @@ async def test_lock_is_never_free_between_turns_and_pause_completes(relay):
 
         async with asyncio.timeout(20):
             await admin.execute("PAUSE")
+        assert "pooler" in (await process.logged(event="retrying"))["remedy"]
         event = await source.insert_event()
         await admin.execute("RESUME")
         await relay.has(event)
 
     assert relay.ids() == [event]
+
+
+@pytest.mark.parametrize("table", ["outbox", "pg_catalog.pg_sequence"])
+async def test_no_transaction_outwaits_a_locked_table(relay, table):
+    """A starting relay reads ``pg_sequence`` through the client library."""
+    source = relay.source
+
+    async def waiters():
+        return {row["virtualtransaction"] for row in await source.fetch(WAITERS, table)}
+
+    async def have_left(earlier):
+        return earlier.isdisjoint(await waiters())
+
+    async with relay.process() as leader, await source.open() as migration:
+        await leader.streaming()
+        await migration.execute(f"BEGIN; LOCK TABLE {table}")
+        async with relay.process() as standby:
+            if table == "outbox":
+                await standby.standing_by(20)
+            for _ in range(3):
+                earlier = await eventually(waiters)
+                await eventually(lambda earlier=earlier: have_left(earlier), 20)
+            await migration.execute("COMMIT")
+            await relay.has(await source.insert_event())
