@@ -310,7 +310,8 @@ class _Session:
             self._count(event.topic)
             self._advance(queue, 1)
             self._settle(event, batch)
-            self._confirm_rejections(started_at)
+            if self._suspects:
+                self._confirm_rejections(started_at)
 
     def _count(self, topic: str) -> None:
         before = self._taken.get(topic)
@@ -321,7 +322,8 @@ class _Session:
         if self._delayed.pop(queue, None) is not None and not self._delayed:
             _log.info("delivery_resumed")
         done = self._queues.advance(queue, count)
-        self._has_room.set()
+        if self._queues.flowing <= _MAX_FLOWING:
+            self._has_room.set()
         return [(one.event, one.batch) for one in done]
 
     def _settle(self, event: Event, batch: _Batch) -> None:

@@ -39,12 +39,12 @@ class Endpoint:
     path: str
     query: str
 
-    def url_of(self, event: Event) -> str:
-        """Return the encoded URL; raise RecordRefused if it would leave the path."""
+    def target_of(self, event: Event) -> str:
+        """Return path and query; raise RecordRefused if a value escapes the path."""
         path = self.path
         if "{" in path:
             path = "/".join(_segment(one, event) for one in path.split("/"))
-        return self.origin + path + self.query
+        return path + self.query
 
 
 def parse_url(text: str) -> Endpoint:

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import base64
 import hmac
+import re
+from functools import lru_cache
+from itertools import chain
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
@@ -20,6 +23,11 @@ _PRINTABLE: Final = bytes(range(0x20, 0x7F))
 _UNESCAPED: Final = _PRINTABLE.translate(None, b' "%')
 """What the HTTP binding of CloudEvents leaves as it is in a header's value."""
 
+# quote() is slow, and nearly all values have nothing to escape.
+_IS_PRINTABLE: Final = re.compile(b"[%s]*" % re.escape(_PRINTABLE)).fullmatch
+_IS_UNESCAPED: Final = re.compile(b"[%s]*" % re.escape(_UNESCAPED)).fullmatch
+_IS_PLAIN_ID: Final = re.compile(r"[\w~-]*", re.ASCII).fullmatch
+
 _STANDARD: Final = frozenset({"traceparent", "tracestate", "baggage", "content-type"})
 """These have a syntax of their own, in which spaces and % must stay."""
 
@@ -29,7 +37,10 @@ def headers_of(
 ) -> list[tuple[str, str]]:
     """Return the headers that are the same in every attempt."""
     event_id = _webhook_id(event)
-    headers = [("webhook-id", event_id), ("walferry-topic", _text(event.topic))]
+    headers = [
+        ("webhook-id", event_id),
+        ("walferry-topic", _text(event.topic.encode())),
+    ]
     if idempotency_key:
         headers.append(("idempotency-key", f'"{event_id}"'))
     if event.key is not None:
@@ -40,16 +51,17 @@ def headers_of(
     for name, value in event.headers:
         if value is None or name == "id":
             continue
-        if name.lower() in _STANDARD:
-            standard[name.lower()] = quote(value.strip(), _PRINTABLE)
+        field = _field_name(name)
+        if field in _STANDARD:
+            standard[field] = _standard_text(value.strip())
         else:
-            headers.append((quote(_prefixed(name), ""), _text(value)))
+            headers.append((field, _text(value)))
     return [*headers, *standard.items()]
 
 
 def is_oversized(headers: Sequence[tuple[str, str]]) -> bool:
     """Tell whether a server with default limits may refuse these headers."""
-    size = sum(len(name) + len(value) + len(": \r\n") for name, value in headers)
+    size = len("".join(chain.from_iterable(headers))) + len(": \r\n") * len(headers)
     return len(headers) > MAX_HEADERS or size > MAX_HEADER_BYTES
 
 
@@ -60,8 +72,7 @@ def signature_headers(
     if not keys:
         return []
     content = f"{_webhook_id(event)}.{now_s}.".encode() + (event.value or b"")
-    digests = (base64.b64encode(hmac.digest(key, content, "sha256")) for key in keys)
-    signatures = " ".join(f"v1,{digest.decode()}" for digest in digests)
+    signatures = " ".join([_signature(key, content) for key in keys])
     return [("webhook-timestamp", str(now_s)), ("webhook-signature", signatures)]
 
 
@@ -87,9 +98,20 @@ def encoded_keys(secrets: str) -> list[str]:
     return [one.removeprefix("whsec_") for one in secrets.replace(",", " ").split()]
 
 
+def _signature(key: bytes, content: bytes) -> str:
+    return "v1," + base64.b64encode(hmac.digest(key, content, "sha256")).decode()
+
+
 def _webhook_id(event: Event) -> str:
+    if _IS_PLAIN_ID(event.event_id):
+        return event.event_id
     # A dot separates the parts of the signed content.
     return quote(event.event_id, "").replace(".", "%2E")
+
+
+@lru_cache(maxsize=MAX_HEADERS)
+def _field_name(name: str) -> str:
+    return name.lower() if name.lower() in _STANDARD else quote(_prefixed(name), "")
 
 
 def _prefixed(name: str) -> str:
@@ -99,5 +121,9 @@ def _prefixed(name: str) -> str:
     return name if name.lower().startswith("ce-") else f"walferry-header-{name}"
 
 
-def _text(value: str | bytes) -> str:
-    return quote(value, _UNESCAPED)
+def _text(value: bytes) -> str:
+    return value.decode() if _IS_UNESCAPED(value) else quote(value, _UNESCAPED)
+
+
+def _standard_text(value: bytes) -> str:
+    return value.decode() if _IS_PRINTABLE(value) else quote(value, _PRINTABLE)

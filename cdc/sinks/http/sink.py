@@ -1,21 +1,17 @@
-"""The HTTP sink: one request per event, on aiohttp."""
+"""The HTTP sink: one request per event."""
 
 from __future__ import annotations
 
-import asyncio
-import io
 import time
-from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
-import aiohttp
 import structlog
-from yarl import URL
 
 from cdc.check_result import failure, ok
-from cdc.errors import RecordRefused, SettingsError, SinkUnavailable, SinkUncertain
+from cdc.errors import RecordRefused, SettingsError, SinkUnavailable
 from cdc.outbox.event import without_detected_headers
 from cdc.sinks.http import access
+from cdc.sinks.http.client import Client
 from cdc.sinks.http.endpoint import parse_url
 from cdc.sinks.http.request import (
     headers_of,
@@ -37,10 +33,6 @@ if TYPE_CHECKING:
     from cdc.outbox import Event
     from cdc.sinks.http.settings import HttpSinkSettings
     from slots.postgres import Target
-
-_DRAIN_BYTES: Final = 64 << 10
-_DRAIN_S: Final = 1.0
-_LARGE_BODY_BYTES: Final = 1 << 20
 
 _log = structlog.get_logger("cdc.sinks.http")
 
@@ -68,12 +60,13 @@ def from_settings(
 class HttpSink(Sender):
     """Delivers an event when the endpoint responds with a 2xx status."""
 
-    _client: aiohttp.ClientSession
+    _client: Client
 
     def __init__(self, settings: HttpSinkSettings) -> None:
         self._settings = settings
         self._endpoint = parse_url(settings.url.get_secret_value())
         self._keys = signing_keys(settings.signing_secrets.get_secret_value())
+        self._content_type = settings.content_type.strip()
         self._authorization = access.Authorization(settings)
         self.concurrency = settings.concurrency
         self.timeout_s = settings.timeout_s
@@ -82,19 +75,10 @@ class HttpSink(Sender):
     async def connect(self) -> None:
         """Verify that the endpoint is reachable, and create the connection pool."""
         tls = await self._probe()
-        self._client = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=0, ssl=tls or True),
-            # The sender limits the attempt. A failure to connect must come first,
-            # since it is not the event's fault.
-            timeout=aiohttp.ClientTimeout(
-                connect=min(access.CONNECT_LIMIT_S, self.timeout_s / 2)
-            ),
-            headers={"user-agent": "walferry"},
-            skip_auto_headers=("accept-encoding", "content-type"),
-            cookie_jar=aiohttp.DummyCookieJar(),
-            auto_decompress=False,
-            trust_env=False,
-        )
+        # A failure to connect must come before the attempt's timeout, since it is not
+        # the event's fault.
+        limit_s = min(access.CONNECT_LIMIT_S, self.timeout_s / 2)
+        self._client = Client(self._endpoint, self._settings.method, tls, limit_s)
 
     async def disconnect(self) -> None:
         """Close all connections."""
@@ -142,60 +126,21 @@ class HttpSink(Sender):
     def _headers(self, event: Event) -> list[tuple[str, str]]:
         return headers_of(
             event,
-            content_type=self._settings.content_type.strip(),
+            content_type=self._content_type,
             idempotency_key=self._settings.idempotency_key,
         )
 
     async def _request(self, event: Event, headers: list[tuple[str, str]]) -> None:
         endpoint = self._endpoint
-        url = URL(endpoint.url_of(event), encoded=True)
+        target = endpoint.target_of(event)
         headers = headers + signature_headers(event, self._keys, int(time.time()))
         if authorization := await self._authorization.current():
             headers.append(("authorization", authorization))
-        try:
-            async with self._client.request(
-                self._settings.method,
-                url,
-                headers=headers,
-                data=_body(event.value or b""),
-                # aiohttp would repeat it as a GET without the body, and report success.
-                allow_redirects=False,
-            ) as response:
-                await _drain(response.content)
-        except aiohttp.ClientConnectorError as exc:
-            raise access.unreachable(endpoint, exc.__cause__ or exc) from None
-        except aiohttp.ConnectionTimeoutError:
-            raise access.unreachable(endpoint, TimeoutError("timed out")) from None
-        except (aiohttp.ClientError, OSError) as exc:
-            # Its text may contain the whole URL.
-            raise access.refused_certificate(endpoint, exc) or SinkUncertain(
-                f"{endpoint.origin} sent no valid response ({type(exc).__name__})",
-                hint="the receiver's log may have the cause",
-            ) from None
-        retry_after = response.headers.get("retry-after", "")
-        if error := error_of(
-            endpoint.origin, response.status, retry_after, time.time()
-        ):
+        response = await self._client.request(target, headers, event.value or b"")
+        if error := error_of(endpoint.origin, *response, time.time()):
             raise error
-
-
-def _body(value: bytes) -> bytes | io.BytesIO:
-    # aiohttp warns of large byte strings, which it would write in one piece.
-    return io.BytesIO(value) if len(value) > _LARGE_BODY_BYTES else value
 
 
 def _without_detected(event: Event) -> Event | None:
     plain = without_detected_headers(event)
     return plain if plain and len(plain.headers) < len(event.headers) else None
-
-
-async def _drain(body: aiohttp.StreamReader) -> None:
-    """Discard a short body, so that the connection can be reused.
-
-    The status has already decided the outcome. After a long, slow or broken body,
-    aiohttp closes the connection.
-    """
-    if not body.is_eof():
-        with suppress(TimeoutError, EOFError, OSError, aiohttp.ClientError):
-            async with asyncio.timeout(_DRAIN_S):
-                await body.readexactly(_DRAIN_BYTES)

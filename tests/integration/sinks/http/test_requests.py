@@ -3,7 +3,7 @@
 import asyncio
 import ssl
 import time
-from contextlib import closing, suppress
+from contextlib import asynccontextmanager, closing, suppress
 
 import pytest
 from aiohttp import web
@@ -138,6 +138,73 @@ async def test_endless_body_is_cut_off_and_garbage_is_uncertain():
                 await sink.send(event())
 
     assert "s3cret" not in str(caught.value)
+
+
+@asynccontextmanager
+async def scripted(*replies):
+    """Answer each request's head, without reading its body; count the connections."""
+    waiting, connections = list(replies), []
+
+    async def reply(reader, writer):
+        connections.append(writer)
+        with suppress(ConnectionError, EOFError):
+            while waiting and await reader.readuntil(b"\r\n\r\n"):
+                writer.write(waiting[0])
+                if b" 413 " in waiting.pop(0):
+                    return
+
+    async with await asyncio.start_server(reply, "127.0.0.1", 0) as server:
+        try:
+            port = server.sockets[0].getsockname()[1]
+            async with sink_for(f"http://127.0.0.1:{port}") as sink:
+                yield sink, connections
+        finally:
+            for writer in connections:
+                writer.transport.abort()
+
+
+NO_CONTENT = b"HTTP/1.1 204 No Content\r\n\r\n"
+
+
+async def test_connection_is_reused_after_each_kind_of_response():
+    replies = [
+        b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok",
+        b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n",
+        b"HTTP/1.1 103 Early Hints\r\n\r\n" + NO_CONTENT,
+        b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n",
+    ]
+    async with scripted(*replies, NO_CONTENT) as (sink, connections):
+        for _ in replies:
+            await sink.send(event())
+        assert len(connections) == 2  # the first is the probe
+        await sink.send(event())
+        assert len(connections) == 3
+
+
+async def test_large_body_can_be_rejected_unread():
+    too_large = b"HTTP/1.1 413 Too Large\r\ncontent-length: 0\r\n\r\n"
+    async with scripted(too_large, NO_CONTENT) as (sink, _):
+        with pytest.raises(RecordRefused, match="413"):
+            await sink.send(event(value=b"x" * (64 << 20)))
+        await sink.send(event())
+
+
+async def test_late_response_is_not_taken_for_that_of_the_next_request(receiver):
+    is_abandoned = asyncio.Event()
+
+    async def late(seen):
+        await is_abandoned.wait()
+        return web.Response(status=200 if seen.body == b"first" else 422)
+
+    receiver.respond = late
+    async with sink_for(receiver.url) as sink:
+        first = asyncio.create_task(sink.send(event(value=b"first")))
+        await eventually(lambda: receiver.requests)
+        first.cancel()
+        await asyncio.wait([first])
+        is_abandoned.set()
+        with pytest.raises(RecordRefused):
+            await sink.send(event(value=b"second"))
 
 
 async def test_token_file_is_reread(receiver, tmp_path):

@@ -45,13 +45,14 @@ def headers(one, **options):
     ],
 )
 def test_url_of_an_event(url, expected):
-    assert parse_url(url).url_of(event()) == expected
+    endpoint = parse_url(url)
+    assert endpoint.origin + endpoint.target_of(event()) == expected
 
 
 @pytest.mark.parametrize("key", [None, b"", b".", b"..", b"../admin", b"a\\..\\b"])
 def test_key_that_would_leave_its_segment_is_rejected(key):
     with pytest.raises(RecordRefused):
-        parse_url(ORIGIN + "/orders/{key}/paid").url_of(event(key=key))
+        parse_url(ORIGIN + "/orders/{key}/paid").target_of(event(key=key))
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,154 @@
+"""Sends requests over aiohttp's connection pool, and reads them with its parser.
+
+``ClientSession`` is left out. What it adds (redirects, cookies, proxies, retries and
+decompression) must all be off here, and it would double the CPU time of a request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import aiohttp
+from aiohttp.http import HttpProcessingError, StreamWriter
+from yarl import URL
+
+from cdc.errors import SinkUncertain
+from cdc.sinks.http import access
+
+if TYPE_CHECKING:
+    import ssl
+    from collections.abc import Iterable
+
+    from aiohttp.client_proto import ResponseHandler
+    from aiohttp.connector import Connection
+
+    from cdc.sinks.http.endpoint import Endpoint
+
+_DRAIN_BYTES: Final = 64 << 10
+_DRAIN_S: Final = 1.0
+_CHUNK_BYTES: Final = 256 << 10
+_INTERIM: Final = frozenset(range(100, 200)) - {101}
+_BROKEN: Final = (
+    aiohttp.ClientError,
+    aiohttp.EofStream,
+    HttpProcessingError,
+    OSError,
+)
+
+
+class Response(NamedTuple):
+    """The parts of a response that decide what happens to the event."""
+
+    status: int
+    retry_after: str
+
+
+class Client:
+    """Keep-alive connections to one endpoint. The caller limits each request's time."""
+
+    def __init__(
+        self,
+        endpoint: Endpoint,
+        method: str,
+        tls: ssl.SSLContext | None,
+        connect_limit_s: float,
+    ) -> None:
+        self._endpoint = endpoint
+        self._method = method
+        self._loop = asyncio.get_running_loop()
+        self._pool = aiohttp.TCPConnector(limit=0, ssl=tls or True)
+        self._timeout = aiohttp.ClientTimeout(connect=connect_limit_s)
+        # It is never sent: it tells the pool where to connect.
+        self._origin = aiohttp.ClientRequest(
+            method, URL(endpoint.origin, encoded=True), loop=self._loop
+        )
+        self._constant_headers = (
+            f"host: {self._origin.headers['host']}\r\n"
+            "user-agent: walferry\r\naccept: */*\r\n"
+        )
+
+    async def close(self) -> None:
+        """Close all connections."""
+        await self._pool.close()
+
+    async def request(
+        self, target: str, headers: Iterable[tuple[str, str]], body: bytes
+    ) -> Response:
+        """Send one request. The target and the headers must be printable ASCII.
+
+        Raises:
+            SinkUnavailable: no connection could be established.
+            SinkUncertain: no valid response arrived.
+
+        """
+        endpoint = self._endpoint
+        fields = "\r\n".join(map(": ".join, headers))
+        head = (
+            f"{self._method} {target} HTTP/1.1\r\n{self._constant_headers}{fields}\r\n"
+            f"content-length: {len(body)}\r\n\r\n"
+        ).encode("ascii")
+        try:
+            connection = await self._pool.connect(self._origin, [], self._timeout)
+        except TimeoutError:
+            raise access.unreachable(endpoint, TimeoutError("timed out")) from None
+        except _BROKEN as exc:
+            raise access.unreachable(endpoint, exc.__cause__ or exc) from None
+        try:
+            return await self._exchange(connection, head, body)
+        except _BROKEN as exc:
+            # Its text may quote the response, which may echo the payload.
+            raise access.refused_certificate(endpoint, exc) or SinkUncertain(
+                f"{endpoint.origin} sent no valid response ({type(exc).__name__})",
+                hint="the receiver's log may have the cause",
+            ) from None
+        finally:
+            connection.close()  # no effect once it is back in the pool
+
+    async def _exchange(
+        self, connection: Connection, head: bytes, body: bytes
+    ) -> Response:
+        protocol, transport = connection.protocol, connection.transport
+        if protocol is None or transport is None or transport.is_closing():
+            raise aiohttp.ServerDisconnectedError
+        protocol.set_response_params(read_until_eof=True, auto_decompress=False)
+        upload = None
+        transport.write(head + body[:_CHUNK_BYTES])
+        if len(body) > _CHUNK_BYTES:
+            # A server may reject a large body without reading it.
+            rest = memoryview(body)[_CHUNK_BYTES:]
+            upload = self._loop.create_task(self._upload(protocol, rest))
+        try:
+            message, content = await protocol.read()
+            while message.code in _INTERIM:
+                message, content = await protocol.read()
+            if not content.is_eof():
+                await _discard(content)
+        except BaseException:
+            transport.abort()  # closing would wait for unsent data
+            raise
+        finally:
+            is_uploading = upload is not None and upload.cancel()
+        if is_uploading:
+            transport.abort()
+        else:
+            connection.release()
+        return Response(message.code, message.headers.get("retry-after", ""))
+
+    async def _upload(self, protocol: ResponseHandler, body: memoryview) -> None:
+        writer = StreamWriter(protocol, self._loop)
+        with suppress(*_BROKEN):  # reading the response fails too
+            for start in range(0, len(body), _CHUNK_BYTES):
+                await writer.write(body[start : start + _CHUNK_BYTES])
+
+
+async def _discard(body: aiohttp.StreamReader) -> None:
+    """Read a short body, so that the connection can be reused.
+
+    The status has already decided the outcome. After a long, slow or broken body, the
+    pool closes the connection.
+    """
+    with suppress(EOFError, *_BROKEN):  # includes TimeoutError
+        async with asyncio.timeout(_DRAIN_S):
+            await body.readexactly(_DRAIN_BYTES)
