@@ -45,7 +45,7 @@ def names(paths: list[Path]) -> list[str]:
 
 
 def in_blocks(text: str) -> str:
-    """Return what stands in the code blocks of a text."""
+    """Return the contents of a text's code blocks."""
     return "".join(re.findall(r"(?ms)^ *```\w*\n(.*?)^ *```", text))
 
 
@@ -58,7 +58,7 @@ def options_of(program: str, name: str) -> set[str]:
 
 
 def anchors(document: Path) -> set[str]:
-    """Return the anchors that GitHub makes of a document's headings."""
+    """Return the anchors that GitHub generates for a document's headings."""
     text = re.sub(r"(?ms)^```.*?^```", "", document.read_text("utf-8"))
     headings = re.findall(r"^#+ (.+)$", text, re.MULTILINE)
     plain = [re.sub(r"[^\w\- ]", "", heading.lower()) for heading in headings]
@@ -162,7 +162,7 @@ def test_links_resolve(document: Path) -> None:
 
 
 def every(error: type[Exception]) -> set[type[Exception]]:
-    """Return an error and all that are made of it."""
+    """Return an error class and all of its subclasses."""
     return {error}.union(*map(every, error.__subclasses__()))
 
 

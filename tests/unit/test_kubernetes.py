@@ -28,7 +28,7 @@ def pod(path: str) -> Any:
 
 @pytest.fixture
 def settings(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Settings:
-    """What a relay makes of the ConfigMap."""
+    """The settings that a relay loads from the ConfigMap."""
     monkeypatch.chdir(tmp_path)
     for name, value in manifest("configmap.yaml")["data"].items():
         monkeypatch.setenv(name, value)

@@ -73,5 +73,5 @@ def test_released_surface_is_kept(current, file):
         ("b= a", False),
     ],
 )
-def test_signature_comparison(new, fits):
+def test_only_compatible_signatures_are_accepted(new, fits):
     assert accepts(["a", "b="], new.split()) is fits

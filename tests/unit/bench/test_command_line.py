@@ -1,4 +1,4 @@
-"""The command line of the benchmarks measures what was asked for, or says why not."""
+"""The benchmarks' command line selects what to measure, or explains a mistake."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from bench.__main__ import RESULTS, SCENARIOS, options_of
 
 
-def test_without_arguments_everything_but_the_peers_is_measured() -> None:
+def test_default_is_every_scenario_except_peers() -> None:
     options = options_of([])
 
     assert options.only[0] == "headline"
@@ -18,7 +18,7 @@ def test_without_arguments_everything_but_the_peers_is_measured() -> None:
     assert options.folder.parent == RESULTS
 
 
-def test_what_is_named_is_measured_in_that_order() -> None:
+def test_named_scenarios_run_in_the_given_order() -> None:
     arguments = ["--only", "cost,catch-up", "--runs", "7", "--events", "1_000,000"]
 
     options = options_of(arguments)
@@ -27,13 +27,15 @@ def test_what_is_named_is_measured_in_that_order() -> None:
     assert (options.runs, options.events) == (7, 1_000_000)
 
 
-def test_quick_is_small_whatever_else_is_said() -> None:
+def test_quick_overrides_the_size_options() -> None:
     options = options_of(["--quick", "--runs", "9", "--events", "999999"])
 
     assert (options.runs, options.events, options.seconds) == (1, 20_000, 5)
 
 
-def test_a_folder_is_where_the_user_stands(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_folder_is_relative_to_the_working_directory(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     here = Path(__file__).parent
     monkeypatch.chdir(here)
 
@@ -48,7 +50,7 @@ def test_a_folder_is_where_the_user_stands(monkeypatch: pytest.MonkeyPatch) -> N
         (["--events", "many"], "invalid"),
     ],
 )
-def test_nonsense_is_refused_with_what_would_do(
+def test_invalid_argument_is_refused_with_valid_choices(
     arguments: list[str], words: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit) as refused:

@@ -1,4 +1,4 @@
-"""Loads are of the size they say, in the transactions they say."""
+"""Generated loads have the requested size and transactions."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from bench.events import Events
     ("count", "rows", "made"),
     [(20_000, 1, 20_000), (20_001, 5, 20_000), (400, 1_000, 1_000), (7, 7, 7)],
 )
-def test_a_load_has_whole_transactions_and_at_least_one(
+def test_load_has_at_least_one_whole_transaction(
     count: int, rows: int, made: int
 ) -> None:
     assert Events.about(count, rows).count == made
@@ -41,14 +41,14 @@ def test_every_kind_has_a_topic() -> None:
     assert Events(count=5, kinds=2).topics("p") == ["p.order0", "p.order1"]
 
 
-def test_other_tables_have_transactions_of_their_own() -> None:
+def test_other_tables_are_written_in_separate_transactions() -> None:
     [statement] = Events(count=5, has_noise=True).statements()
 
     assert statement.count("COMMIT;") == 2
     assert "public.noise" not in next(Events(count=5).statements())
 
 
-def test_a_large_payload_is_nothing_that_could_be_compressed() -> None:
+def test_large_payload_is_incompressible() -> None:
     [small] = Events(count=5).statements()
     [large] = Events(count=5, payload_bytes=10_000).statements()
 

@@ -1,4 +1,4 @@
-"""What laps come to: pairs stay pairs, and a run that failed drops out of them."""
+"""Runs are compared in pairs, and a pair with a failed run is left out."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ def a_run(who: str, seconds: float, *, cpu_s: float = 0.1) -> Run:
     )
 
 
-def test_a_run_has_its_rate_and_its_cost_an_event() -> None:
+def test_run_has_a_rate_and_a_cost_per_event() -> None:
     run = a_run("walferry", 2.0, cpu_s=0.01)
 
     assert run.rate == 500
     assert run.cpu_us == pytest.approx(10)
 
 
-def test_a_failed_run_takes_its_partner_out_of_the_pairs() -> None:
+def test_failed_run_excludes_its_pair() -> None:
     first, second, third = (a_run("a", seconds) for seconds in (1, 2, 3))
 
     assert both([first, None, third], [third, second, first]) == [
@@ -48,14 +48,14 @@ def test_a_failed_run_takes_its_partner_out_of_the_pairs() -> None:
     assert arrived([None, second]) == [second]
 
 
-def test_the_middle_run_is_one_that_was_run() -> None:
+def test_median_run_is_an_actual_run() -> None:
     slow, even, fast = (a_run("a", seconds) for seconds in (3, 2, 1))
 
     assert middle([slow, fast, even]) is even
     assert middle([fast, slow]) is slow
 
 
-def test_a_row_says_how_much_faster_and_cheaper_walferry_is() -> None:
+def test_row_shows_speed_and_cost_relative_to_walferry() -> None:
     table = Table(title="t", head=HEAD)
     ours = [a_run("walferry", 1.0), a_run("walferry", 1.0)]
     theirs = [a_run("other", 2.0, cpu_s=0.4), a_run("other", 4.0, cpu_s=0.4)]
@@ -69,7 +69,7 @@ def test_a_row_says_how_much_faster_and_cheaper_walferry_is() -> None:
     assert them["walsender busy %"] == "25"
 
 
-def test_a_contestant_that_never_arrived_has_a_row_that_says_so() -> None:
+def test_contestant_that_never_finished_is_reported() -> None:
     table = Table(title="t", head=HEAD)
 
     add_rows(table, "load", {"walferry": [a_run("walferry", 1)], "other": [None]})
@@ -77,7 +77,7 @@ def test_a_contestant_that_never_arrived_has_a_row_that_says_so() -> None:
     assert list(table.rows[1][:3]) == ["load", "other", "failed"]
 
 
-def test_the_picture_leaves_out_who_never_arrived() -> None:
+def test_chart_omits_contestants_that_never_finished() -> None:
     rate, memory = panels("load", {"walferry": [a_run("walferry", 1)], "other": [None]})
 
     assert [line.name for line in rate.lines] == ["walferry"]
@@ -85,7 +85,7 @@ def test_the_picture_leaves_out_who_never_arrived() -> None:
 
 
 @pytest.mark.parametrize("base", [5_000, 100_000])
-def test_each_growth_is_of_whole_transactions_and_one_thing(base: int) -> None:
+def test_scaled_loads_have_whole_transactions(base: int) -> None:
     loads = growths(base)
 
     assert all(

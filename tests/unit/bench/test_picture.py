@@ -1,4 +1,4 @@
-"""The picture is well-formed SVG, and its lines stay inside their axes."""
+"""The chart is well-formed SVG, and its lines stay inside their axes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ SVG = "{http://www.w3.org/2000/svg}"
 
 
 def lines(svg: str) -> list[tuple[str, list[tuple[float, float]]]]:
-    """Return colour and points of every line."""
+    """Return the colour and points of every line."""
     root = ET.fromstring(svg)  # noqa: S314 - drawn here
     return [
         (
@@ -26,7 +26,7 @@ def lines(svg: str) -> list[tuple[str, list[tuple[float, float]]]]:
     ]
 
 
-def test_a_line_runs_from_axis_to_axis_and_up_where_values_grow() -> None:
+def test_line_spans_the_axes_and_rises_with_its_values() -> None:
     line = Line(name="walferry", points=[(0, 0), (5, 50), (10, 100)])
 
     [(_, points)] = lines(draw([[Panel(title="events/s", lines=[line])]]))
@@ -37,7 +37,7 @@ def test_a_line_runs_from_axis_to_axis_and_up_where_values_grow() -> None:
     assert half == pytest.approx((low + high) / 2)
 
 
-def test_a_name_has_one_colour_in_all_panels_and_names_differ() -> None:
+def test_each_name_has_its_own_colour_in_all_panels() -> None:
     first = [Line(name="a", points=[(0, 1)]), Line(name="b", points=[(0, 1)])]
     second = [Line(name="b", points=[(0, 1)])]
 
@@ -48,7 +48,7 @@ def test_a_name_has_one_colour_in_all_panels_and_names_differ() -> None:
     assert b == again
 
 
-def test_names_and_titles_may_hold_anything() -> None:
+def test_names_and_titles_are_escaped() -> None:
     line = Line(name="<a & b>", points=[(0, 0)])
 
     root = ET.fromstring(draw([[Panel(title="5 < 6", lines=[line])]]))  # noqa: S314
@@ -66,7 +66,7 @@ def test_a_long_line_is_thinned() -> None:
     assert len(points) == 200
 
 
-def test_nothing_measured_is_an_empty_picture() -> None:
+def test_chart_without_data_is_empty() -> None:
     assert lines(draw([])) == []
     assert lines(draw([[Panel(title="x", lines=[])]])) == []
 
@@ -75,7 +75,7 @@ def test_nothing_measured_is_an_empty_picture() -> None:
     ("highest", "limit"),
     [(0, 1), (-3, 1), (1, 1), (1.2, 2), (2.2, 2.5), (3, 5), (51_000, 100_000)],
 )
-def test_an_axis_ends_at_a_round_number_that_nothing_exceeds(
+def test_axis_ends_at_a_round_number_above_all_values(
     highest: float, limit: float
 ) -> None:
     assert round_limit(highest) == pytest.approx(limit)

@@ -1,4 +1,4 @@
-"""Measured processes: what they use, a clean environment, and an end."""
+"""Measured processes: resource usage, a clean environment, and shutdown."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 SLEEP = "import time; time.sleep(600)"
 
 
-def test_a_process_uses_memory_and_more_processor_time_the_more_it_works() -> None:
+def test_memory_and_cpu_time_are_measured() -> None:
     before = usage_of(os.getpid())
     while grown(before, after := usage_of(os.getpid())) == 0:
         sum(range(100_000))
@@ -28,7 +28,7 @@ def test_a_process_uses_memory_and_more_processor_time_the_more_it_works() -> No
     assert after.rss_peak_bytes >= after.rss_bytes > 2**20
 
 
-def test_a_process_that_is_gone_uses_nothing_that_can_be_told(tmp_path: Path) -> None:
+def test_exited_process_has_no_usage(tmp_path: Path) -> None:
     child = Child(python("-c", "pass"), tmp_path)
     child.wait(20)
 
@@ -36,7 +36,7 @@ def test_a_process_that_is_gone_uses_nothing_that_can_be_told(tmp_path: Path) ->
     assert grown(None, Usage(cpu_s=1, rss_bytes=1, rss_peak_bytes=1)) == 0
 
 
-def test_no_setting_of_the_shell_reaches_it(
+def test_shell_settings_are_not_inherited(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CDC_SLOT__NAME", "somebody_elses")
@@ -49,7 +49,7 @@ def test_no_setting_of_the_shell_reaches_it(
     assert child.last_words() == "['CDC_NAME']"
 
 
-def test_one_that_does_not_end_is_told_by_a_deadline_and_stopped(
+def test_hung_process_times_out_and_is_stopped(
     tmp_path: Path,
 ) -> None:
     child = Child(Command(argv=[sys.executable, "-c", SLEEP]), tmp_path)
@@ -64,7 +64,7 @@ def test_one_that_does_not_end_is_told_by_a_deadline_and_stopped(
     assert not child.is_running
 
 
-def test_a_folder_is_gone_with_its_block() -> None:
+def test_temporary_folder_is_removed_on_exit() -> None:
     with fresh_folder() as folder:
         (folder / "file").touch()
 

@@ -1,4 +1,4 @@
-"""Results are kept as they come in, and nothing that was measured is lost."""
+"""Results are saved as they arrive, so that no measurement is lost."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def stored(folder: Path) -> dict[str, Any]:
     return document
 
 
-def test_a_reading_is_in_the_file_as_soon_as_it_is_kept(tmp_path: Path) -> None:
+def test_measurement_is_saved_immediately(tmp_path: Path) -> None:
     report = Report(tmp_path / "new", machine())
 
     report.keep("races", {"rate": 5})
@@ -29,7 +29,7 @@ def test_a_reading_is_in_the_file_as_soon_as_it_is_kept(tmp_path: Path) -> None:
     assert stored(tmp_path / "new")["readings"] == {"races": [{"rate": 5}]}
 
 
-def test_an_interrupted_table_is_printed_and_kept_with_what_it_has(
+def test_interrupted_table_is_printed_and_saved(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     report = Report(tmp_path, machine())
@@ -47,7 +47,7 @@ def test_an_interrupted_table_is_printed_and_kept_with_what_it_has(
     assert stored(tmp_path)["tables"][0]["rows"] == [["walferry", "7"]]
 
 
-def test_what_could_not_be_measured_is_said_everywhere(
+def test_failed_measurement_appears_in_every_output(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     report = Report(tmp_path, machine())
@@ -61,7 +61,7 @@ def test_what_could_not_be_measured_is_said_everywhere(
     assert stored(tmp_path)["failures"] == ["walbox: no Python"]
 
 
-def test_what_cannot_be_had_here_is_said_and_no_failure(tmp_path: Path) -> None:
+def test_unavailable_contestant_is_listed_but_no_failure(tmp_path: Path) -> None:
     report = Report(tmp_path, machine())
 
     report.left_out("walbox: needs Python 3.13")
@@ -71,7 +71,7 @@ def test_what_cannot_be_had_here_is_said_and_no_failure(tmp_path: Path) -> None:
     assert stored(tmp_path)["left_out"] == ["walbox: needs Python 3.13"]
 
 
-def test_the_picture_is_written_once_there_is_one(tmp_path: Path) -> None:
+def test_chart_is_written_once_it_exists(tmp_path: Path) -> None:
     report = Report(tmp_path, machine())
     report.write()
     assert not (tmp_path / "rates.svg").exists()
@@ -83,7 +83,7 @@ def test_the_picture_is_written_once_there_is_one(tmp_path: Path) -> None:
     assert "(rates.svg)" in (tmp_path / "report.md").read_text()
 
 
-def test_the_machine_and_every_release_stand_above_the_results(tmp_path: Path) -> None:
+def test_machine_and_versions_precede_the_results(tmp_path: Path) -> None:
     report = Report(tmp_path, machine())
 
     report.version("Kafka", "4.4.0")
@@ -95,7 +95,7 @@ def test_the_machine_and_every_release_stand_above_the_results(tmp_path: Path) -
     assert "python -m bench" in text
 
 
-def test_no_draft_is_left_behind(tmp_path: Path) -> None:
+def test_no_temporary_file_is_left_behind(tmp_path: Path) -> None:
     report = Report(tmp_path, machine())
 
     report.write()

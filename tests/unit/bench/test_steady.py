@@ -1,4 +1,4 @@
-"""Times of a steady load are between the right two moments, warm-up left out."""
+"""Latency under steady load is measured from commit to arrival, after a warm-up."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_a_load_warms_up_for_two_seconds_in_whole_transactions() -> None:
 
 
 def test_each_event_is_timed_from_its_own_commit(tmp_path: Path) -> None:
-    """Two rows a commit: the second commit's rows came 3 and 5 ms after it."""
+    """Each commit has two rows; those of the second arrive 3 and 5 ms after it."""
     load = Load(per_second=1, rows=2, seconds=2)
     warm_up, counted = 2, 4
     assert (load.warm_up, load.commits) == (warm_up, 2)
@@ -59,7 +59,7 @@ def test_each_event_is_timed_from_its_own_commit(tmp_path: Path) -> None:
     assert times.per_second == pytest.approx(20)
 
 
-def test_an_event_that_overtakes_its_commit_took_no_time(tmp_path: Path) -> None:
+def test_event_seen_before_its_commit_returns_has_zero_latency(tmp_path: Path) -> None:
     load = Load(per_second=1, rows=1, seconds=1)
     put(
         tmp_path / "committed",
@@ -75,10 +75,10 @@ def test_an_event_that_overtakes_its_commit_took_no_time(tmp_path: Path) -> None
     assert (times.consumed.longest, times.appended.longest) == (0, 0)
 
 
-def test_the_number_of_an_event_stands_first_in_its_payload() -> None:
+def test_payload_starts_with_the_event_number() -> None:
     assert event_number(b'{"n": 4711, "filler": "x"}') == 4711
 
 
-def test_a_payload_of_somebody_else_is_refused() -> None:
+def test_foreign_payload_is_refused() -> None:
     with pytest.raises(ValueError, match="not an event of this load"):
         event_number(b'{"total": 12}')

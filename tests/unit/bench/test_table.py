@@ -1,4 +1,4 @@
-"""Tables of the benchmarks read the same on a terminal and in Markdown."""
+"""Benchmark tables have the same content on a terminal and in Markdown."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ def a_table() -> Table:
     return table
 
 
-def test_on_a_terminal_names_stand_left_and_numbers_right() -> None:
+def test_terminal_aligns_names_left_and_numbers_right() -> None:
     assert a_table().as_text() == (
         "Rates\nwho       events/s\nwalferry    92,000\na|b              7\nA note.\n"
     )
 
 
-def test_markdown_is_a_section_with_a_table_whose_cells_stay_cells() -> None:
+def test_markdown_is_a_section_with_escaped_cells() -> None:
     assert a_table().as_markdown() == (
         "## Rates\n\n"
         "| who | events/s |\n"
@@ -32,11 +32,11 @@ def test_markdown_is_a_section_with_a_table_whose_cells_stay_cells() -> None:
     )
 
 
-def test_a_table_with_no_rows_is_its_head() -> None:
+def test_empty_table_shows_its_header() -> None:
     assert Table(title="T", head=("a", "b")).as_text() == "T\na  b\n"
 
 
-def test_a_row_that_is_not_as_wide_as_the_head_is_refused() -> None:
+def test_row_with_the_wrong_width_is_refused() -> None:
     with pytest.raises(ValueError, match="1 cells under 2 columns"):
         a_table().add("walferry")
 
@@ -55,12 +55,12 @@ def test_a_number_has_about_three_digits_or_is_whole(value: float, text: str) ->
     assert number(value) == text
 
 
-def test_a_spread_is_written_with_its_extremes_and_none_as_nothing() -> None:
+def test_spread_shows_its_range_and_may_be_missing() -> None:
     assert around(Spread(low=1, median=20, high=300)) == "20.0 (1.00..300)"
     assert around(None) == NOTHING
 
 
-def test_units_are_those_of_the_columns() -> None:
+def test_values_are_converted_to_the_column_units() -> None:
     times = Percentiles(count=3, p50=0.0015, p99=0.02, longest=1.5)
 
     assert milliseconds(times) == ("1.50", "20.00", "1500.00")

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Load:
-    """Read settings that the environment holds, and nothing else."""
+    """Load settings from the given environment variables alone."""
     monkeypatch.chdir(tmp_path)
     libpq = ("PGDATABASE", "PGUSER", "PGSERVICE", "PGSERVICEFILE")
     for name in [*all_names(), *libpq]:

@@ -16,12 +16,12 @@ BEGIN = 100 * GB
 
 
 def at(seconds: float) -> datetime:
-    """Return a moment after the start."""
+    """Return the time this many seconds after the start."""
     return START + timedelta(seconds=seconds)
 
 
 def server(seconds: float = 0.0, *, wal: int | None = BEGIN, **changes: Any) -> Server:
-    """Return a server of version 18 with a limit of 1000 MB a slot."""
+    """Return a Postgres 18 server that retains up to 1000 MB per slot."""
     facts: dict[str, Any] = {
         "at": at(seconds),
         "started_at": START - timedelta(days=1),
@@ -42,7 +42,7 @@ def server(seconds: float = 0.0, *, wal: int | None = BEGIN, **changes: Any) -> 
 
 
 def slot(name: str = "a", **changes: Any) -> Slot:
-    """Return a logical slot that somebody reads and that holds nothing."""
+    """Return an active logical slot that retains no WAL."""
     facts: dict[str, Any] = {
         "slot_type": "logical",
         "plugin": "pgoutput",
@@ -60,13 +60,13 @@ def slot(name: str = "a", **changes: Any) -> Slot:
 
 
 def idle(name: str = "a", **changes: Any) -> Slot:
-    """Return a slot that nobody reads."""
+    """Return an inactive slot."""
     nobody = {"active": False, "active_pid": None, "active_application": None}
     return slot(name, **(nobody | changes))
 
 
 def behind(lag: int, gap: int = 0, **changes: Any) -> Slot:
-    """Return a slot whose consumer is behind a server that is at BEGIN."""
+    """Return a slot whose consumer lags behind a server at LSN ``BEGIN``."""
     return slot(
         confirmed_flush_lsn=Lsn(BEGIN - lag),
         restart_lsn=Lsn(BEGIN - lag - gap),

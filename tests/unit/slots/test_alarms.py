@@ -17,7 +17,7 @@ RAISED, CLEARED = AlarmState.RAISED, AlarmState.CLEARED
 
 
 class Stand:
-    """Alarms with their history, and what they have told."""
+    """Alarms with their history, and the changes that they have reported."""
 
     def __init__(self, limits: Limits | None = None, *names: str) -> None:
         self.history = History()

@@ -30,7 +30,7 @@ def test_long_output_is_complete_when_python_is_unbuffered() -> None:
     )
     with process:
         with suppress(subprocess.TimeoutExpired):
-            process.wait(0.5)  # nobody reads yet
+            process.wait(0.5)  # nothing reads the pipe yet
         out, _ = process.communicate(timeout=20)
     assert len(out) == LENGTH + 1
 

@@ -25,13 +25,13 @@ if TYPE_CHECKING:
 
 LEVELS = {"debug", "info", "warning", "error", "critical", "exception"}
 DYNAMIC: dict[str, set[str]] = {
-    # What an expression in place of an event's name can be.
+    # The possible values of each expression that is used as an event name.
     "state.value": {State.WAITING, State.STANDBY},
     "self.state.value": {State.WAITING, State.RETRYING, State.STUCK},
     "name": {"topic_missing", "topic_denied", "topic_stalled", "topic_not_fenced"},
 }
 FIELDS = set(
-    # Who adds one sees to it that it never holds a row's content or a secret.
+    # Before adding a field, make sure that it never holds row content or a secret.
     """
     alarm alarm_level changes compiled deleted detail error events exc_info exit_code
     failed grace_s host kind lag_s lasted_s meaning of partition path plugin port
@@ -43,7 +43,7 @@ FIELDS = set(
 
 
 def calls() -> Iterator[tuple[str, set[str], bool]]:
-    """Yield event, fields and whether there are more fields, for each call of a log."""
+    """Yield each log call's event, its fields, and whether it passes further fields."""
     for package in (cdc, slots):
         for path in Path(package.__path__[0]).rglob("*.py"):
             for node in ast.walk(ast.parse(path.read_text("utf-8"))):
@@ -204,7 +204,7 @@ def test_control_characters_and_newlines_are_neutralized(event: str) -> None:
 
     text = shown(event, **facts, retry_in_s=1)
 
-    assert text.count("\n") == 1  # the remedy's
+    assert text.count("\n") == 1  # the one before the remedy
     assert all(character.isprintable() for character in text.replace("\n", ""))
 
 

@@ -24,7 +24,7 @@ PERCENT = "s3cr3t-%C3%84%2F%40%3A%25%27%22%5C"
 
 @pytest.fixture(autouse=True)
 def restored() -> Iterator[None]:
-    """Logging as it was."""
+    """Restore the logging configuration after the test."""
     names = ("", "cdc", "slots", "aiokafka")
     levels = {name: logging.getLogger(name).level for name in names}
     handlers = logging.getLogger().handlers[:]
@@ -112,7 +112,7 @@ def test_libraries_log_from_warning_level_up(
     assert [line["event"] for line in lines(capsys)] == ["this is wrong"]
 
 
-def test_a_command_that_answers_on_stdout_logs_errors_only(
+def test_command_with_output_on_stdout_logs_only_errors(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     set_up_logs(settings(level="info"), name="x", only_errors=True)

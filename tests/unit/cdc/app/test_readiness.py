@@ -21,7 +21,7 @@ HOUR_S = 3600.0
 
 
 class TroubledSink(MemorySink):
-    """Waits for a topic."""
+    """A sink that is waiting for a topic."""
 
     @property
     def troubles(self) -> Sequence[str]:
@@ -34,14 +34,14 @@ def metrics() -> RelayMetrics:
 
 
 def service(metrics: RelayMetrics, sink: MemorySink | None = None) -> Service:
-    """Give a service that streams."""
+    """Return a service that is streaming."""
     subject = Service(Settings(sink="jsonl"), sink or MemorySink(), metrics)
     subject.supervisor.state = State.STREAMING
     return subject
 
 
 def window(limit_bytes: int, *, sent_s_ago: float, committed_s_ago: float) -> Window:
-    """Give a window with one batch of 10 bytes."""
+    """Return a window with one batch of 10 bytes."""
     subject = Window(limit_bytes)
     batch = SentBatch(
         events=1,

@@ -165,7 +165,7 @@ def test_unreadable_slot_shows_no_stale_figures() -> None:
     assert (len(shown.advice), len(away.advice)) == (1, 0)
 
 
-def test_a_standby_has_no_numbers_of_its_own() -> None:
+def test_standby_shows_no_delivery_figures() -> None:
     shown = page(state="standby", reason="standby: another relay leads")
 
     assert (shown.level, shown.reason) == ("ok", "another relay leads")

@@ -40,7 +40,7 @@ def unexplained(_row):
         (SERIAL._replace(if_absent="parked"), [FOREIGN], "parked"),
     ],
 )
-def test_verdict(row, copies, verdict):
+def test_each_row_gets_the_expected_verdict(row, copies, verdict):
     assert judge(row, [row], copies, unexplained)[0] == verdict
 
 

@@ -46,7 +46,7 @@ def broken():
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """Where the commands run."""
+    """The commands' working directory."""
     (tmp_path / "own.py").write_text(SINK)
     return tmp_path
 

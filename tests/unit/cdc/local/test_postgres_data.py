@@ -9,7 +9,7 @@ def test_defaults_enable_logical_decoding_and_wal2json() -> None:
     assert "output_plugin_libraries = 'pgoutput, test_decoding, wal2json'\n" in text
 
 
-def test_plugin_allowance_is_omitted_where_unsupported() -> None:
+def test_plugin_allowlist_is_omitted_where_unsupported() -> None:
     text = configuration({}, has_plugin_allowance=False)
     assert "output_plugin_libraries" not in text
 

@@ -11,7 +11,7 @@ from cdc.local import watchdog
 if TYPE_CHECKING:
     from pathlib import Path
 
-# Says that it is there, ignores SIGTERM, and stays.
+# Announces that it has started, ignores SIGTERM, and keeps running.
 STUBBORN = """
 import signal, time
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
@@ -54,7 +54,7 @@ def test_end_of_input_triggers_cleanup(tmp_path: Path) -> None:
     folder = tmp_path / "data"
     folder.mkdir()
     (folder / "file").touch()
-    # Without a core to write, which on a busy machine takes longer than it is given.
+    # Disable the core dump, which on a busy machine could outlast the timeout.
     program = (
         "import resource, time; resource.setrlimit(resource.RLIMIT_CORE, (0, 0));"
         " print('there', flush=True); time.sleep(600)"

@@ -54,7 +54,7 @@ def binding_of(
     values = [text.encode() for text in ROW] + [None] * (len(columns) - len(ROW))
     binding.event(
         values, binding.transaction_headers(BEGUN), 0
-    )  # its topic is known from here on
+    )  # this caches its topic
     return binding
 
 
@@ -66,7 +66,7 @@ def in_python(binding: Any) -> Any:
 
 
 class Run(NamedTuple):
-    """What the compiled core returns, by name."""
+    """The compiled core's result, with named fields."""
 
     events: list[Event]
     size_bytes: int
@@ -95,7 +95,7 @@ def row(*changed: messages.Cell) -> bytes:
 
 
 def whole(commit_lsn: int, *, xid: int = 9, at: int = -1) -> list[bytes]:
-    """Give a transaction of two rows; ``at`` counts microseconds from 2000."""
+    """Return a transaction of two rows; ``at`` is in microseconds since 2000."""
     return [
         messages.begin(commit_lsn=commit_lsn, committed_at=at, xid=xid),
         row(),

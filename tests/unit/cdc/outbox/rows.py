@@ -59,7 +59,7 @@ def streamed(
     begun: Begin = BEGUN,
     ordinal: int = 0,
 ) -> Event:
-    """Give the event of a row that was read from the WAL."""
+    """Return the event of a row that was read from the WAL."""
     return binding.event(row, binding.transaction_headers(begun), ordinal)
 
 

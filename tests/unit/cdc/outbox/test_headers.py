@@ -104,7 +104,7 @@ def test_string_objects_round_trip(members: dict[str, str | None]) -> None:
 
 
 BLANKS = st.text(" \t\n\r", max_size=3)
-# No surrogates: which of them stay escaped has its own cases above.
+# No surrogates: separate cases above cover which of them stay escaped.
 TEXTS = st.text(st.characters(codec="utf-8"), max_size=8)
 NUMBERS = st.from_regex(
     r"-?(0|[1-9][0-9]{0,30})(\.[0-9]{1,20})?([eE][+-]?[0-9]{1,4})?", fullmatch=True

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from cdc.wal.changes import Value
 
 
-def test_default_record() -> None:
+def test_default_mapping_gives_the_expected_record() -> None:
     event = make(PLAIN, payload=b'{"b": null, "id": 1}')
 
     assert event.topic == "outbox.event.order"

@@ -32,7 +32,7 @@ JSON_ROW = [json.dumps(text) for text in ROW]
 
 
 def json_row(*changed: str) -> bytes:
-    """Give a row of wal2json; the values that are given replace its last ones."""
+    """Return a wal2json row; the given values replace its last ones."""
     values = [*JSON_ROW[: len(JSON_ROW) - len(changed)], *changed]
     columns = [*zip(NAMES[:4], [TEXT] * 4, strict=True), ("payload", 3802)]
     told = [(*column, value) for column, value in zip(columns, values, strict=True)]

@@ -45,7 +45,7 @@ FOREIGN_OID = OUTBOX_OID + 1
 
 
 class Layout(NamedTuple):
-    """How a table is described, and what its rows are made of."""
+    """A table's relation message, and the ingredients of its rows."""
 
     names: list[str]
     types: list[int]
@@ -88,9 +88,9 @@ TEXTS = ['{"say": "\\"hi\\""}', "a\tb\nc\\d/e\b\f\r", "für 😀", "\x7f"]
 
 
 class Streams:
-    """Makes streams of which most rows are plain; behind one refused nothing is read.
+    """Generates streams of mostly plain rows, since a rejected row ends a stream.
 
-    By seeds and not by Hypothesis, which leans to streams too short to be of use.
+    It uses seeds, because Hypothesis prefers streams that are too short to be useful.
     """
 
     def __init__(self, seed: int) -> None:
@@ -109,7 +109,7 @@ class Streams:
         return self._random.randint(1, most)
 
     def stream(self, plugin: str) -> list[Frame]:
-        """Make transactions of one table whose layout may change, and oddities."""
+        """Generate one table's transactions, with layout changes and oddities."""
         frames: list[Frame] = []
         layout: Layout | None = None
         for number in range(self._random.randint(1, 6)):
@@ -171,11 +171,11 @@ class Streams:
         return json.dumps(cell, ensure_ascii=self._random.random() < self._wildness)
 
     def _mutated(self, frame: bytes) -> bytes:
-        """Give the frame, or rarely one with another byte or without its end."""
+        """Return the frame, or occasionally a corrupted or truncated copy."""
         at = self._random.randrange(len(frame))
         if (
             self._random.random() >= self._wildness
-            # An unknown table is asked for, and here is nobody who could tell.
+            # An unknown table would need a catalog lookup, and this test has no server.
             or frame.find(b'"schema"') <= at < frame.find(b'"columns"')
         ):
             return frame
@@ -184,7 +184,7 @@ class Streams:
 
 
 def from_origin(plugin: str, begin: bytes) -> list[Frame]:
-    """Give the begin of a transaction that came through a replication origin."""
+    """Return the BEGIN of a transaction that has a replication origin."""
     if plugin == "pgoutput":
         return [begin, b"O\0\0\0\0\0\0\0\0name\0"]
     return [begin.replace(b'"origin":0', b'"origin":1')]
@@ -201,13 +201,13 @@ def chunks(frames: Sequence[Frame], size: int) -> Iterator[Sequence[Frame]]:
 
 
 def found(relations: RelationCache, unknown: Relation) -> None:
-    """Wait for what never waits: pgoutput's tables are known by their oids."""
+    """Run a lookup that never blocks, since pgoutput identifies tables by oid."""
     with pytest.raises(StopIteration):
         relations.find(unknown).send(None)
 
 
 class Player(NamedTuple):
-    """Plays streams to an assembler, in chunks."""
+    """Feeds streams to an assembler, in chunks."""
 
     decoder: Callable[[], Decoder]
     mapping: EventMapping
@@ -215,7 +215,7 @@ class Player(NamedTuple):
     room: int
 
     def story(self, frames: Sequence[Frame], *, quickly: bool) -> list[object]:
-        """Tell all that the assembler gives, asks for and refuses, in order."""
+        """Return the assembler's batches, lookups and errors, in order."""
 
         async def covered(_table: object) -> None:
             return

@@ -51,11 +51,9 @@ def config(policy: Policy = "park", **changes: Any) -> ParkingSettings:
 
 
 class Shop:
-    """A relay with a sink in memory, over several sessions.
+    """A relay with an in-memory sink, across several sessions.
 
-    Attributes:
-        stream: of the last session.
-
+    ``stream`` is the stream of the latest session.
     """
 
     def __init__(
@@ -68,13 +66,13 @@ class Shop:
         self.stream = ScriptedStream()
 
     def started(self) -> Parking:
-        """Begin as another process, which has learnt nothing."""
+        """Start over like a new process, without any in-memory state."""
         self.parking = Parking(self.config, self.sink, self.metrics)
         return self.parking
 
     @asynccontextmanager
     async def session(self, at: int = 0) -> AsyncIterator[ScriptedStream]:
-        """Run a session; raise what ends it."""
+        """Run a session, and raise any error that ends it."""
         self.stream = stream = ScriptedStream(Lsn(at))
         async with self.sink, self.parking as parking:
             subject = relay(stream, self.sink, self.metrics, parking=parking)
@@ -89,7 +87,7 @@ class Shop:
                 await asyncio.gather(task, return_exceptions=True)
 
     async def fails(self, *frames: Any) -> None:
-        """Run a session until it ends by itself; raise what has ended it."""
+        """Run a session until it fails, and raise its error."""
         start = 0 if frames else 1000 + COMMIT_SIZE
         async with self.session(start) as stream:
             stream.play(*frames)
@@ -97,13 +95,13 @@ class Shop:
 
     @property
     def place(self) -> MemoryParking:
-        """Where the sink parks events."""
+        """The sink's parking store."""
         assert isinstance(self.sink.parking, MemoryParking)
         return self.sink.parking
 
     @property
     def log(self) -> ParkedLog:
-        """What the parking place holds."""
+        """The contents of the parking store."""
         log = ParkedLog(NAME)
         for key, document in self.place.records:
             log.take(key, document)
@@ -118,7 +116,7 @@ class Shop:
         await eventually(lambda: len(self.parked()) == count, what=f"{count} parked")
 
     async def ask(self, what: str, *events: str) -> str:
-        """Ask for something as ``cdc parked`` does; return the request's name."""
+        """Store a request as ``cdc parked`` does, and return its name."""
         assert self.sink.parking is not None
         wanted: dict[str, Any] = {"events": events} if events else {"all": True}
         request = orjson.dumps({"ask": what} | wanted)
@@ -231,7 +229,7 @@ async def test_stop_policy_parks_an_event_on_request() -> None:
 
 
 async def parked_shop(*rows: bytes, **changes: Any) -> Shop:
-    """Give a relay that has refused the first of these rows."""
+    """Return a relay that has rejected the first of these rows."""
     refusal = RecordRefused("too large", event_position=at(1000))
     shop = Shop(**changes)
     shop.parking.learn(refusal)
@@ -339,7 +337,7 @@ async def test_delivered_retry_is_recognized_after_a_restart() -> None:
 
 
 IDS = ("1", "2")
-"""Not given out only once: they do not tell what has been delivered."""
+"""These ids may be reused, so they do not prove what has been delivered."""
 
 
 def named(event_id: str, key: str = "k") -> bytes:
@@ -392,7 +390,7 @@ async def test_event_parked_late_is_retried_before_its_successors() -> None:
 
 
 class WriteOnly(MemorySink):
-    """What is there may not be read."""
+    """A sink whose records cannot be read back."""
 
     async def event_positions(
         self, topic: str, *, since_ms: int
@@ -419,7 +417,7 @@ async def test_write_only_relay_retries_parked_events() -> None:
 
 
 class CountsReads(WriteOnly):
-    """Tells how often a topic was to be read."""
+    """Counts the read-backs of topics."""
 
     reads = 0
 
@@ -566,7 +564,7 @@ async def test_events_delivered_before_a_failed_retry_are_not_parked() -> None:
     name = await shop.ask("retry")
     with pytest.raises(RecordRefused):
         await shop.fails()
-    shop.sink.events.pop()  # the refused one
+    shop.sink.events.pop()  # the rejected event
     assert shop.parking.learn(again)
 
     async with shop.session(1000 + COMMIT_SIZE):
@@ -630,7 +628,7 @@ async def test_stop_policy_parks_only_requested_events() -> None:
     async with shop.session() as stream:
         stream.play(*transaction(1000, relation(), event(1)))
         await shop.has_parked(1)
-    assert shop.parking.learn(refusal)  # it was delivered after all, and refused
+    assert shop.parking.learn(refusal)  # it was sent after all, and rejected
 
     async with shop.session(1000 + COMMIT_SIZE) as stream:
         stream.play(*transaction(2000, relation(), event(2, "other")))

@@ -32,7 +32,7 @@ def row_refused(**values: Value) -> RefusedEvent:
 
 
 def refused_by(mapping: EventMapping, **values: Value) -> RefusedEvent:
-    """Give what stands for a row that cannot be an event."""
+    """Return the placeholder event for a row that cannot be mapped."""
     relation, row = columns(**values)
     mapper = mapping.bind(relation, OUTBOX)
     headers = mapper.transaction_headers(BEGUN)
@@ -172,7 +172,7 @@ def test_log_tracks_parked_events_and_requests() -> None:
 
 
 def heads(events: dict[str, str]) -> dict[str, ParkedHead]:
-    """Give parked events: topic and key, with a + for one that is only behind."""
+    """Return parked events from topic and key; + marks one that is only blocked."""
     return {
         position: ParkedHead(
             text[0] if text[0] != "?" else None,

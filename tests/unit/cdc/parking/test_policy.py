@@ -27,7 +27,7 @@ def event(number: int, key: str | None = "k", topic: str = "order") -> Event:
 
 
 def bad_row(refusals: Refusals, number: int, key: bytes | None = b"k") -> RefusedEvent:
-    """Have a row refused that has no id."""
+    """Reject a row that has no id."""
     values = {"aggregatetype": b"order", "type": b"t", "payload": b"1"}
     relation, row = columns(id=None, aggregateid=key, **values)
     mapper = PLAIN.bind(relation, OUTBOX)
@@ -38,7 +38,7 @@ def bad_row(refusals: Refusals, number: int, key: bytes | None = b"k") -> Refuse
 
 
 def told(refusals: Refusals, *events: Event) -> dict[int, str | None]:
-    """Sort events; give by number the reason why each is not delivered."""
+    """Classify events, and return why each is withheld, by its number."""
     return {
         int(dict(one.headers)["cdc.position"][-8:], 16): one.reason  # type: ignore[index]
         if isinstance(one, RefusedEvent)
@@ -95,7 +95,7 @@ def test_rejected_event_blocks_its_key_only_in_its_topic() -> None:
     given = event(1), event(2), event(3), event(4, topic="bill")
 
     assert told(refusals, *given) == {1: None, 2: "too large", 3: BEHIND, 4: None}
-    # Far behind it only keys are looked at.
+    # Well past the rejected event, only the keys are compared.
     assert told(refusals, event(5), event(6, "other")) == {5: BEHIND, 6: None}
 
 
@@ -116,7 +116,7 @@ def test_other_event_at_a_parked_position_is_delivered() -> None:
 
     assert told(same, event(2)) == {2: ""}
     assert told(other, event(2)) == {2: None}
-    # Both tables count their rows: the id is the same number.
+    # Both tables use serial ids, so the ids are equal.
     assert told(same, event(2, "another key")) == {2: None}
 
 

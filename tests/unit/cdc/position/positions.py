@@ -49,7 +49,7 @@ def changed(base: Position, **changes: Any) -> Position:
 
 
 def position(end_lsn: int = 1000, **changes: Any) -> Position:
-    """Return the record of a relay that is at ``end_lsn``."""
+    """Return the position of a relay that is at ``end_lsn``."""
     identity = Identity(
         system_id=SYSTEM,
         timeline=1,
@@ -108,4 +108,4 @@ positions = st.builds(
     skipped=st.lists(lsns, max_size=2).map(tuple),
     outage=st.none() | st.builds(Outage, st.none() | lsns, lsns, numbers, numbers),
 )
-"""Any record there could be."""
+"""A Hypothesis strategy for any valid position."""

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 @dataclass
 class History:
-    """A server's transactions: ids when they begin, LSNs when they end."""
+    """Simulated transactions, which get an xid at BEGIN and an LSN when they end."""
 
     next_xid: int = 1000
     lsn: int = 100
@@ -51,7 +51,7 @@ class History:
     def sample(self) -> TransactionSample:
         tops = [xids[0] for xids in self.open]
         xmin = min(tops, default=self.next_xid)
-        self.lsn += 1  # whatever else writes
+        self.lsn += 1  # unrelated WAL
         return TransactionSample(xmin, self.next_xid, Lsn(self.lsn), self.clock_ms)
 
     def _xid(self) -> int:

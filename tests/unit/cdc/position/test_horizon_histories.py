@@ -21,12 +21,12 @@ from slots.lsn import Lsn
 from tests.unit.cdc.position.positions import position
 
 RECORD = 8
-"""Bytes of a record in this server's WAL."""
+"""The size of a record in the simulated WAL."""
 
 
 @dataclass
 class Transaction:
-    """Its own id and those of its savepoints, each with the time it was given out."""
+    """A transaction's xid and those of its savepoints, with their assignment times."""
 
     begun: dict[int, int]
     rows: set[int] = field(default_factory=set)
@@ -43,9 +43,9 @@ class Transaction:
 
 
 class Server(RuleBasedStateMachine):
-    """Ids are given out at the first write, positions by commits.
+    """A simulated server that assigns xids at the first write, and LSNs at commit.
 
-    A transaction leaves the snapshot some time after its commit record is written.
+    Snapshots list a transaction as running for some time after its commit record.
     """
 
     def __init__(self) -> None:
@@ -97,7 +97,7 @@ class Server(RuleBasedStateMachine):
     @precondition(lambda self: self.running)
     @rule(data=st.data())
     def leave(self, data: st.DataObject) -> None:
-        """Abort, unless the commit is written."""
+        """End a transaction; it aborts unless its commit record was written."""
         self.running.remove(self.draw_running(data))
 
     @rule(count=st.integers(1, MAX_SAMPLES))
@@ -111,7 +111,7 @@ class Server(RuleBasedStateMachine):
 
     @rule(data=st.data())
     def acknowledge(self, data: st.DataObject) -> None:
-        """In commit order; then as far as the server says that nothing is to come."""
+        """Acknowledge in commit order, and then up to the keepalive position."""
         waiting = self.waiting()
         done = waiting[: data.draw(st.integers(0, len(waiting)))]
         at_least = max([self.position.end_lsn, *(one.end_lsn for one in done)])

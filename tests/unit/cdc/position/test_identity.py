@@ -36,7 +36,7 @@ def verdict(known, *tables, names=KEPT, oid=5, system_id=SYSTEM, database="shop"
         ([OUTBOX._replace(txid_column=9)], KEPT, Verdict.UNORDERED),
     ],
 )
-def test_table_changes(tables, names, expected):
+def test_each_table_change_gets_the_expected_verdict(tables, names, expected):
     assert verdict(KNOWN, *tables, names=names) is expected
 
 

@@ -29,7 +29,7 @@ BY_SCHEMA = {PUBLICATION_PART: "1:2", SCHEMA: "5:6"}
 
 
 def now(parts: Mapping[str, str], *tables: str) -> Publication:
-    """Return what a look at the catalog finds; by default one table is wanted."""
+    """Return the result of a catalog check; by default one table is configured."""
     lists = {
         name: (f"table {name}", "schema public", "all tables")
         for name in tables or ("public.outbox",)

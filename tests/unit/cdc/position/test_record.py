@@ -59,7 +59,7 @@ OLDEST = (
     "plugin",
     "end_lsn",
 )
-"""Members that every record has."""
+"""The members that every stored position has."""
 
 json_values = st.recursive(
     st.none()

@@ -20,7 +20,7 @@ SIZE = 10
 
 
 class Transaction(NamedTuple):
-    """Commits at ``at``, ends ten bytes behind."""
+    """A transaction that commits at ``at``, and ends ten bytes later."""
 
     at: int
     xid: int
@@ -28,7 +28,7 @@ class Transaction(NamedTuple):
 
 
 def passes(resume_filter: ResumeFilter, transaction: Transaction) -> bool:
-    """Let a transaction through the gate; tell whether its rows are published."""
+    """Pass a transaction through the filter; return whether its rows are published."""
     at, xid, has_rows = transaction
     resume_filter.begin(Begin(xid=xid, commit_lsn=Lsn(at), committed_at_us=xid * 7))
     published = has_rows and not resume_filter.is_already_published()

@@ -96,9 +96,11 @@ def disagreement(stored: Position, found: ServerState) -> SourceMismatch:
 
 def test_unchanged_server_passes() -> None:
     verify(position(), seen())
-    verify(position(), seen(slot=slot(10)))  # it has forgotten
+    verify(position(), seen(slot=slot(10)))  # the slot has moved back
     verify(position(), seen(slot=slot(None)))
-    verify(position(), seen(publication=Publication()))  # another plugin reads none
+    verify(
+        position(), seen(publication=Publication())
+    )  # this plugin uses no publication
 
 
 @pytest.mark.parametrize(
@@ -176,7 +178,7 @@ def test_standby_is_awaited_until_it_can_be_verified(
     changes: dict[str, Any], said: str
 ) -> None:
     assert said in waits_for_promotion(position(), seen(is_standby=True, **changes))
-    # Promoted, it is judged; so is a standby of another cluster.
+    # After promotion it is verified, and so is a standby of another cluster.
     assert waits_for_promotion(position(), seen(**changes)) == ""
     foreign = seen(is_standby=True, system_id="2", **changes)
     assert waits_for_promotion(position(), foreign) == ""
@@ -234,7 +236,7 @@ def test_promotion_discards_skips_after_the_switch() -> None:
 
     assert after.recovery.skipped == (Lsn(940),)
     assert after.recovery.overlap == Overlap("700:710:", Lsn(950))
-    for same in (seen(), seen(timeline=2)):  # nobody knows where that one begins
+    for same in (seen(), seen(timeline=2)):  # its switch point is unknown
         assert goes_on(stored, same).recovery.skipped == stored.recovery.skipped
 
 

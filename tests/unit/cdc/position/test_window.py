@@ -35,7 +35,7 @@ def in_flight(window: Window) -> Iterator[SentBatch]:
 
 
 class WindowModel(RuleBasedStateMachine):
-    """Compares the window with one that looks at everything after every step."""
+    """Compares the window with a naive model after every step."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -44,11 +44,11 @@ def ids(events: Sequence[Event]) -> list[int]:
 
 
 class Pieces:
-    """Pieces of rows, as a table gives them.
+    """Chunks of rows, as a table yields them.
 
     Attributes:
-        taken: how many were asked for.
-        is_closed: whether nobody will ask for more.
+        taken: how many were requested.
+        is_closed: whether the consumer has closed the iterator.
 
     """
 
@@ -103,11 +103,11 @@ def piece_of(events):
 
 
 class LateSink(MemorySink):
-    """A sink whose batches become durable only when somebody waits for them.
+    """A sink whose batches become durable only when they are awaited.
 
     Attributes:
-        weights: of the batches in flight, each time that one has been accepted.
-        awaited: the weight in flight, each time that a delivery was awaited.
+        weights: the bytes in flight after each accepted batch.
+        awaited: the bytes in flight each time a delivery was awaited.
 
     """
 

@@ -56,7 +56,7 @@ def event(number: int, key: str = "k", *, oid: int = OUTBOX_OID) -> WalData:
 
 
 def transaction(at: int, *rows: WalData, xid: int = 7) -> list[Frame]:
-    """Give a transaction whose commit lies at ``at`` and that ends behind it."""
+    """Return a transaction that commits at ``at`` and ends just after it."""
     return [
         struct.pack("!cQqI", b"B", at, 0, xid),
         *rows,
@@ -79,7 +79,7 @@ def facts() -> SourceInfo:
 
 
 def stored_position(end_lsn: int = 0, **changes: Any) -> Position:
-    """Give a position of these parts' server."""
+    """Return a position on the server that these helpers describe."""
     log_fields_of: dict[str, Any] = {
         "name": "db.walferry",
         "term": 1,
@@ -107,7 +107,7 @@ def relay(
 ) -> Relay:
     mapping = MAPPING
     metrics = metrics or RelayMetrics()
-    # pgoutput names tables by oid: the catalog is never asked.
+    # pgoutput identifies tables by oid, so the catalog is never queried.
     relations = RelationCache(mapping, facts(), cast("Any", None), _covered)
     position = stored_position(stream.confirmed)
     assembler = Assembler(

@@ -35,20 +35,20 @@ if TYPE_CHECKING:
 MANY = 5000
 READ_AT_US = 1_800_000_000_123_456
 PG_EPOCH_US = 946_684_800_000_000
-"""pgoutput counts from 2000; the parts' transactions commit at its zero."""
+"""pgoutput counts time from 2000, which is when the test transactions commit."""
 REMEMBERED = 4096
 NOISE_OID = 99
 
 
 class Played:
-    """An assembler, and how often the publication was looked at for its relations."""
+    """An assembler, and the number of publication checks that it has triggered."""
 
     def __init__(
         self, resume_filter: ResumeFilter | None = None, **options: Any
     ) -> None:
         self.looks = 0
         mapping = EventMapping(columns=Columns(), topic=Template.parse(DEFAULT_TOPIC))
-        # pgoutput names tables by oid: the catalog is never asked.
+        # pgoutput identifies tables by oid, so the catalog is never queried.
         self.relations = RelationCache(
             mapping, facts(), cast("Any", None), self._covered
         )
@@ -60,7 +60,7 @@ class Played:
         self.looks += 1
 
     async def play(self, *messages: Frame) -> None:
-        """Pass on the frames of one read."""
+        """Feed the frames of one read."""
         self.relations.expire_lookups()
         for message in messages:
             frames = iter((message,))
@@ -81,7 +81,7 @@ def ids(batch: EventBatch) -> list[str]:
 def filter_at(
     end_lsn: int, *, start: int, last_transaction: int, xid: int = 7
 ) -> ResumeFilter:
-    """Give the filter of a relay whose last transaction committed there."""
+    """Return the resume filter for a position and its last transaction."""
     known = LastTransaction(
         Lsn(last_transaction + COMMIT_SIZE), xid, PG_EPOCH_US, "id-0"
     )
@@ -215,7 +215,7 @@ async def test_publication_is_checked_after_each_relation_message() -> None:
     assert played.looks == 1
     await played.play(*transaction(3000, relation(), event(4), event(5)))
     assert played.looks == 2
-    # Told without a row of it: there is nothing that could be missing before.
+    # A relation message without a row needs no check: no event follows a gap.
     await played.play(*transaction(4000, relation(), relation()))
     assert played.looks == 2
 
@@ -261,7 +261,7 @@ async def test_origin_commit_time_is_not_used_as_the_event_time() -> None:
         ("cdc.committed", b"2000-01-01T00:00:00.000000Z"),
     ]
     assert played.skipped(SkipKind.ORIGIN) == 1
-    # The history is recognised by what the server tells, at any time.
+    # The history check uses the server's commit time, whatever its value.
     assert batch.last_transaction is not None
     assert batch.last_transaction.committed_at_us == PG_EPOCH_US
 
@@ -318,7 +318,7 @@ async def test_oversized_first_row_fills_the_batch_only_once() -> None:
     assert played.events() == ["id-3"]
 
 
-# The sizes of transactions, and behind which of the events all is flushed.
+# The size of each transaction, and whether to flush after each of its events.
 CUTS = st.lists(st.lists(st.booleans(), min_size=1, max_size=6), max_size=12)
 
 

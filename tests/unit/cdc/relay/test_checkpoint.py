@@ -30,7 +30,7 @@ AT_ONCE = WriteInterval(events_s=0.0, idle_s=0.0, idle_bytes=0)
 
 
 class Held(MemoryPositions):
-    """Keeps nothing before it is released."""
+    """A position store whose writes block until they are released."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -90,7 +90,7 @@ def last_transaction(end_lsn: int) -> LastTransaction:
 
 
 async def others_run() -> None:
-    """Let every task go on as far as it can."""
+    """Let every other task run until it blocks."""
     for _ in range(50):
         await asyncio.sleep(0)
 
@@ -123,7 +123,7 @@ async def test_unstored_position_is_not_confirmed() -> None:
     assert there.subject.position == there.written[-1]
 
 
-async def test_a_foreign_advance_is_stored_before_it_is_confirmed_too() -> None:
+async def test_advance_without_events_is_also_stored_before_it_is_confirmed() -> None:
     there = watched()
 
     async with there.running():

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 @asynccontextmanager
 async def running(subject: Relay, grace_s: float = 5.0) -> AsyncIterator[None]:
-    """Run a relay while the block runs, then stop it in order."""
+    """Run a relay during the block, then stop it gracefully."""
     task = asyncio.create_task(subject.run(grace_s=grace_s))
     try:
         yield
@@ -53,7 +53,7 @@ async def running(subject: Relay, grace_s: float = 5.0) -> AsyncIterator[None]:
 
 
 async def others_run() -> None:
-    """Let every task go on as far as it can."""
+    """Let every other task run until it blocks."""
     for _ in range(50):
         await asyncio.sleep(0)
 

@@ -38,11 +38,9 @@ def mistyped(number: int) -> WalData:
 
 
 class CancellingSink(MemorySink):
-    """Its client gives up: a future that it has handed out, or is waiting for itself.
+    """A sink whose client cancels a future, before or after accepting the batch.
 
-    Attributes:
-        is_accepting: whether the batch was accepted before.
-
+    ``is_accepting`` selects the latter.
     """
 
     def __init__(self, *, is_accepting: bool) -> None:
@@ -59,7 +57,7 @@ class CancellingSink(MemorySink):
 
 
 class SilentSink(MemorySink):
-    """Accepts nothing, and says nothing."""
+    """A sink that neither accepts a batch nor fails."""
 
     is_asked = False
 

@@ -103,7 +103,7 @@ class Running:
                 return await self.task
 
     async def rests(self) -> None:
-        """Come to a pause between two looks that does not end by itself."""
+        """Wait until the supervisor starts no further sessions."""
         known = -1
 
         def looks_no_more() -> bool:
@@ -199,7 +199,7 @@ async def test_mismatch_is_logged_again_after_streaming(
         ServerUnavailable(),
         SinkUnavailable(),
         StreamLost(),
-        # Secrets rotate, beside a parked relay too.
+        # Secrets are rotated while a relay is paused, too.
         AuthenticationRefused(),
     ],
 )
@@ -252,7 +252,7 @@ async def test_paused_relay_exits_on_a_missing_requirement() -> None:
 
 
 class Recovery:
-    """Answers a lost slot with attempts of its own, as they are told to end."""
+    """Recovers from a lost slot, with scripted outcomes."""
 
     def __init__(self, *ends: Exception | None, waits: bool = False) -> None:
         self.ends = list(ends)

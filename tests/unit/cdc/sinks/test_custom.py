@@ -25,7 +25,7 @@ SOURCE = Target(dsn=SecretStr("host=127.0.0.1 port=1"))
 
 
 class Smallest:
-    """The five members that a sink needs, and room for no other."""
+    """A sink with only the five required members, which allows no other attribute."""
 
     __slots__ = ("entered",)
     troubles = ("nobody is there",)
@@ -46,7 +46,7 @@ class Smallest:
 
 @pytest.fixture
 def made_of() -> Iterator[Callable[[Any], OwnSink]]:
-    """Name an object as a user does, by the module and the factory that returns it."""
+    """Load an object as a user would: by the module and factory that return it."""
     module = types.ModuleType("sink_of_a_test")
     sys.modules[module.__name__] = module
 

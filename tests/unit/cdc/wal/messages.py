@@ -23,7 +23,7 @@ CELLS = st.none() | st.text(
 )
 
 
-# Value's text, the type's oid, and how wal2json tells it (facts: ARCHITECTURE.md).
+# A value's text, its type oid, and its wal2json form (see ARCHITECTURE.md).
 Typed = tuple[Cell, int, str]
 NUMBERS = st.from_regex(
     r"-?(0|[1-9][0-9]{0,500})(\.[0-9]{1,400})?(e[+-][0-9]{2,3})?", fullmatch=True
@@ -37,7 +37,7 @@ TYPED: st.SearchStrategy[Typed] = st.one_of(
     st.binary(max_size=40).map(
         lambda raw: (f"\\x{raw.hex()}", 17, json.dumps(raw.hex()))
     ),
-    # A domain over bytea keeps the prefix that the plugin cuts off bytea.
+    # A domain over bytea keeps the prefix that the plugin strips from plain bytea.
     st.binary(max_size=40).map(
         lambda raw: (f"\\x{raw.hex()}", 16400, json.dumps(f"\\x{raw.hex()}"))
     ),
@@ -98,7 +98,7 @@ def json_insert(
 def json_boundary(
     action: str, *, xid: int, commit_lsn: int, end_lsn: int, origin: int = 0
 ) -> bytes:
-    """Build wal2json's B or C."""
+    """Build wal2json's begin (B) or commit (C) message."""
     lsn, next_lsn = (
         f"{at >> 32:X}/{at & 0xFFFFFFFF:X}" for at in (commit_lsn, end_lsn)
     )

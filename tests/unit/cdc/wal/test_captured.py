@@ -76,7 +76,7 @@ def test_every_frame_and_message_is_decoded(plugin: str, major: str) -> None:
     assert counts["Begin"] == counts["Commit"] > 20
     assert counts["update"] == 2
     assert counts["delete"] == 1
-    # wal2json tells each truncated table, pgoutput all of them in one message.
+    # wal2json sends a message per truncated table; pgoutput sends one for all.
     assert counts["truncate"] == (2 if plugin == "wal2json" else 1)
     assert counts["message"] == 2
     if plugin == "pgoutput":

@@ -22,13 +22,13 @@ from tests.unit.cdc.wal.test_captured import decoder_of
 FRAMES = int(os.environ.get("FRAMES", "6000"))
 SEED = int(os.environ.get("SEED", "20261201"))
 CHANGES = (Begin, Commit, Insert, Relation, Skipped)
-# A value or a name, as far as a pattern can tell.
+# Approximately matches a JSON value or member name.
 TOKEN = re.compile(rb'"[^"\\]*"|-?[0-9][0-9.]*|null|true|false|\[\]')
-# The larger ones say nothing new and take all the time.
+# Larger frames add no coverage, and would take most of the time.
 LARGEST = 4000
 HEADER = 25
 LENGTHS = (b"\0\0\0\0", b"\xff\xff\xff\xff", b"\x7f\xff\xff\xff", b"\0\0\0\x01")
-# What is no damage to JSON's syntax gets past the parser, to where rows are read.
+# Valid JSON fragments get past the parser, and reach the code that reads rows.
 FRAGMENTS = (
     b"null true false 0 -0 -1 1.5 1e400 4294967296 18446744073709551616 NaN"
     b' "" "\\x" "x" "\\ud83d" [] {} [[]] [null] {"value":1} {"name":"n"}'
@@ -38,9 +38,9 @@ FRAGMENTS += [b"9" * 400, b"[" * 1010 + b"]" * 1010]
 
 
 def damaged(frame: bytes, other: bytes, random: Random) -> bytes:
-    """Flip, cut, insert, splice, or write a wild length; once or a few times."""
+    """Corrupt a frame a few times: flip, cut, insert, splice or write a bad length."""
     data = bytearray(frame)
-    # The frame's own header is short: most damage is to be behind it.
+    # Usually spare the short frame header, so that the payload gets corrupted.
     first = random.choice((0, HEADER, HEADER, HEADER))
     for _ in range(random.choice((1, 1, 1, 2, 5))):
         at = random.randint(min(first, len(data)), len(data))
@@ -61,7 +61,7 @@ def damaged(frame: bytes, other: bytes, random: Random) -> bytes:
 
 
 def retold(frame: bytes, random: Random) -> bytes:
-    """Put other JSON in the place of a value or a name, once or a few times."""
+    """Replace a few values or member names with other valid JSON."""
     text = frame[HEADER:]
     for _ in range(random.choice((1, 1, 2, 4))):
         tokens = list(TOKEN.finditer(text))
@@ -83,7 +83,8 @@ def test_corrupted_frame_is_decoded_or_a_decode_error(plugin: str, major: str) -
     decoder = decoder_of(plugin)
     for number in range(count):
         if number % 500 == 0:
-            # Anew, with every table known: damaged descriptions stay in a decoder.
+            # Use a fresh decoder that knows every table: a corrupted relation message
+            # would persist.
             decoder = decoder_of(plugin)
             for message in captured(plugin, major):
                 decoder.decode(message)

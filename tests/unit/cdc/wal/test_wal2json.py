@@ -49,7 +49,7 @@ def decoded_values(*columns: tuple[str, int, str]) -> tuple[object, ...]:
         "123456789012345678901234567890",
         "123456789012345678.0123456789",
         "1" + "0" * 50,
-        # Beyond every double, where quick parsers give up.
+        # Out of range for a double, which fast parsers reject.
         "-1" + "0" * 400,
         "9" * 5000 + ".25",
         "0." + "0" * 400 + "1",
@@ -271,7 +271,7 @@ GOOD = messages.json_insert("s", "t", [("a", 25, '"x"')]).decode()
         GOOD.replace('"x"', "NaN"),
         GOOD.replace('"x"', "1e999").replace('"a"', r'"\ud83d"'),
         GOOD.replace('"x"', "1e999").replace('"s"', r'"\ud83d"'),
-        # Deeper than one parser or the other goes.
+        # Nested deeper than at least one of the parsers allows.
         GOOD.replace('"x"', "1.5", 1)[:-1] + ',"more":' + "[" * 1010 + "]" * 1010 + "}",
         '{"action":' + "[" * 1010 + "]" * 1010 + "}",
         "[" * 100_000,

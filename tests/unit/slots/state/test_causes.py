@@ -334,13 +334,13 @@ GROWING = Trend(growth_bytes_s=1.0 * MB, is_settled=True)
         ),
     ],
 )
-def test_stake_describes_retained_wal_and_budget(
+def test_risk_describes_retained_wal_and_budget(
     one: Slot, trend: Trend, limits: Limits, said: str
 ) -> None:
     assert describe_risk(diagnose(reading(one), one, trend, limits)) == said
 
 
-def test_stake_is_free_disk_space_without_a_limit() -> None:
+def test_risk_uses_free_disk_space_without_a_limit() -> None:
     one = replace(behind(100 * MB), safe_wal_bytes=None)
     look = reading(one, free_disk_bytes=900 * MB)
 

@@ -28,7 +28,7 @@ RATE = 1 * MB
 
 
 def writes(history: History, one: Slot, *moments: float, **changes: Any) -> Slot:
-    """Observe a slot that stands still while the server writes 1 MB a second."""
+    """Observe a slot that does not advance while the server writes 1 MB a second."""
     for moment in moments:
         history.observe(
             reading(one, seconds=moment, wal=BEGIN + round(moment * RATE), **changes)
@@ -80,7 +80,7 @@ def test_wal_released_in_steps_is_not_growth() -> None:
     """A busy server retains a few seconds of WAL even for a healthy slot."""
     history = History()
     for moment in range(0, 900, 10):
-        # It begins in the middle of a burst, or is idle until then.
+        # The history starts either during a burst, or in the idle time before it.
         wal = BEGIN + max(0, moment - 65) * RATE
         kept_from = max(BEGIN, BEGIN + (moment // 15 * 15 - 65) * RATE)
         one = slot(restart_lsn=Lsn(kept_from), confirmed_flush_lsn=Lsn(wal))

@@ -44,7 +44,7 @@ def headers(one, **options):
         ("HTTPS://[::1]/é %2F?a=b c", "https://[::1]/%C3%A9%20%2F?a=b%20c"),
     ],
 )
-def test_url_of_an_event(url, expected):
+def test_url_is_built_from_the_event(url, expected):
     endpoint = parse_url(url)
     assert endpoint.origin + endpoint.target_of(event()) == expected
 
@@ -123,7 +123,7 @@ def test_any_header_key_and_value_survive_as_text(name, text, key, value):
         ((429,), Throttled),
     ],
 )
-def test_meaning_of_a_status(statuses, kind):
+def test_each_status_maps_to_its_error(statuses, kind):
     assert {type(error_of(ORIGIN, status, "", 0)) for status in statuses} == {kind}
 
 
@@ -137,7 +137,7 @@ def test_meaning_of_a_status(statuses, kind):
         *((text, 1) for text in ("0", "-5", "nan", "Thu, 01 Jan 1970 00:00:00 GMT")),
     ],
 )
-def test_retry_after(text, seconds):
+def test_retry_after_header_is_parsed(text, seconds):
     assert error_of(ORIGIN, 429, text, now_s=10).seconds == seconds
 
 
@@ -170,6 +170,6 @@ def test_receiver_refuses_what_the_signature_does_not_prove(age_s, change):
 @pytest.mark.parametrize(
     ("body", "secrets"), [(b"{}", ""), (b"{}", []), (b"{}", "whsec_!"), ({}, NEW)]
 )
-def test_receiver_never_takes_a_bad_secret_for_none(body, secrets):
+def test_receiver_never_treats_an_invalid_secret_as_absent(body, secrets):
     with pytest.raises(UsageError):
         read_request(signed(), body, secrets=secrets)

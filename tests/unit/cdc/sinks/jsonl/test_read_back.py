@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def event(event_id: str, topic: str = "orders", time_ms: int = 1000) -> Event:
-    value = b"\xff\x00"  # stands as base64
+    value = b"\xff\x00"  # stored as base64
     return Event(event_id, topic, b"k", value, [("id", b"x")], time_ms, b"k", 100)
 
 

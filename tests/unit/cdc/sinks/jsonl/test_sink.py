@@ -52,7 +52,7 @@ def path(tmp_path: Path) -> Path:
 
 @contextlib.contextmanager
 def as_stdout(descriptor: int) -> Iterator[None]:
-    """Let a descriptor be what the process prints to."""
+    """Redirect the process's standard output to a descriptor."""
     before = sys.stdout
     sys.stdout = io.TextIOWrapper(io.FileIO(descriptor, "w", closefd=False))
     try:

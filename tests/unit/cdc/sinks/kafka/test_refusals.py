@@ -138,5 +138,5 @@ def test_rejected_timestamps_keep_tightening_the_clock_limit() -> None:
 
     assert limits[1] == 500
     assert limits == sorted(set(limits), reverse=True)
-    # All of them had the time of publishing by then: the clocks differ.
+    # By now all records carry the publish time, so the cause is clock skew.
     assert type(learned.verdict(sent(), exc, NOW_MS)) is RecordRefused

@@ -16,7 +16,7 @@ NAMES = st.lists(
 
 
 class Broker:
-    """Routes messages named route, key, number; the key "-" is none."""
+    """Routes messages whose names are route, key and number; "-" means no key."""
 
     def __init__(self, unbound=""):
         self.routes, self.now = Routes(), 0.0

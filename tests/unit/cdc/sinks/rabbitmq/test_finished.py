@@ -43,7 +43,7 @@ PROPERTIES: dict[str, Any] = {
 
 
 def row(payload: Any = '"body"', **message: Any) -> Event:
-    """Return the event of a row that holds a message."""
+    """Return the event of a row that holds a prebuilt message."""
     given = {"exchange": "", "routing_key": "celery"} | message
     header = (PREBUILT_HEADER, json.dumps(given).encode())
     return Event(
@@ -199,7 +199,7 @@ def test_header_types_match_those_of_celery() -> None:
 
     made = encoder().encode(row(properties={"headers": headers}))
 
-    # As py-amqp 5.4 has written them.
+    # These bytes were encoded by py-amqp 5.4.
     assert (
         b"\x00\x00\x00;\ttimelimitA\x00\x00\x00\nVd@>\x80\x00\x00\x00\x00\x00"
         b"\x07retriesI\x00\x00\x00\x00\x06storedt\x00\x04langS\x00\x00\x00\x02py"

@@ -184,7 +184,7 @@ def test_c_and_python_encoders_produce_the_same_frames(
         patch.setattr(message, "encode_plain", None)
         expected = outcome()
 
-    # The names of its headers are known now, so that nothing else keeps it from C.
+    # Its header names are cached now, so the C encoder has no other reason to decline.
     assert outcome() == expected
 
 

@@ -15,7 +15,7 @@ from cdc.sinks.rabbitmq.routes import Routes
 
 
 def message(name: str) -> Message:
-    """Make a message of the route that its name begins with."""
+    """Build a message for the route that its name starts with."""
     return Message(name[0], name, b"", None)
 
 
@@ -31,7 +31,7 @@ def marks(messages: list[Message]) -> list[str]:
 
 
 def proven(*names: str) -> Routes:
-    """Return routes that have taken one message each."""
+    """Return routes that have each delivered one message."""
     routes = added(*names)
     for one in routes.take(0.0):
         routes.confirmed(one.tag, 0.0, multiple=False)

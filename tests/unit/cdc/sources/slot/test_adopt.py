@@ -17,12 +17,12 @@ AT, COMMIT, OTHER = Lsn(96), Lsn(160), Lsn(240)
     [
         (COMMIT + 1, FailedTransaction(COMMIT, is_decodable=True), COMMIT),
         (COMMIT, FailedTransaction(COMMIT, is_decodable=True), COMMIT),
-        # The slot has to be moved past it.
+        # An undecodable transaction is skipped by advancing the slot instead.
         (COMMIT + 1, FailedTransaction(COMMIT, is_decodable=False), None),
-        # The relay has stopped at another one since.
+        # The relay has since stopped at another transaction.
         (COMMIT + 1, FailedTransaction(OTHER, is_decodable=True), COMMIT),
         (COMMIT + 1, None, COMMIT),
-        # Anybody's position, and one that was printed and has been passed.
+        # An arbitrary LSN, and a printed one that the relay has already passed.
         (COMMIT, None, None),
         (AT - 7, None, None),
     ],

@@ -37,7 +37,7 @@ def test_lost_slot_is_recovered_once_per_cause() -> None:
     request = automatic_request(RESNAPSHOT, lost())
     assert request is not None
     assert request.is_automatic
-    assert not request.may_drop  # a slot that is there and not lost
+    assert not request.may_drop  # never drop an existing slot that is not lost
     answered = (request.answers,)
     assert automatic_request(RESNAPSHOT, lost(recovered=answered)) is None
     assert automatic_request(RESNAPSHOT, lost("", recovered=answered)) is None

@@ -20,7 +20,7 @@ REMEMBERED = 4096
 
 
 class Publication:
-    """Counts how often it is looked at; is not as it was when told so."""
+    """Counts the publication checks, and fails them once ``changed`` is set."""
 
     def __init__(self) -> None:
         self.looks = 0
@@ -37,7 +37,7 @@ class Publication:
 
 
 def routes(publication: Publication | None = None) -> RelationCache:
-    """Give routes whose tables have oids: the catalog is never asked."""
+    """Return a relation cache whose tables have oids, so it needs no catalog."""
     mapping = EventMapping(columns=Columns(), topic=Template.parse(DEFAULT_TOPIC))
     covered = (publication or Publication()).covered
     return RelationCache(mapping, facts(), cast("Any", None), covered)
@@ -62,9 +62,9 @@ def described(
         described(),
         # Renamed since the session began.
         described(name="outbox_old"),
-        # Made anew since: another oid under the same name.
+        # Recreated since then: the same name has another oid.
         described(oid=99),
-        # wal2json tells no oid.
+        # wal2json sends no oid.
         described(oid=None),
     ],
 )

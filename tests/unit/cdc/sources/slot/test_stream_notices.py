@@ -35,7 +35,7 @@ async def test_a_skipped_publication_ends_the_stream_in_every_language(
     text: str,
 ) -> None:
     assert isinstance((await stream_that_hears(text)).failure, RequirementMissing)
-    # A plugin that reads no publication skips none.
+    # The notice does not concern a plugin that uses no publication.
     assert (await stream_that_hears(text, publication=None)).failure is None
 
 

@@ -49,7 +49,7 @@ def test_dissimilar_names_are_not_suggested() -> None:
     assert near_table(TableName("public", "outbox"), [TableName("a", "b")]) is None
 
 
-def test_twins_differ_only_in_case() -> None:
+def test_names_are_compared_ignoring_only_case() -> None:
     outbox = TableName("public", "outbox")
 
     assert equal_ignoring_case(outbox, TableName("Public", "OutBox"))

@@ -26,7 +26,7 @@ DAY_MS = 86_400_000
 
 
 def taken(packed: RecordBatch) -> list[tuple[bytes | None, int]]:
-    """Read values and timestamps out of the batch as it would be sent."""
+    """Decode the values and timestamps of a batch as it would be sent."""
     if not packed.size_bytes:
         packed.close(producer_id=1, epoch=0, sequence=0)
     batch = MemoryRecords(bytes(packed.data)).next_batch()

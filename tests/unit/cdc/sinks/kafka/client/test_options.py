@@ -39,7 +39,7 @@ PROVIDER = "tokens_of_a_test:provide"
 
 @pytest.fixture
 def provider() -> Iterator[Callable[[Any], Any]]:
-    """Make a callable importable, and return what aiokafka would ask for tokens."""
+    """Make a callable importable, and return the token provider that aiokafka gets."""
     module = types.ModuleType("tokens_of_a_test")
     sys.modules[module.__name__] = module
 

@@ -81,7 +81,7 @@ def test_uuid_event_is_matched_despite_changed_content() -> None:
 def test_overflow_resends_everything_from_one_transaction_on() -> None:
     """Resending only some events would put them after later ones of their key."""
     published = PublishedEvents(limit=3)
-    for lsn in (1, 2, 5, 3, 4, 6):  # as two partitions may have them
+    for lsn in (1, 2, 5, 3, 4, 6):  # as read from two partitions
         published.add(event(lsn, 0))
 
     there = [lsn for lsn in range(1, 8) if published.has(event(lsn, 0))]

@@ -22,9 +22,9 @@ def at(lsn: int, epoch: int = 0) -> bytes:
 @given(
     st.lists(
         st.tuples(
-            st.integers(0, PARTITIONS - 1),  # where an event goes
-            st.booleans(),  # what is sent is acknowledged now
-            st.booleans(),  # the acknowledged position is stored now
+            st.integers(0, PARTITIONS - 1),  # the event's partition
+            st.booleans(),  # acknowledge everything sent
+            st.booleans(),  # store the acknowledged position
         )
     )
 )
