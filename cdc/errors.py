@@ -242,6 +242,10 @@ class StreamLost(CdcError):
     exit_code = ExitCode.REQUIREMENT
 
 
+class TableAltered(StreamLost):
+    """An outbox table was altered; reading its columns again."""
+
+
 class DecodingFailed(CdcError):
     """The server failed to decode a transaction."""
 

@@ -17,7 +17,14 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from cdc.errors import CdcError, DecodingFailed, SinkUncertain, StreamLost, Undelivered
+from cdc.errors import (
+    CdcError,
+    DecodingFailed,
+    SinkUncertain,
+    StreamLost,
+    TableAltered,
+    Undelivered,
+)
 from cdc.outbox import batch_of
 from cdc.parking.delivery import Retry
 from cdc.position.window import SentBatch, Window
@@ -337,6 +344,7 @@ class Relay:
         Raises:
             CdcError: what ended the session.
             Undelivered: events were still unacknowledged after the grace period.
+            TableAltered: only if every event is acknowledged and the position stored.
 
         """
         reason: Exception | None = None
@@ -364,6 +372,9 @@ class Relay:
             self._limit = None
         reason = await self._store_last(reason, last_write_s)
         await self._source.finish(limit_s=max(1.0, grace_s / 2))
+        is_drained = not self.unacknowledged and self._checkpointer.is_up_to_date
+        if isinstance(reason, TableAltered) and not is_drained:
+            raise StreamLost(str(reason))
         if reason is not None:
             raise reason
 

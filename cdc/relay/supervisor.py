@@ -25,6 +25,7 @@ from cdc.errors import (
     Interrupted,
     PollMismatch,
     SlotWaitExpired,
+    TableAltered,
     disposition,
     exit_code,
 )
@@ -273,6 +274,8 @@ class Supervisor:
         return None
 
     def _stopped_by(self, exc: Exception) -> ExitCode:
+        if isinstance(exc, TableAltered):
+            return ExitCode.CLEAN  # the session has drained, as a stop requires
         code = exit_code(exc, has_streamed=self._has_streamed)
         retryable = disposition(exc, has_streamed=True) is Disposition.RETRY
         _log.warning("stopped", **log_fields_of(exc))

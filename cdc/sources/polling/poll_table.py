@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, LiteralString
 
 from psycopg import sql
 
-from cdc.errors import StreamLost
+from cdc.errors import StreamLost, TableAltered
 from cdc.outbox import TableName
 from cdc.sources.polling.outbox import (
     CURRENT_SNAPSHOT,
@@ -185,7 +185,7 @@ class PollTable:
     ) -> Poll | None:
         """Record what has committed since the newest poll; None if nothing has.
 
-        Raises StreamLost if a table was altered, or ``last`` is no longer the newest.
+        Raises TableAltered, or StreamLost if ``last`` is no longer the newest.
         """
         query = self._query(
             _APPEND,
@@ -203,7 +203,7 @@ class PollTable:
         with client_limit(self.connection, SCAN_LIMIT_S):
             ((is_unchanged, events, *added),) = await self.connection.script(query)
         if not is_unchanged:
-            raise StreamLost("an outbox table was altered; reading its columns again")
+            raise TableAltered("an outbox table was altered; reading its columns again")
         if added[0] is not None:
             return _poll(added)
         if events or even_empty:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from cdc.errors import SinkUncertain, StreamLost
+from cdc.errors import SinkUncertain, StreamLost, TableAltered
 from cdc.position import (
     LastTransaction,
     Position,
@@ -198,6 +198,23 @@ async def test_stop_reports_a_failed_final_write() -> None:
     with pytest.raises(SinkUncertain):
         await run
     assert stream.confirmed == 1048
+
+
+@pytest.mark.parametrize("is_stored", [True, False])
+async def test_altered_table_is_reported_only_after_a_complete_drain(is_stored) -> None:
+    stream, sink, store = ScriptedStream(Lsn(100)), MemorySink(), MemoryPositions(LONG)
+    run = asyncio.create_task(relay(stream, sink, store=store).run(grace_s=5.0))
+    stream.play(*transaction(1000, relation(), event(1)))
+    await eventually(lambda: stream.confirmed == 1048)
+    stream.play(*transaction(2000, event(2)))
+    await sink.wait_for(2)
+    store.failing = None if is_stored else SinkUncertain("no answer")
+
+    stream.break_off(TableAltered())
+
+    with pytest.raises(StreamLost) as ended:
+        await run
+    assert isinstance(ended.value, TableAltered) == is_stored
 
 
 async def test_final_write_times_out() -> None:

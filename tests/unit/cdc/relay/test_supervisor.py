@@ -24,6 +24,7 @@ from cdc.errors import (
     SinkUnavailable,
     SinkUncertain,
     StreamLost,
+    TableAltered,
     Undelivered,
 )
 from cdc.metrics import RelayMetrics
@@ -333,12 +334,16 @@ async def test_stop_before_streaming_is_clean_and_quick() -> None:
         assert await run is ExitCode.CLEAN
 
 
-async def test_stop_reports_unacknowledged_events() -> None:
+@pytest.mark.parametrize(
+    ("end", "code"),
+    [(Undelivered, ExitCode.UNACKNOWLEDGED), (TableAltered, ExitCode.CLEAN)],
+)
+async def test_stop_reports_only_unacknowledged_events(end, code) -> None:
     class Open(Attempt):
         async def run(self) -> None:
             self._on_state(State.STREAMING, "")
             await self._stopped.wait()
-            raise Undelivered
+            raise end
 
     subject = Supervisor(
         lambda started: Open(True, None, started),  # noqa: FBT003 - streams
@@ -350,7 +355,7 @@ async def test_stop_reports_unacknowledged_events() -> None:
 
     subject.stop()
 
-    assert await run is ExitCode.UNACKNOWLEDGED
+    assert await run is code
 
 
 async def test_a_second_signal_does_not_wait_for_the_drain() -> None:
