@@ -59,7 +59,7 @@ class TableRow(NamedTuple):
         xid: the full id of the transaction that last wrote it.
         time_ms: it was not committed earlier, as far as the table tells.
         if_absent: its verdict if the sink has no record of it.
-        may_be_updated: it has no time, and ``xid`` may be that of an update.
+        may_be_updated: nothing dates its insert, and ``xid`` may be that of an update.
         is_unselected: polling has passed it without selecting it.
 
     """
@@ -89,6 +89,7 @@ class RowReader:
         self._mapping = mapping
         self._outcomes = outcomes
         self._has_updates = True
+        self._records_inserts = False
         self._alterations: Collection[int] = ()
 
     async def read(
@@ -102,6 +103,8 @@ class RowReader:
         ((self._has_updates, self._alterations),) = await connection.rows(
             _CHANGES, {"table": oids[0]}
         )
+        # An update moves the commit time along with xmin, but neither of these columns.
+        self._records_inserts = bool(table.time_column or table.traits.is_sequenced)
         in_gap = _gap_conditions(table, gaps, position)
         facts = ROW_XID, self._time_ms(table), *in_gap, in_a_gap(table, {}, position)
         query = sql.SQL("SELECT {} FROM {} {}").format(
@@ -123,12 +126,14 @@ class RowReader:
             event = None
             event_id, key = mapper.id_and_key(mapped)
         xid = int(digits or 0)
+        is_dated = time_ms and self._records_inserts
         may_be_updated = (
-            not time_ms
+            not is_dated
             and by_xid != b"t"
+            and (not time_ms or by_time == b"t")
             and (self._has_updates or xids.truncated(xid) in self._alterations)
         )
-        is_in_gap = (by_time if time_ms or may_be_updated else by_xid) == b"t"
+        is_in_gap = (by_time if is_dated or may_be_updated else by_xid) == b"t"
         outcome = self._outcomes.of(event_id, key, xid=xid, is_in_gap=is_in_gap)
         if_absent = _IF_ABSENT[outcome]
         if event is None and outcome is Outcome.PUBLISHED:

@@ -1,5 +1,6 @@
 """``cdc audit`` finds planted faults, and explains every other absence."""
 
+import asyncio
 import json
 
 import pytest
@@ -17,6 +18,7 @@ from tests.integration.audit.stage import (
     run_as_printed,
 )
 from tests.relays.terminal import Terminal
+from tests.relays.to_file import FileRelay
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
@@ -117,7 +119,13 @@ async def test_rows_from_before_the_relay_and_skewed_clocks_raise_no_alarm(shop)
     assert counted(await ask(shop, "audit", **tables)) == {"unproven": 1, "verified": 3}
 
 
-async def test_earlier_row_in_a_table_without_times_hides_no_later_loss(shop):
+@pytest.mark.parametrize("tracks_commits", ["off", "on"])
+async def test_earlier_row_in_a_table_without_times_hides_no_later_loss(
+    private_postgres, source_of, tmp_path, tracks_commits
+):
+    settings = {"track_commit_timestamp": tracks_commits}
+    server = await asyncio.to_thread(private_postgres, "18", settings=settings)
+    shop = FileRelay(source=await source_of(server=server), path=tmp_path / "events")
     source, tables = shop.source, {"CDC_OUTBOX__TABLES": "public.outbox,public.more"}
     await source.execute(
         "CREATE TABLE more (id uuid PRIMARY KEY DEFAULT gen_random_uuid(),"
