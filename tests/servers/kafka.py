@@ -8,7 +8,7 @@ import subprocess
 from typing import TYPE_CHECKING, Any, Self
 
 from aiokafka import AIOKafkaConsumer, TopicPartition
-from aiokafka.admin import AIOKafkaAdminClient, NewPartitions, NewTopic
+from aiokafka.admin import AIOKafkaAdminClient, NewPartitions, NewTopic, RecordsToDelete
 from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
 from aiokafka.errors import KafkaError
 from aiokafka.protocol.admin import (
@@ -110,6 +110,11 @@ class Topics:
     async def delete(self, name: str) -> None:
         """Delete a topic with all that is in it."""
         await self._admin.delete_topics([name])
+
+    async def delete_records(self, name: str, partition: int, before: int) -> None:
+        """Move a partition's log start offset, as retention does."""
+        place = TopicPartition(name, partition)
+        await self._admin.delete_records({place: RecordsToDelete(before)})
 
     async def create_again(self, name: str, *, partitions: int = 1) -> None:
         """Delete a topic with all that is in it, and make it anew."""

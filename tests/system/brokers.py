@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import secrets
 import tempfile
 from pathlib import Path
@@ -60,6 +61,8 @@ class JsonLines(Broker):
         folder = self.enter_context(tempfile.TemporaryDirectory())
         self._path = Path(folder, "events.jsonl")
         self._path.touch()
+        self._earlier = []  # the records of deleted files
+        self._erased = {}  # by line number
         self.settings = {
             "CDC_SINK": "jsonl",
             "CDC_JSONL__PATH": str(self._path),
@@ -75,11 +78,33 @@ class JsonLines(Broker):
         self._path.with_suffix(".jsonl.parked").unlink(missing_ok=True)
 
     async def records(self):
-        *lines, _torn = self._path.read_bytes().split(b"\n")
-        return [
-            Record(line["topic"], line["key"], line["value"], dict(line["headers"]))
-            for line in map(json.loads, lines)
+        """Return all that was ever written, even if it has been erased since."""
+        return self._earlier + [
+            self._erased.get(at) or _of_line(line)
+            for at, line in enumerate(self._lines)
         ]
+
+    async def erase(self, numbers):
+        """Overwrite the lines of some events with spaces, as the relay appends."""
+        with self._path.open("r+b") as file:
+            for at, line in enumerate(self._lines):
+                if at not in self._erased and _of_line(line).number in numbers:
+                    self._erased[at] = _of_line(line)._replace(is_erased=True)
+                    file.write(b" " * len(line) + b"\n")
+                else:
+                    file.seek(len(line) + 1, os.SEEK_CUR)
+
+    async def delete_topic(self):
+        """Delete the file, which has all topics."""
+        self._earlier = [one._replace(is_erased=True) for one in await self.records()]
+        self._erased = {}
+        self._path.unlink()
+
+    @property
+    def _lines(self):
+        with contextlib.suppress(FileNotFoundError):
+            return self._path.read_bytes().split(b"\n")[:-1]
+        return []
 
 
 class Kafka(Broker):
@@ -89,6 +114,9 @@ class Kafka(Broker):
         self.proxy = await self.enter_async_context(kafka.proxy())
         self._admin = await self.enter_async_context(Topics(self._address, self.name))
         self._logs = {}
+        self._configs = {"max.message.bytes": SIZE_LIMIT}
+        # Of the topic "orders": its earlier incarnations' records, and its log starts.
+        self._earlier, self._starts = [], [0, 0]
         self.push_async_callback(self.end_foreign_transaction)
         self.settings = {
             "CDC_KAFKA__BOOTSTRAP_SERVERS": self.proxy.address,
@@ -103,19 +131,48 @@ class Kafka(Broker):
         name = await self._admin.create(
             f"{self.name}.{topic}",
             partitions=2 if topic == "orders" else 1,
-            configs=configs or {"max.message.bytes": str(SIZE_LIMIT)},
+            configs=configs or {key: str(one) for key, one in self._configs.items()},
         )
         log = TopicLog(self._address, name)
         self._logs[topic] = await self.enter_async_context(log)
 
+    async def create_unread_topic(self, topic):
+        if f"{self.name}.{topic}" not in await self._admin.names():
+            await self._admin.create(f"{self.name}.{topic}")
+
     async def accept_large_events(self):
-        await self._admin.configure(f"{self.name}.orders", max_message_bytes=_LARGE)
+        self._configs["max.message.bytes"] = _LARGE
+        await self.configure()
+
+    async def configure(self, **configs):
+        """Give "orders" these settings, in place of those of the last call."""
+        await self._admin.configure(f"{self.name}.orders", **self._configs, **configs)
+
+    async def truncate(self, partition, share):
+        """Delete a share of the records of a partition of "orders", oldest first."""
+        records = await self._logs["orders"].read(PATIENCE_S)
+        end = max(
+            (r.offset + 1 for r in records if r.partition == partition), default=0
+        )
+        start = self._starts[partition]
+        self._starts[partition] = start = start + round(share * (end - start))
+        await self._admin.delete_records(f"{self.name}.orders", partition, start)
+
+    async def delete_topic(self):
+        """Delete "orders"; ``create_topic`` brings it back."""
+        records = [one for one in await self.records() if one.topic == "orders"]
+        self._earlier = [one._replace(is_erased=True) for one in records]
+        self._starts = [0, 0]
+        del self._logs["orders"]
+        await self._delete(f"{self.name}.orders")
 
     async def delete_parking_store(self):
+        await self._delete(self.settings["CDC_KAFKA__PARKED_TOPIC"])
+
+    async def _delete(self, name):
         async def is_gone():
             return name not in await self._admin.names()
 
-        name = self.settings["CDC_KAFKA__PARKED_TOPIC"]
         await self._admin.delete(name)
         await until(is_gone, f"topic {name} is deleted")
 
@@ -143,9 +200,16 @@ class Kafka(Broker):
         return any(_is_probe(one, number) for one in records)
 
     async def records(self):
-        """Return all that was ever read, even if compaction has removed it since."""
-        return [
-            Record(topic, one.key.decode(), one.value, decoded(one.headers.items()))
+        """Return all that was ever read, even if it has been removed since."""
+        return self._earlier + [
+            Record(
+                topic,
+                one.key.decode(),
+                one.value,
+                decoded(one.headers.items()),
+                is_erased=topic == "orders"
+                and one.offset < self._starts[one.partition],
+            )
             for topic, log in self._logs.items()
             for one in await log.read(PATIENCE_S)
             if one.key not in {None, b"foreign"}
@@ -213,6 +277,11 @@ class Stream(Rabbitmq):
 
     async def subscribe(self):
         await super().subscribe({"x-stream-offset": "first"})
+
+
+def _of_line(line):
+    event = json.loads(line)
+    return Record(event["topic"], event["key"], event["value"], dict(event["headers"]))
 
 
 def _is_probe(record, number):

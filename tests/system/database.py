@@ -18,6 +18,7 @@ from tests.system.waiting import PATIENCE_S, until
 
 SLOT = "walferry"
 RELAY_ROLE = "relay"
+TIME_ZONE = "America/Los_Angeles"
 _SEGMENT_BYTES = 1 << 20
 _SETTINGS = {
     "fsync": "off",
@@ -27,8 +28,8 @@ _SETTINGS = {
     "wal_init_zero": "off",
     "wal_recycle": "off",
     "wal_keep_size": "1GB",
-    "timezone": "America/Los_Angeles",
-    "log_timezone": "America/Los_Angeles",
+    "timezone": TIME_ZONE,
+    "log_timezone": TIME_ZONE,
     # No data page may reach the disk on its own, or the WAL could not be cut.
     "autovacuum": "off",
     "bgwriter_lru_maxpages": "0",

@@ -54,6 +54,7 @@ async def replace_table(system):
     if needs_rows or system.rng.random() < 0.5:
         script += _COPY_ROWS + _CONTINUE_SEQ * application.has_sequence
         history.note_rewrite()
+        system.has_open_gap = True
     else:
         history.left_behind |= rows
     script += f"ALTER TABLE {table} RENAME TO {old};"

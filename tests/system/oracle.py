@@ -55,6 +55,8 @@ class Record(NamedTuple):
     headers: dict[str, str]
     # False if the broker kept it, but the relay may not have learned that.
     is_acknowledged: bool = True
+    # The test has removed it from the broker, after reading it.
+    is_erased: bool = False
 
     @property
     def number(self):
@@ -82,6 +84,10 @@ class History:
     replays: set[str] = field(default_factory=set)
     # Not at the broker when the operator skipped a gap.
     in_skipped_gap: set[int] = field(default_factory=set)
+    # Committed before a gap ended, so the relay may have no proof of their delivery.
+    unproven: set[int] = field(default_factory=set)
+    # The stored position may not have passed them when their topic lost records.
+    unreadable: set[int] = field(default_factory=set)
     late_recoveries: set[str] = field(default_factory=set)
     # Their last record had no position when a late recovery began.
     recovered_keys: set[str] = field(default_factory=set)
@@ -206,13 +212,20 @@ def _duplicate(history, number, records):
         records = [records[0], *recovered]
     if sink == "stream" and (len(streamed) <= 1 or number in history.renumbered):
         return Exemption.STREAM
+    return _not_recognized(history, number, records)
+
+
+def _not_recognized(history, number, records):
+    """Tell why a relay that looked for an event's earlier copies did not find them."""
     if number in history.repolled:
         return Exemption.LOST_POLL
+    if number in history.unreadable and all(one.is_erased for one in records[:-1]):
+        return Exemption.INCOMPLETE_READ_BACK
     if history.settings["ids"] == "serial" and _cannot_match(history, number, records):
         return Exemption.REUSABLE_IDS
-    return (
-        _resent_after_compaction(history, records[-1]) if len(streamed) <= 1 else None
-    )
+    if sum(not record.run for record in records) > 1:
+        return None
+    return _resent_after_compaction(history, records[-1])
 
 
 def _may_be_resent(history, number, streamed):

@@ -1,15 +1,24 @@
-"""A ``cdc run`` process, known only through its log and its exit code."""
+"""A ``cdc run`` process, known only through its log, metrics and exit code."""
 
 from __future__ import annotations
 
 import asyncio
 import json
+import re
 import signal
+import urllib.request
 
 from cdc.local import cleanup
+from tests.system.waiting import PATIENCE_S
 
 _STATES = {"standby", "waiting", "retrying"}
 _NOISE = {"timestamp", "relay", "slot", "logger", "level", "runbook"}
+
+
+def _get(url):
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with opener.open(url, timeout=PATIENCE_S) as response:
+        return response.read().decode()
 
 
 class Relay:
@@ -21,6 +30,7 @@ class Relay:
         self.process = process
         self.state = "starting"
         self.failure = {}
+        self.port = None
         self._on_interruption = on_interruption
         self._note = note
         self._following = asyncio.create_task(self._follow())
@@ -34,6 +44,15 @@ class Relay:
         self.process.send_signal(signal.SIGCONT)
         await self._following
 
+    async def metrics(self):
+        """Return the metrics without labels; none unless the relay serves HTTP."""
+        if self.port is None:
+            return {}
+        url = f"http://127.0.0.1:{self.port}/metrics"
+        text = await asyncio.to_thread(_get, url)
+        found = re.findall(r"^walferry_(\w+) (\S+)$", text, re.MULTILINE)
+        return {name: float(value) for name, value in found}
+
     async def _follow(self):
         async for text in self.process.stderr:
             if self.failure:
@@ -43,6 +62,8 @@ class Relay:
             event = line["event"]
             if event == "giving_up":
                 self.failure = line
+            elif event == "listening":
+                self.port = line["port"]
             elif event == "state" or event in _STATES:
                 self.state = line.get("state", event)
                 self._on_interruption()

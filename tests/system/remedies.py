@@ -104,11 +104,20 @@ async def _accept_new_cluster(system, remedy):
 
 
 async def _adopt(system):
-    if _UNPROVEN in (await system.cdc("adopt")).out:
+    result = await system.cdc("adopt")
+    await _note_reset_txids(system)
+    if _UNPROVEN in result.out:
         await run_to_end(system, "replay", "--unproven")
 
 
+async def _note_reset_txids(system):
+    """A restored row loses its ``txid``, and with it its exact place in the order."""
+    for number in await system.application.rows("txid <= '1'"):
+        system.history.committed[number].has_sequence = False
+
+
 async def resnapshot(system, *options):
+    system.allowed_alarms.add("outage")
     await system.database.forget_slot_copy()
     async with system.under_load():
         try:
@@ -131,6 +140,7 @@ async def run_to_end(system, *words, may_crash=False):
             if not (statement := _STATEMENT.search(result.err)):
                 raise Violation("no remedy", result.err)
             await system.database.sql(statement[0])
+            await _note_reset_txids(system)
         elif (command := _PARK_ALL.search(result.err)) and _stops_at_rejects(system):
             words = [word for word in command[1].split() if word != "--yes"]
         else:

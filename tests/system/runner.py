@@ -78,7 +78,11 @@ async def _take(system, step):
     with contextlib.suppress(Undecided):  # not tolerated once all is healed
         await kind.run(system)
     await system.settle()
-    system.may_stop = False
+    if system.has_open_gap:
+        history.unproven |= history.committed.keys()
+    if system.may_stop:
+        system.allowed_alarms.add("outage")
+    system.may_stop = system.has_open_gap = False
     await system.judge()
 
 
@@ -87,7 +91,7 @@ async def _heal(system):
     system.note(f"healing, after event {max(system.history.committed)}")
     system.rng = random.Random(0)  # noqa: S311
     await system.unblock()
-    if system.has_skipped_gap:
+    if system.has_skipped_gap or system.history.unproven:
         await system.catch_up()
         await steps.replay_unproven(system)
     if system.has_rejected_event:
@@ -95,6 +99,7 @@ async def _heal(system):
     await system.catch_up()
     if system.has_rejected_event:
         await system.operate_until(lambda: _unpark(system), "nothing is parked")
+    await diagnostics.status(system, is_healed=True)
 
 
 async def _verify(system):
@@ -123,7 +128,7 @@ def coverage(outcomes):
     """Return a table of how many runs took each step under each condition."""
     counts = Counter(pair for outcome in outcomes for pair in outcome.pairs)
     conditions = [name for name, kind in STEPS.items() if kind.is_condition]
-    groups = {"fault", "ddl", "command", "maintenance"}
+    groups = {"fault", "ddl", "command", "maintenance", "loss"}
     others = [name for name, kind in STEPS.items() if kind.group in groups]
     lines = [" ".join([" " * 18, *conditions])]
     for name in others:

@@ -41,6 +41,9 @@ class ProxiedKafka(LocalKafka):
             ),
             "num.network.threads": "1",
             "log.cleaner.backoff.ms": "500",
+            # Records expire only when a step says so.
+            "log.initial.task.delay.ms": "0",
+            "log.retention.check.interval.ms": "86400000",
             "log.cleaner.dedupe.buffer.size": "2000000",
             "log.index.size.max.bytes": "65536",
             "metadata.max.idle.interval.ms": "0",

@@ -375,7 +375,7 @@ async def replay(system):
     key = f"orders-0{system.rng.choice('ac')}"
     if system.settings["sink"] == "jsonl":  # a file has one writer
         await system.stop_relays()
-    async with _new_runs(system, system.history.replays):
+    async with new_runs(system, system.history.replays):
         codes = (0, 5) if system.settings["rejected"] == "stop" else (0,)
         await system.cdc("replay", "--key", key, "--yes", codes=codes)
 
@@ -387,7 +387,7 @@ async def replay_unproven(system):
     last = {record.key: record for record in await system.broker.records()}
     system.history.recovered_keys |= {key for key in last if last[key].run}
     late = system.history.late_recoveries if system.has_skipped_gap else set()
-    async with _new_runs(system, late):
+    async with new_runs(system, late):
         await remedies.run_to_end(system, "replay", "--unproven")
 
 
@@ -429,7 +429,7 @@ async def trace(system):
 
 
 @contextlib.asynccontextmanager
-async def _new_runs(system, runs):
+async def new_runs(system, runs):
     """Add the ``cdc.replay`` values that appear at the broker during the block."""
     before = {None, *(record.run for record in await system.broker.records())}
     yield

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from tests.relays import warm
 from tests.system.application import Application
 from tests.system.brokers import JsonLines, Kafka, Rabbitmq, Stream
-from tests.system.database import Database
+from tests.system.database import TIME_ZONE, Database
 from tests.system.http_receiver import HttpReceiver
 from tests.system.oracle import History, anomalies
 from tests.system.relay import Relay
@@ -34,6 +34,12 @@ _ALL_POLLS_CONFIRMED = (
     "SELECT max(confirmed) >= max(first + events) FROM walferry_poll WHERE name = %s"
 )
 _OWNERS_COMMANDS = {"init", "switch", "destroy"}
+_OBSERVED = {
+    "CDC_HTTP__LISTEN": "127.0.0.1:0",
+    "CDC_STATUS_INTERVAL_S": "1",
+    "CDC_ALARMS__INTERVAL_S": "1",
+    "CDC_RETENTION__TIME_ZONE": TIME_ZONE,
+}
 
 
 class Result(NamedTuple):
@@ -59,7 +65,9 @@ class System(contextlib.AsyncExitStack):
         self.stops = 0
         self.missing_topics = []
         self.has_rejected_event = self.may_stop = self.has_skipped_gap = False
-        self.is_moved = False
+        self.is_moved = self.is_observed = self.has_open_gap = False
+        # The alarms that earlier steps justify, and those that they require.
+        self.allowed_alarms, self.due_alarms = set(), set()
         self.rng = None
         self.log = []
         self._began = time.monotonic()
@@ -93,7 +101,7 @@ class System(contextlib.AsyncExitStack):
 
     def note_gap(self, numbers):
         """These events may arrive only with ``cdc replay --unproven``."""
-        self.has_skipped_gap = True
+        self.has_skipped_gap = self.has_open_gap = True
         self.history.in_skipped_gap |= numbers
 
     @property
@@ -127,7 +135,9 @@ class System(contextlib.AsyncExitStack):
             "CDC_BACKOFF__MAX_S": "1",
             "CDC_ALARMS__NO_WAL_LIMIT": "off",
         }
-        if chosen["retention"] != "off":
+        if self.is_observed:
+            found |= _OBSERVED
+        elif chosen["retention"] != "off":
             found["CDC_RETENTION__KEEP_S"] = chosen["retention"]
             found["CDC_RETENTION__INTERVAL_S"] = "3"
             found["CDC_STATUS_INTERVAL_S"] = "1"  # the horizon moves sooner
@@ -143,6 +153,7 @@ class System(contextlib.AsyncExitStack):
         environment = self.environment | (changes or {})
         if words[0] in _OWNERS_COMMANDS:
             environment["CDC_POSTGRES__DSN"] = self.database.dsn
+        self.has_open_gap |= words[0] == "adopt"
         process = await warm.start("cdc.cli", words, environment)
         output = asyncio.ensure_future(process.communicate())
         try:

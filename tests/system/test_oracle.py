@@ -61,6 +61,14 @@ def test_lost_response_excuses_one_more_request():
     assert violations([unanswered, 1, 1, 2], "sink=http") == [("duplicated", 1)]
 
 
+def test_only_an_erased_and_unconfirmed_record_may_be_resent():
+    erased = record(1)._replace(is_erased=True)
+
+    assert violations([erased, 1, 2], unreadable={1}) == []
+    assert violations([erased, 1, 2]) == [("duplicated", 1)]
+    assert violations([erased, 1, 1, 2], unreadable={1}) == [("duplicated", 1)]
+
+
 def test_interruption_excuses_no_copy_from_before_the_stored_position():
     restarted = {"settings": "sink=jsonl", "interrupted": {1, 2}}
 
