@@ -1,5 +1,5 @@
 #!/bin/sh
-# Make .venv and install walferry into it with one of its extras.
+# Create .venv and install walferry into it with one of its extras.
 # Usage: venv.sh PYTHON EXTRA
 set -eu
 python=$1 extra=$2
@@ -8,15 +8,15 @@ if ! "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
         "PYTHON=python3.12 make ..." >&2
     exit 1
 fi
-# Not whether .venv is there: Debian without python3-venv leaves one without pip behind.
+# Test for pip, not for .venv: without python3-venv, Debian creates one that lacks pip.
 if ! .venv/bin/python -m pip --version >/dev/null 2>&1; then
     "$python" -m venv --clear .venv >/dev/null || {
         echo "python's venv module is missing: apt-get install python3-venv" >&2
         exit 1
     }
 fi
-# For the compiled core, which the tests hold against the Python it stands in for.
-# Anybody else gets it where there is a compiler. Debian's Python comes without headers.
+# The tests compare the C modules with their Python equivalents, so they need a
+# compiler, which is optional for users. Debian's Python comes without headers.
 lacking() {
     command -v cc >/dev/null || command -v gcc >/dev/null || echo gcc libc6-dev
     .venv/bin/python -c 'import pathlib, sysconfig

@@ -1,4 +1,4 @@
-/* Where transactions begin and end, as the plugins tell it.
+/* Parses the begin and commit messages of both output plugins.
  *
  * Source: "Logical Replication Message Formats" in the Postgres manual: Begin and
  * Commit; wal2json's format version 2.
@@ -9,10 +9,10 @@
 #include "_times.h"
 
 typedef struct {
-    uint32_t xid;            /* of a begin */
-    int64_t committed_at_us; /* of a begin, since 1970 */
+    uint32_t xid;            /* begin only */
+    int64_t committed_at_us; /* begin only; since 1970 */
     uint64_t commit_lsn;
-    uint64_t end_lsn; /* of a commit */
+    uint64_t end_lsn; /* commit only */
 } Boundary;
 
 /* Each of these returns 0 for a message that is not plain. */
@@ -55,7 +55,7 @@ read_lsn(Text *text, uint64_t *lsn)
     return 1;
 }
 
-/* Read wal2json's B or C, both in one form; 0 is no replication origin. */
+/* Parse wal2json's B or C message, which have the same form. Origin 0 means none. */
 static int
 read_json_boundary(PyObject *frame, char action, Boundary *found)
 {

@@ -28,7 +28,7 @@ big_endian(const unsigned char *at, int bytes)
     return number;
 }
 
-/* Find the values of a row of this relation; 0 when it is not plain. */
+/* Locate the values of a row of this relation; return 0 if the row is not plain. */
 static int
 read_tuple(PyObject *frame, uint32_t oid, int columns, Cell *cells)
 {

@@ -1,14 +1,14 @@
 /* A row's values, as wal2json sends them in format version 2.
  *
- * What surrounds the values is the same for every row of a layout, and is compared byte
- * by byte. A row that is written in another way is not plain.
+ * The text around the values is the same for every row of a layout, and is compared
+ * byte by byte. A row that is formatted differently is not plain.
  */
 #ifndef WALFERRY_JSON_CELLS_H
 #define WALFERRY_JSON_CELLS_H
 
 #include "_json.h"
 
-/* Skip to where a row's table is named; 0 when it is no insert as we know it. */
+/* Skip to the row's table name; return 0 unless it is an insert in the usual form. */
 static int
 skip_to_table(Text *text)
 {
@@ -35,9 +35,9 @@ json_table(PyObject *frame)
     return PyBytes_FromStringAndSize((const char *)first, text.at - first);
 }
 
-/* Find the values of a row of this layout; 0 when it is not plain.
-
-   prefixes: what stands before each value. */
+/* Locate the values of a row of this layout; return 0 if the row is not plain. prefixes
+ * holds the text before each value.
+ */
 static int
 read_json(PyObject *frame, PyObject *prefixes, int columns, Cell *cells)
 {

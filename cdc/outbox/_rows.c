@@ -1,8 +1,8 @@
-/* Plain transactions, from a plugin's messages to events, in one go.
+/* The fast path from an output plugin's messages to events, for plain transactions.
  *
- * _rows.pyi has the promise. What is taken here becomes what cdc/relay/assembler.py and
- * RowMapper.event would make of it; whatever is out of the ordinary is handed back
- * untouched, so that every error and every exception to a rule is Python's business.
+ * _rows.pyi documents the interface. The result equals that of cdc/relay/assembler.py
+ * and RowMapper.event. Any unusual frame is returned untouched, so that Python handles
+ * every error and special case.
  *
  * Source: "Logical Replication Message Formats" in the Postgres manual: Begin, Commit.
  */
@@ -16,44 +16,44 @@ typedef struct {
     PyObject *arguments; /* keeps the other references alive */
     Mapping mapping;
     unsigned int oid;
-    PyObject *prefixes; /* wal2json: what stands before each value; NULL: pgoutput */
+    PyObject *prefixes; /* the text before each wal2json value; NULL for pgoutput */
     int columns;
     unsigned int epoch; /* the first part of a position */
-    PyObject *begin;    /* the type of a transaction, and of its positions: */
+    PyObject *begin;    /* the Python types Begin and Lsn */
     PyObject *lsn;
-    TimeText committed; /* the commit time last written */
+    TimeText committed; /* caches the last formatted commit time */
 } Plan;
 
-/* The transaction that is open. */
+/* The open transaction. */
 typedef struct {
     int is_open;
-    PyObject *given; /* as Python knows it, borrowed; NULL when it began here */
+    PyObject *given; /* the Python Begin, borrowed; NULL if it began in this call */
     uint32_t xid;
     uint64_t commit_lsn;
     int64_t committed_at_us;
-    int64_t read_at_us; /* where the commit time is a replication origin's, else 0 */
+    int64_t read_at_us; /* set if the commit time is a replication origin's, else 0 */
     Py_ssize_t rows;
-    /* What all its events carry, made with the first of them. */
+    /* Shared by all its events, and created with the first one. */
     PyObject *xid_header;
     PyObject *committed_header;
     PyObject *timestamp;
 } Transaction;
 
-/* What has been made so far of the frames of one call. */
+/* The output of one call so far. */
 typedef struct {
-    PyObject *plans; /* of other tables, borrowed; or NULL */
+    PyObject *plans; /* the plans of other tables, borrowed; or NULL */
     PyObject *events;
     Py_ssize_t size;
     int64_t first_at_us; /* the time of the first event */
-    Py_ssize_t ended;    /* transactions; the last of them: */
+    Py_ssize_t ended;    /* the number of completed transactions */
     Transaction last;
     uint64_t last_end_lsn;
-    Py_ssize_t whole; /* events up to its end */
+    Py_ssize_t whole; /* the number of events in completed transactions */
 } Run;
 
 static PyObject *name_position, *name_xid, *name_committed, *last_header;
 
-/* Find a row's values; 0 when it is not plain. */
+/* Locate a row's values; return 0 if the row is not plain. */
 static int
 read_cells(const Plan *plan, PyObject *frame, Cell *cells)
 {
@@ -62,7 +62,8 @@ read_cells(const Plan *plan, PyObject *frame, Cell *cells)
                : read_json(frame, plan->prefixes, plan->columns, cells);
 }
 
-/* Find a row's values with this plan or that of its table; return the plan, or NULL. */
+/* Locate a row's values with this plan or its own table's; return that plan, or NULL.
+ */
 static Plan *
 read_row(Plan *plan, PyObject *plans, PyObject *frame, Cell *cells)
 {
@@ -81,14 +82,14 @@ read_row(Plan *plan, PyObject *plans, PyObject *frame, Cell *cells)
     return (Plan *)Py_NewRef(other);
 }
 
-/* What records and latencies go by; Begin.timed_at_us in cdc/wal/changes.py. */
+/* The time for records and latency; see Begin.timed_at_us in cdc/wal/changes.py. */
 static int64_t
 timed_at_us(const Transaction *one)
 {
     return one->read_at_us ? one->read_at_us : one->committed_at_us;
 }
 
-/* Forget what its events carry. */
+/* Release the objects that a transaction's events share. */
 static void
 clear_headers(Transaction *one)
 {
@@ -106,7 +107,7 @@ prepend_number(char *end, uint64_t number, unsigned int base, int width)
     return end;
 }
 
-/* Make what all events of a transaction carry; -1 with an error. */
+/* Create the objects that a transaction's events share; return -1 on error. */
 static int
 write_headers(Plan *plan, Transaction *open)
 {
@@ -139,8 +140,9 @@ our_headers(const Plan *plan, const Transaction *open)
     return ours;
 }
 
-/* Each of these returns 1 when a frame has been taken, 0 when it is not plain, and -1
-   with an error. */
+/* Each of these returns 1 if it consumed the frame, 0 if the frame is not plain, and -1
+ * on error.
+ */
 
 static int
 take_row(Plan *plan, PyObject *frame, Transaction *open, Run *run)
@@ -189,7 +191,7 @@ take_commit(const Plan *plan, PyObject *frame, Transaction *open, Run *run)
 {
     Boundary commit;
     Py_ssize_t count = PyList_GET_SIZE(run->events);
-    /* Without an event here there is none to be marked as the last. */
+    /* The last event can be marked only if this call has built it. */
     if (!open->is_open || open->rows == 0 || count == 0
         || !(plan->prefixes ? read_json_boundary(frame, 'C', &commit)
                          : read_commit(frame, &commit))
@@ -197,12 +199,12 @@ take_commit(const Plan *plan, PyObject *frame, Transaction *open, Run *run)
         return 0;
     PyObject *newest = PyList_GET_ITEM(run->events, count - 1);
     PyObject *headers = PyTuple_GET_ITEM(newest, HEADERS_FIELD);
-    /* Before the commit time, as mark_last in cdc/outbox/event.py. */
+    /* Insert it before the commit time, like mark_last in cdc/outbox/event.py. */
     if (PyList_Insert(headers, PyList_GET_SIZE(headers) - 1, last_header) < 0)
         return -1;
     open->is_open = 0;
     run->ended++;
-    run->last = *open; /* its references stay with the other */
+    run->last = *open; /* a shallow copy: *open still owns the references */
     run->last_end_lsn = commit.end_lsn;
     run->whole = count;
     return 1;
@@ -211,7 +213,9 @@ take_commit(const Plan *plan, PyObject *frame, Transaction *open, Run *run)
 static int
 take_frame(Plan *plan, PyObject *frame, Transaction *open, Run *run)
 {
-    /* Behind {"action":" stands what pgoutput begins with. */
+    /* The message type is the first byte for pgoutput, and follows {"action":" for
+     * wal2json.
+     */
     Py_ssize_t where = plan->prefixes ? 11 : 0;
     if (!PyBytes_CheckExact(frame) || PyBytes_GET_SIZE(frame) <= where)
         return 0;
@@ -227,7 +231,7 @@ take_frame(Plan *plan, PyObject *frame, Transaction *open, Run *run)
     }
 }
 
-/* Return a transaction as Python knows it. */
+/* Return the Python Begin of a transaction. */
 static PyObject *
 begin_of(const Plan *plan, const Transaction *one)
 {
@@ -240,7 +244,7 @@ begin_of(const Plan *plan, const Transaction *one)
                : NULL;
 }
 
-/* Return the last transaction that ended, and where; None when none did. */
+/* Return the last completed transaction and its end LSN, or None. */
 static PyObject *
 last_of(const Plan *plan, const Run *run)
 {
@@ -255,7 +259,7 @@ last_of(const Plan *plan, const Run *run)
     return last;
 }
 
-/* Give what has been made; takes the frame. NULL with an error. */
+/* Build the result tuple; steals the frame. Return NULL on error. */
 static PyObject *
 result_of(const Plan *plan, const Run *run, const Transaction *open, PyObject *frame)
 {

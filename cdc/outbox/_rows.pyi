@@ -1,8 +1,9 @@
-# The compiled core: events of transactions that are nothing but plain rows.
+# The compiled core: builds the events of transactions that have only plain rows.
 #
-# It is built when walferry is installed and a C compiler is at hand (hatch_build.py).
-# Where it is not, the assembler does the same a message at a time; tests hold both to
-# the same events. A row is plain when it is valid and its topic has been seen before.
+# It is built during installation if a C compiler is available (hatch_build.py).
+# Otherwise the assembler does the same work one message at a time; tests check that
+# both yield the same events. A row is plain if it is valid and its topic has been seen
+# before.
 
 from collections.abc import Iterator, Sequence
 from typing import Self, TypeVar
@@ -14,7 +15,7 @@ from slots.lsn import Lsn
 
 _Frame = TypeVar("_Frame")
 
-# Takes the rows of one table in one layout.
+# Maps the rows of one table with one column layout.
 class Plan:
     def __new__(
         cls,
@@ -41,19 +42,19 @@ class Plan:
     def take(
         self,
         frames: Iterator[_Frame],
-        transaction: Begin | None,  # the one that is open
-        rows: int,  # outbox rows of it so far
-        room: int,  # bytes; the row that reaches it is the last that is taken
+        transaction: Begin | None,  # the open transaction
+        rows: int,  # its outbox rows so far
+        room: int,  # bytes; stop after the row that reaches this limit
         plans: dict[int | bytes, Plan] = ...,  # other tables, by Relation.wire_key
         /,
     ) -> tuple[
         list[Event],
         int,  # their size in bytes
         int,  # when the first of them was committed, see Begin.timed_at_us
-        int,  # transactions that end here
-        int,  # events up to the end of the last of them
-        tuple[Begin, Lsn] | None,  # that one, and where it ends
-        Begin | None,  # the one that is open behind the last frame
-        int,  # outbox rows of it, earlier ones included
-        _Frame | None,  # what was read and not taken; None: no more, or no room
+        int,  # the number of transactions completed
+        int,  # the number of events in those transactions
+        tuple[Begin, Lsn] | None,  # the last of them, and its end LSN
+        Begin | None,  # the transaction that is open after the last frame
+        int,  # its outbox rows, including earlier ones
+        _Frame | None,  # a frame left to Python; None at the end or at the limit
     ]: ...

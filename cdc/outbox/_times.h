@@ -1,4 +1,4 @@
-/* Times, as texts tell them and as microseconds since 1970-01-01. */
+/* Converts between timestamp text and microseconds since 1970-01-01. */
 #ifndef WALFERRY_TIMES_H
 #define WALFERRY_TIMES_H
 
@@ -10,7 +10,7 @@
 #define OLDEST_US INT64_C(-62135596800000000)
 #define NEWEST_US INT64_C(253402300799000000)
 
-/* Read the date of a day; gives days since 1970-01-01. */
+/* Parse a date into days since 1970-01-01. */
 static int
 read_date(Text *text, int64_t *days)
 {
@@ -24,15 +24,15 @@ read_date(Text *text, int64_t *days)
     int has_leap_day = month == 2 && year % 4 == 0 && (year % 100 || year % 400 == 0);
     if (day < 1 || (int)day > before[month] - before[month - 1] + has_leap_day)
         return 0;
-    /* Leap days up to the last of February before this day. */
+    /* Count the leap days before this date. */
     uint64_t passed = month > 2 ? year : year - 1;
     int64_t leap_days = passed / 4 - passed / 100 + passed / 400;
-    *days = 365 * ((int64_t)year - 1970) + leap_days - 477 /* those before 1970 */
+    *days = 365 * ((int64_t)year - 1970) + leap_days - 477 /* leap days before 1970 */
             + before[month - 1] + (int64_t)day - 1;
     return 1;
 }
 
-/* Read "2026-11-30 21:12:35.553895+00"; gives microseconds since 1970. */
+/* Parse "2026-11-30 21:12:35.553895+00" into microseconds since 1970. */
 static int
 read_time(Text *text, int64_t *us)
 {
@@ -62,7 +62,7 @@ read_time(Text *text, int64_t *us)
     return *us <= NEWEST_US;
 }
 
-/* Divide as Python does: rounded down, also below zero. */
+/* Floor division, as in Python. */
 static int64_t
 floor_of(int64_t number, int64_t divisor)
 {
@@ -79,7 +79,7 @@ write_number(char *to, int64_t number, int digits, char behind)
     return to + digits + 1;
 }
 
-/* A time as text, kept for the next one: many transactions commit in one second. */
+/* A formatted time, cached because many transactions commit in the same second. */
 typedef struct {
     int64_t second;
     char text[27]; /* 2026-01-31T12:00:00.123456Z */

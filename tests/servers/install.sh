@@ -1,8 +1,8 @@
 #!/bin/sh
-# See to it that what the tests run and no Python package brings is installed: Debian's
-# Postgres 15 with wal2json, PgBouncer, RabbitMQ, Redis, openssl, curl, a headless
-# browser for the status page, and the tools that read the alert rules and the compose
-# file. Nothing is started here; the tests do that.
+# Install the test dependencies that no Python package provides: Debian's Postgres 15
+# with wal2json, PgBouncer, RabbitMQ, Redis, openssl, curl, a headless browser for the
+# status page, and the tools that check the alert rules and the compose file. This
+# script starts no server; the tests do that.
 set -eu
 
 missing() {
@@ -31,8 +31,8 @@ if [ "$(id -u)" != 0 ] || ! command -v apt-get >/dev/null; then
 fi
 echo "installing $packages..."
 
-# Debian's packages start what they bring, and Postgres' makes a cluster first: both only
-# where the administrator has not said otherwise.
+# Debian's packages start their servers, and the Postgres package first creates a
+# cluster. Prevent both, unless the administrator has configured otherwise.
 if ! dpkg -s postgresql-15 >/dev/null 2>&1; then
     mkdir -p /etc/postgresql-common
     grep -qs '^ *create_main_cluster' /etc/postgresql-common/createcluster.conf ||
