@@ -50,7 +50,7 @@ class LeftOut(NamedTuple):
 
 
 EVERYTHING: Final = (Gap(0, NO_END),)
-NOTHING_TOLD: Final[Mapping[int, Latest]] = {}
+NO_LATEST_TIMES: Final[Mapping[int, Latest]] = {}
 
 
 def gaps_of(
@@ -96,7 +96,7 @@ def covering(
     *,
     whole: Collection[int],
     next_xid: int,
-    latest: Mapping[int, Latest] = NOTHING_TOLD,
+    latest: Mapping[int, Latest] = NO_LATEST_TIMES,
 ) -> Position:
     """Return a position that covers exactly these tables from now on.
 

@@ -112,7 +112,7 @@ class Supervisor:
         self._session: Runnable | None = None
         self._stopping = asyncio.Event()
         self._is_forced = False
-        self._held_up = ""
+        self._blocked_reason = ""
         self._task: asyncio.Task[Exception | None] | None = None
         self._repeated_failure = RepeatedFailure(STUCK_AFTER)
         self._unconnected_since: float | None = time.monotonic()
@@ -221,7 +221,7 @@ class Supervisor:
         if goes_well and state is not self.state:
             self._healthy_since = time.monotonic()
             self._unconnected_since = self.failure = None
-            self._held_up = ""
+            self._blocked_reason = ""
         if state is State.STREAMING:
             self._has_streamed = True
             self._waiting_since = None
@@ -255,7 +255,7 @@ class Supervisor:
             # It may run for hours, so the startup timeout no longer applies.
             self._unconnected_since = None
             _log.warning("recovering", **log_fields_of(exc))
-            self.reason = self._held_up or str(exc)
+            self.reason = self._blocked_reason or str(exc)
             return None
         # After a long time as a standby, rejected credentials may just have rotated.
         is_at_home = self._has_streamed or self._has_waited
@@ -292,7 +292,7 @@ class Supervisor:
         reason = str(exc)
         if isinstance(exc, SlotNotReady):
             # The hint names the blocker; keep showing it during the retries.
-            reason = self._held_up = f"{exc}; {exc.hint}"
+            reason = self._blocked_reason = f"{exc}; {exc.hint}"
         self._enter(State.WAITING, reason)
         await self._pause(exc, "")
         return None

@@ -23,7 +23,9 @@ if TYPE_CHECKING:
 
 UP_TO_DATE: Final = "the outbox tables are up to date"
 _ANY_ROLE: Final = "<the role of the relay>"
-_UNSEEN: Final = "The database was not reached, so this script assumes an empty one."
+_OFFLINE_NOTE: Final = (
+    "The database was not reached, so this script assumes an empty one."
+)
 _PRINT_TIMEOUT_S: Final = 3.0
 
 
@@ -70,7 +72,7 @@ async def _printable_plan(settings: Settings) -> Plan:
                 catalog = await read_catalog(connection, config.source)
                 return await _plan(settings, catalog, upgrade=False)
     plan = await _plan(settings, None, upgrade=False)
-    return plan._replace(sink=[*plan.sink, Step([comment(_UNSEEN)])])
+    return plan._replace(sink=[*plan.sink, Step([comment(_OFFLINE_NOTE)])])
 
 
 async def _plan(settings: Settings, catalog: Catalog | None, *, upgrade: bool) -> Plan:

@@ -77,7 +77,7 @@ class Backlog:
         self.by_route: dict[str, list[int]] = {}
         self.by_aggregate: dict[Aggregate | None, list[int]] = {}
         self._stalled: set[Aggregate | None] = set()
-        self._aside: set[int] = set()
+        self._deferred: set[int] = set()
         self._candidates: list[tuple[int, str]] = []
 
     def add(self, message: Message) -> None:
@@ -107,7 +107,7 @@ class Backlog:
                 self._advance(route)
                 return message
             if message.aggregate in self._stalled:
-                self._aside.add(number)
+                self._deferred.add(number)
                 self._advance(route)
         return None
 
@@ -126,8 +126,8 @@ class Backlog:
             self._stalled.discard(message.aggregate)
             return
         successor = self.messages[line[0]]
-        if successor.number in self._aside:
-            self._aside.remove(successor.number)
+        if successor.number in self._deferred:
+            self._deferred.remove(successor.number)
             self._join(successor)
         self.wake(successor.route)
         self._stall_if_held(successor)

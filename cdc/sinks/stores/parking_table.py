@@ -66,7 +66,7 @@ class TableParking(SourceTable):
     name = "walferry_parked"
     check_name = "postgres.parked_table"
     contents = "events that cannot be delivered"
-    rights = ("SELECT", "INSERT", "DELETE")
+    privileges = ("SELECT", "INSERT", "DELETE")
     create = """
 CREATE TABLE IF NOT EXISTS {} (
     number bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,

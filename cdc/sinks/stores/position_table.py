@@ -40,7 +40,7 @@ class TablePositions(SourceTable, PositionStore):
     name = "walferry_position"
     check_name = "postgres.position_table"
     contents = "the position"
-    rights = ("SELECT", "INSERT", "UPDATE")
+    privileges = ("SELECT", "INSERT", "UPDATE")
     create = """
 CREATE TABLE IF NOT EXISTS {} (
     name text PRIMARY KEY,

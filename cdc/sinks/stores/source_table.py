@@ -43,7 +43,7 @@ attempt would leak a session.
 """
 
 _GRANT: Final = (
-    "GRANT USAGE ON SCHEMA {schema} TO {role}; GRANT {rights} ON {table} TO {role};"
+    "GRANT USAGE ON SCHEMA {schema} TO {role}; GRANT {privileges} ON {table} TO {role};"
 )
 _COMPARE: Final = "compare it with what `cdc init --print` shows"
 _CREATE_REMEDY: Final = (
@@ -117,7 +117,7 @@ class SourceTable:
         check_name: its label in ``cdc check``.
         contents: what it stores, for use in messages.
         create: its CREATE statement; ``{}`` stands for the qualified name.
-        rights: the privileges that the relay needs on it.
+        privileges: the privileges that the relay needs on it.
 
     Raises ``slots.postgres`` errors, and RequirementMissing if the table is missing.
 
@@ -127,7 +127,7 @@ class SourceTable:
     check_name: ClassVar[str]
     contents: ClassVar[str]
     create: ClassVar[str]
-    rights: ClassVar[tuple[str, ...]]
+    privileges: ClassVar[tuple[str, ...]]
 
     def __init__(
         self, target: Target, schema: str = "public", *, fallbacks: Sequence[str] = ()
@@ -231,7 +231,7 @@ class SourceTable:
 
     async def _find(self) -> list[TupleRow]:
         await self._locate()
-        return await self._query(_FIND, list(self.rights), self._schema, self.name)
+        return await self._query(_FIND, list(self.privileges), self._schema, self.name)
 
     async def _create(self) -> None:
         try:
@@ -269,7 +269,7 @@ class SourceTable:
         statement = sql.SQL(_GRANT).format(
             schema=sql.Identifier(schema or self._schema),
             table=sql.Identifier(schema or self._schema, self.name),
-            rights=sql.SQL(", ".join(self.rights)),
+            privileges=sql.SQL(", ".join(self.privileges)),
             role=sql.Identifier(user),
         )
         return statement.as_string(None)

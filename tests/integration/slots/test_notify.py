@@ -158,7 +158,7 @@ async def test_slow_webhook_never_blocks_and_drops_overflow(
     receiver: WebhookReceiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(notify, "SHUTDOWN_GRACE_S", 0.05)
-    receiver.resume_filter.clear()
+    receiver.gate.clear()
 
     async with Webhook(SecretStr(receiver.url)) as webhook:
         begun = time.monotonic()
@@ -166,7 +166,7 @@ async def test_slow_webhook_never_blocks_and_drops_overflow(
             webhook.deliver(change(), SERVER)
         assert time.monotonic() - begun < 1
         assert webhook.failed == 10
-        receiver.resume_filter.set()
+        receiver.gate.set()
 
 
 async def test_shutdown_waits_for_queued_changes(

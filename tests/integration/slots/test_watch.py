@@ -189,7 +189,7 @@ async def test_hung_webhook_does_not_block_the_watch(
     stage: Stage, receiver: WebhookReceiver
 ) -> None:
     await catalog.create_slot(stage.admin, "orders")
-    receiver.resume_filter.clear()
+    receiver.gate.clear()
     async with watching(
         stage, "--limit", "inactive=0.1s", SLOTS_NOTIFY=receiver.url
     ) as watch:
@@ -205,7 +205,7 @@ async def test_hung_webhook_does_not_block_the_watch(
             return shown.get(f"walferry_slot_lag_bytes{LABELS}", 0) > 3_000_000
 
         await eventually(moves)
-        receiver.resume_filter.set()
+        receiver.gate.set()
         await watch.end()
 
 

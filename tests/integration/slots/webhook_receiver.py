@@ -20,7 +20,7 @@ class WebhookReceiver:
     Attributes:
         answers: the status codes of the next responses; 200 after those.
         bodies: the request bodies received.
-        resume_filter: responses wait until this is set.
+        gate: responses wait until this is set.
         url: its URL, with a secret in the path.
 
     """
@@ -29,14 +29,14 @@ class WebhookReceiver:
         self.answers: list[int] = []
         self.bodies: list[dict[str, Any]] = []
         self.logins: list[str | None] = []
-        self.resume_filter = threading.Event()
-        self.resume_filter.set()
+        self.gate = threading.Event()
+        self.gate.set()
         receiver = self
 
         class Handler(BaseHTTPRequestHandler):
             def do_POST(self) -> None:
                 body = self.rfile.read(int(self.headers["Content-Length"]))
-                receiver.resume_filter.wait(_GATE_LIMIT_S)
+                receiver.gate.wait(_GATE_LIMIT_S)
                 receiver.logins.append(self.headers["Authorization"])
                 receiver.bodies.append(json.loads(body))
                 code = receiver.answers.pop(0) if receiver.answers else 200
@@ -59,7 +59,7 @@ class WebhookReceiver:
         try:
             yield self
         finally:
-            self.resume_filter.set()
+            self.gate.set()
             self._server.shutdown()
             thread.join()
             self._server.server_close()

@@ -87,7 +87,7 @@ class ExactlyOnce:
         self.offsets = positions.offsets
         self._fence = Fence(producer, transactional_id)
         self._published = PublishedEvents()
-        self._is_forgetful = False
+        self._has_logged_overflow = False
         self._covered: dict[str, int] = {}
         self._min_in_sync: dict[str, int] = {}
         # Where to resume a read-back that ran out of time.
@@ -282,8 +282,8 @@ class ExactlyOnce:
         await reading.run(starts, limit_s=limit_s)
         self.on_truncated(reading.truncated)
         self.offsets.sent = max(self.offsets.sent, self._published.last)
-        if self._published.forgotten and not self._is_forgetful:
-            self._is_forgetful = True
+        if self._published.forgotten and not self._has_logged_overflow:
+            self._has_logged_overflow = True
             _log.warning(
                 "start_at_least_once",
                 reason=f"more than {MAX_TRANSACTIONS} transactions have been published"
