@@ -14,8 +14,8 @@ from cdc.outbox.event import reference_of
 from cdc.outbox.headers import PREBUILT_HEADER
 from cdc.sinks.rabbitmq.backlog import Message
 from cdc.sinks.rabbitmq.destination import destination, parts_of
-from cdc.sinks.rabbitmq.finished import COPIES, prebuilt_message, routing_keys
 from cdc.sinks.rabbitmq.names import MAX_SHORT, check_routing_key
+from cdc.sinks.rabbitmq.prebuilt import COPIES, prebuilt_message, routing_keys
 
 try:
     from cdc.sinks.rabbitmq._frames import encode as encode_plain

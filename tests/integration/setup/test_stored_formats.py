@@ -14,7 +14,7 @@ from cdc.parking.store import ParkingStore
 from cdc.position import parse
 from cdc.settings.loading import validated
 from cdc.setup.row_checks import RowChecks
-from cdc.sinks.rabbitmq.finished import prebuilt_message
+from cdc.sinks.rabbitmq.prebuilt import prebuilt_message
 from cdc.wiring import mapping_of, sink_of
 from tests.relays.process import RelayProcess
 from tests.released.capture import LARGE, POLLING

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from amqp.serialization import dumps
 
-from cdc.sinks.rabbitmq.finished import prebuilt_message
+from cdc.sinks.rabbitmq.prebuilt import prebuilt_message
 from walferry.amqp import PREBUILT_HEADER, Message, message_row
 
 
