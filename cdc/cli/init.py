@@ -151,18 +151,16 @@ def _from_table(
     )
     unmapped = left_out(table, validated(proposed | given.values))
     if unmapped:
-        width = max(len(one.column) for one in unmapped)
         echo(
-            "Columns that are not published, each with the setting that publishes it:",
-            *_indented(f"{one.column:<{width}}  {one.setting}" for one in unmapped),
+            "Columns that are not published, and the settings that publish them:",
+            *_indented(f"{', '.join(one.columns)}  {one.setting}" for one in unmapped),
             err=err,
         )
-    for one in unmapped:
-        if one.is_schedule:
-            print_warning(
-                f"{one.column} looks like a schedule, and is ignored: every event is"
-                " published at once, when its transaction commits"
-            )
+    for column in (name for one in unmapped for name in one.schedules):
+        print_warning(
+            f"{column} looks like a schedule, and is ignored: every event is"
+            " published at once, when its transaction commits"
+        )
     return proposed
 
 

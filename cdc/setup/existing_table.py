@@ -187,7 +187,9 @@ def _roles(
         role: "" if role in {"topic", "age"} else next(iter(column_names(text)), "")
         for role, text in kept.items()
     }
-    roles = propose(table.types, decided, choose)
+    # Running init again must not change the records of a table that is mapped already.
+    is_mapped = kept.keys() >= set(_CORE_ROLES)
+    roles = propose(table.types, decided, choose, with_optional=not is_mapped)
     problems += [
         f"no column fits the {role} (it has {', '.join(table.types)}): set"
         f" {names[role]}"

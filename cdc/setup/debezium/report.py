@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import json
-from typing import NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from cdc.errors import SettingsError
+from cdc.setup.debezium.files import EXPORT
 from cdc.setup.debezium.placeholders import unresolved
 
 Value: TypeAlias = "str | bool | int | dict[str, str]"
+
+_ACCEPT: Final = (
+    "if consumers can accept the difference, change those options in a copy of the file"
+    " and import that"
+)
+_RESOLVE: Final = f"import a copy of the file with the values filled in, or {EXPORT}"
 
 
 class Translation(NamedTuple):
@@ -26,13 +33,8 @@ class Unsupported(SettingsError):
 
     """
 
-    hint = (
-        "nothing was written; if consumers can accept the difference, change those"
-        " options in a copy of the file and import that"
-    )
-
-    def __init__(self, message: str, lines: list[str]) -> None:
-        super().__init__(message)
+    def __init__(self, message: str, lines: list[str], hint: str) -> None:
+        super().__init__(message, hint=hint)
         self.lines = lines
 
 
@@ -134,5 +136,12 @@ class Report:
             listed = "; ".join(
                 f"{self.spellings.get(one, one)}: {why}" for one, why in errors
             )
-            raise Unsupported(f"unsupported Debezium options: {listed}", lines)
+            # Other rejections may follow from the default that replaced a placeholder.
+            if any(why == unresolved(self.options.get(one, "")) for one, why in errors):
+                problem, hint = "cannot import these Debezium options", _RESOLVE
+            else:
+                problem, hint = "unsupported Debezium options", _ACCEPT
+            raise Unsupported(
+                f"{problem}: {listed}", lines, f"nothing was written; {hint}"
+            )
         return Translation(self.settings, lines)

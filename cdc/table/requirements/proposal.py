@@ -77,7 +77,14 @@ _RULES: Final = (
     _Rule("headers", HEADER_NAMES, JSON_TYPES, is_optional=True),
     _Rule(
         "type",
-        "(event|message|payload)?typename|payloadtype|(event|message)(class|kind|name)",
+        "(event|message|payload)?typename|(payload|record)type|"
+        "(event|message)(class|kind|name)",
+        TEXT_TYPES,
+        is_optional=True,
+    ),
+    _Rule(
+        "topic",
+        "(?!.*(reply|response|dlq|dead|retry|error|source|original)).+topic(name)?",
         TEXT_TYPES,
         is_optional=True,
     ),
@@ -93,6 +100,8 @@ def propose(
     types: Mapping[str, str],
     decided: Mapping[str, str],
     choose: Callable[[str, list[str]], str],
+    *,
+    with_optional: bool = True,
 ) -> dict[str, str]:
     """Return the column of each role that has one.
 
@@ -100,10 +109,11 @@ def propose(
         types: the table's columns.
         decided: roles that the user has mapped already, possibly to "".
         choose: picks one of the candidates for a role, or returns "".
+        with_optional: also apply the optional rules.
 
     """
     roles = dict(decided)
-    for rule in _RULES:
+    for rule in (one for one in _RULES if with_optional or not one.is_optional):
         fitting = [name for name in _matches(rule, types) if name not in roles.values()]
         if rule.role in roles or not fitting or (rule.is_optional and fitting[1:]):
             continue

@@ -34,55 +34,74 @@ _ORDERING: Final = {"txid": "xid8", "seq": "bigint"}
 
 
 class Unmapped(NamedTuple):
-    """A column that is not published.
+    """Columns that are not published.
 
     Attributes:
-        column: its name.
-        setting: the assignment that would publish it, quoted for a shell.
-        is_schedule: it probably says when to send the event.
+        columns: their names.
+        setting: the assignment that would publish them, quoted for a shell.
+        schedules: those that probably say when to send the event.
 
     """
 
-    column: str
+    columns: list[str]
     setting: str
-    is_schedule: bool
+    schedules: list[str]
 
 
 def unmapped_columns(
     types: Mapping[str, str], mapping: EventMapping, topic_setting: str
 ) -> list[Unmapped]:
-    """Return the columns that the mapping does not read, except txid and seq."""
+    """Return the columns that the mapping does not read, except txid and seq.
+
+    No setting occurs twice, so all of them can be used together.
+    """
     used = {column.name for column in mapping.layout(types)}
     if _ORDERING.items() <= types.items():
         used |= _ORDERING.keys()
-    return [
-        Unmapped(
-            name,
-            _setting(name, kind, mapping, topic_setting),
-            kind in TIME_TYPES and bool(_SCHEDULE.fullmatch(normalized_name(name))),
-        )
-        for name, kind in types.items()
-        if name not in used
+    found: dict[str, Unmapped] = {}
+    rest = []
+    for name in (one for one in types if one not in used):
+        setting, value = _own_setting(name, types[name], mapping, topic_setting)
+        if setting and setting not in found:
+            found[setting] = Unmapped([name], f"{setting}={shell_command(value)}", [])
+        else:
+            rest.append(name)
+    if not rest:
+        return list(found.values())
+    schedules = [
+        name
+        for name in rest
+        if types[name] in TIME_TYPES and _SCHEDULE.fullmatch(normalized_name(name))
     ]
+    return [*found.values(), Unmapped(rest, _as_headers(rest, mapping), schedules)]
 
 
-def _setting(name: str, kind: str, mapping: EventMapping, topic_setting: str) -> str:
+def _own_setting(
+    name: str, kind: str, mapping: EventMapping, topic_setting: str
+) -> tuple[str, str]:
+    """Return the setting and value for a column with a special role, or blanks."""
     plain = normalized_name(name)
     if _PARTITION.fullmatch(plain) and kind in _INTEGERS:
-        setting, value = "CDC_OUTBOX__COLUMNS__PARTITION", name
-    elif _DESTINATION.fullmatch(plain):
-        setting, value = topic_setting, f"{{{name}}}"
-    elif (
-        re.fullmatch(HEADER_NAMES, plain)
+        return "CDC_OUTBOX__COLUMNS__PARTITION", name
+    if _DESTINATION.fullmatch(plain):
+        return topic_setting, f"{{{name}}}"
+    if (
+        (re.fullmatch(HEADER_NAMES, plain) or plain.endswith("headers"))
         and kind in JSON_TYPES | TEXT_TYPES
         and mapping.detects_headers
     ):
-        setting, value = "CDC_OUTBOX__COLUMNS__HEADERS", name
-    else:
+        return "CDC_OUTBOX__COLUMNS__HEADERS", name
+    return "", ""
+
+
+def _as_headers(names: list[str], mapping: EventMapping) -> str:
+    headers = {one: template.text for one, template in mapping.record_headers}
+    for name in names:
         # W3C trace context has lower-case names, and id and type are reserved.
+        plain = normalized_name(name)
         header = plain if plain in {"traceparent", "tracestate"} else name
-        header = f"row_{header}" if header in {"id", "type"} else header
-        existing = {one: template.text for one, template in mapping.record_headers}
-        setting = "CDC_RECORD__HEADERS"
-        value = json.dumps(existing | {header: f"{{{name}}}"}, ensure_ascii=False)
-    return f"{setting}={shell_command(value)}"
+        while header in {"id", "type", *headers}:
+            header = f"row_{header}"
+        headers[header] = f"{{{name}}}"
+    value = json.dumps(headers, ensure_ascii=False)
+    return f"CDC_RECORD__HEADERS={shell_command(value)}"

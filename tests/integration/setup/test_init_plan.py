@@ -17,17 +17,23 @@ INIT = "init", "--table", "events"
 
 
 async def test_unpublished_columns_are_listed_with_a_working_setting(project):
-    await project.sql(TABLE.format(", queue text, tenant text, run_at timestamptz"))
-    await project.sql("INSERT INTO events VALUES (1, 'k', '1', 'invoices', 'a', now())")
+    await project.sql(
+        TABLE.format(", queue text, channel text, tenant text, run_at timestamptz")
+    )
+    await project.sql(
+        "INSERT INTO events VALUES (1, 'k', '1', 'invoices', 'web', 'a', now())"
+    )
 
     shown = await project.cdc(*INIT, code=2)
-    printed = re.findall(r"(?:queue|tenant) +(CDC_.*)", shown)
+    printed = re.findall(r"(?m)^    \w.*  (CDC_.*)", shown)
     settings = dict(shlex.split(one)[0].split("=", 1) for one in printed)
     again = await project.cdc(*INIT, code=2, **settings)
 
     assert "run_at looks like a schedule" in shown
     assert "topic   invoices" in again
     assert "header  tenant: a" in again
+    assert "header  channel: web" in again
+    assert "not published" not in again
 
 
 async def test_polling_shows_its_new_columns_before_asking(project):

@@ -271,6 +271,8 @@ def test_unresolved_placeholder_is_named(option, value, shown):
         translated({option: value})
 
     assert f"{option}: replace the unresolved placeholder {shown} " in str(error.value)
+    assert "consumers" not in error.value.hint
+    assert "/config" in error.value.hint
 
 
 def test_json_headers_are_imported_only_on_request():

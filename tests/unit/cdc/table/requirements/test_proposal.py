@@ -18,6 +18,9 @@ TIME = "timestamp with time zone"
         ({"payload": "text", "metadata": "jsonb"}, "headers", "metadata"),
         ({"data": "text", "context": "json", "options": "json"}, "headers", None),
         ({"data": "text", "custom_headers": "json"}, "headers", "custom_headers"),
+        ({"record_type": "text"}, "type", "record_type"),
+        ({"destination_topic": "text"}, "topic", "destination_topic"),
+        ({"reply_topic": "text", "dlq_topic": "text"}, "topic", None),
         ({"payload_type": "text"}, "type", "payload_type"),
         ({"payload": "jsonb", "body": "text"}, "payload", "ask: payload body"),
         ({"tenant_id": "uuid", "trace_id": "text"}, "key", "ask: tenant_id"),
@@ -31,6 +34,14 @@ def test_role_gets_its_column(types, role, expected):
     )
 
     assert roles.get(role) == expected
+
+
+def test_mapped_table_gains_no_optional_role():
+    types = {"payload": "jsonb", "destination_topic": "text", "metadata": "jsonb"}
+
+    roles = propose(types, {}, lambda *_: "", with_optional=False)
+
+    assert not {"topic", "headers"} & roles.keys()
 
 
 def test_counter_is_never_offered_as_the_id():
