@@ -42,7 +42,7 @@ from cdc.errors import (
     SinkUnavailable,
 )
 from cdc.sinks.kafka.client.connections import FETCHES, Connections
-from cdc.sinks.kafka.client.errors import named
+from cdc.sinks.kafka.client.errors import ADDRESS_REMEDY, named
 from cdc.sinks.kafka.client.fetched import batches_in, unaborted_records
 from cdc.sinks.kafka.client.library_log import install_log_filter
 from cdc.sinks.kafka.client.options import client_arguments
@@ -127,7 +127,9 @@ class KafkaClient:
             await self.discard()
             if isinstance(exc, TimeoutError):
                 raise self.connections.login_throttle or SinkUnavailable(
-                    f"{self._where} did not answer within {self.start_limit_s:g} s"
+                    f"{self._where} did not answer within {self.start_limit_s:g} s",
+                    hint=f"{ADDRESS_REMEDY}, and that CDC_KAFKA__SECURITY_PROTOCOL"
+                    " matches that listener",
                 ) from exc
             if isinstance(exc, CdcError) or not isinstance(exc, Exception):
                 raise
@@ -170,13 +172,13 @@ class KafkaClient:
                 hint=self._advertised_address_hint(),
             ) from exc
 
-    def _advertised_address_hint(self) -> str | None:
-        """Return a hint if no advertised address is a bootstrap server."""
+    def _advertised_address_hint(self) -> str:
+        """Point to the advertised addresses if none of them is a bootstrap server."""
         given = {one.strip() for one in self.settings.bootstrap_servers.split(",")}
         brokers = self.connections.cluster.brokers()
         told = {f"{broker.host}:{broker.port}" for broker in brokers}
         if not told or not told.isdisjoint(given):
-            return None
+            return ADDRESS_REMEDY
         return (
             f"the brokers advertise {', '.join(sorted(told))} (advertised.listeners);"
             " check that this host can reach them"

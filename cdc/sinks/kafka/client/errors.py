@@ -47,6 +47,25 @@ LOGIN_RATE_REMEDY: Final = (
     " broker type"
 )
 
+ADDRESS_REMEDY: Final = (
+    "check that Kafka is running and reachable at CDC_KAFKA__BOOTSTRAP_SERVERS"
+)
+_ACCESS_REMEDIES: Final = {
+    kafka_errors.SaslAuthenticationFailed: (
+        "check CDC_KAFKA__SASL__USERNAME and CDC_KAFKA__SASL__PASSWORD, or"
+        " CDC_KAFKA__SASL__TOKEN_PROVIDER for OAUTHBEARER"
+    ),
+    kafka_errors.AuthenticationFailedError: (
+        "correct the function that CDC_KAFKA__SASL__TOKEN_PROVIDER names"
+    ),
+    kafka_errors.UnsupportedSaslMechanismError: (
+        "set CDC_KAFKA__SASL__MECHANISM to one that the listener has enabled"
+    ),
+    kafka_errors.IllegalSaslStateError: (
+        "CDC_KAFKA__SECURITY_PROTOCOL must match this listener, which has no SASL"
+    ),
+}
+
 THROTTLED: Final = frozenset({44, 89})
 """Event Hubs throttles with POLICY_VIOLATION, which Kafka never returns to Produce."""
 
@@ -111,7 +130,7 @@ def named(exc: BaseException, where: str) -> CdcError:
     if isinstance(exc, (*_DENIED, ssl.SSLError)):
         return _access_error(exc, where)
     if isinstance(exc, _UNAVAILABLE):
-        return SinkUnavailable(text)
+        return SinkUnavailable(text, hint=ADDRESS_REMEDY)
     return SinkUncertain(text)
 
 
@@ -125,7 +144,9 @@ def _access_error(exc: BaseException, where: str) -> CdcError:
     text = f"{where}: {one_line(exc)}"
     if is_login_throttled(exc):
         return SinkUnavailable(text, hint=LOGIN_RATE_REMEDY)
-    return TlsFailure(text) if isinstance(exc, ssl.SSLError) else SinkDenied(text)
+    if isinstance(exc, ssl.SSLError):
+        return TlsFailure(text)
+    return SinkDenied(text, hint=_ACCESS_REMEDIES.get(type(exc)))
 
 
 def one_line(exc: BaseException) -> str:

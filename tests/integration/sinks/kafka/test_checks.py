@@ -109,6 +109,12 @@ async def test_unreachable_advertised_listener_is_named(
         assert f"127.0.0.1:{kafka_proxy_port} (advertised.listeners)" in told
 
 
+async def test_remedy_for_an_unreachable_broker_names_its_setting() -> None:
+    (broker,) = await KafkaSink(options("127.0.0.1:1")).check([])
+
+    assert "CDC_KAFKA__BOOTSTRAP_SERVERS" in broker.remedy
+
+
 async def test_unreachable_broker_is_one_failure_with_the_address() -> None:
     seen = await found(KafkaSink(options("127.0.0.1:1")), "any")
 

@@ -100,6 +100,7 @@ async def test_wrong_password_is_denied_and_never_shown(
     assert [(one.name, one.status) for one in findings] == [
         ("kafka.credentials", Status.FAILURE)
     ]
+    assert "CDC_KAFKA__SASL__PASSWORD" in findings[0].remedy
     said = str(denied.value) + denied.value.hint + repr(findings) + caplog.text
     assert WRONG not in said
     assert base64.b64encode(WRONG.encode()).decode() not in said
