@@ -184,7 +184,9 @@ class Service:
             "".join(self._stop_signals),
             during=supervisor.reason if supervisor.runbook else "",
         )
-        await record_late_stop(self._sink.positions, self._config.name, stop)
+        await record_late_stop(
+            self._sink.positions, self._config.name, stop, self._sink.lost_topics
+        )
 
     def _note_open_term(self) -> None:
         if (session := self._session) and session.term is not None:

@@ -41,6 +41,13 @@ def lost_topics(
     )
 
 
+def with_lost_topics(
+    position: Position, noticed: Mapping[str, int], now_ms: float
+) -> Position:
+    """Return the position to store, with the alarms that are still up."""
+    return position.with_recovery(lost_topics=lost_topics(position, noticed, now_ms))
+
+
 def known_losses(position: Position, now_ms: float) -> list[Loss]:
     """Return the losses whose alarms have not been cleared."""
     losses = position.recovery.outage, position.polling.deleted_rows

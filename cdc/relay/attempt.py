@@ -16,7 +16,7 @@ from cdc.errors import (
     CdcError,
 )
 from cdc.parking.delivery import Parking
-from cdc.position.losses import lost_topics
+from cdc.position.losses import with_lost_topics
 from cdc.relay.last_stop import stop_of, summarized
 from cdc.relay.leadership import QUERY_TIMEOUT_S, store_position
 from cdc.relay.pump import Relay
@@ -150,9 +150,9 @@ class Attempt(ABC):
             await asyncio.gather(*monitors, return_exceptions=True)
 
     def _annotated(self, position: Position) -> Position:
-        lost = lost_topics(position, self._sink.lost_topics, time.time() * 1000)
+        position = self._parking.annotate(position)
         return replace(
-            self._parking.annotate(position).with_recovery(lost_topics=lost),
+            with_lost_topics(position, self._sink.lost_topics, time.time() * 1000),
             appends_once=self._sink.appends_once,
             last_stop=summarized(position.last_stop),
         )
@@ -176,6 +176,7 @@ class Attempt(ABC):
         if position is None or not checkpointer.is_up_to_date:
             return
         stop = stop_of(exc, position.term, self.stop_signal)
+        position = with_lost_topics(position, self._sink.lost_topics, stop.at_ms)
         self.has_recorded_stop = True
         with suppress(TimeoutError):
             async with asyncio.timeout(_STOP_WRITE_S):

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from cdc.errors import CdcError
+from cdc.position.losses import with_lost_topics
 from cdc.position.record import LastStop
 from cdc.relay.leadership import stored_position
 from cdc.relay.supervisor import kind_of
@@ -21,6 +22,8 @@ from slots.redaction import redacted
 from slots.text import printable
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from cdc.sinks import PositionStore
 
 _TEXT_LIMIT: Final = 1500
@@ -69,16 +72,20 @@ def summarized(stop: LastStop | None) -> LastStop | None:
     return stop._replace(reason=reason, remedy="", runbook="")
 
 
-async def record_late_stop(positions: PositionStore, name: str, stop: LastStop) -> None:
+async def record_late_stop(
+    positions: PositionStore, name: str, stop: LastStop, lost: Mapping[str, int]
+) -> None:
     """Record a stop between two sessions, unless another relay has led since.
 
     This needs no lock: only this process writes under the stop's term, and readers
     prefer any later term. The position keeps its time, which bounds a possible outage.
+    ``lost`` are the sink's lost topics, which may be the reason for the stop.
     """
     try:
         async with asyncio.timeout(_LATE_WRITE_S), positions:
             position = await stored_position(positions, name)
             if position is not None and position.term == stop.term:
+                position = with_lost_topics(position, lost, stop.at_ms)
                 document = replace(position, last_stop=stop).document()
                 await positions.write(StoredPosition(name, stop.term, document))
     except (CdcError, SlotError, TimeoutError) as exc:

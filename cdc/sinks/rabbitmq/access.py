@@ -23,6 +23,7 @@ from cdc.errors import (
 from cdc.sinks.rabbitmq.address import PORTS, STREAM_PORTS, parse_url
 from cdc.sinks.rabbitmq.connection import ChannelClosed, connect, request
 from cdc.sinks.rabbitmq.destination import parts_of
+from cdc.sinks.rabbitmq.losses import Losses
 from slots.tls import FILES_REMEDY, UnusableFile, client_context
 
 if TYPE_CHECKING:
@@ -36,6 +37,8 @@ DENIED: Final = 403
 NOT_FOUND: Final = 404
 LOCKED: Final = 405
 OTHER: Final = 406
+
+CREATE_OR_RENAME: Final = "cdc init, or correct CDC_RABBITMQ__EXCHANGE"
 
 MISSING: Final = "waits for its exchange, which does not exist"
 _UNEXPLAINED: Final = "waits for its exchange, which is missing or forbidden"
@@ -55,6 +58,7 @@ class Broker:
         exchange: empty if each row names its own.
         refuses_routes: a routing key has been denied. Each denial ends a connection
             with all messages in flight, so routes are then checked before use.
+        losses: the queues and streams that have disappeared.
 
     """
 
@@ -67,6 +71,7 @@ class Broker:
         # After one row's exchange is denied, each exchange is tested in a transaction.
         self._refuses_exchanges = False
         self.refuses_routes = False
+        self.losses = Losses()
         self.virtual_host = self._address.vhost
         self.where = self._address.shown
 
@@ -236,7 +241,7 @@ class Broker:
         if exc.code == NOT_FOUND:
             return RequirementMissing(
                 f"exchange {self.exchange} does not exist on RabbitMQ at {self.where}",
-                hint="cdc init",
+                hint=CREATE_OR_RENAME,
             )
         return SinkUncertain(text)
 

@@ -47,6 +47,7 @@ class BrokerSink(Sink):
         self.parking = parking
         self.max_event_bytes = settings.max_message_bytes
         self.taken: dict[str, Taken] = {}
+        self.lost_topics = self._broker.losses.found
 
     def order_scope(
         self, topic: str, headers: Sequence[tuple[str, bytes | None]]

@@ -17,6 +17,7 @@ _SENTENCES: Final = {
     "fence_node_down": "The RabbitMQ node with queue {queue} is down. If it is only"
     " cut off, duplicates may arrive late",
     "route_held": "Delivery delayed: {trouble}",
+    "topic_lost": "Unconsumed events may be lost: {topic} {reason}",
     "route_found": "Delivery resumed for routing key {topic}",
 }
 

@@ -232,7 +232,10 @@ def _unreachable(where: str, exc: Exception) -> CdcError:
     elif isinstance(exc, ssl.SSLError):
         # An old server reports only that the handshake failed.
         reason = f"TLS: {(exc.reason or str(exc)).lower().replace('_', ' ')}"
-        hint = "if it asks for a certificate: CDC_RABBITMQ__CERTFILE and __KEYFILE"
+        hint = (
+            "if it requires a client certificate, set CDC_RABBITMQ__CERTFILE and"
+            " CDC_RABBITMQ__KEYFILE"
+        )
     return SinkUnavailable(
         f"RabbitMQ at {where} cannot be reached: {reason}", hint=hint
     )

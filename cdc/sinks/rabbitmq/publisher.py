@@ -84,6 +84,7 @@ class Publisher:
         self._limit_s = limit_s
         self._before_send = before_send
         self._taken = taken
+        self._losses = broker.losses
         self._arrived: Counter[str] = Counter()
         self._routes = Routes(ask_for_each=broker.refuses_routes)
         self._deliveries: set[BatchDelivery] = set()
@@ -255,6 +256,7 @@ class Publisher:
                 self._return = None
                 mark = found.properties.message_id or ""
                 route = destination(exchange, key, self._broker.exchange)
+                self._losses.returned(route)
                 if not self._routes.returned(route, mark):
                     self._end(SinkUncertain(f"an unknown message came back: {mark!r}"))
             case commands.Channel.Close():
@@ -262,6 +264,8 @@ class Publisher:
 
     def _delivered(self, messages: Sequence[Message]) -> None:
         self._arrived.update(map(ROUTE_OF, messages))
+        # The broker confirms an optional message even if no queue has accepted it.
+        self._losses.routed(map(ROUTE_OF, filter(_IS_MANDATORY, messages)))
         for delivery, group in groupby(messages, _DELIVERY_OF):
             sizes = [*map(len, map(_FRAMES_OF, group))]
             delivery.open_bytes -= sum(sizes)

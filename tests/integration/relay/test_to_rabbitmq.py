@@ -46,7 +46,7 @@ async def test_a_row_becomes_a_message_after_init(
         await queues.ask(commands.Exchange.Delete(exchange=topic))
         code, _, err = await cdc("run", settings=settings)
         assert (code, f"exchange {topic} does not exist" in err) == (3, True)
-        assert '"remedy": "cdc init"' in err or '"remedy":"cdc init"' in err
+        assert re.search('"remedy": ?"cdc init', err)
         assert (await cdc("init", settings=settings))[0] == 0
         await queues.create(topic, "order.placed")
 

@@ -17,6 +17,7 @@ class Command(enum.IntEnum):
     PUBLISH = 2
     CONFIRM = 3
     ERROR = 4
+    QUERY_SEQUENCE = 5
     CREATE = 13
     METADATA_UPDATE = 16
     PEER_PROPERTIES = 17

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections import Counter
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from cdc.check_result import failure, ok
@@ -26,9 +27,11 @@ from cdc.errors import (
     SinkUncertain,
 )
 from cdc.outbox.event import position_of, reference_of
+from cdc.sinks.rabbitmq.access import CREATE_OR_RENAME
+from cdc.sinks.rabbitmq.address import PORTS, STREAM_PORTS
 from cdc.sinks.rabbitmq.broker_sink import BrokerSink, without_headers
 from cdc.sinks.rabbitmq.delivery import BatchDelivery, count
-from cdc.sinks.rabbitmq.link import connect_by
+from cdc.sinks.rabbitmq.link import CONNECTION_GONE, connect_by
 from cdc.sinks.rabbitmq.message import too_large
 from cdc.sinks.rabbitmq.stream.connection import Refused, StreamConnection
 from cdc.sinks.rabbitmq.stream.frames import (
@@ -75,11 +78,14 @@ class StreamSink(BrokerSink):
         super().__init__(settings, relay, positions, parking)
         self._stream = settings.exchange
         self._relay = relay
+        # The latest confirmed publishing id of each publisher name, across sessions.
+        self._confirmed: dict[str, int] = {}
         self._forget()
 
     def _forget(self) -> None:
         self._broken: CdcError | None = None
         self._publishers: dict[str, int] = {}
+        self._names: dict[int, str] = {}
         self._last_number = 0
         # Unconfirmed messages by publisher and publishing id, oldest first.
         self._sent: dict[tuple[int, int], tuple[BatchDelivery, float, str]] = {}
@@ -91,7 +97,7 @@ class StreamSink(BrokerSink):
         try:
             self._connection = await self._connect()
             try:
-                await self._publisher("")
+                await self._open_stream()
             except BaseException:
                 await self._connection.close()
                 raise
@@ -213,8 +219,33 @@ class StreamSink(BrokerSink):
         try:
             return await connect_by(StreamConnection, address, context)
         except SinkUnavailable as exc:
-            exc.hint = f"{exc.hint}; streams have their own port, {_PLUGIN}"
+            if exc.hint.startswith(CONNECTION_GONE):
+                exc.hint = f"{exc.hint}; streams have their own port, {_PLUGIN}"
+            else:
+                exc.hint = exc.hint.replace(
+                    str(PORTS["amqps"]), str(STREAM_PORTS["amqps"])
+                )
             raise
+
+    async def _open_stream(self) -> None:
+        """Declare the unnamed publisher, and report confirmed events that are gone."""
+        try:
+            await self._publisher("")
+        except RequirementMissing:
+            if self._confirmed:
+                self._report_loss()
+            raise
+        with suppress(Refused):  # the query needs the read permission, unlike the relay
+            for name in filter(None, self._confirmed):
+                query = text(name) + text(self._stream)
+                last = await self._connection.ask(Command.QUERY_SEQUENCE, query)
+                if int.from_bytes(last, "big") < self._confirmed[name]:
+                    self._report_loss()
+                    return
+
+    def _report_loss(self) -> None:
+        self._confirmed.clear()
+        self._broker.losses.report(f"stream {self._stream}")
 
     async def _number(self, event: Event, *, is_late: bool) -> tuple[int, int]:
         """Return an event's publisher and publishing id.
@@ -238,7 +269,7 @@ class StreamSink(BrokerSink):
                 whole = f"{self._relay}\0{self.history}\0{part}"
                 name = f"walferry.{hashlib.sha256(whole.encode()).hexdigest()}"
             await self._declare(self._connection, number, name)
-            self._publishers[part] = number
+            self._publishers[part], self._names[number] = number, name
         return self._publishers[part]
 
     async def _declare(
@@ -253,7 +284,7 @@ class StreamSink(BrokerSink):
     def _refused(self, exc: Refused) -> CdcError:
         text = f"stream {self._stream} on RabbitMQ at {self._broker.where}"
         if exc.code == Code.NO_STREAM:
-            return RequirementMissing(f"{text} does not exist", hint="cdc init")
+            return RequirementMissing(f"{text} does not exist", hint=CREATE_OR_RENAME)
         if exc.code == Code.DENIED:
             return SinkDenied(f"{text}: {exc}", hint=self._broker.grant())
         if exc.code == Code.PRECONDITION_FAILED:
@@ -314,6 +345,7 @@ class StreamSink(BrokerSink):
         where = f"stream {self._stream} on RabbitMQ at {self._broker.where}"
         if command == Command.CONFIRM:
             publisher, numbers = confirmed(content)
+            self._confirmed[self._names[publisher]] = max(numbers, default=0)
             for number in numbers:
                 found = self._sent.pop((publisher, number), None)
                 if found is not None:

@@ -44,7 +44,8 @@ async def test_missing_exchange_is_reported_and_created(
 
     with pytest.raises(RequirementMissing, match=f"exchange {topic} does not") as no:
         await sink.__aenter__()
-    assert no.value.hint == "cdc init"
+    assert "cdc init" in no.value.hint
+    assert "CDC_RABBITMQ__EXCHANGE" in no.value.hint
     assert await sink.make() == [f"exchange {topic} created"]
     assert await sink.make() == []
 

@@ -219,6 +219,25 @@ async def test_deleted_exchange_ends_the_session(
             await (await sink.publish(batch(1)))
 
 
+async def test_deleted_queue_is_reported_only_if_it_had_events(rabbitmq, queues, topic):
+    sink = sink_to(rabbitmq.url, topic)
+    async with sink:
+        delivery = await sink.publish(batch(1))
+        await eventually(lambda: sink.troubles, what="the event is unroutable")
+        await queues.create(topic)
+        await delivery
+    assert not sink.lost_topics
+
+    await queues.ask(commands.Queue.Delete(queue=topic))
+
+    async with sink:
+        delivery = await sink.publish(batch(2))
+        await eventually(lambda: sink.troubles, what="the event is unroutable")
+        await queues.create(topic)
+        await delivery
+    assert list(sink.lost_topics) == ["the queue for routing key 'a.b'"]
+
+
 async def test_publish_waits_for_a_slow_broker(
     rabbitmq: LocalRabbitmq, queues: Queues, topic: str
 ) -> None:

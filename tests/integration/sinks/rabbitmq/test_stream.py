@@ -129,7 +129,8 @@ async def test_missing_stream_is_reported_and_created(
 
     with pytest.raises(RequirementMissing, match=f"stream {topic} on .* not") as no:
         await sink.__aenter__()
-    assert no.value.hint == "cdc init"
+    assert "cdc init" in no.value.hint
+    assert "CDC_RABBITMQ__EXCHANGE" in no.value.hint
     assert (await sink.check(()))[1].status is Status.FAILURE
     assert await sink.make() == [f"stream {topic} created"]
     assert await sink.make() == []
@@ -148,6 +149,23 @@ async def test_deleted_stream_ends_the_session(
 
         with pytest.raises(SinkUncertain, match=f"stream {topic}"):
             await publish_one_by_one(sink, range(2, 100_000))
+
+
+@pytest.mark.usefixtures("streams")
+async def test_recreated_stream_is_reported_as_lost(rabbitmq, topic):
+    sink = stream_to(rabbitmq.stream_url, topic)
+    for _ in range(2):
+        sink.is_leader = True
+        async with sink:
+            await (await sink.publish(batch(1)))
+    assert not sink.lost_topics
+
+    async with Queues(rabbitmq.url, topic) as queues:
+        await queues.ask(commands.Queue.Delete(queue=topic))
+    await sink.make()
+
+    async with sink:
+        assert list(sink.lost_topics) == [f"stream {topic}"]
 
 
 async def test_event_larger_than_a_frame_is_rejected_after_earlier_ones(
