@@ -1,4 +1,4 @@
-"""What stands in a topic, as a read_committed consumer sees it."""
+"""Manages a test's topics, and reads them as a ``read_committed`` consumer."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ Record = Any  # aiokafka.ConsumerRecord, which has no types
 
 
 def run_as_printed(kafka: LocalKafka, text: str) -> None:
-    """Do what an administrator does who copies a command; as one who may do all."""
+    """Carry out a printed Kafka command as an administrator with all permissions."""
     command = _COMMAND.search(text)
     assert command is not None, text
     name = _TOOLS[command[1]]
@@ -55,7 +55,7 @@ def run_as_printed(kafka: LocalKafka, text: str) -> None:
 
 
 class Topics:
-    """Topics of one test: made, listed, read, and deleted in the end."""
+    """Creates, lists and reads the topics of one test, and deletes them afterwards."""
 
     def __init__(
         self, bootstrap_servers: str, prefix: str, *, replicas: int = 1
@@ -87,7 +87,7 @@ class Topics:
         partitions: int = 1,
         configs: Mapping[str, str] | None = None,
     ) -> str:
-        """Make a topic and return its name."""
+        """Create a topic and return its name."""
         topic = NewTopic(
             name, partitions, self._replicas, topic_configs=dict(configs or {})
         )
@@ -102,13 +102,12 @@ class Topics:
         return name
 
     async def configure(self, name: str, **configs: object) -> None:
-        """Change a topic's settings; ``max_message_bytes`` has its dots again."""
+        """Change a topic's configs; underscores in their names stand for dots."""
         changes = {key.replace("_", "."): str(value) for key, value in configs.items()}
         resource = ConfigResource(ConfigResourceType.TOPIC, name, changes)
         await self._admin.alter_configs([resource])
 
     async def delete(self, name: str) -> None:
-        """Delete a topic with all that is in it."""
         await self._admin.delete_topics([name])
 
     async def delete_records(self, name: str, partition: int, before: int) -> None:
@@ -117,7 +116,7 @@ class Topics:
         await self._admin.delete_records({place: RecordsToDelete(before)})
 
     async def create_again(self, name: str, *, partitions: int = 1) -> None:
-        """Delete a topic with all that is in it, and make it anew."""
+        """Delete a topic with its records, and recreate it."""
         await self.delete(name)
 
         async def is_created() -> bool:
@@ -134,7 +133,7 @@ class Topics:
         """Return the broker that leads each partition, -1 where none does."""
 
         async def describe() -> Any:
-            # The client asks any broker, also one that is away or frozen.
+            # The client may pick a broker that is down or frozen.
             try:
                 async with asyncio.timeout(2):
                     return await self._admin.describe_topics([name])
@@ -146,7 +145,7 @@ class Topics:
         return [int(one["leader"]) for one in partitions]
 
     async def prefer(self, name: str, brokers: Sequence[int]) -> None:
-        """Put the replicas of all partitions into this order; the first is to lead."""
+        """Reorder the replicas of all partitions; the first is the preferred leader."""
         places: list[Any] = [
             (partition, list(brokers), {})
             for partition in range(len(await self.leaders(name)))
@@ -156,11 +155,11 @@ class Topics:
         assert answer.error_code == 0, answer
 
     async def allow(self, topic: str, principal: str, *operations: str) -> None:
-        """Let somebody do something with a topic, and nobody who is not named."""
+        """Add an ACL for a topic, which then denies all principals without one."""
         await self._allow(_TOPIC, topic, principal, *operations)
 
     async def allow_transactions(self, name: str, principal: str) -> None:
-        """Let somebody use a transactional id, and nobody who is not named."""
+        """Add an ACL for a transactional id, which then denies everyone else."""
         await self._allow(_TRANSACTIONAL_ID, name, principal, "Write", "Describe")
 
     async def _allow(
@@ -175,7 +174,7 @@ class Topics:
             assert answer.creation_responses[0][0] == 0, answer
 
     async def forbid(self, topic: str, principal: str, operation: str) -> None:
-        """Take back what was allowed."""
+        """Remove ACLs."""
         code = _OPERATIONS.index(operation) + _FIRST_OPERATION
         request = DeleteAclsRequest(
             _TOPIC, topic, _LITERAL, principal, "*", code, _ALLOW
@@ -186,9 +185,10 @@ class Topics:
     async def read(
         self, topic: str, count: int, deadline_s: float = 20.0
     ) -> list[Record]:
-        """Return records as they arrive until there are so many; fail at the deadline.
+        """Wait for a number of records and return them; fail at the deadline.
 
-        More than asked for are returned if they come along: a test of "exactly" counts.
+        Extra records that arrive with them are returned too, so callers can check the
+        count.
         """
         records: list[Record] = []
         try:
@@ -213,7 +213,7 @@ class Topics:
         ):
             ends = await consumer.end_offsets(consumer.assignment())
             for partition, end in ends.items():
-                # Positions, not records: commit markers have offsets as well.
+                # Compare offsets, not record counts: commit markers take offsets too.
                 while await consumer.position(partition) < end:
                     records += await _poll(consumer)
         return records

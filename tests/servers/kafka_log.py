@@ -1,4 +1,4 @@
-"""What stands in a topic's log: every record, committed or not, and its producer."""
+"""Reads a topic's raw log: every record, committed or not, with its producer."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _PIECE_BYTES = 4 << 20
 
 @dataclass(frozen=True, slots=True)
 class LogRecord:
-    """A record, or a marker of a transaction: that one has neither key nor headers."""
+    """A record, or a transaction marker, which has neither key nor headers."""
 
     partition: int
     offset: int
@@ -44,11 +44,9 @@ class LogRecord:
 
 
 class TopicLog:
-    """Reads on in a topic, as a consumer with ``read_uncommitted`` does.
+    """Reads a topic incrementally, like a ``read_uncommitted`` consumer.
 
-    Attributes:
-        records: what has been read so far, partition after partition.
-
+    ``records`` holds what has been read so far, one partition after another.
     """
 
     def __init__(self, bootstrap_servers: str, topic: str) -> None:
@@ -64,12 +62,12 @@ class TopicLog:
         await self._client.close()
 
     def begin_again(self) -> None:
-        """Forget what has been read: the topic is another one, or has other leaders."""
+        """Start over, after the topic was recreated or its leaders changed."""
         self.records: list[LogRecord] = []
         self._next: dict[int, int] = {}
 
     async def read(self, deadline_s: float = 60.0) -> list[LogRecord]:
-        """Read up to the present end; return all records so far."""
+        """Read up to the current log end, and return all records so far."""
 
         async def is_at_end() -> bool:
             await self._client.set_topics([self._topic])
@@ -85,7 +83,7 @@ class TopicLog:
         return self.records
 
     async def _read_piece(self, partition: int) -> bool:
-        """Read some records of a partition; tell whether that was all."""
+        """Fetch once from a partition; return whether its end was reached."""
         at = self._next.setdefault(partition, 0)
         place = TopicPartition(self._topic, partition)
         leader = self._client.cluster.leader_for_partition(place)

@@ -54,7 +54,7 @@ class Release:
         # Each pod gets its own volumes: a shared file is empty while it is rewritten.
         root = Path(tempfile.mkdtemp(dir=self._root))
         found = variables(workload, self.rendered, self._secrets, root)
-        # Pods have an address each; processes need a port each.
+        # Each pod has its own address, but local processes would clash on the port.
         del found["CDC_HTTP__LISTEN"]
         return found
 

@@ -164,7 +164,7 @@ async def test_removed_relay_is_reported_until_it_is_destroyed(cluster, release)
     assert "WARNING" not in release.upgrade(relays=remaining)
 
 
-async def test_uninstall_keeps_only_the_means_to_destroy(release):
+async def test_uninstall_keeps_only_what_destroy_needs(release):
     kept = ["walferry-billing.cdc-destroy", "walferry-orders.cdc-destroy"]
     await release.has_pods(6)
 

@@ -47,7 +47,7 @@ def kept(number: int, *, term: int = 1, name: str = "shop") -> StoredPosition:
 
 
 def same(seen: StoredPosition | None, wanted: StoredPosition) -> bool:
-    """Compare what documents say: a table keeps no spaces and no order of fields."""
+    """Compare parsed documents, since jsonb keeps neither whitespace nor key order."""
     return (
         seen is not None
         and seen[:2] == wanted[:2]
@@ -229,7 +229,7 @@ async def test_server_cancels_a_statement_on_a_locked_table(
                     await asked
                 assert "lock" in unavailable.value.hint
                 assert not await waits_for_a_lock(database)
-            assert between.accepted == 2  # one for each call, and none to try again
+            assert between.accepted == 2  # one connection per call, and no retry
 
         await locked.write(kept(3))
         assert same(await locked.read("shop"), kept(3))
@@ -512,7 +512,7 @@ async def test_silent_server_times_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The connection is discarded, and the next call opens a new one."""
-    del store  # has made the table
+    del store  # the fixture creates the table
     monkeypatch.setattr("cdc.sinks.stores.source_table._LIMIT_S", 1.0)
     info = (await database.open()).info
     between = await proxy(info.host, info.port)

@@ -40,7 +40,7 @@ def tenants(count):
 
 
 async def catalog_rows_read(connection, work):
-    """Count by catalog what some work reads, beyond what the counting itself does."""
+    """Count the rows that ``work`` reads per catalog, minus the counting itself."""
 
     async def nothing():
         pass
@@ -119,7 +119,7 @@ async def test_polling_looks_for_a_transaction_only_in_its_tables(source_of, tmp
         "INSERT INTO {} (aggregatetype, aggregateid, type)"
         " VALUES ('order', '1', 'Placed') RETURNING id::text"
     )
-    # The last tables stay empty, and the others are written against their order.
+    # The last tables stay empty, and the others are written in reverse order.
     ids = [
         await source.value(insert.format(one))
         for one in reversed(tables[:60])

@@ -1,4 +1,4 @@
-"""What the HTTP sink sends, and what it makes of a real server's responses."""
+"""What the HTTP sink sends, and how it handles a real server's responses."""
 
 import asyncio
 import ssl

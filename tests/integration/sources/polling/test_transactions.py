@@ -23,7 +23,7 @@ SELECT virtualtransaction FROM pg_locks WHERE NOT granted AND relation = %s::reg
 """
 
 
-async def test_lock_is_never_free_between_turns_and_pause_completes(relay):
+async def test_lock_is_held_across_transactions_and_pooler_pause_completes(relay):
     source = relay.source
     async with (
         pgbouncer(source.dsn) as dsn,

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 LONG = WriteInterval(events_s=3600.0, idle_s=3600.0, idle_bytes=0)
 COMMITTED_AT_US = 946_684_800_000_000
-"""pgoutput counts from 2000; the parts' transactions commit at its zero."""
+"""pgoutput counts time from 2000, which is when the test transactions commit."""
 
 
 def stored(store: MemoryPositions) -> list[Position]:
@@ -49,7 +49,7 @@ def stored(store: MemoryPositions) -> list[Position]:
 def resume_filter(
     last_transaction: int, end_lsn: int, *, start: int, xid: int = 7
 ) -> ResumeFilter:
-    """Give the gate of a relay whose last event's transaction commits at ``anchor``."""
+    """Return the resume filter for a position and its last transaction."""
     known = LastTransaction(
         Lsn(last_transaction + COMMIT_SIZE), xid, COMMITTED_AT_US, "id-1"
     )
@@ -73,7 +73,7 @@ async def test_position_never_passes_an_unacknowledged_event(seed: int) -> None:
             if chance.random() < 0.2:
                 rows.append(event(place, oid=99))
         begin, *rest = transaction(at, *rows)
-        # Inside of a transaction a keepalive may speak of what is behind its end.
+        # A keepalive inside a transaction may report an LSN past its end.
         inside = [keepalive(at + 500)] * chance.randrange(2)
         frames += [begin, *inside, *rest, *[keepalive(at + 100)] * chance.randrange(2)]
 
@@ -118,7 +118,7 @@ async def test_the_slot_waits_for_the_store() -> None:
         await others_run()
         assert stream.confirmed == subject.confirmed == 1048
 
-    # The end stores what is left, and the slot follows.
+    # Stopping stores the last position, and then confirms it.
     assert [position.end_lsn for position in stored(store)] == [1048, 2048]
     assert stream.confirmations == [1048, 2048]
 

@@ -51,9 +51,10 @@ QUICK = RetryPolicy(backoff_initial_s=0.001, backoff_max_s=0.002, startup_timeou
 
 
 class Script:
-    """Sessions that end as they are told; the last entry is repeated.
+    """Sessions that end as scripted; the last entry repeats.
 
-    An entry is (whether it streams first, what ends it); None waits to be stopped.
+    Each entry is (whether it streams first, its error). With None it runs until
+    stopped.
     """
 
     def __init__(self, *entries: tuple[bool, BaseException | None]) -> None:
@@ -158,7 +159,7 @@ async def test_runtime_error_has_its_documented_exit_code(
         SinkUnavailable(),
         SinkUncertain(),
         ServerUnavailable(),
-        # Secrets rotate: what worked once will work again.
+        # Secrets are rotated, so a login that worked once is retried.
         AuthenticationRefused(),
         SinkDenied(),
         # A password file is briefly empty or absent while it is replaced.
@@ -380,7 +381,7 @@ async def test_a_second_signal_does_not_wait_for_the_drain() -> None:
 
 
 class Resnapshot(Attempt):
-    """Goes on until it is cancelled, or ends as it is told."""
+    """Runs until it is cancelled, or ends as scripted."""
 
     def __init__(self, end: Exception | None = None) -> None:
         super().__init__(False, end, lambda *_: None)  # noqa: FBT003 - does not stream
@@ -449,7 +450,7 @@ async def test_errors_are_counted_by_kind() -> None:
 
 
 class Waiting(Attempt):
-    """Waits for its turn, and shows that until it is told to go on."""
+    """Reports that it is a standby until the test lets it continue."""
 
     async def run(self) -> None:
         while not self._stopped.is_set():
