@@ -106,6 +106,7 @@ class StreamSink(BrokerSink):
             raise
         self._connection.on_frame = self._take
         self._connection.on_change = self._lost
+        self._lost()  # the connection may have ended with the last response
         self._ticker = asyncio.create_task(self._watch(), name="rabbitmq-ticker")
         return self
 
@@ -328,7 +329,11 @@ class StreamSink(BrokerSink):
         )
 
     def _send(self, runs: Sequence[tuple[int, list[tuple[int, bytes]]]]) -> None:
-        if not runs or self._broken is not None:
+        if self._broken is not None:
+            # It broke while a publisher was being declared, before these were pending.
+            self._fail(self._broken)
+            return
+        if not runs:
             return
         try:
             if self.before_send is not None:

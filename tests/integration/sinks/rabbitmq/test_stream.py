@@ -249,3 +249,23 @@ async def test_disk_alarm_is_reported_and_causes_no_duplicates(
     async with sink:
         await (await sink.publish(batch(*range(11))))
     assert numbers_of(await streams.read(topic, 11)) == list(range(11))
+
+
+@pytest.mark.usefixtures("streams")
+async def test_delivery_fails_if_the_connection_ends_with_a_declaration(
+    rabbitmq: LocalRabbitmq, topic: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In a cluster, the response may arrive with the news that the leader is gone."""
+    async with stream_to(rabbitmq.stream_url, topic) as sink:
+        connection = sink._connection
+        ask = connection.ask
+
+        async def ask_and_lose(*request: Any) -> bytes:
+            response = await ask(*request)
+            connection.abort(SinkUncertain("another leader"))
+            return response
+
+        monkeypatch.setattr(connection, "ask", ask_and_lose)
+
+        with pytest.raises(SinkUncertain, match="another leader"):
+            await publish_one_by_one(sink, range(1))
