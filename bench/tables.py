@@ -136,7 +136,11 @@ def _command(words: list[str], settings: dict[str, str], folder: Path) -> None:
     try:
         # The server has no WAL limit, which `cdc status` reports.
         if child.wait(_DEADLINE_S) not in {0, _UNHEALTHY}:
-            raise RuntimeError(f"cdc {words[0]} failed: {child.last_words()}")
+            # `cdc check` ends with hundreds of checks that passed.
+            lines = (folder / words[0]).read_text().splitlines()
+            failed = [line for line in lines if line.startswith("failure")]
+            reason = " | ".join(failed) or child.last_words()
+            raise RuntimeError(f"cdc {words[0]} failed: {reason}")
     finally:
         child.stop()
 
