@@ -231,6 +231,8 @@ def _show(plan: Plan, settings: Settings, *, upgrade: bool, asks: bool) -> None:
             "new columns change the result of SELECT *, which breaks prepared"
             " statements and INSERT ... SELECT * that use it"
         )
+    for warning in (one for step in plan.steps for one in step.warnings):
+        print_warning(warning)
     # With a single obstacle, try anyway: a managed service may allow more than its
     # catalog shows. An upgrade needs only ownership.
     obstacles = [one for step in plan.steps for one in step.obstacles]

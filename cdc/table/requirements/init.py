@@ -14,6 +14,7 @@ from cdc.table.catalog.statements import (
     table_statements,
 )
 from cdc.table.catalog.tables import read_candidates
+from cdc.table.requirements.locks import lock_warnings
 from cdc.table.requirements.plan import Step
 from cdc.table.requirements.require import refuse_failures
 from cdc.table.requirements.tables import (
@@ -60,6 +61,10 @@ async def table_steps(
     else:
         # Events of several tables are only ordered if the tables share a sequence.
         tables = [one for one in catalog.tables if one.oid is None]
+    steps += [
+        Step((), warnings=[f"{one.detail}: {one.remedy}"])
+        for one in await lock_warnings(catalog.connection, catalog.tables)
+    ]
     return steps + await _upgrade_steps(catalog, config, tables)
 
 

@@ -39,6 +39,7 @@ class Step:
         creates: the new object, such as ``table public.outbox``.
         alters: the step changes or publishes a table that already exists.
         obstacles: what the catalog says will make ``run`` fail, each with its remedy.
+        warnings: what may make this step or the relay fail, each with its remedy.
 
     """
 
@@ -47,6 +48,7 @@ class Step:
     creates: str = ""
     alters: bool = False
     obstacles: Sequence[str] = ()
+    warnings: Sequence[str] = ()
 
 
 class Plan(NamedTuple):

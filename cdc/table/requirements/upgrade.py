@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from psycopg import errors as pg_errors
+
 from cdc.errors import RequirementMissing
 from cdc.table.catalog.lookup import index_lookups
 from slots.errors import PermissionDenied, SlotError
@@ -59,9 +61,14 @@ async def run_upgrade(connection: Connection, statements: Sequence[str]) -> None
             for statement in statements:
                 await connection.run(statement.encode())
     except SlotError as exc:
+        hint = "run `cdc init --upgrade` again when no long transaction uses them"
+        if isinstance(exc, PermissionDenied):
+            hint = "have their owner run the output of `cdc init --upgrade --print`"
+        elif exc.sqlstate == pg_errors.OutOfMemory.sqlstate:
+            hint = (
+                "raise max_locks_per_transaction, restart Postgres, and run"
+                " `cdc init --upgrade`"
+            )
         raise RequirementMissing(
-            f"the upgrade of the outbox tables is incomplete: {exc}",
-            hint="have their owner run the output of `cdc init --upgrade --print`"
-            if isinstance(exc, PermissionDenied)
-            else "run `cdc init --upgrade` again when no long transaction uses them",
+            f"the upgrade of the outbox tables is incomplete: {exc}", hint=hint
         ) from exc

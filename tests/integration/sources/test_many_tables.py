@@ -3,6 +3,8 @@
 Work is what the server counts, so that the speed of the machine does not matter.
 """
 
+import asyncio
+import re
 from collections import Counter
 from dataclasses import replace
 
@@ -140,3 +142,24 @@ async def test_polling_looks_for_a_transaction_only_in_its_tables(source_of, tmp
     )
     assert relay.ids() == ids
     assert scans < len(ids) / 2
+
+
+async def test_init_and_check_warn_of_a_small_lock_table(
+    private_postgres, source_of, tmp_path
+):
+    small = {"max_connections": "20", "max_prepared_transactions": "0"}
+    server = private_postgres(settings=small | {"max_locks_per_transaction": "10"})
+    source, tables = await source_of("18", server=server), tenants(51)
+    relay = PollingRelay(source=source, path=tmp_path / "events")
+    listed = {"CDC_OUTBOX__TABLES": ",".join(map(str, tables))}
+    await source.execute("".join(f"CREATE SCHEMA {one.schema};" for one in tables))
+
+    for command in ["init", "--yes"], ["check"]:
+        code, out, err = await relay.cdc(*command, **listed)
+        assert code == 0, out + err
+        assert "153 locks" in out + err
+
+    await source.execute(re.search("ALTER SYSTEM SET max_locks[^;]*", out)[0])
+    await source.disconnect()
+    await asyncio.to_thread(server.restart)
+    assert "max_locks" not in await relay.succeeds("check", **listed)
