@@ -34,6 +34,7 @@ from bench.session import Options, Session
 from bench.source import SETTINGS
 from bench.tables import tables
 from bench.to_http import http
+from bench.to_redis import redis
 from cdc.errors import RequirementMissing
 
 if TYPE_CHECKING:
@@ -53,6 +54,7 @@ SCENARIOS: Final[Mapping[str, Callable[[Session], Awaitable[None]]]] = {
     "audit": audit,
     "rabbitmq": rabbitmq,
     "http": http,
+    "redis": redis,
     "peers": peers,
 }
 DEFAULT: Final = tuple(name for name in SCENARIOS if name != "peers")
