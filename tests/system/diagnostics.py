@@ -7,7 +7,7 @@ from collections import Counter
 from tests.system.oracle import anomalies
 from tests.system.waiting import Violation
 
-READABLE_SINKS = ("kafka", "jsonl")
+READABLE_SINKS = ("kafka", "jsonl", "redis")
 _FINDINGS, _UNHEALTHY, _NOT_FOUND = 7, 8, 9
 _ANOMALIES = {
     "duplicated": "duplicated",

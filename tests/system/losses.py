@@ -212,7 +212,7 @@ async def lose_events(system):
     """Remove some old and some new events from the sink."""
     rng = system.rng
     async with _losing(system) as loss:
-        if system.settings["sink"] == "jsonl":
+        if system.settings["sink"] != "kafka":
             numbers = sorted({one.number for one in await system.broker.records()})
             await system.broker.erase({numbers[-1], *rng.choices(numbers, k=5)})
             return
@@ -245,7 +245,7 @@ async def recreate_topic(system):
         await system.broker.delete_topic()
         await _audit(system, loss)
         await system.broker.create_topic("orders")
-        if system.settings["sink"] == "kafka":
+        if system.settings["sink"] != "jsonl":
             system.due_alarms.add("topic_lost")
         await system.write()
 
@@ -263,7 +263,7 @@ async def delete_unpolled_rows(system):
         system.allowed_alarms.add("rows_deleted")
 
 
-@step("loss", sink=("kafka", "rabbitmq", "stream", "http"))
+@step("loss", sink=("kafka", "rabbitmq", "stream", "http", "redis"))
 async def broker_outage(system):
     """Keep the broker down until metrics and status show that an event is waiting."""
     async with _observed(system):

@@ -16,6 +16,7 @@ from typing import NamedTuple
 class Exemption(enum.StrEnum):
     AT_LEAST_ONCE = "At-least-once delivery"
     STREAM = "RabbitMQ stream"
+    REDIS = "Redis position"
     REPLAY = "Replay"
     LOST_POLL = "Lost poll"
     REUSABLE_IDS = "Reusable ids"
@@ -102,7 +103,7 @@ class History:
     checkpointed: dict[int, int] = field(default_factory=dict)
     # Their row no longer has the server, transaction or contents of its record.
     unmatchable: set[int] = field(default_factory=set)
-    # Committed before something that a RabbitMQ stream cannot deduplicate across.
+    # Committed before something after which a position may belong to another event.
     renumbered: set[int] = field(default_factory=set)
 
     def note_rewrite(self):
@@ -169,7 +170,7 @@ def _deleted(history, copies, rows):
 
 
 def _invented(history, copies):
-    is_readable = history.settings["sink"] in {"kafka", "jsonl"}
+    is_readable = history.settings["sink"] in {"kafka", "jsonl", "redis"}
     for number in sorted(copies.keys() - history.committed.keys()):
         exemption = None
         if number in history.reported_lost:
@@ -202,13 +203,11 @@ def _duplicate(history, number, records):
     streamed = [record for record in records if not record.run]
     if not any(record.is_acknowledged for record in records[:-1]):
         return Exemption.AT_LEAST_ONCE if len(records) > 1 else Exemption.REPLAY
-    if sink in {"jsonl", "rabbitmq", "http"} and _may_be_resent(
-        history, number, streamed
-    ):
+    if exemption := _resent(history, number, streamed):
         recovered = [record for record in records[1:] if record.run]
-        # Recovery has to omit what a file holds; it cannot read the others back.
-        if sink != "jsonl" or not recovered:
-            return Exemption.AT_LEAST_ONCE
+        # Recovery has to omit what it can read back.
+        if sink in {"rabbitmq", "http"} or not recovered:
+            return exemption
         records = [records[0], *recovered]
     if sink == "stream" and (len(streamed) <= 1 or number in history.renumbered):
         return Exemption.STREAM
@@ -228,10 +227,14 @@ def _not_recognized(history, number, records):
     return _resent_after_compaction(history, records[-1])
 
 
-def _may_be_resent(history, number, streamed):
-    """An interruption resends only the events since the stored position."""
-    allowed = history.checkpointed.get(number, len(streamed))
-    return number in history.interrupted and len(streamed) <= allowed
+def _resent(history, number, streamed):
+    """Tell why the events since the stored position may be resent, but no others."""
+    sink = history.settings["sink"]
+    if len(streamed) > history.checkpointed.get(number, len(streamed)):
+        return None
+    if sink in {"jsonl", "rabbitmq", "http"} and number in history.interrupted:
+        return Exemption.AT_LEAST_ONCE
+    return Exemption.REDIS if sink == "redis" and number in history.renumbered else None
 
 
 def _cannot_match(history, number, records):

@@ -11,7 +11,7 @@ from tests.system.steps import STEPS
 
 # A value that is listed twice is twice as likely. Shrinking prefers the first one.
 SETTINGS = {
-    "sink": ("jsonl", "kafka", "kafka", "kafka", "kafka", "rabbitmq", "stream", "http"),
+    "sink": ("jsonl", *["kafka"] * 4, "rabbitmq", "stream", "http", "redis"),
     "source": ("slot", "slot", "polling"),
     "server": ("18-pgoutput", "15-pgoutput", "15-wal2json"),
     "rejected": ("park", "park", "skip", "stop"),

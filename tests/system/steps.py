@@ -18,7 +18,7 @@ from tests.system.brokers import COMPACTED
 from tests.system.http_receiver import FAILURES
 from tests.system.waiting import until
 
-_BROKERS = ("kafka", "rabbitmq", "stream", "http")
+_BROKERS = ("kafka", "rabbitmq", "stream", "http", "redis")
 _NOT_POLLED = (
     "NOT EXISTS (SELECT FROM walferry_poll WHERE pg_visible_in_snapshot(o.txid, now))"
 )
@@ -193,6 +193,24 @@ async def failing_receiver(system):
     await system.write()
     while system.broker.failures:
         await system.settle()
+
+
+@step("fault", 4, sink=("redis",))
+async def restart_redis(system):
+    async with _in_flight(system):
+        await system.broker.restart(is_clean=system.rng.random() < 0.3)
+    await system.write()
+
+
+@step("fault", 4, sink=("redis",))
+async def redis_power_failure(system):
+    """Lose acknowledged entries that Redis has not fsynced; the relay may die too."""
+    async with system.broker.power_failure():
+        await system.write()
+        await asyncio.sleep(system.rng.choice([0.2, 4]))  # a position is due every 3 s
+        if system.rng.random() < 0.5:
+            await system.stop_relays(signal.SIGKILL)
+    await system.write()
 
 
 @step("fault", 2)

@@ -18,6 +18,7 @@ from tests.system.brokers import JsonLines, Kafka, Rabbitmq, Stream
 from tests.system.database import TIME_ZONE, Database
 from tests.system.http_receiver import HttpReceiver
 from tests.system.oracle import History, anomalies
+from tests.system.redis_streams import RedisStreams
 from tests.system.relay import Relay
 from tests.system.remedies import Undecided, apply_remedy
 from tests.system.waiting import PATIENCE_S, Violation, until
@@ -28,6 +29,7 @@ _BROKERS = {
     "rabbitmq": Rabbitmq,
     "stream": Stream,
     "http": HttpReceiver,
+    "redis": RedisStreams,
 }
 _BLOCKED_S = 3.0
 _ALL_POLLS_CONFIRMED = (

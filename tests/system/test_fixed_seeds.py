@@ -20,6 +20,7 @@ SCENARIOS = [Scenario.parse(line) for line in LINES if not line.startswith("#")]
 @pytest.mark.postgres
 @pytest.mark.kafka
 @pytest.mark.rabbitmq
+@pytest.mark.redis
 @pytest.mark.timeout(1200)
 def test_guarantees_hold(tmp_path):
     """In its own process: sockets that a fault orphans must not fail other tests."""

@@ -69,6 +69,17 @@ def test_only_an_erased_and_unconfirmed_record_may_be_resent():
     assert violations([erased, 1, 1, 2], unreadable={1}) == [("duplicated", 1)]
 
 
+def test_redis_may_repeat_an_event_only_if_positions_were_renumbered():
+    twice, duplicated = [1, 1, 2], [("duplicated", 1)]
+
+    assert violations(twice, "sink=redis", interrupted={1}) == duplicated
+    assert violations(twice, "sink=redis", renumbered={1}) == []
+    assert (
+        violations(twice, "sink=redis", renumbered={1}, checkpointed={1: 1})
+        == duplicated
+    )
+
+
 def test_interruption_excuses_no_copy_from_before_the_stored_position():
     restarted = {"settings": "sink=jsonl", "interrupted": {1, 2}}
 
