@@ -36,6 +36,13 @@ def switch(
     source: Annotated[
         SourceName, typer.Argument(case_sensitive=False, help="The new source.")
     ],
+    force: Annotated[
+        bool,
+        typer.Option(
+            "--force",
+            help="Switch to polling even if the application seems to delete its rows.",
+        ),
+    ] = False,
     yes: Yes = False,
 ) -> None:
     """Switch a relay between a replication slot and polling."""
@@ -46,5 +53,5 @@ def switch(
     name = relay_name(settings)
     ask(f"Switch relay {name} to {source}?", yes=yes)
     configure_logging(settings, only_errors=True)
-    echo(*run_to_end(switch_source(settings, source)))
+    echo(*run_to_end(switch_source(settings, source, force=force)))
     echo(f"relay {name} is switched; start it with CDC_SOURCE={source}")

@@ -47,7 +47,11 @@ class Verdict(enum.Enum):
     UNORDERED = enum.auto()
     """``txid`` was dropped, so polling cannot select the rows written before."""
     FOREIGN = enum.auto()
-    """The position belongs to a relay that reads other tables of this database."""
+    """The position is of other tables of this database, which still exist.
+
+    A second service looks exactly like a relay that was moved to other tables. Only
+    the relay's activity and the tables' events can tell them apart.
+    """
     OTHER_DATABASE = enum.auto()
     OTHER_CLUSTER = enum.auto()
 
@@ -134,8 +138,22 @@ def compare_tables(recorded: Sequence[TableIdentity], catalog: Catalog) -> Compa
 
 def identified(position: Position, catalog: Catalog) -> Position:
     """Return a position that records this database and its configured tables."""
+    known, former = position.identity, position.identity.former_tables
     tables = tuple(table for table in catalog.tables if table.oid)
-    return position.with_identity(database_oid=catalog.database_oid, tables=tables)
+    found = compare_tables(recorded_tables(position), catalog)
+    if position.polling.poll or known.database_oid not in (0, catalog.database_oid):
+        former = ()
+    elif found.verdict is Verdict.REPLACED:
+        former = tuple(table for table in found.tables if table.oid in catalog.names)
+    elif found.verdict is Verdict.FOREIGN:
+        former = () if known.may_move else found.tables
+    current = {table.oid for table in tables}
+    return position.with_identity(
+        database_oid=catalog.database_oid,
+        tables=tables,
+        former_tables=tuple(table for table in former if table.oid not in current),
+        may_move=False,
+    )
 
 
 def _listed(tables: Sequence[TableIdentity]) -> str:

@@ -184,7 +184,10 @@ class Tally(NamedTuple):
 
 
 class DeletedRows(NamedTuple):
-    """Rows that were deleted before a poll saw them; milliseconds since 1970."""
+    """Rows that were deleted before a poll saw them; milliseconds since 1970.
+
+    ``rows`` is 0 if a table was dropped, which leaves no trace of what it held.
+    """
 
     rows: int
     since_ms: int
@@ -193,6 +196,12 @@ class DeletedRows(NamedTuple):
     @property
     def text(self) -> str:
         """Describe the loss."""
+        if not self.rows:
+            return (
+                "an outbox table was dropped and recreated: rows that it received"
+                f" between {_utc(self.since_ms)} and {_utc(self.until_ms)} may never"
+                " have been published"
+            )
         rows = counted(self.rows, "outbox row was", "outbox rows were")
         return (
             f"at least {rows} deleted before being polled, and never published (noticed"
@@ -202,6 +211,11 @@ class DeletedRows(NamedTuple):
     @property
     def remedy(self) -> str:
         """Say what an operator can do."""
+        if not self.rows:
+            return (
+                "reconcile your consumers; for rows that were copied to the new table,"
+                " stop the relay and run: cdc replay --unproven --yes"
+            )
         return (
             "reconcile your consumers, and let only walferry delete outbox rows"
             " (CDC_RETENTION__KEEP_S); if the application must delete them, stop the"
@@ -344,6 +358,10 @@ class Identity:
         database: the database's name.
         database_oid: 0 in a position from before 0.3.0.
         tables: the outbox tables; empty in a position from before 0.3.0.
+        former_tables: what the relay read before its tables were replaced, or before
+            it moved to other ones. The slot may still have their rows.
+        may_move: an operator has confirmed that the next list of tables is this
+            relay's, even if it shares none with ``tables``.
         slot: the slot's name.
         plugin: the slot's output plugin.
         fingerprint: the catalog version of each part of the publication.
@@ -359,6 +377,8 @@ class Identity:
     plugin: str
     database_oid: int = 0
     tables: tuple[TableIdentity, ...] = ()
+    former_tables: tuple[TableIdentity, ...] = ()
+    may_move: bool = False
     fingerprint: Mapping[str, str] = field(default_factory=dict)
     server_started_us: int = 0
 

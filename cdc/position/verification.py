@@ -233,6 +233,9 @@ def verify(position: Position, server: ServerState) -> None:
             raise
         message = f"{found.reason}; {exc}"
         raise _mismatch(position, server, MismatchCause.REPLACED, message) from exc
+    if found.verdict is Verdict.REPLACED and position.identity.plugin == "wal2json":
+        message = f"{found.reason}, and wal2json selects rows by table name"
+        raise _mismatch(position, server, MismatchCause.REPLACED, message)
 
 
 def verify_database(position: Position, server: ServerState) -> Comparison:

@@ -21,7 +21,7 @@ from cdc.wal.frames import Keepalive
 from slots.lsn import ZERO, Lsn
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from cdc.outbox import Event, RowMapper, TransactionHeaders
     from cdc.outbox._rows import Plan
@@ -64,6 +64,7 @@ class Assembler:
         refusals: marks the events that must not be delivered. By default, a row that
             cannot be mapped raises an error.
         batch_bytes: the size at which a batch is full.
+        on_foreign_insert: called for each row of another table; it may raise.
 
     Attributes:
         transaction: the open transaction, whose commit has not been read yet.
@@ -83,7 +84,9 @@ class Assembler:
         *,
         refusals: Refusals | None = None,
         batch_bytes: int | None = None,
+        on_foreign_insert: Callable[[Relation, Begin | None], None] | None = None,
     ) -> None:
+        self._on_foreign_insert = on_foreign_insert
         self._decode = decoder.decode
         self._relations = relations
         self._filter = resume_filter
@@ -252,6 +255,8 @@ class Assembler:
         elif isinstance(change, Skipped):
             self._skip(change)
         elif isinstance(change, Insert):
+            if self._on_foreign_insert is not None:
+                self._on_foreign_insert(change.relation, self.transaction)
             self.skipped[SkipKind.FOREIGN_INSERT] += 1
         else:
             # A Relation message: the table's columns may have changed.

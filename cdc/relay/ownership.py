@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import re
 import time
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from cdc.errors import OperatorNeeded
 from cdc.position.identity import Verdict, compare_tables, recorded_tables
 from cdc.relay.leadership import stored_position
+from cdc.relay.lock import lock_holder
 from cdc.table.catalog.identity import read_catalog
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Awaitable, Callable, Sequence
 
     from cdc.position import Position
     from cdc.position.identity import Comparison
@@ -33,17 +35,29 @@ class NameTaken(OperatorNeeded):
     section = "another-relay-has-this-name"
 
 
+def name_taken(config: RelayConfig, found: Comparison, evidence: str = "") -> NameTaken:
+    """Return the error for a position of other tables, with or without evidence."""
+    both = [*(table.name for table in found.tables), *map(str, config.source.tables)]
+    hint = (
+        f"for a second relay, set {own_names(config)} and run `cdc init`; to move this"
+        " relay to other tables, start it once with both: CDC_OUTBOX__TABLES="
+        + ",".join(both)
+    )
+    if not evidence:
+        reason = "sharing its position would lose events"
+        return NameTaken(f"relay {config.name} {found.reason}: {reason}", hint=hint)
+    return NameTaken(
+        f"relay {config.name} {found.reason}, and {evidence}: taking its position"
+        " could lose events",
+        hint=f"{hint} or, to skip the events of the previous tables, stop it and run:"
+        " cdc adopt",
+    )
+
+
 def refuse_foreign(config: RelayConfig, found: Comparison) -> None:
     """Raise NameTaken if a relay of this name reads other tables of this database."""
-    if found.verdict is not Verdict.FOREIGN:
-        return
-    both = [*(table.name for table in found.tables), *map(str, config.source.tables)]
-    raise NameTaken(
-        f"relay {config.name} {found.reason}: sharing its position would lose events",
-        hint=f"for a second relay, set {_own_names(config)} and run `cdc init`; to move"
-        " this relay to other tables, start it once with both: CDC_OUTBOX__TABLES="
-        + ",".join(both),
-    )
+    if found.verdict is Verdict.FOREIGN:
+        raise name_taken(config, found)
 
 
 async def require_own_tables(
@@ -54,18 +68,50 @@ async def require_own_tables(
     refuse_foreign(config, compare_tables(recorded, catalog))
 
 
-async def require_own_position(
+async def other_tables(
     connection: Connection, config: RelayConfig, position: Position
-) -> None:
-    """Raise NameTaken if a position is that of another relay in this database."""
+) -> Comparison | None:
+    """Return the comparison if a position is of other tables in this database."""
     recorded, known = recorded_tables(position), position.identity
     catalog = await read_catalog(connection, config.source, recorded)
     # Oids mean nothing in another database; that mismatch is reported later.
     is_here = known.database_oid == catalog.database_oid or (
         not known.database_oid and known.database == connection.info.dbname
     )
-    if is_here:
-        refuse_foreign(config, compare_tables(recorded, catalog))
+    found = compare_tables(recorded, catalog)
+    return found if is_here and found.verdict is Verdict.FOREIGN else None
+
+
+async def require_own_position(
+    connection: Connection,
+    config: RelayConfig,
+    position: Position,
+    *,
+    is_drained: Callable[[Comparison], Awaitable[bool]],
+    is_leader: bool,
+) -> None:
+    """Raise NameTaken if a position of other tables is still needed for them.
+
+    A stopped relay whose tables have no waiting events may move to other tables.
+    ``is_drained`` returns False if events wait, or if it cannot tell.
+    """
+    found = await other_tables(connection, config, position)
+    if found is None or position.identity.may_move:
+        return
+    # In this order, a relay that starts and publishes meanwhile shows either way.
+    has_events = not await is_drained(found)
+    if not is_leader and await lock_holder(connection, config.name):
+        raise name_taken(config, found, "is running")
+    if has_events:
+        raise name_taken(config, found, "may not have published all their events")
+
+
+def confirmed_move(position: Position) -> tuple[Position, list[str]]:
+    """Return the result of ``cdc adopt`` for a position of other tables."""
+    confirmed = replace(position, term=position.term + 1).with_identity(
+        may_move=True, former_tables=()
+    )
+    return confirmed, ["events of this relay's previous tables are skipped"]
 
 
 async def require_stopped(
@@ -95,7 +141,7 @@ async def require_stopped(
             )
 
 
-def _own_names(config: RelayConfig) -> str:
+def own_names(config: RelayConfig) -> str:
     """Return settings that share nothing with the other relay."""
     source = config.source
     suffix = re.sub(r"[^a-z0-9]+", "_", str(source.tables[0]).lower())

@@ -12,7 +12,9 @@ from psycopg import sql
 
 from cdc.outbox import TableName
 from cdc.position import horizon_at
+from cdc.position.publication_changes import PUBLICATION_PART
 from cdc.table.catalog.row_transactions import has_txid
+from cdc.table.catalog.source_config import PGOUTPUT
 from cdc.table.catalog.statements import statement
 from cdc.table.catalog.tables import read_tables
 from cdc.table.catalog.xid_sql import full_xid
@@ -54,15 +56,17 @@ SELECT name, pg_catalog.min(CASE
  WHERE tables ? {name} OR pg_catalog.jsonb_path_exists(tables, {has_oid}::jsonpath)
  GROUP BY name HAVING pg_catalog.bool_or(first = newest) ORDER BY name
 """)
-# A slot does not record its publication; a relay gives both the same name by default.
+# The slots with which a subscriber copies a table end by themselves.
 _SLOTS: Final = sql.SQL("""
-SELECT s.slot_name::text, COALESCE({catalog_xmin}, 0), s.confirmed_flush_lsn::text
+SELECT s.slot_name::text, s.plugin::text, COALESCE({catalog_xmin}, 0),
+       s.confirmed_flush_lsn::text
   FROM pg_catalog.pg_replication_slots s
  WHERE s.database = pg_catalog.current_database() AND s.slot_name <> %(own)s
-   AND NOT s.temporary
-   AND s.slot_name IN (SELECT pubname FROM pg_catalog.pg_publication)
+   AND NOT s.temporary AND s.plugin IN ('pgoutput', 'wal2json')
+   AND s.slot_name !~ '^pg_[0-9]+_sync_'
  ORDER BY 1
 """).format(catalog_xmin=full_xid(sql.SQL("s.catalog_xmin")))
+_PUBLICATIONS: Final = "SELECT pubname::text FROM pg_catalog.pg_publication"
 
 
 class OtherRelay(NamedTuple):
@@ -127,21 +131,42 @@ async def _streaming(
 ) -> list[OtherRelay]:
     has_slot = position.polling.poll is None
     own = position.identity.slot if has_slot else ""
-    found = []
-    for slot, catalog_xmin, confirmed in await connection.rows(_SLOTS, {"own": own}):
+    slots = await connection.rows(_SLOTS, {"own": own})
+    if not slots:
+        return []
+    has_table = {}
+    for (name,) in await connection.rows(_PUBLICATIONS):
         # Not pg_publication_tables, which lists every table to answer for one.
-        (theirs,) = await read_tables(connection, [table.table_name], slot)
-        if not theirs.is_published:
+        (theirs,) = await read_tables(connection, [table.table_name], name)
+        has_table[name] = theirs.is_published
+    # A slot does not record its publication. One that has a publication of its own name
+    # is taken to read that, or one that no slot is named after.
+    taken = {own, *(slot for slot, *_ in slots)}
+    published = {
+        name
+        for name, is_published in has_table.items()
+        if is_published
+        and name not in taken
+        and PUBLICATION_PART + name not in position.identity.fingerprint
+    }
+    found = []
+    for slot, plugin, catalog_xmin, confirmed in slots:
+        is_known = plugin == PGOUTPUT and has_table.get(slot, False)
+        may_read = published if slot in has_table else any(has_table.values())
+        if plugin == PGOUTPUT and not (is_known or may_read):
             continue
         # catalog_xmin lags on a quiet server, where our own samples may prove more.
         at = Lsn.parse(confirmed or "0/0")
         sampled = horizon_at(position, at) if has_slot else None
         found.append(
             OtherRelay(
-                f"the relay of slot {slot}",
+                f"the {'relay' if is_known else 'consumer'} of slot {slot}",
                 max(catalog_xmin, sampled or 0),
                 "start that relay, or remove it for good with its settings:"
-                f" CDC_SLOT__NAME={slot} cdc destroy",
+                f" CDC_SLOT__NAME={slot} cdc destroy"
+                if is_known
+                else "it may read this table: let it catch up or, if the slot is"
+                f" abandoned: slots drop {slot}",
             )
         )
     return found

@@ -35,7 +35,9 @@ def setup_of(settings: Settings) -> SourceSetup:
     return source_of(settings).setup()
 
 
-async def switch_source(settings: Settings, source: str) -> list[str]:
+async def switch_source(
+    settings: Settings, source: str, *, force: bool = False
+) -> list[str]:
     """Switch to a source, whichever the settings name; return what was done."""
     sink = sink_of(settings)
     if isinstance(sink.positions, NoPositions):
@@ -48,5 +50,6 @@ async def switch_source(settings: Settings, source: str) -> list[str]:
         for name in ("slot", "polling")
     )
     async with remedies_of(sink):
-        run = switch.to_slot if source == "slot" else switch.to_polling
-        return await run(slot, polling, sink)
+        if source == "slot":
+            return await switch.to_slot(slot, polling, sink)
+        return await switch.to_polling(slot, polling, sink, force=force)

@@ -19,7 +19,7 @@ from cdc.metrics import RelayMetrics
 from cdc.position import Position, first_position
 from cdc.position.record import Overlap
 from cdc.relay.leadership import LOCK_WAIT_S, STOP_ALL, RelayConfig, stored_position
-from cdc.relay.ownership import require_own_position
+from cdc.relay.ownership import name_taken, other_tables
 from cdc.relay_states import State
 from cdc.sources.cutoff import CutoffFilter
 from cdc.sources.drain import Draining, drain
@@ -27,6 +27,7 @@ from cdc.sources.polling import poll_table
 from cdc.sources.polling.lease import PollLease, locked
 from cdc.sources.polling.poll_table import PollTable
 from cdc.sources.polling.requirements import has_slot
+from cdc.sources.polling.restored_rows import refuse_restored_rows
 from cdc.sources.polling.setup import NO_DELETES, prepare_tables
 from cdc.sources.polling.state import load_state, read_state
 from cdc.sources.slot.init import init
@@ -37,11 +38,12 @@ from cdc.table.catalog.history import read_server_state
 from cdc.table.catalog.open_transactions import await_open_transactions
 from cdc.table.catalog.tables import read_tables
 from slots.catalog import drop_slot
-from slots.errors import SlotBusy
+from slots.errors import ServerRefused, SlotBusy
 from slots.lsn import Lsn
-from slots.postgres import Connection, connect
+from slots.postgres import SCAN_LIMIT_S, Connection, connect, statement_limit
 
 if TYPE_CHECKING:
+    from cdc.outbox import TableName
     from cdc.relay.pump import Relay
     from cdc.sinks import Sink
     from cdc.table.catalog.source_config import SourceInfo
@@ -50,17 +52,22 @@ if TYPE_CHECKING:
 _CUT: Final = "SELECT pg_current_snapshot()::text, pg_current_wal_insert_lsn()::text"
 
 
-async def to_polling(slot: RelayConfig, polling: RelayConfig, sink: Sink) -> list[str]:
-    """Switch to polling and drop the slot; return what was done."""
+async def to_polling(
+    slot: RelayConfig, polling: RelayConfig, sink: Sink, *, force: bool = False
+) -> list[str]:
+    """Switch to polling and drop the slot; return what was done.
+
+    ``force`` switches even if the application seems to delete its rows.
+    """
     async with locked(polling, sink.positions) as (connection, _):
         stored = await stored_position(sink.positions, polling.name)
         if stored is not None and stored.polling.poll is not None:
             return await _drop_slot(connection, slot)
         await _refuse_row_filters(connection, slot)
-        if stored is not None:
-            await require_own_position(connection, slot, stored)
+        if stored and (found := await other_tables(connection, slot, stored)):
+            raise name_taken(slot, found)
         done = await prepare_tables(connection, polling)
-        await _refuse_restored_rows(connection, polling)
+        await refuse_restored_rows(connection, polling.source.tables)
     session = _SlotDrain(slot, sink)
     await session.drain()
     async with locked(polling, sink.positions) as (connection, lock):
@@ -72,6 +79,8 @@ async def to_polling(slot: RelayConfig, polling: RelayConfig, sink: Sink) -> lis
             or stored.term != session.position.term
         ):
             raise SlotBusy(f"relay {slot.name} was started meanwhile", hint=STOP_ALL)
+        if not force:
+            await _refuse_deleting_writers(connection, slot, stored)
         await await_open_transactions(connection)
         state = await read_state(connection, polling, None)
         cut = session.present.filter.published
@@ -220,21 +229,39 @@ async def _refuse_row_filters(connection: Connection, slot: RelayConfig) -> None
             )
 
 
-async def _refuse_restored_rows(connection: Connection, polling: RelayConfig) -> None:
-    """Refuse rows whose txid this cluster has yet to assign."""
-    in_future = sql.SQL("txid >= (SELECT pg_snapshot_xmax(pg_current_snapshot()))")
-    for table in polling.source.tables:
-        name = sql.Identifier(table.schema, table.name)
-        query = sql.SQL("SELECT FROM {} WHERE {} LIMIT 1").format(name, in_future)
-        if await connection.rows(query):
-            reset = sql.SQL("UPDATE {} SET txid = '0' WHERE {};").format(
-                name, in_future
-            )
-            raise RequirementMissing(
-                f"{table} has restored rows with the txid of another cluster: polling"
-                " would publish them again",
-                hint=f"run this, then switch again: {reset.as_string()}",
-            )
+async def _refuse_deleting_writers(
+    connection: Connection, slot: RelayConfig, position: Position
+) -> None:
+    """Refuse if the row of the newest event is gone, as Debezium users arrange it."""
+    last = position.last_transaction
+    if last is None or not last.event_id:
+        return
+    for table in await read_tables(connection, slot.source.tables, ""):
+        for column in set(slot.mapping.columns.id) & set(table.columns):
+            if await _has_row(connection, table.table_name, column, last.event_id):
+                return
+    raise RequirementMissing(
+        f"the row of the newest event, {last.event_id}, was deleted, and polling cannot"
+        " publish rows that the application deletes; the relay stays on its slot",
+        hint="if the application deletes outbox rows, keep CDC_SOURCE=slot; if it no"
+        " longer does, or if retention deleted that row:"
+        " cdc switch polling --force --yes",
+    )
+
+
+async def _has_row(
+    connection: Connection, table: TableName, column: str, event_id: str
+) -> bool:
+    query = sql.SQL("SELECT FROM {} WHERE {} = {} LIMIT 1").format(
+        sql.Identifier(table.schema, table.name), sql.Identifier(column), event_id
+    )
+    try:
+        async with statement_limit(connection, SCAN_LIMIT_S):  # there may be no index
+            return bool(await connection.rows(query))
+    except ServerRefused as exc:
+        if not (exc.sqlstate or "").startswith("22"):
+            raise  # class 22 only means that this table's ids have another type
+        return False
 
 
 async def _drop_slot(connection: Connection, slot: RelayConfig) -> list[str]:

@@ -14,11 +14,11 @@ from tests.system.database import RELAY_ROLE
 from tests.system.steps import migrate, step
 from tests.system.waiting import Violation, until
 
-_OPERATOR = 4
-_COPY_ROWS = "INSERT INTO rebuilt SELECT * FROM {table};"
+_REQUIREMENT, _OPERATOR = 3, 4
+_COPY_ROWS = "INSERT INTO {new} SELECT * FROM {old};"
 # LIKE gives an identity column a new sequence, which has to continue the old one.
 _CONTINUE_SEQ = """
-SELECT setval(pg_get_serial_sequence('rebuilt', 'seq'), max(seq)) FROM rebuilt;
+SELECT setval(pg_get_serial_sequence('{new}', 'seq'), max(seq)) FROM {new};
 """
 _RESTORE_TYPE = """
 ALTER TABLE {table} ADD type text;
@@ -48,18 +48,25 @@ async def replace_table(system):
     await _fall_behind(system)
     table, old = application.tables[0], f"retired_{max(history.committed)}"
     rows = await application.rows(tables=[table])
-    script = "CREATE TABLE rebuilt (LIKE {table} INCLUDING ALL);"
+    copy = ""
     # Recovery reads only the new table, so rows that still need it have to move.
     needs_rows = system.has_rejected_event or system.has_skipped_gap
     if needs_rows or system.rng.random() < 0.5:
-        script += _COPY_ROWS + _CONTINUE_SEQ * application.has_sequence
+        copy = _COPY_ROWS + _CONTINUE_SEQ * application.has_sequence
         history.note_rewrite()
         system.has_open_gap = True
     else:
         history.left_behind |= rows
-    script += f"ALTER TABLE {table} RENAME TO {old};"
-    await migrate(system, script + "ALTER TABLE rebuilt RENAME TO {table}")
-    history.replaced_tables.append(rows)
+    script = f"CREATE TABLE rebuilt (LIKE {table} INCLUDING ALL);"
+    swap = (
+        f"ALTER TABLE {table} RENAME TO {old}; ALTER TABLE rebuilt RENAME TO {table};"
+    )
+    if system.rng.random() < 0.5:
+        script += copy.format(new="rebuilt", old=table) + swap
+    else:
+        script += swap + copy.format(new=table, old=old)
+    await migrate(system, script)
+    history.replaced_tables.append((rows, set(history.committed)))
     await _restart(system)
     await system.init(upgrade=application.has_sequence)
     system.may_stop = True
@@ -183,7 +190,11 @@ async def dump_and_restore(system):
 async def second_service(system):
     """Another service tries the same names for its own table, and is refused."""
     await system.catch_up()
+    before = len(system.history.committed)
     await _fall_behind(system)
+    # A stopped relay with nothing waiting may move to other tables.
+    while len(system.history.committed) == before:
+        await system.write()
     theirs = {"CDC_OUTBOX__TABLES": "public.billing"}
     await system.cdc("init", codes=(_OPERATOR,), changes=theirs)
 
@@ -202,16 +213,19 @@ async def second_relay(system):
             "CDC_SLOT__NAME": sink.name,
             "CDC_SLOT__PUBLICATION": sink.name,
         }
-        await system.cdc("init", changes=theirs)
+        # Polling refuses restored rows until their txid is reset.
+        codes = (0, _REQUIREMENT) if source == "polling" else (0,)
+        while (result := await system.cdc("init", codes=codes, changes=theirs)).code:
+            if not (reset := re.search("UPDATE [^;]+;", result.err)):
+                raise Violation("no remedy", result.err)
+            await system.database.sql(reset[0])
         before = set(history.committed)
         await system.write()
         await steps.idle(system)
         await system.settle()
         await steps.prune(system)
         due = history.committed.keys() - before
-        # Without a publication, a slot is not known to read the table.
-        is_known = source == "polling" or system.settings["server"].endswith("pgoutput")
-        if is_known and (deleted := due - await system.application.rows()):
+        if deleted := due - await system.application.rows():
             raise Violation("deleted before another relay", f"events {sorted(deleted)}")
         await _deliver(system, sink, theirs, due)
         await system.cdc("destroy", "--yes", "--force", changes=theirs)

@@ -94,8 +94,9 @@ class History:
     recovered_keys: set[str] = field(default_factory=set)
     # Committed before a relay last started, stopped or reconnected.
     interrupted: set[int] = field(default_factory=set)
-    # The rows of each table that was replaced, and those that its successor lacks.
-    replaced_tables: list[set[int]] = field(default_factory=list)
+    # For each table that was replaced: its rows, and all events committed until then.
+    replaced_tables: list[tuple[set[int], set[int]]] = field(default_factory=list)
+    # Rows of a replaced table that its successor lacks.
     left_behind: set[int] = field(default_factory=set)
     # Inserted with a creation time that is older than any retention period.
     backdated: set[int] = field(default_factory=set)
@@ -288,8 +289,10 @@ def _inversion(history, late, early):
     was_passed = is_skipped or late.number in history.in_skipped_gap
     if (late.run and was_passed) or late.run in history.late_recoveries:
         return Exemption.LATE_RECOVERY
-    pair = {late.number, early.number}
-    if any(rows & pair == {late.number} for rows in history.replaced_tables):
+    if any(
+        late.number in rows and early.number not in earlier
+        for rows, earlier in history.replaced_tables
+    ):
         return Exemption.REPLACED_TABLE
     # Without txid and seq, a row of a slow transaction sorts by when that began. So it
     # can also precede a parked event, which keeps its streamed headers.

@@ -136,7 +136,9 @@ async def run_to_end(system, *words, may_crash=False):
         result = await system.cdc(*words, "--yes", codes=codes, unblocks=True)
         if result.code == 0:
             return
-        if result.code == _REQUIREMENT:
+        if result.code == _REQUIREMENT and "polling --force" in result.err:
+            words = (*words, "--force")  # the application itself never deletes rows
+        elif result.code == _REQUIREMENT:
             if not (statement := _STATEMENT.search(result.err)):
                 raise Violation("no remedy", result.err)
             await system.database.sql(statement[0])

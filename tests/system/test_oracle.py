@@ -132,8 +132,10 @@ def test_only_a_slow_row_without_seq_may_overtake_a_streamed_event(
 
 
 def test_only_an_event_of_a_later_table_may_overtake_one_of_a_replaced_table():
-    assert violations([2, 1], replaced_tables=[{1}, {1, 2}]) == []
-    assert violations([2, 1], replaced_tables=[{1, 2}]) == [("reordered", 1)]
+    assert violations([2, 1], replaced_tables=[({1}, {1})]) == []
+    for rows in ({1, 2}, {1}):
+        found = violations([2, 1], replaced_tables=[(rows, {1, 2})])
+        assert found == [("reordered", 1)]
 
 
 def test_event_lost_in_a_failover_has_to_be_reported():

@@ -15,13 +15,23 @@ from psycopg import sql
 from cdc.errors import OperatorNeeded, PollMismatch, SettingsError
 from cdc.position import Position, interrupted
 from cdc.position.identity import Verdict
-from cdc.relay.leadership import RelayConfig, UnreadablePosition
-from cdc.relay.ownership import require_stopped
+from cdc.relay.leadership import (
+    RelayConfig,
+    UnreadablePosition,
+    store_position,
+    stored_position,
+)
+from cdc.relay.ownership import confirmed_move, other_tables, require_stopped
 from cdc.sources.polling.lease import PollLease, locked
 from cdc.sources.polling.outbox import snapshot
 from cdc.sources.polling.poll import BEFORE_ALL, TIMELINE_STEP, Poll, Visibility
-from cdc.sources.polling.requirements import grant
-from cdc.sources.polling.state import PollState, load_state, read_state
+from cdc.sources.polling.requirements import grant, identify
+from cdc.sources.polling.state import (
+    PollState,
+    load_state,
+    read_state,
+    refuse_slot_relay,
+)
 from cdc.table.catalog.coverage import cover
 from slots.errors import PermissionDenied
 from slots.postgres import SCAN_LIMIT_S, statement_limit
@@ -30,6 +40,7 @@ from slots.text import counted
 if TYPE_CHECKING:
     from cdc.sinks import PositionStore
     from slots.lsn import Lsn
+    from slots.postgres.pooled import PooledConnection
 
 _UNPROVEN: Final = (
     "to publish older rows that the sink lacks: cdc replay --unproven --yes"
@@ -59,6 +70,8 @@ async def adopt(
             hint="omit it: cdc adopt",
         )
     async with locked(config, positions) as (connection, lock):
+        if lines := await _confirm_move(connection, config, positions):
+            return lines
         try:
             state = await load_state(connection, config, positions)
         except UnreadablePosition as exc:
@@ -94,6 +107,28 @@ async def adopt(
         position = await cover(connection, position, state.outbox.oids, column)
         await PollLease(state, lock, positions).write(position)
         return [f"epoch {position.epoch} begins", *lines]
+
+
+async def _confirm_move(
+    connection: PooledConnection, config: RelayConfig, positions: PositionStore
+) -> list[str]:
+    """Let the relay leave its previous tables; return nothing if it does not move."""
+    try:
+        stored = await stored_position(positions, config.name)
+    except UnreadablePosition:
+        return []
+    if not stored or not await other_tables(connection, config, stored):
+        return []
+    await refuse_slot_relay(connection, config, stored)
+    server = await identify(connection)
+    await require_stopped(
+        positions, stored, database=server.database, started_us=server.started_us
+    )
+    if stored.identity.may_move or stored.identity.system_id != server.system_id:
+        return []
+    position, lines = confirmed_move(stored)
+    await store_position(positions, position)
+    return lines
 
 
 async def _require_mismatch(lease: PollLease) -> None:

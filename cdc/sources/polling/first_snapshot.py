@@ -9,6 +9,7 @@ from cdc.position import covering
 from cdc.recovery.progress import ProgressLog
 from cdc.recovery.publisher import RowPublisher
 from cdc.recovery.triage import Handover
+from cdc.sources.polling.restored_rows import refuse_restored_rows
 from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.reader import open_snapshot
 
@@ -25,6 +26,7 @@ async def publish_existing_rows(lease: PollLease, sink: Sink) -> PollLease:
     state = lease.state
     if state.stored is not None or await state.polls.ends() is not None:
         return lease
+    await refuse_restored_rows(state.connection, state.config.source.tables)
     run = RowPublisher(
         config=state.config, sink=sink, on_progress=ProgressLog(), leading=lease.leading
     )

@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+import structlog
+
 from cdc.errors import PollMismatch
 from cdc.outbox.event_position import EventPosition
-from cdc.position.record import Covered
+from cdc.position.identity import Verdict
+from cdc.position.record import Covered, DeletedRows
 from cdc.relay.leadership import RelayConfig, acquire, stand_by, store_position
 from cdc.relay.lease import LeaderLease
 from cdc.relay.lock import alongside
 from cdc.sources.polling.lock import TransactionLock
 from cdc.sources.polling.outbox import count_between, has_rows_in, oids_by_name
 from cdc.sources.polling.poll import BEFORE_ALL, Poll
+from cdc.sources.polling.restored_rows import refuse_restored_rows
+from cdc.sources.polling.sequences import split_at_new_sequence
 from cdc.sources.polling.state import (
     LOST_HISTORY,
     PollState,
@@ -30,6 +36,8 @@ if TYPE_CHECKING:
     from cdc.relay_states import State
     from cdc.sinks import PositionStore
     from slots.postgres.pooled import PooledConnection
+
+_log = structlog.get_logger("cdc.relay")
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +82,8 @@ class PollLease(LeaderLease):
         """Return the position to begin with, not yet stored, and the newest poll."""
         state = self.state
         oldest, last = await self.verify()
+        if state.stored is None:
+            await refuse_restored_rows(state.connection, state.config.source.tables)
         start = (
             state.stored.end_lsn
             if state.stored
@@ -81,8 +91,8 @@ class PollLease(LeaderLease):
         )
         # This commit also waits for a synchronous standby to have the recorded polls.
         await state.polls.confirm(start)
-        newest = await self._add_tables(last)
-        position = state.position_at(start, newest)
+        newest = await split_at_new_sequence(state, await self._add_tables(last))
+        position = self._with_dropped_tables(state.position_at(start, newest), last)
         known = {covered.table for covered in position.coverage.covered}
         for table in state.outbox.tables:
             since = (
@@ -104,6 +114,22 @@ class PollLease(LeaderLease):
         )
         return position, newest
 
+    def _with_dropped_tables(self, position: Position, last: Poll) -> Position:
+        """Record a possible loss if a replaced table is gone with its waiting rows."""
+        found, names = self.state.comparison, self.state.catalog.names
+        if found.verdict is not Verdict.REPLACED or all(
+            table.oid in names for table in found.tables
+        ):
+            return position
+        _log.warning(
+            "rows_not_in_stream",
+            reason=f"{found.reason}; unpublished rows that were not copied are lost",
+            remedy="for rows that were copied: cdc replay --unproven --yes",
+        )
+        now_ms = time.time_ns() // 1_000_000
+        known = position.polling.deleted_rows or DeletedRows(0, last.at_us // 1000, 0)
+        return position.with_polling(deleted_rows=known._replace(until_ms=now_ms))
+
     async def _add_tables(self, last: Poll) -> Poll:
         """Queue the rows that newly configured tables got before the last poll."""
         state = self.state
@@ -111,6 +137,7 @@ class PollLease(LeaderLease):
         added = [table for table in state.outbox.tables if table not in polled]
         if not added:
             return last
+        await refuse_restored_rows(state.connection, [table.name for table in added])
         events, max_seq = await count_between(
             state.connection, added, BEFORE_ALL, last.now
         )
@@ -152,7 +179,7 @@ async def locked(
 
         async def require() -> None:
             async with positions:
-                await load_state(connection, config, positions)
+                await load_state(connection, config, positions, is_leader=False)
 
         if on_state is None:
             await acquire(config.name, lock.take, connection)

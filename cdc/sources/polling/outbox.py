@@ -38,10 +38,30 @@ WITH RECURSIVE typed AS (
      WHERE NOT is_base)
 SELECT attrelid::int8, attname, type::int8 FROM typed WHERE is_base ORDER BY attnum
 """
+_SEQUENCES: Final = """
+SELECT DISTINCT relid::int8
+  FROM pg_attribute a, LATERAL (
+       SELECT objid FROM pg_depend
+        WHERE classid = 'pg_class'::regclass AND refclassid = 'pg_class'::regclass
+          AND refobjid = a.attrelid AND refobjsubid = a.attnum
+        UNION
+       SELECT refobjid FROM pg_depend
+        WHERE classid = 'pg_attrdef'::regclass AND objid = (
+              SELECT oid FROM pg_attrdef
+               WHERE adrelid = a.attrelid AND adnum = a.attnum)
+       OFFSET 0) AS used (relid)
+ WHERE a.attrelid = ANY (%s::int8[]::oid[]) AND a.attname = 'seq'
+   AND (SELECT relkind FROM pg_class WHERE oid = relid) = 'S'
+"""
+# A restarted sequence gets a new file, and a new default rewrites the column's row.
 _LAYOUT: Final = """(
-SELECT md5(string_agg(concat_ws(' ', attrelid, attname, atttypid, atthasdef), ','
-                      ORDER BY attrelid, attnum))
-  FROM pg_attribute WHERE attrelid = ANY ({}::regclass[]) AND attnum > 0)"""
+SELECT md5(concat(
+           string_agg(concat_ws(' ', attrelid, attname, atttypid, atthasdef,
+                                CASE attname WHEN 'seq' THEN xmin END), ','
+                      ORDER BY attrelid, attnum),
+           (SELECT sum(relfilenode::int8) FROM pg_class
+             WHERE oid = ANY ({sequences}::oid[]))))
+  FROM pg_attribute WHERE attrelid = ANY ({tables}::regclass[]) AND attnum > 0)"""
 
 
 class PolledTable(NamedTuple):
@@ -62,10 +82,17 @@ class PolledTable(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Outbox:
-    """All tables of a relay; ``layout`` is a digest that changes with their columns."""
+    """All tables of a relay.
+
+    Attributes:
+        layout: a digest that changes with their columns and sequences.
+        sequences: the oids of the sequences from which they draw ``seq``.
+
+    """
 
     tables: tuple[PolledTable, ...]
     layout: str
+    sequences: tuple[int, ...] = ()
 
     @property
     def oids(self) -> dict[TableName, int]:
@@ -75,7 +102,9 @@ class Outbox:
     @property
     def is_unchanged(self) -> sql.Composed:
         """The condition that no table has been altered since it was described."""
-        return sql.SQL("{} = {}").format(_layout(self.oids), self.layout)
+        return sql.SQL("{} = {}").format(
+            _layout(self.oids, self.sequences), self.layout
+        )
 
     def of(self, poll: Poll) -> list[PolledTable]:
         """Return the tables that a poll has counted."""
@@ -84,9 +113,12 @@ class Outbox:
 
 async def describe(connection: Connection, tables: Sequence[Table]) -> Outbox:
     """Read the columns of existing tables."""
+    oids = [table.oid or 0 for table in tables]
+    sequences = tuple(oid for (oid,) in await connection.rows(_SEQUENCES, [oids]))
     # The digest comes first, so that a concurrent change invalidates it.
     names = [table.table_name for table in tables]
-    ((layout,),) = await connection.rows(sql.SQL("SELECT {}").format(_layout(names)))
+    digest = sql.SQL("SELECT {}").format(_layout(names, sequences))
+    ((layout,),) = await connection.rows(digest)
     columns: dict[int, list[tuple[str, int]]] = {one.oid or 0: [] for one in tables}
     for oid, name, type_oid in await connection.rows(_COLUMNS, [list(columns)]):
         columns[oid].append((name, type_oid))
@@ -94,7 +126,7 @@ async def describe(connection: Connection, tables: Sequence[Table]) -> Outbox:
         PolledTable(table.table_name, oid, table.is_partitioned, tuple(found))
         for table, (oid, found) in zip(tables, columns.items(), strict=True)
     ]
-    return Outbox(tuple(described), layout)
+    return Outbox(tuple(described), layout, sequences)
 
 
 def identifier(table: TableName) -> sql.Identifier:
@@ -182,5 +214,8 @@ async def has_rows_in(
     return bool(await connection.rows(query))
 
 
-def _layout(tables: Iterable[TableName]) -> sql.Composed:
-    return sql.SQL(_LAYOUT).format([identifier(one).as_string() for one in tables])
+def _layout(tables: Iterable[TableName], sequences: Iterable[int]) -> sql.Composed:
+    return sql.SQL(_LAYOUT).format(
+        tables=[identifier(one).as_string() for one in tables],
+        sequences=list(sequences),
+    )

@@ -9,10 +9,11 @@ from cdc.check_result import CheckResult, Status, failure, ok, warning
 from cdc.errors import CdcError
 from cdc.outbox import TableName
 from cdc.relay.leadership import RelayConfig, stored_position
-from cdc.relay.ownership import require_own_position
 from cdc.sources.polling import poll_table
 from cdc.sources.polling.lease import lead
+from cdc.sources.polling.ownership import require_own_polls
 from cdc.sources.polling.requirements import check_polling, grant, has_slot, identify
+from cdc.sources.polling.restored_rows import refuse_restored_rows
 from cdc.sources.polling.state import inspect, open_connection, refuse_slot_relay
 from cdc.table.catalog.history import is_empty
 from cdc.table.catalog.server import ServerInfo, read_server
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence
 
     from cdc.sinks import PositionStore
+    from slots.postgres.pooled import PooledConnection
 
 
 NO_DELETES: Final = (
@@ -105,9 +107,11 @@ class PollingSetup:
         async with open_connection(config) as connection, positions:
             stored = await stored_position(positions, config.name)
             if stored is not None:
-                await require_own_position(connection, config, stored)
+                await require_own_polls(connection, config, stored, is_leader=False)
             await refuse_slot_relay(connection, config, stored)
             done, start = await _prepare(connection, config)
+            if stored is None and not await _has_polls(connection, config):
+                await refuse_restored_rows(connection, config.source.tables)
             if stored is not None or not (started := await execute(connection, start)):
                 return done
         # The position marks the relay as a polling one before it has ever run.
@@ -131,6 +135,12 @@ class PollingSetup:
             if one.name == "polling.access" and one.status is Status.FAILURE
         ]
         return plan._replace(access=[*plan.access, Step((), obstacles=obstacles)])
+
+
+async def _has_polls(connection: PooledConnection, config: RelayConfig) -> bool:
+    """Tell whether the relay has polled; ``cdc adopt`` then handles restored rows."""
+    table = await poll_table.find(connection, config) or poll_table.default_name(config)
+    return await poll_table.PollTable(connection, table, config.name).ends() is not None
 
 
 async def _plan(catalog: Catalog | None, config: RelayConfig, role: str) -> Plan:

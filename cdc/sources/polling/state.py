@@ -6,7 +6,6 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
-import structlog
 from psycopg import sql
 
 from cdc.errors import PollMismatch, RequirementMissing
@@ -21,7 +20,7 @@ from cdc.position.identity import (
 )
 from cdc.position.record import TableIdentity
 from cdc.relay.leadership import RelayConfig, WrongSource, stored_position
-from cdc.relay.ownership import refuse_foreign, require_own_tables
+from cdc.relay.ownership import require_own_tables
 from cdc.sources.polling import poll_table
 from cdc.sources.polling.messages import rows_changed
 from cdc.sources.polling.outbox import (
@@ -35,6 +34,7 @@ from cdc.sources.polling.outbox import (
     identifier,
     oids_by_name,
 )
+from cdc.sources.polling.ownership import require_own_polls
 from cdc.sources.polling.poll import Poll, Visibility
 from cdc.sources.polling.poll_table import PollTable
 from cdc.sources.polling.requirements import (
@@ -73,8 +73,6 @@ _COPY: Final = (
     " SELECT setval(s, greatest(nextval(s), (SELECT max(seq) FROM {table})))"
     " FROM pg_get_serial_sequence({name}, 'seq') AS s;"
 )
-
-_log = structlog.get_logger("cdc.relay")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -142,12 +140,10 @@ class PollState:
                 )
         elif not anchor or anchor.id != known:
             raise PollMismatch(LOST_HISTORY, hint=adopt)
-        await self._verify_tables(oldest, newest, is_leader=is_leader)
+        await self._verify_tables(oldest, newest)
         return ends
 
-    async def _verify_tables(
-        self, oldest: Poll, newest: Poll, *, is_leader: bool
-    ) -> None:
+    async def _verify_tables(self, oldest: Poll, newest: Poll) -> None:
         """Raise PollMismatch if a migration has put rows out of polling's reach."""
         found = self.comparison
         if found.verdict is Verdict.UNORDERED:
@@ -168,14 +164,6 @@ class PollState:
                 await self._refuse_rows_left_behind(
                     found, old_names[table.oid], new_tables[table.name], since
                 )
-            elif is_leader:
-                _log.warning(
-                    "rows_not_in_stream",
-                    reason=f"{found.reason}; unpublished rows that were not copied"
-                    " are lost",
-                    remedy="for rows that were copied: cdc replay --unproven --yes",
-                )
-                return
 
     async def _refuse_rows_left_behind(
         self, found: Comparison, old: TableName, new: PolledTable, since: Visibility
@@ -316,13 +304,18 @@ async def read_state(
 
 
 async def load_state(
-    connection: PooledConnection, config: RelayConfig, positions: PositionStore
+    connection: PooledConnection,
+    config: RelayConfig,
+    positions: PositionStore,
+    *,
+    is_leader: bool = True,
 ) -> PollState:
     """Read the state of a polling relay from an open position store."""
     stored = await stored_position(positions, config.name)
     await refuse_slot_relay(connection, config, stored)
     state = await read_state(connection, config, stored)
-    refuse_foreign(config, state.comparison)
+    if stored is not None and state.comparison.verdict is Verdict.FOREIGN:
+        await require_own_polls(connection, config, stored, is_leader=is_leader)
     return state
 
 
@@ -332,4 +325,4 @@ async def inspect(
 ) -> AsyncIterator[PollState]:
     """Read the state of a relay that may be running."""
     async with open_connection(config) as connection, positions:
-        yield await load_state(connection, config, positions)
+        yield await load_state(connection, config, positions, is_leader=False)

@@ -13,9 +13,11 @@ from cdc.errors import OperatorNeeded, RequirementMissing
 from cdc.position import MismatchCause, SourceMismatch, history_end, interrupted, verify
 from cdc.position.publication_changes import complete_until
 from cdc.position.resume import after_lossy_failover
-from cdc.relay.leadership import UnreadablePosition
+from cdc.relay.leadership import PREPARED, UnreadablePosition, begun_position
+from cdc.relay.ownership import confirmed_move
+from cdc.sources.slot.copied_rows import skip_copies
 from cdc.sources.slot.history_check import check_history, find_mismatch
-from cdc.sources.slot.lease import lead
+from cdc.sources.slot.lease import lead, slot_in_use
 from cdc.sources.slot.requirements import require_tables
 from slots.catalog import advance_slot, create_slot, drop_slot, has_failover_slots
 from slots.lsn import Lsn
@@ -52,6 +54,10 @@ async def adopt(
 
     """
     async with lead(config, positions) as lease:
+        if accept_gap is None and lease.refusal is not None:
+            position, done = _claim(lease)
+            await lease.write(position)
+            return done
         try:
             known = lease.position()
         except UnreadablePosition as exc:
@@ -81,6 +87,18 @@ async def adopt(
         return done
 
 
+def _claim(lease: Lease) -> tuple[Position, list[str]]:
+    """Take a position or a slot that was refused because it may be another relay's."""
+    slot = lease.server.slot
+    if slot is not None and slot.active:
+        raise slot_in_use(slot)
+    if known := begun_position(lease.stored):
+        return confirmed_move(known)
+    # Without a fingerprint, the first start still looks for rows that the slot lacks.
+    first = replace(lease.first_position(), term=PREPARED).with_identity(fingerprint={})
+    return first, [f"slot {first.identity.slot} now belongs to relay {first.name}"]
+
+
 async def _mismatch(lease: Lease, known: Position) -> SourceMismatch | None:
     """Return how the server disagrees with the stored position, if it does.
 
@@ -106,6 +124,9 @@ def _other_server(
     lease: Lease, known: Position, found: SourceMismatch | None
 ) -> tuple[Position, list[str]]:
     """Start a new epoch on a server whose WAL history differs from the stored one."""
+    names = {table.name for table in known.identity.tables}
+    if found is None and any(t.name not in names for t in known.identity.former_tables):
+        return confirmed_move(known)
     if found is None:
         raise OperatorNeeded(
             f"server and stored position agree ({known.end_lsn}): nothing to adopt",
@@ -178,11 +199,12 @@ async def _gap(
     if doubt:
         # The history cannot be verified, so its horizon cannot be trusted.
         position = lease.resumed(known.with_coverage(horizon=None, samples=()))
+    position, copies = await skip_copies(lease, known, position)
     begins, how = await _move_slot(lease, known, lsn)
     position = replace(position, end_lsn=begins).with_recovery(
         given_up=begins, failed=None, unfinished=None
     )
-    return interrupted(position), [how, *_given_up(known, found, begins)]
+    return interrupted(position), [how, *_given_up(known, found, begins), *copies]
 
 
 def _given_up(known: Position, found: SourceMismatch | None, begins: Lsn) -> list[str]:

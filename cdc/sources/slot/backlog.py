@@ -15,6 +15,7 @@ from psycopg import sql
 
 from cdc.errors import ColumnMissing
 from cdc.outbox import TableName
+from cdc.sources.slot.former_tables import FormerTables, read_former_tables
 from cdc.table.catalog.partitions import read_partitions
 from cdc.table.snapshot.row_cursor import pieces
 from cdc.wal import pgoutput, wal2json
@@ -69,8 +70,21 @@ async def pending_rows(
 
     The connection is in a transaction, and the slot is not in use.
     """
+    async with aclosing(pending_inserts(connection, config, info, position)) as inserts:
+        async for _, mapper, insert in inserts:
+            yield str(mapper.table), *mapper.id_and_key(insert.values)
+
+
+async def pending_inserts(
+    connection: Connection,
+    config: RelayConfig,
+    info: SourceInfo,
+    position: Position | None,
+) -> AsyncGenerator[tuple[Begin, RowMapper, Insert], None]:
+    """Yield each of the :func:`pending_rows` with its transaction and its mapper."""
+    former = await read_former_tables(connection, config, position)
     by_oid = {oid: table for table, oid in info.tables.items()}
-    by_name = {
+    by_name = dict(former.replaced) | {
         partition.table_name: table
         for table, oid in info.tables.items()
         for partition in await read_partitions(connection, oid)
@@ -84,17 +98,17 @@ async def pending_rows(
             return config.mapping.bind(relation, table) if table else None
         return None
 
-    is_due = False
-    async with aclosing(_changes(connection, config, info)) as changes:
+    due: Begin | None = None
+    async with aclosing(_changes(connection, former, info)) as changes:
         async for change in changes:
             if isinstance(change, Begin):
-                is_due = position is None or _is_due(change, position)
+                due = change if position is None or _is_due(change, position) else None
             elif (
-                is_due
+                due
                 and isinstance(change, Insert)
                 and (mapper := mapper_of(change.relation))
             ):
-                yield str(mapper.table), *mapper.id_and_key(change.values)
+                yield due, mapper, change
 
 
 def _is_due(begun: Begin, position: Position) -> bool:
@@ -105,16 +119,15 @@ def _is_due(begun: Begin, position: Position) -> bool:
 
 
 async def _changes(
-    connection: Connection, config: RelayConfig, info: SourceInfo
+    connection: Connection, former: FormerTables, info: SourceInfo
 ) -> AsyncGenerator[Change, None]:
-    source = config.source
+    source = former.config.source
     if source.uses_publication:
         decode = pgoutput.Decoder(info.base_types).decode
         options = pgoutput.options(source.publication)
     else:
         decode = wal2json.Decoder(info.base_types).decode
-        tables = () if info.partitioned else source.tables
-        options = wal2json.options([(table.schema, table.name) for table in tables])
+        options = former.wal2json_options(info)
     ((wait_s,),) = await connection.rows(_UNFLUSHED_S)
     await asyncio.sleep(wait_s)
     query = _PEEK.format(

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Final
 from psycopg import sql
 
 from cdc.errors import CdcError
-from cdc.relay.ownership import require_own_tables
 from cdc.relay.teardown import Removal
 from cdc.sources.slot.backlog import pending_rows
+from cdc.sources.slot.ownership import require_unclaimed_slot
 from cdc.sources.slot.requirements import require
 from cdc.table.catalog.identity import published_tables
 from cdc.table.catalog.statements import statement
@@ -66,8 +66,7 @@ async def plan_removal(
                 hint="stop that consumer first, if the slot is this relay's",
             )
         if position is None or position.identity.slot != name:
-            published = await published_tables(connection, config.source.publication)
-            await require_own_tables(connection, config, published)
+            await require_unclaimed_slot(connection, config)
             teardown.obstacles.append(
                 f"no stored position proves that slot {name} belongs to this relay"
             )

@@ -41,14 +41,10 @@ from cdc.relay.leadership import (
 )
 from cdc.relay.lease import LeaderLease
 from cdc.relay.lock import confirm_lock, kept_alive, take_lock
-from cdc.relay.ownership import (
-    refuse_foreign,
-    require_own_position,
-    require_own_tables,
-    require_stopped,
-)
+from cdc.relay.ownership import NameTaken, require_stopped
 from cdc.retention import REMEDY
 from cdc.sources.slot.added_tables import new_tables, warn_of_earlier_rows
+from cdc.sources.slot.ownership import require_own_slot
 from cdc.sources.slot.requirements import require
 from cdc.sources.slot.server_checks import second_slot
 from cdc.table.catalog.coverage import cover
@@ -57,7 +53,6 @@ from cdc.table.catalog.history import (
     read_server_state,
     sample,
 )
-from cdc.table.catalog.identity import published_tables
 from slots.catalog import get_slot
 from slots.errors import ServerUnavailable, SlotBusy
 from slots.lsn import ZERO, Lsn
@@ -89,6 +84,7 @@ class RelayState:
         replication: a replication connection that is not streaming yet.
         sample: the server's running transactions; None on a standby. Like every
             sample, it is taken before the publication is read.
+        refusal: why the name or the slot is not this relay's, if it is not.
 
     """
 
@@ -99,6 +95,7 @@ class RelayState:
     stored: StoredPosition | None
     sample: TransactionSample | None
     server: ServerState
+    refusal: NameTaken | None = None
 
     def position(self) -> Position | None:
         """Return the stored position, None when the relay has never run.
@@ -108,8 +105,8 @@ class RelayState:
         """
         position = begun_position(self.stored)
         # A mistyped table name is reported as a missing table.
-        if position and any(table.oid for table in self.server.catalog.tables):
-            refuse_foreign(self.config, self.server.compared_with(position))
+        if self.refusal and any(table.oid for table in self.server.catalog.tables):
+            raise self.refusal
         if position is not None and position.polling.poll is not None:
             raise WrongSource(position.name, stored="polling", configured="slot")
         waits = position and waits_for_promotion(position, self.server)
@@ -160,7 +157,13 @@ class RelayState:
         first, slot = self.first_position(), self.config.source.slot
         if self._prepared(first) is not first:
             return ""
-        before = parse_stored(self.stored).identity.fingerprint if self.stored else {}
+        prepared = parse_stored(self.stored) if self.stored else None
+        if prepared and prepared.coverage.covered and prepared.end_lsn < first.end_lsn:
+            return (
+                f"slot {slot} was created at {prepared.end_lsn} and is at"
+                f" {first.end_lsn} now: another program has read or advanced it"
+            )
+        before = prepared.identity.fingerprint if prepared else {}
         if renamed := renamed_tables(before, self.server.publication):
             return (
                 f"{' and '.join(renamed)}: changed since slot {slot} was created; rows"
@@ -334,23 +337,6 @@ def _first_start(slot: str, *, is_there: bool) -> FirstStart | RequirementMissin
     )
 
 
-async def require_own_slot(
-    connection: Connection, config: RelayConfig, stored: StoredPosition | None
-) -> None:
-    """Raise NameTaken if this relay's name or slot serves other tables."""
-    source = config.source
-    if known := _readable(stored):
-        await require_own_position(connection, config, known)
-    elif (
-        stored is None
-        and source.uses_publication
-        and await get_slot(connection, source.slot)
-    ):
-        # A relay with another sink keeps its position where we cannot see it.
-        theirs = await published_tables(connection, source.publication)
-        await require_own_tables(connection, config, theirs)
-
-
 def _readable(stored: StoredPosition | None) -> Position | None:
     try:
         return begun_position(stored)
@@ -435,7 +421,7 @@ async def hold_leadership(
             await require(connection, config.source)
             async with positions:
                 stored = await positions.read(config.name)
-            await require_own_slot(connection, config, stored)
+            await require_own_slot(connection, config, positions, stored)
 
         await stand_by(
             config.name,
@@ -487,6 +473,13 @@ async def _read(
         server = await read_server_state(
             connection, replication, config.source, _readable(stored)
         )
+    refusal = None
+    try:
+        await require_own_slot(
+            connection, config, positions, stored, is_leader=kind is not RelayState
+        )
+    except NameTaken as exc:
+        refusal = exc
     return kind(
         config=config,
         positions=positions,
@@ -494,6 +487,7 @@ async def _read(
         replication=replication,
         stored=stored,
         sample=taken,
+        refusal=refusal,
         server=replace(server, published=await _published(positions, stored, server)),
     )
 

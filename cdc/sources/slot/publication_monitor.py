@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from cdc.position import verify_publication
+from cdc.position import SourceMismatch, verify_publication
+from cdc.sources.slot.former_tables import require_same_tables
 from cdc.sources.slot.requirements import still_covered
 from cdc.table.catalog.history import read_publication, sample
 from cdc.table.catalog.server import has_walsender
@@ -77,7 +78,12 @@ class PublicationMonitor:
         source = replace(self._source, tables=(only,)) if only else self._source
         now = await read_publication(connection, source)
         position = self._checkpointer.position
-        verify_publication(position, now, resumes_at=position.end_lsn)
+        try:
+            verify_publication(position, now, resumes_at=position.end_lsn)
+        except SourceMismatch:
+            # A replaced table has another remedy, which keeps the slot.
+            await require_same_tables(connection, source, self._info)
+            raise
         return now
 
     async def poll(self, stream: ReplicationStream, walsender: Walsender) -> None:

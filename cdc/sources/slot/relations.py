@@ -14,7 +14,7 @@ from cdc.outbox import TableName
 from cdc.table.catalog.tables import may_have_been_partition, partition_root
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Mapping
 
     from cdc.outbox import EventMapping, RowMapper
     from cdc.table.catalog.source_config import SourceInfo
@@ -44,6 +44,7 @@ class RelationCache:
         covered: verifies the publication for one table, or for all if given None.
             Awaited whenever pgoutput describes a table again, which is the only sign
             that it may have left the publication and returned.
+        aliases: other names whose rows count as those of an outbox table.
 
     """
 
@@ -53,7 +54,9 @@ class RelationCache:
         facts: SourceInfo,
         connection: Connection,
         covered: Callable[[TableName | None], Awaitable[object]],
+        aliases: Mapping[TableName, TableName] | None = None,
     ) -> None:
+        self._aliases = aliases or {}
         self._mapping = mapping
         self._tables = {oid: table for table, oid in facts.tables.items()}
         self._names = frozenset(facts.tables)
@@ -145,7 +148,7 @@ class RelationCache:
         """Return the outbox table that has this oid, or else this name."""
         by_oid = None if relation.oid is None else self._tables.get(relation.oid)
         name = _name(relation)
-        return by_oid or (name if name in self._names else None)
+        return by_oid or (name if name in self._names else self._aliases.get(name))
 
     async def _table_of(self, relation: Relation, xid: int) -> TableName | None:
         ours = self._configured(relation)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 import structlog
@@ -25,6 +26,7 @@ from cdc.relay.checkpoint import Checkpointer
 from cdc.relay.leadership import QUERY_TIMEOUT_S
 from cdc.sinks import remedies_of
 from cdc.sources.slot.backfill import Backfill
+from cdc.sources.slot.former_tables import read_former_tables, require_same_tables
 from cdc.sources.slot.lease import hold_leadership, slot_in_use
 from cdc.sources.slot.publication_monitor import PublicationMonitor
 from cdc.sources.slot.relations import RelationCache
@@ -37,13 +39,14 @@ from slots.errors import ServerUnavailable, SlotError
 from slots.lsn import Lsn
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine
+    from collections.abc import Awaitable, Callable, Coroutine
     from typing import Any
 
     from cdc.position import Position
     from cdc.relay.pump import Relay
     from cdc.sources.slot.lease import Lease
     from cdc.table.catalog.source_config import SourceInfo
+    from cdc.wal.frames import Frame
 
 _MIN_UPDATES_PER_TIMEOUT: Final = 3
 """The minimum number of status updates per ``wal_sender_timeout``."""
@@ -61,6 +64,24 @@ class Cutoff(Protocol):
         self, lease: Lease, position: Position, info: SourceInfo
     ) -> ResumeFilter:
         """Return the filter that passes only the transactions before it."""
+
+
+class _CheckedStream(ReplicationStream):
+    """Runs a check between receiving wal2json's rows and handing them on.
+
+    Unlike pgoutput, wal2json gives no sign that a name has passed to another table.
+    """
+
+    before_rows: Callable[[], Awaitable[None]] | None = None
+
+    async def read(self) -> list[Frame]:
+        frames = await super().read()
+        if self.before_rows is not None and any(
+            isinstance(frame, bytes) and frame.startswith(b'{"action":"I"')
+            for frame in frames
+        ):
+            await self.before_rows()
+        return frames
 
 
 class Session(Attempt):
@@ -130,18 +151,28 @@ class Session(Attempt):
         config, source = self._config, self._config.source
         if self.cutoff is not None:
             await self.cutoff.choose(lease)
+        former = await read_former_tables(lease.connection, config, position)
+        options = (
+            pgoutput.options(source.publication)
+            if source.uses_publication
+            else former.wal2json_options(info)
+        )
         replication = await lease.hand_over()
-        async with ReplicationStream(
+        async with _CheckedStream(
             replication,
             publication=source.publication if source.uses_publication else None,
             status_interval_s=self._status_interval_s(info),
             sender_timeout_s=info.wal_sender_timeout_s,
         ) as stream:
+            if not source.uses_publication:
+                stream.before_rows = partial(
+                    require_same_tables, lease.connection, source, info
+                )
             self._sink.before_send = stream.check_held
             self._parking.check_before_writing(stream.check_held)
             async with replication.within(QUERY_TIMEOUT_S):
                 walsender = await own_walsender(replication)
-                await stream.start(source.slot, self._options(info), at=lease.start)
+                await stream.start(source.slot, options, at=lease.start)
             position = await lease.begin(position, info.tables)
             self.stream = stream
             self._metrics.sessions.inc()
@@ -151,6 +182,7 @@ class Session(Attempt):
                 info,
                 lease.connection,
                 lambda table: monitor.check(lease.connection, table),
+                former.replaced,
             )
             plugin = pgoutput if source.uses_publication else wal2json
             assembler = self._assembler = Assembler(
@@ -161,6 +193,7 @@ class Session(Attempt):
                 else self.cutoff.filter_for(lease, position, info),
                 refusals=self._parking.refusals(lease.start, position),
                 batch_bytes=self._sink.preferred_batch_bytes,
+                on_foreign_insert=former.check_insert if former.left else None,
             )
             batches = ReplicationSource(stream, assembler, relations, self._metrics)
             checkpointer = Checkpointer(
@@ -236,14 +269,6 @@ class Session(Attempt):
             if timeout_s
             else interval_s
         )
-
-    def _options(self, info: SourceInfo) -> dict[str, str]:
-        source = self._config.source
-        if source.uses_publication:
-            return pgoutput.options(source.publication)
-        # wal2json filters by leaf partition, whose names are not known in advance.
-        tables = () if info.partitioned else source.tables
-        return wal2json.options([(table.schema, table.name) for table in tables])
 
 
 async def _advance_slot(lease: Lease, confirmed: Lsn) -> None:

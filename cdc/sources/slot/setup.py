@@ -15,7 +15,8 @@ from cdc.retention import REMEDY
 from cdc.sources.slot.added_tables import record_additions
 from cdc.sources.slot.checks import PUBLICATION_AGE, check_replication
 from cdc.sources.slot.init import init, plan
-from cdc.sources.slot.lease import inspect, prepare, require_own_slot
+from cdc.sources.slot.lease import inspect, prepare
+from cdc.sources.slot.ownership import require_own_slot
 from cdc.sources.slot.premade_slot import skip_undecodable
 from cdc.sources.slot.requirements import require
 from cdc.sources.slot.server_checks import SLOT_EXISTS, missing_slot, requirements
@@ -87,7 +88,7 @@ class ReplicationSetup:
         async with positions, await connect(config.target) as connection:
             stored = await positions.read(config.name)
             known = begun_position(stored)
-            await require_own_slot(connection, config, stored)
+            await require_own_slot(connection, config, positions, stored)
             slot = await get_slot(connection, source.slot)
             first, *_ = await read_tables(
                 connection, source.tables[:1], source.publication

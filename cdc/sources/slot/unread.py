@@ -9,9 +9,11 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Final
 
+from cdc.errors import CdcError
 from cdc.wal import pgoutput, wal2json
 from cdc.wal.changes import Begin
 from slots.catalog import get_slot
+from slots.errors import SlotError
 from slots.lsn import Lsn
 from slots.postgres import connect
 
@@ -22,6 +24,7 @@ if TYPE_CHECKING:
 _SEARCH_S: Final = 2.0
 """A search starts no further step after this long; the next one continues it."""
 
+_DRAINED_LIMIT_S: Final = 15.0
 _STEP_LIMIT_S: Final = 10.0
 _STEP_BYTES: Final = 64 * 1024 * 1024
 _STEP_CHANGES: Final = 1000
@@ -65,6 +68,17 @@ HAVING bool_or(head = ANY(%(inserts)s)) AND max(lsn) > %(acknowledged)s::pg_lsn
 """
 
 
+async def is_drained(config: RelayConfig, acknowledged: Lsn) -> bool:
+    """Return whether the slot is known to have no event after ``acknowledged``."""
+    events = UnreadEvents(config)
+    try:
+        return await events.is_empty(acknowledged)
+    except (CdcError, SlotError):
+        return False
+    finally:
+        await events.close()
+
+
 class UnreadEvents:
     """The search for the first unacknowledged event, over several calls."""
 
@@ -75,8 +89,10 @@ class UnreadEvents:
         self._since: tuple[Lsn | None, Lsn] | None = None
         self.oldest_at_s: float | None = None
         """When the oldest event was committed; None while none is known."""
+        self.is_complete = False
+        """Whether the last search has reached the end of the WAL."""
 
-    async def search(self, acknowledged: Lsn) -> None:
+    async def search(self, acknowledged: Lsn, *, even_active: bool = False) -> None:
         """Update :attr:`oldest_at_s`; raise SlotError.
 
         ``acknowledged`` may be ahead of the slot, which lags when a stream breaks off.
@@ -90,7 +106,8 @@ class UnreadEvents:
             # A relay has made progress, so the event may be published by now.
             await self._drop_copy(connection)
             self._since, self.oldest_at_s = since, None
-        if slot is None or slot.active or self.oldest_at_s is not None:
+        is_read = slot is not None and slot.active and not even_active
+        if slot is None or is_read or self.oldest_at_s is not None:
             return
         if not self._copy:
             for (copy,) in await connection.rows(_COPY, [name], limit_s=_STEP_LIMIT_S):
@@ -99,6 +116,15 @@ class UnreadEvents:
             self.oldest_at_s = await self._first_commit_s(connection, acknowledged)
         if self.oldest_at_s is not None:
             await self._drop_copy(connection)
+
+    async def is_empty(self, acknowledged: Lsn) -> bool:
+        """Search to the end; return False if there is an event, or it cannot tell."""
+        deadline = time.monotonic() + _DRAINED_LIMIT_S
+        while time.monotonic() < deadline:
+            await self.search(acknowledged, even_active=True)
+            if not self._copy or self.is_complete:
+                break
+        return self.is_complete
 
     async def close(self) -> None:
         """Close the connection, which drops the copy. What was found is kept."""
@@ -126,7 +152,10 @@ class UnreadEvents:
                 return self._committed_s(begin, has_origin=has_origin)
             before, (at, _) = at, await self._progress(connection)
             if at == before:
+                # The rest is a page header, or a record that is not flushed yet.
+                end = min(end, at) if end - at < _STEP_BYTES else end
                 break
+        self.is_complete = at >= end
         return None
 
     async def _progress(self, connection: Connection) -> tuple[Lsn, Lsn]:

@@ -150,6 +150,16 @@ async def test_event_missing_from_our_history_is_a_mismatch() -> None:
     assert played.events() == []
 
 
+async def test_row_of_another_table_is_reported_with_its_transaction() -> None:
+    seen = []
+    played = Played(on_foreign_insert=lambda r, b: seen.append((r.name, b.commit_lsn)))
+
+    noise = relation(NOISE_OID, "noise"), event(2, oid=NOISE_OID)
+    await played.play(*transaction(2000, *noise))
+
+    assert seen == [("noise", 2000)]
+
+
 async def test_rows_of_other_tables_are_no_mismatch() -> None:
     played = Played(filter_at(2500, start=500, last_transaction=1000))
 

@@ -1,0 +1,121 @@
+"""Whether an existing slot may be another relay's, for a relay without a position.
+
+A slot records neither its consumer nor its publication, and the other relay's position
+may be in a store that we cannot see. What the database shows instead is whether some
+other outbox table has no slot to serve it but this one.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+
+class OutboxTable(NamedTuple):
+    """A table that looks like an outbox; ``is_older`` compares it with the slot."""
+
+    oid: int
+    schema: str
+    name: str
+    is_ours: bool
+    is_older: bool
+    has_rows: bool
+
+
+class PublishedTables(NamedTuple):
+    """A publication; ``is_open_ended`` if it covers all tables or whole schemas."""
+
+    name: str
+    listed: Sequence[int]
+    is_open_ended: bool
+    is_older: bool
+
+
+class SlotActivity(NamedTuple):
+    """A logical slot of this database; ``has_relay`` if a relay streams from it."""
+
+    name: str
+    plugin: str
+    was_read: bool
+    has_relay: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SlotUse:
+    """The evidence about one slot.
+
+    Attributes:
+        publication: the name of ours; None with wal2json.
+
+    """
+
+    slot: SlotActivity
+    other_slots: Sequence[SlotActivity] = ()
+    publication: str | None = None
+    publications: Sequence[PublishedTables] = ()
+    tables: Sequence[OutboxTable] = ()
+
+    def unserved(self) -> list[OutboxTable]:
+        """Return the other outbox tables for which no other slot can account."""
+        theirs = [table for table in self.tables if not table.is_ours]
+        names = {slot.name for slot in self.other_slots}
+        served = [one for one in self.publications if one.name in names]
+        with_publication = {one.name for one in served}
+        spare = sum(
+            slot.plugin == self.slot.plugin and slot.name not in with_publication
+            for slot in self.other_slots
+        )
+        if self.publication is None:
+            listed = {oid for one in served for oid in one.listed}
+            theirs = [table for table in theirs if table.oid not in listed]
+            return theirs if len(theirs) > spare else []
+        oids = {table.oid for table in theirs}
+        needs = [
+            oids if one.is_open_ended else oids.intersection(one.listed)
+            for one in self.publications
+            if one.name not in names
+        ]
+        if sum(map(bool, needs)) <= spare:
+            return []
+        needed = set().union(*needs)
+        return [table for table in theirs if table.oid in needed]
+
+    def foreign_because(self) -> str:
+        """Return why the slot may be somebody else's; empty if nothing here says so.
+
+        Events of :meth:`unserved` tables in a slot that was read are evidence too, but
+        finding them takes decoding.
+        """
+        slot, ours = self.slot, [table for table in self.tables if table.is_ours]
+        by_name = {one.name: one for one in self.publications}
+        own, namesake = by_name.get(self.publication or ""), by_name.get(slot.name)
+        is_missing = not ours or (self.publication is not None and own is None)
+        is_older = (
+            not is_missing
+            and any(table.is_older for table in ours)
+            and (own is None or own.is_older)
+        )
+        if self.publication and namesake and namesake is not own:
+            lists_ours = not {table.oid for table in ours}.isdisjoint(namesake.listed)
+            if not (is_older and (lists_ours or namesake.is_open_ended)):
+                return f"publication {slot.name} has its name, and is not this relay's"
+        theirs = self.unserved()
+        if not theirs:
+            return ""
+        if slot.was_read:
+            is_unused = not any(table.has_rows for table in ours)
+            is_foreign = (
+                slot.has_relay
+                or not is_older
+                or (is_unused and any(table.has_rows for table in theirs))
+            )
+        else:
+            # It was created in advance, perhaps for a table that was there before ours.
+            is_foreign = is_missing or (
+                not is_older and any(one.is_older and one.has_rows for one in theirs)
+            )
+        first = f"{theirs[0].schema}.{theirs[0].name}"
+        return f"no other slot serves table {first}" if is_foreign else ""

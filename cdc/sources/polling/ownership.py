@@ -1,0 +1,60 @@
+"""Refuses a position that a polling relay of other tables still needs."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from psycopg import sql
+
+from cdc.relay.ownership import require_own_position
+from cdc.sources.polling import poll_table
+from cdc.sources.polling.outbox import CURRENT_SNAPSHOT, committed_between, identifier
+from cdc.table.catalog.identity import read_names
+from slots.errors import PermissionDenied, ServerRefused
+
+if TYPE_CHECKING:
+    from cdc.position import Position
+    from cdc.position.identity import Comparison
+    from cdc.relay.leadership import RelayConfig
+    from slots.postgres.pooled import PooledConnection
+
+
+async def require_own_polls(
+    connection: PooledConnection,
+    config: RelayConfig,
+    stored: Position,
+    *,
+    is_leader: bool,
+) -> None:
+    """Raise NameTaken if this name's relay is running or behind on other tables."""
+
+    async def is_drained(found: Comparison) -> bool:
+        try:
+            return await _is_drained(connection, config, stored, found)
+        except (PermissionDenied, ServerRefused):
+            return False
+
+    await require_own_position(
+        connection, config, stored, is_drained=is_drained, is_leader=is_leader
+    )
+
+
+async def _is_drained(
+    connection: PooledConnection,
+    config: RelayConfig,
+    stored: Position,
+    found: Comparison,
+) -> bool:
+    table = await poll_table.find(connection, config)
+    if table is None or stored.polling.poll is None:
+        return False
+    polls = poll_table.PollTable(connection, table, config.name)
+    ends = await polls.ends()
+    if ends is None or (await polls.waiting(int(stored.end_lsn)))[0]:
+        return False
+    is_new = committed_between(ends[1].now, CURRENT_SNAPSHOT)
+    for name in (await read_names(connection, found.tables)).values():
+        query = sql.SQL("SELECT FROM {} WHERE {} LIMIT 1")
+        if await connection.rows(query.format(identifier(name), is_new)):
+            return False
+    return True

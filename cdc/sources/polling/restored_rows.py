@@ -1,0 +1,38 @@
+"""Refuses to begin polling a table whose rows have another cluster's ``txid``."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
+
+from cdc.errors import RequirementMissing
+from cdc.sources.polling.outbox import identifier
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from cdc.outbox import TableName
+    from slots.postgres import Connection
+
+_IN_FUTURE: Final = sql.SQL("txid >= (SELECT pg_snapshot_xmax(pg_current_snapshot()))")
+
+
+async def refuse_restored_rows(
+    connection: Connection, tables: Iterable[TableName]
+) -> None:
+    """Raise RequirementMissing for rows whose txid this cluster has yet to assign.
+
+    Polling would select them once the cluster gets there, however much later that is.
+    """
+    for table in tables:
+        name = identifier(table)
+        query = sql.SQL("SELECT FROM {} WHERE {} LIMIT 1").format(name, _IN_FUTURE)
+        if await connection.rows(query):
+            reset = sql.SQL("UPDATE {} SET txid = '0' WHERE {};")
+            raise RequirementMissing(
+                f"{table} has restored rows with the txid of another cluster: polling"
+                " would publish them again",
+                hint="run this, then repeat the command:"
+                f" {reset.format(name, _IN_FUTURE).as_string()}",
+            )

@@ -1,0 +1,72 @@
+"""Keeps the order of waiting rows when ``seq`` was restarted or got a new sequence.
+
+Rows are ordered by ``seq`` only within a poll. So the rows from before such a change
+get a poll of their own.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
+
+from cdc.sources.polling.outbox import count_between, rows_between, snapshot
+from cdc.sources.polling.poll import Visibility
+from cdc.wal import xids
+from slots.postgres import SCAN_LIMIT_S, statement_limit
+
+if TYPE_CHECKING:
+    from cdc.sources.polling.poll import Poll
+    from cdc.sources.polling.state import PollState
+
+# RESTART rewrites the sequence's catalog row, and a new default that of the column.
+_CHANGED_BY: Final = """
+SELECT pg_current_snapshot()::text, ARRAY(
+    SELECT xmin::text::int8 FROM pg_class WHERE oid = ANY (%(sequences)s::int8[]::oid[])
+     UNION
+    SELECT xmin::text::int8 FROM pg_attribute
+     WHERE attrelid = ANY (%(tables)s::int8[]::oid[]) AND attname = 'seq')
+"""
+_NUMBERS_REPEAT: Final = sql.SQL("""
+SELECT min(seq) FILTER (WHERE txid >= {change}) <= {max_seq}
+       OR count(DISTINCT seq) < count(*)
+  FROM ({rows}) AS polled
+""")
+
+
+async def split_at_new_sequence(state: PollState, last: Poll) -> Poll:
+    """Record the rows that precede a change of the sequence; return the newest poll."""
+    connection, tables = state.connection, state.outbox.tables
+    asked = {
+        "sequences": list(state.outbox.sequences),
+        "tables": [t.oid for t in tables],
+    }
+    ((text, changed_by),) = await connection.rows(_CHANGED_BY, asked)
+    now = Visibility.parse(text)
+    for change in sorted(xids.full_at_or_before(xid, now.xmax) for xid in changed_by):
+        if change < last.now.xmax:
+            continue
+        query = _NUMBERS_REPEAT.format(
+            change=str(change),
+            max_seq=last.max_seq,
+            rows=rows_between(tables, last.now, snapshot(now)),
+        )
+        async with statement_limit(connection, SCAN_LIMIT_S):
+            if await connection.row(query) != (True,):
+                continue
+        running = tuple(xid for xid in now.running if xid < change)
+        before = Visibility(min(running, default=change), change, running)
+        events, max_seq = await count_between(connection, tables, last.now, before)
+        if events:
+            poll = replace(
+                last,
+                first=last.next_number(state.server.timeline),
+                timeline=state.server.timeline,
+                events=events,
+                prev=last.now,
+                now=before,
+                max_seq=max(max_seq, last.max_seq),
+            )
+            last = await state.polls.insert(poll)
+    return last
