@@ -247,7 +247,7 @@ def _show(plan: Plan, settings: Settings, *, upgrade: bool, asks: bool) -> None:
 
 
 def _create(settings: Settings, queues: Sequence[str], *, upgrade: bool) -> None:
-    from cdc.setup.init import make_source, upgrade_outbox
+    from cdc.setup.init import create_missing_objects, upgrade_outbox
     from cdc.wiring import sink_of
 
     if upgrade:
@@ -258,7 +258,9 @@ def _create(settings: Settings, queues: Sequence[str], *, upgrade: bool) -> None
             # The owner of the tables need not have the settings of the broker.
             print_warning(f"only the tables were set up: {exc}")
             return
-    echo(*run_to_end(make_source(settings, queues)) or ["nothing was missing"])
+    echo(
+        *run_to_end(create_missing_objects(settings, queues)) or ["nothing was missing"]
+    )
 
 
 def _point_to_outboxes(settings: Settings, given: RawSettings) -> None:

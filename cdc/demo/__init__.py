@@ -26,7 +26,7 @@ from cdc.errors import ExitCode
 from cdc.metrics import RelayMetrics
 from cdc.outbox import IS_COMPILED
 from cdc.settings.loading import validated
-from cdc.setup.init import make_source
+from cdc.setup.init import create_missing_objects
 from cdc.wiring import sink_of
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ class _Demo:
         set_up_logs(self._settings, name="demo")
         core = "the compiled core" if IS_COMPILED else "pure Python (no compiled core)"
         self._picture.say(f"source: {self._settings.source}; the relay uses {core}")
-        for line in await make_source(self._settings, self._sink.queues):
+        for line in await create_missing_objects(self._settings, self._sink.queues):
             self._picture.say(line)
         async with await psycopg.AsyncConnection.connect(
             self._dsn, autocommit=True

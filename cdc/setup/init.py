@@ -10,7 +10,7 @@ from cdc.parking.store import required_parking_place
 from cdc.setup.plan import UP_TO_DATE
 from cdc.sinks.stores.parking_table import TableParking
 from cdc.sources.registry import setup_of
-from cdc.table.requirements.init import refuse_unfit_tables, table_steps
+from cdc.table.requirements.init import refuse_unsuitable_tables, table_steps
 from cdc.table.requirements.plan import execute, read_catalog
 from cdc.wiring import relay_of, sink_of
 from slots.errors import SlotError
@@ -23,7 +23,9 @@ if TYPE_CHECKING:
     from cdc.sinks import Sink
 
 
-async def make_source(settings: Settings, queues: Sequence[str] = ()) -> list[str]:
+async def create_missing_objects(
+    settings: Settings, queues: Sequence[str] = ()
+) -> list[str]:
     """Create the objects that the sink and source lack; return a line for each."""
     config, sink = relay_of(settings), sink_of(settings)
     positions = sink.positions
@@ -60,6 +62,6 @@ async def upgrade_outbox(settings: Settings) -> list[str]:
     config = relay_of(settings)
     async with await connect(config.target) as connection:
         catalog = await read_catalog(connection, config.source)
-        await refuse_unfit_tables(catalog, config.source)
+        await refuse_unsuitable_tables(catalog, config.source)
         steps = await table_steps(catalog, config.source, upgrade=True)
         return await execute(connection, steps) or [UP_TO_DATE]

@@ -94,7 +94,7 @@ class Publisher:
         self._ticker: asyncio.Task[None] | None = None
         self._exchange_polls: dict[str, asyncio.Task[None]] = {}
         # A connection has a limited number of channels.
-        self._one_at_a_time = asyncio.Lock()
+        self._channel_lock = asyncio.Lock()
         # Paused while the broker has a resource alarm.
         self._clock_s = 0.0
         self._progress = asyncio.Event()
@@ -317,7 +317,7 @@ class Publisher:
         """Poll an exchange that rows name, until it accepts messages."""
         pause_s = FIRST_PAUSE_S
         while self.broken is None:
-            async with self._one_at_a_time:
+            async with self._channel_lock:
                 reason = await self._broker.obstacle(self._connection, exchange)
             if not reason:
                 self._routes.found(exchange)

@@ -18,7 +18,11 @@ from cdc.sources.polling.state import inspect, open_connection, refuse_slot_rela
 from cdc.table.catalog.history import is_empty
 from cdc.table.catalog.server import ServerInfo, read_server
 from cdc.table.catalog.tables import read_tables
-from cdc.table.requirements.init import creation_step, refuse_unfit_tables, table_steps
+from cdc.table.requirements.init import (
+    creation_step,
+    refuse_unsuitable_tables,
+    table_steps,
+)
 from cdc.table.requirements.plan import Catalog, Plan, Step, execute, read_catalog
 from cdc.table.requirements.require import refuse_failures
 from cdc.table.requirements.server import common_requirements
@@ -186,7 +190,7 @@ async def _prepare(
     await identify(connection)
     refuse_failures(common_requirements(await read_server(connection)))
     catalog = await read_catalog(connection, config.source)
-    await refuse_unfit_tables(catalog, config.source)
+    await refuse_unsuitable_tables(catalog, config.source)
     refuse_failures(table_requirements(catalog.existing, config.source))
     plan = await _plan(catalog, config, catalog.server.role)
     done = await execute(connection, [*plan.tables, *plan.objects])

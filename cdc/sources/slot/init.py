@@ -25,7 +25,7 @@ from cdc.table.catalog.statements import (
 from cdc.table.catalog.statements import create_slot as create_slot_statement
 from cdc.table.catalog.tables import read_tables
 from cdc.table.requirements.check import CONNECT_TIMEOUT_S
-from cdc.table.requirements.init import refuse_unfit_tables, run_ddl, table_steps
+from cdc.table.requirements.init import refuse_unsuitable_tables, run_ddl, table_steps
 from cdc.table.requirements.plan import Plan, Step, execute, read_catalog
 from cdc.table.requirements.require import refuse_failures
 from slots.catalog import create_slot, get_slot, has_failover_slots, read
@@ -101,7 +101,7 @@ async def init(
         server = catalog.server
         if (slot := await get_slot(connection, config.slot)) is not None:
             refuse_failures(slot_requirements(slot, server, config))
-        await refuse_unfit_tables(catalog, config)
+        await refuse_unsuitable_tables(catalog, config)
         if catalog.existing:
             # The server's own refusal to publish such a table would have no remedy.
             found = coverage(catalog.existing, config, server.version)

@@ -105,7 +105,7 @@ async def _upgrade_steps(
     return [step] if statements else []
 
 
-async def refuse_unfit_tables(catalog: Catalog, config: SourceConfig) -> None:
+async def refuse_unsuitable_tables(catalog: Catalog, config: SourceConfig) -> None:
     """Raise RequirementMissing for a view, or a table that must not be created."""
     views = [table for table in catalog.existing if not is_table(table)]
     refuse_failures(table_requirements(views, config))
