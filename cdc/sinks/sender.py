@@ -175,8 +175,9 @@ class _Session:
         if not self._delayed:
             return ()
         queue, error = next(iter(self._delayed.items()))
-        keys = counted(len(self._delayed), "key")
-        return (f"retrying {keys}; event {queue.events[0].event.event_id}: {error}",)
+        keys, event = counted(len(self._delayed), "key"), queue.events[0].event
+        which = f"event {event.event_id} of topic {event.topic}"
+        return (f"retrying {keys}; {which}: {error}",)
 
     @property
     def _is_outage(self) -> bool:
