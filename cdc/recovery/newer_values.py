@@ -21,10 +21,9 @@ if TYPE_CHECKING:
     from cdc.parking.entry import Entry
     from cdc.position import Gap, Position
     from cdc.recovery.disk_set import DiskSet
-    from cdc.relay.leadership import RelayConfig
     from cdc.sinks import Record
-    from cdc.table.snapshot.bounds import Bounds
     from cdc.table.snapshot.reader import Snapshot
+    from cdc.table.snapshot.survey import Census
     from slots.postgres import Connection
 
 _UNKNOWN: Final = 1
@@ -132,8 +131,7 @@ def _reaches(record_xid: int, xid: int) -> bool:
 async def followed_by(
     connection: Connection,
     snapshot: Snapshot,
-    config: RelayConfig,
-    bounds: Bounds,
+    census: Census,
     position: Position,
     *,
     gaps: Mapping[int, tuple[Gap, ...]],
@@ -142,7 +140,7 @@ async def followed_by(
 
     It is 0 if one of them may be an old row that an UPDATE has given a new ``xmin``.
     """
-    selection = await snapshot.select(config.source, config.mapping, bounds)
+    selection = census.selection
     is_exact = [table.traits.is_sequenced for table in selection.tables] == [True]
     first = snapshot.xmin
     for table in selection.tables:
@@ -155,7 +153,8 @@ async def followed_by(
         ((has_updated,),) = await connection.rows(query)
         if has_updated:
             return 0
-        query = (_FIRST_OVERLAPPING if is_exact else _FIRST_XID).format(
+        overlaps = is_exact and census.tables[table.relation.oid or 0].is_interleaved
+        query = (_FIRST_OVERLAPPING if overlaps else _FIRST_XID).format(
             xid=table.traits.inserted_by,
             table=sql.Identifier(table.name.schema, table.name.name),
             selected=selected,

@@ -50,7 +50,8 @@ if TYPE_CHECKING:
     from cdc.relay.leadership import RelayConfig
     from cdc.sinks import PublishedIdReader, Sink
     from cdc.table.snapshot.bounds import Bounds
-    from cdc.table.snapshot.reader import Piece, Snapshot, Survey
+    from cdc.table.snapshot.reader import Piece, Snapshot
+    from cdc.table.snapshot.survey import Survey
     from slots.lsn import Lsn
 
 SKEW_MS: Final = 300_000
@@ -161,9 +162,9 @@ class RowPublisher:
         bounds: Bounds,
         handover: Handover | None = None,
         *,
-        since_ms: int | None = None,
         retries: Collection[Outcome] = (),
         backlog: DiskSet | None = None,
+        survey: Survey | None = None,
     ) -> Progress:
         """Publish rows; return when all are acknowledged, parked or skipped.
 
@@ -172,14 +173,13 @@ class RowPublisher:
             bounds: of the rows.
             handover: given by the holder of the relay's lock. Without it, events that
                 the sink holds are published again, and rejected rows are only reported.
-            since_ms: the sink is read back from here or from the oldest row on,
-                whichever is earlier.
             retries: rows with these outcomes are tried again.
             backlog: table, id and key of the rows that the stream will deliver.
+            survey: of the same snapshot and bounds, if the caller has one.
 
         """
         config = self.config
-        survey = await snapshot.survey(config.source, config.mapping, bounds)
+        survey = survey or await snapshot.survey(config.source, config.mapping, bounds)
         _warn(survey)
         self.progress = Progress(
             total=survey.rows,
@@ -202,6 +202,7 @@ class RowPublisher:
                 await stack.enter_async_context(reader)
             if reader is not None and handover is not None:
                 # An UPDATE or a table rewrite makes old rows look recent.
+                since_ms = handover.since_ms
                 oldest_ms = min(
                     survey.oldest_ms, snapshot.at_ms if since_ms is None else since_ms
                 )

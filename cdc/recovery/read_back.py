@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from cdc.position import Position
     from cdc.sinks import Record, RecordReader
-    from cdc.table.snapshot.reader import Survey
+    from cdc.table.snapshot.survey import Survey
 
 _PROBED_OFFSETS: Final = 100
 _OPEN_TRANSACTION_MS: Final = 10_000

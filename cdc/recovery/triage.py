@@ -63,12 +63,14 @@ class Candidate:
 class Handover(NamedTuple):
     """The position of a relay whose lock we hold, and where its stream continues.
 
-    ``gaps`` are those of each partition, if rows are selected by a horizon.
+    ``gaps`` are those of each partition, if rows are selected by a horizon. The sink
+    is read back from ``since_ms`` or from the oldest row on, whichever is earlier.
     """
 
     position: Position
     stream_at: Lsn
     gaps: Mapping[int, tuple[Gap, ...]] | None = None
+    since_ms: int | None = None
 
     @property
     def passed(self) -> str:

@@ -12,28 +12,22 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from psycopg import sql
 
-from cdc.table.catalog.row_transactions import ROW_XID
-from cdc.table.snapshot.bounds import Bounds
+from cdc.table.snapshot.query import rows_of
 
 if TYPE_CHECKING:
     from cdc.position import Position
-    from cdc.relay.leadership import RelayConfig
-    from cdc.table.snapshot.query import OutboxTable
-    from cdc.table.snapshot.reader import Snapshot
+    from cdc.table.snapshot.survey import Census, TableSummary
     from slots.postgres import Connection
 
 # Checks the range from the last row known to be published to the sequence's last value,
 # which is NULL without a privilege on the sequence.
 _IS_CONTIGUOUS: Final = sql.SQL("""
-WITH ends AS (
-    SELECT (SELECT COALESCE(pg_catalog.max(seq), 0) FROM {table}
-             WHERE (seq < (SELECT pg_catalog.min(seq) FROM {table}
-                            WHERE {xid} >= {horizon})) IS NOT FALSE) AS low,
-           (SELECT last_value FROM pg_catalog.pg_sequences
-             WHERE pg_catalog.format('%I.%I', schemaname, sequencename)
-                   = pg_catalog.pg_get_serial_sequence({name}, 'seq')) AS high)
-SELECT high - low = (SELECT pg_catalog.count(DISTINCT seq) FROM {table} WHERE seq > low)
-  FROM ends
+SELECT (SELECT last_value FROM pg_catalog.pg_sequences
+         WHERE pg_catalog.format('%I.%I', schemaname, sequencename)
+               = pg_catalog.pg_get_serial_sequence({name}, 'seq'))
+       - COALESCE(pg_catalog.max(seq) FILTER (WHERE seq = {before}), 0)
+       = pg_catalog.count(DISTINCT seq) FILTER (WHERE seq > {before})
+  FROM {rows} WHERE seq >= {before}
 """)
 # TRUNCATE changes the relfilenode; a crash resets all statistics.
 _NEVER_DELETED: Final = """
@@ -63,26 +57,23 @@ class Doubt(NamedTuple):
     rows: int
 
 
-async def tables_in_doubt(
-    connection: Connection, snapshot: Snapshot, config: RelayConfig, position: Position
-) -> list[Doubt]:
-    """Return the tables that may have lost rows, as of the resnapshot's snapshot."""
-    selection = await snapshot.select(config.source, config.mapping, Bounds())
-    # Transactions below this had ended before any unpublished one drew a number.
-    ended = (
-        one.xmin
-        for one in position.coverage.samples
-        if one.xmax <= (position.coverage.horizon or 0)
-    )
-    horizon, doubts = max(ended, default=0), []
-    for table in selection.tables:
-        if not await _is_contiguous(connection, table, horizon):
-            query = sql.SQL("SELECT pg_catalog.count(*) FROM ONLY {}").format(
-                _name(table)
-            )
-            ((rows,),) = await connection.rows(query)
-            doubts.append(Doubt(table.relation.oid or 0, rows))
-    return doubts
+def first_concurrent_xid(position: Position) -> int:
+    """Return an id below which transactions ended before any unpublished one began."""
+    horizon = position.coverage.horizon or 0
+    ended = (one.xmin for one in position.coverage.samples if one.xmax <= horizon)
+    return max(ended, default=0)
+
+
+async def tables_in_doubt(connection: Connection, census: Census) -> list[Doubt]:
+    """Return the tables that may have lost rows, as of the resnapshot's snapshot.
+
+    The census must count the rows from :func:`first_concurrent_xid` on as recent.
+    """
+    return [
+        Doubt(oid, sum(group.rows for group in summary.groups))
+        for oid, summary in census.tables.items()
+        if not await _is_contiguous(connection, summary)
+    ]
 
 
 async def had_no_deletes(
@@ -105,17 +96,13 @@ async def had_no_deletes(
     return await is_clean(counts_inserts=True)
 
 
-async def _is_contiguous(
-    connection: Connection, table: OutboxTable, horizon: int
-) -> bool:
+async def _is_contiguous(connection: Connection, summary: TableSummary) -> bool:
+    table = summary.table
     if not table.traits.is_sequenced:
         return False
-    name = _name(table)
     query = _IS_CONTIGUOUS.format(
-        table=name, name=name.as_string(connection), xid=ROW_XID, horizon=horizon
+        name=sql.Identifier(table.name.schema, table.name.name).as_string(connection),
+        rows=rows_of(table),
+        before=summary.first_recent_seq - 1,
     )
     return await connection.row(query) == (True,)
-
-
-def _name(table: OutboxTable) -> sql.Identifier:
-    return sql.Identifier(table.name.schema, table.name.name)

@@ -32,7 +32,11 @@ from cdc.recovery.publisher import RowPublisher, suggesting_park
 from cdc.recovery.triage import Handover
 from cdc.relay.leadership import LOCK_WAIT_S
 from cdc.retention import unpublished_in
-from cdc.sources.slot.completeness import had_no_deletes, tables_in_doubt
+from cdc.sources.slot.completeness import (
+    first_concurrent_xid,
+    had_no_deletes,
+    tables_in_doubt,
+)
 from cdc.sources.slot.lease import lead
 from cdc.sources.slot.new_slot import create_new_slot, overlap_of, wait_for_transactions
 from cdc.sources.slot.resnapshot_plan import Plan, plan_resnapshot
@@ -55,6 +59,7 @@ if TYPE_CHECKING:
     from cdc.sinks import Sink
     from cdc.sources.slot.lease import Lease
     from cdc.table.snapshot.reader import Snapshot
+    from cdc.table.snapshot.survey import Census, Survey
     from slots.state import Slot
 
 _ANSWER_LIMIT_S: Final = 60.0
@@ -221,16 +226,19 @@ class Resnapshot:
             await lease.write(position.with_recovery(unfinished=begun))
             async with open_snapshot(lease.connection, name) as snapshot:
                 overlap = None if name else await overlap_of(lease.connection)
-                report = await _publish(run, plan, lease, snapshot, begins_at)
-                left_out = await snapshot.left_out(
-                    self._config.source, self._config.mapping, plan.bounds
+                census = await snapshot.census(
+                    self._config.source,
+                    self._config.mapping,
+                    plan.bounds,
+                    recent_xid=first_concurrent_xid(position),
                 )
-                past = await _with_this_run(run, plan, lease, snapshot, left_out)
-                doubts = None
+                report = await _publish(
+                    run, plan, lease, snapshot, begins_at, survey=census.survey
+                )
+                past = await _with_this_run(run, plan, lease, snapshot, census)
+                left_out, doubts = census.left_out, None
                 if _covers_outage(lease, plan, position, left_out):
-                    doubts = await tables_in_doubt(
-                        lease.connection, snapshot, self._config, position
-                    )
+                    doubts = await tables_in_doubt(lease.connection, census)
         shown_until = begins_at if overlap is None else overlap.until
         taken = TransactionSample(
             snapshot.xmin, snapshot.xmax, shown_until, snapshot.at_ms
@@ -333,15 +341,19 @@ class Resnapshot:
 
 
 async def _publish(
-    run: RowPublisher, plan: Plan, lease: Lease, snapshot: Snapshot, stream_at: Lsn
+    run: RowPublisher,
+    plan: Plan,
+    lease: Lease,
+    snapshot: Snapshot,
+    stream_at: Lsn,
+    *,
+    survey: Survey | None = None,
 ) -> Report:
     began_at, gaps = time.monotonic(), None
     if plan.bounds.horizon is not None:
         gaps = await unpublished_in(lease.connection, plan.position, plan.tables)
-    handover = Handover(plan.position, stream_at, gaps)
-    progress = await run.publish(
-        snapshot, plan.bounds, handover, since_ms=plan.read_back_from_ms
-    )
+    handover = Handover(plan.position, stream_at, gaps, plan.read_back_from_ms)
+    progress = await run.publish(snapshot, plan.bounds, handover, survey=survey)
     seconds = time.monotonic() - began_at
     return Report(progress=progress, plan=plan, begins_at=None, seconds=seconds)
 
@@ -351,10 +363,10 @@ async def _with_this_run(
     plan: Plan,
     lease: Lease,
     snapshot: Snapshot,
-    left_out: Mapping[int, LeftOut],
+    census: Census,
 ) -> tuple[PastResnapshot, ...]:
     """Return the resnapshots whose records a later replay must not overwrite."""
-    position = plan.position
+    position, left_out = plan.position, census.left_out
     covered = republished(position, left_out, next_xid=snapshot.xmax).coverage.covered
     if not run.store.log.skipped and not any(table.gaps for table in covered):
         return ()
@@ -362,9 +374,7 @@ async def _with_this_run(
     if unfinished and unfinished.resumed(plan.bounds_given).had_other_bounds:
         return position.coverage.resnapshots  # the run id is on older rows, too
     gaps = await unpublished_in(lease.connection, position, plan.tables)
-    follows = await followed_by(
-        lease.connection, snapshot, run.config, plan.bounds, position, gaps=gaps
-    )
+    follows = await followed_by(lease.connection, snapshot, census, position, gaps=gaps)
     this = PastResnapshot(run.run_id, position.epoch, follows)
     return (*position.coverage.resnapshots, this)[-_MAX_PAST_RESNAPSHOTS:]
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import TYPE_CHECKING, Final, LiteralString
 from uuid import UUID
@@ -22,7 +22,6 @@ from cdc.table.catalog.row_transactions import (
     ROW_XID,
     is_copied,
     is_in_a_gap,
-    latest_time,
 )
 from cdc.table.catalog.tables import TIME_TYPES
 from cdc.table.catalog.time_zones import Zones, earliest_local, latest_local
@@ -163,6 +162,8 @@ class Selection:
         tracks_commits: whether ``track_commit_timestamp`` is on.
         since: the place of the first event; None unless the lower bound is an event.
         until: the place of the last event; None unless the upper bound is an event.
+        starts: by table oid, the ``ctid`` before which no row is selected, if a survey
+            has found it; None if no row is selected at all.
 
     """
 
@@ -172,37 +173,32 @@ class Selection:
     tracks_commits: bool
     since: EventPlace | None
     until: EventPlace | None
+    starts: Mapping[int, str | None] = field(default_factory=dict)
 
 
 def selected_rows(table: OutboxTable, selection: Selection) -> sql.Composed:
     """Return what follows FROM in a query for the selected rows."""
-    return sql.SQL("{} WHERE {}").format(
-        _source(table), _all([*_published(table), *_bounds(table, selection)])
-    )
+    conditions = [*_published(table), *_bounds(table, selection)]
+    if (oid := table.relation.oid or 0) in selection.starts:
+        conditions.append(sql.SQL("ctid >= {}::tid").format(selection.starts[oid]))
+    return sql.SQL("{} WHERE {}").format(rows_of(table), _all(conditions))
 
 
-def survey_query(table: OutboxTable, selection: Selection) -> sql.Composed:
-    """Return the query that summarizes the selected rows before they are published.
+def rows_of(table: OutboxTable) -> sql.Composed:
+    """Return what follows FROM in a query for all rows of a table."""
+    name = sql.Identifier(table.name.schema, table.name.name)
+    # The stream treats an inheritance child as a separate table.
+    return sql.SQL("{}" if table.is_partitioned else "ONLY {}").format(name)
 
-    It returns their count, the count without a sequence number, a lower bound on their
-    creation times (Unix time; 0 if a row has no time), and their lowest ``txid``. The
-    last two are NULL if there are no rows.
-    """
-    written: sql.Composable = sql.SQL("NULL::timestamptz")
-    if table.time_column in table.traits.readable:
-        written = sql.SQL("{}::timestamptz - {}::interval").format(
-            sql.Identifier(table.time_column), "14 h" if table.zones.possible else "0"
-        )
-    unsequenced, txid = sql.SQL("true"), sql.SQL("0")
-    if table.traits.is_sequenced:
-        unsequenced = sql.SQL("(txid <> '0' AND seq IS NOT NULL) IS NOT TRUE")
-        txid = sql.SQL("COALESCE(txid::text::int8, 0)")
-    return sql.SQL(
-        "SELECT pg_catalog.count(*), pg_catalog.count(*) FILTER (WHERE {}),"
-        " extract(epoch FROM pg_catalog.min("
-        "LEAST(GREATEST({}, 'epoch'), pg_catalog.now())))::int8,"
-        " pg_catalog.min({}) FROM {}"
-    ).format(unsequenced, written, txid, selected_rows(table, selection))
+
+def is_published(table: OutboxTable) -> sql.Composed:
+    """Return the condition for a row that passes the publication's row filter."""
+    return _all(_published(table))
+
+
+def is_in_bounds(table: OutboxTable, selection: Selection) -> sql.Composed:
+    """Return the condition for a row inside the bounds."""
+    return _all(_bounds(table, selection))
 
 
 def rows_query(
@@ -226,24 +222,7 @@ def rows_query(
         xid=traits.inserted_by,
         selected=selected_rows(table, selection),
         order=_list(order),
-        table=_source(table),
-    )
-
-
-def left_out_query(table: OutboxTable, selection: Selection) -> sql.Composed:
-    """Return the query that summarizes the rows outside the bounds.
-
-    It returns their highest transaction id plus one (0 if there are none) and their
-    latest time. Rows excluded by the publication's row filter are ignored.
-    """
-    outside = sql.SQL("({}) IS NOT TRUE").format(_all([*_bounds(table, selection)]))
-    return sql.SQL(
-        "SELECT COALESCE(pg_catalog.max({}) + 1, 0), {} FROM {} WHERE {}"
-    ).format(
-        ROW_XID,
-        latest_time(table.time_column),
-        _source(table),
-        _all([*_published(table), outside]),
+        table=rows_of(table),
     )
 
 
@@ -273,7 +252,7 @@ def ages_query(
     ).format(
         limit_ms / _MS,
         _list(times),
-        _source(table),
+        rows_of(table),
         _all([*_published(table), sql.SQL("{} < {}").format(ROW_XID, horizon)]),
     )
 
@@ -287,17 +266,11 @@ def event_query(
     order = bounding_order(tracks_commits=tracks_commits)
     return sql.SQL("SELECT {} FROM {} WHERE {} = {} ORDER BY {} LIMIT 1").format(
         _list(sql.SQL("({})::text").format(one) for one in order),
-        _source(table),
+        rows_of(table),
         sql.Identifier(table.id_column),
         event.text,
         _list(order),
     )
-
-
-def _source(table: OutboxTable) -> sql.Composed:
-    name = sql.Identifier(table.name.schema, table.name.name)
-    # The stream treats an inheritance child as a separate table.
-    return sql.SQL("{}" if table.is_partitioned else "ONLY {}").format(name)
 
 
 def _list(parts: Iterable[sql.Composable]) -> sql.Composed:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import time
 from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
 
 from psycopg import errors as pg_errors
 from psycopg import pq, sql
@@ -12,7 +13,6 @@ from psycopg import pq, sql
 from cdc.errors import MappingError, SettingsError
 from cdc.outbox import Event
 from cdc.parking.log import refuse_row
-from cdc.position import Latest, LeftOut
 from cdc.table.catalog.tables import grant, read_tables, require_privileges
 from cdc.table.catalog.time_zones import read_zones
 from cdc.table.snapshot.bounds import Bounds, EventId
@@ -22,12 +22,18 @@ from cdc.table.snapshot.query import (
     Selection,
     ages_query,
     event_query,
-    left_out_query,
     outbox_table,
     rows_query,
-    survey_query,
+    selected_rows,
 )
 from cdc.table.snapshot.row_cursor import PIECE_BYTES, pieces
+from cdc.table.snapshot.survey import (
+    Census,
+    Group,
+    TableSummary,
+    groups_query,
+    survey_of,
+)
 from slots.errors import PermissionDenied, ServerRefused, SlotError
 from slots.postgres import SCAN_LIMIT_S, statement_limit
 
@@ -41,6 +47,7 @@ if TYPE_CHECKING:
     from cdc.table.snapshot.bounds import Since
     from cdc.table.snapshot.query import OutboxTable
     from cdc.table.snapshot.row_cursor import Values
+    from cdc.table.snapshot.survey import Survey
     from slots.postgres import Connection
 
 _NS_PER_MS: Final = 1_000_000
@@ -53,6 +60,7 @@ _NO_SNAPSHOT: Final = (
 )
 # Without TID scans, each row would be fetched by a scan of the whole table.
 _PLANNER: Final = "SET LOCAL enable_tidscan = on"
+_COUNT: Final = sql.SQL("SELECT pg_catalog.count(*) FROM {}")
 _SNAPSHOT: Final = """
 SELECT pg_catalog.pg_snapshot_xmin(s)::text, pg_catalog.pg_snapshot_xmax(s)::text,
        pg_catalog.current_setting('track_commit_timestamp') = 'on', current_user::text,
@@ -66,24 +74,6 @@ class Piece(list[Event]):
 
     table: str
     xids: list[int]
-
-
-class Survey(NamedTuple):
-    """A summary of the selected rows, computed before they are read.
-
-    Attributes:
-        oldest_ms: a lower bound on their insert times; Unix time, 0 if unknown.
-        disorder: why their order is only approximate; empty if it is exact.
-        ambiguities: a message for each bounding time column whose zone is unknown.
-        first_xid: a lower bound on their ``txid``; 0 if unknown.
-
-    """
-
-    rows: int
-    oldest_ms: int
-    disorder: str
-    ambiguities: list[str]
-    first_xid: int = 0
 
 
 class Snapshot:
@@ -115,51 +105,52 @@ class Snapshot:
         self, config: SourceConfig, mapping: EventMapping, bounds: Bounds
     ) -> int:
         """Return how many rows are inside the bounds, in all tables together."""
-        return (await self.survey(config, mapping, bounds)).rows
+        selection, rows = await self.select(config, mapping, bounds), 0
+        for table in selection.tables:
+            query = _COUNT.format(selected_rows(table, selection))
+            rows += (await self._row(table, query, bounds.key))[0]
+        return rows
 
     async def survey(
         self, config: SourceConfig, mapping: EventMapping, bounds: Bounds
     ) -> Survey:
-        """Count the rows inside the bounds, and find out what is uncertain."""
-        selection = await self.select(config, mapping, bounds)
-        counts, oldest_ms, disorder = [], self.at_ms, []
-        first_xid = self.xmax
-        for table in selection.tables:
-            query = survey_query(table, selection)
-            rows, unsequenced, oldest_s, xid = await self._row(table, query, bounds.key)
-            if rows:
-                counts.append(rows)
-                oldest_ms = min(oldest_ms, oldest_s * 1000)
-                first_xid = min(first_xid, xid)
-            if unsequenced > 1:
-                disorder.append(
-                    f"{unsequenced} rows of {table.name} have no txid and seq"
-                )
-        if len(counts) > 1:
-            disorder.append("the tables are published one after the other")
-        zones = [one.zones.ambiguity for one in selection.tables if bounds.has_times]
-        return Survey(
-            sum(counts),
-            oldest_ms,
-            "; ".join(disorder),
-            [*filter(None, zones)],
-            first_xid,
-        )
+        """Summarize the rows inside the bounds."""
+        return (await self._summarize(config, mapping, bounds, None)).survey
 
-    async def left_out(
-        self, config: SourceConfig, mapping: EventMapping, bounds: Bounds
-    ) -> dict[int, LeftOut]:
-        """Summarize the rows outside the bounds, by table oid."""
-        left_out = {}
-        selection = await self.select(config, mapping, bounds)
+    async def census(
+        self,
+        config: SourceConfig,
+        mapping: EventMapping,
+        bounds: Bounds,
+        *,
+        recent_xid: int,
+    ) -> Census:
+        """Survey the rows inside the bounds, and summarize the others in the same scan.
+
+        Rows written by ``recent_xid`` or a later transaction are grouped separately.
+        """
+        return await self._summarize(config, mapping, bounds, recent_xid)
+
+    async def _summarize(
+        self,
+        config: SourceConfig,
+        mapping: EventMapping,
+        bounds: Bounds,
+        recent_xid: int | None,
+    ) -> Census:
+        selection, tables = await self.select(config, mapping, bounds), {}
         for table in selection.tables:
-            query = left_out_query(table, selection)
-            end, latest = await self._row(table, query, bounds.key)
-            column = table.time_column
-            left_out[table.relation.oid or 0] = LeftOut(
-                end, None if column is None else Latest(column, latest)
-            )
-        return left_out
+            query = groups_query(table, selection, recent_xid)
+            with self._explained(table, bounds.key):
+                groups = list(map(Group._make, await self._connection.rows(query)))
+            tables[table.relation.oid or 0] = TableSummary(table, groups)
+        survey = survey_of(
+            list(tables.values()),
+            has_times=bounds.has_times,
+            at_ms=self.at_ms,
+            xmax=self.xmax,
+        )
+        return Census(survey, replace(selection, starts=survey.starts), tables)
 
     async def ages(
         self,
@@ -194,9 +185,11 @@ class Snapshot:
         If this is closed early, the connection cannot be used again. The events carry
         ``run_id`` as ``cdc.replay``, and a row that cannot be mapped becomes a
         :class:`cdc.parking.log.RefusedEvent`. A ``survey`` of the same bounds may allow
-        a cheaper sort.
+        a shorter scan and a cheaper sort.
         """
         selection = await self.select(config, mapping, bounds)
+        if survey is not None:
+            selection = replace(selection, starts=survey.starts)
         await self._connection.run(_PLANNER, limit_s=_ANSWER_LIMIT_S)
         all_sequenced = survey is not None and not survey.disorder
         for table in selection.tables:

@@ -10,10 +10,10 @@ Values stay in the server's text format, bypassing psycopg's parsing.
 from __future__ import annotations
 
 import asyncio
-from itertools import repeat
 from typing import TYPE_CHECKING, Final
 
-from psycopg import pq
+from psycopg import postgres, pq
+from psycopg.adapt import Transformer
 from psycopg.errors import error_from_result
 
 from slots.errors import ServerUnavailable
@@ -37,6 +37,9 @@ _READS_PER_WAKEUP: Final = 3
 """Enough reads to drain a TLS record from OpenSSL's buffer, which polling the socket
 would not detect.
 """
+
+_BYTEA: Final = postgres.types["bytea"].oid
+"""Its binary loader returns a value's bytes unchanged, and psycopg runs it in C."""
 
 Values = tuple[bytes | None, ...]
 
@@ -78,7 +81,7 @@ async def pieces(
 async def _piece(pgconn: pq.abc.PGconn, room: int) -> tuple[list[Values], bool]:
     """Return the next rows of the running query, and whether it may have more."""
     rows: list[Values] = []
-    is_busy, get_result, first = pgconn.is_busy, pgconn.get_result, repeat(0)
+    is_busy, get_result, loader = pgconn.is_busy, pgconn.get_result, Transformer()
     single_tuple = int(pq.ExecStatus.SINGLE_TUPLE)
     for _ in range(_MAX_FETCH_ROWS):
         if is_busy():
@@ -86,7 +89,10 @@ async def _piece(pgconn: pq.abc.PGconn, room: int) -> tuple[list[Values], bool]:
         if (result := get_result()) is None:
             return rows, False
         if result.status == single_tuple:
-            row = tuple(map(result.get_value, first, range(result.nfields)))
+            if not rows:
+                loader.set_loader_types([_BYTEA] * result.nfields, pq.Format.BINARY)
+            loader.set_pgresult(result, set_loaders=False)
+            row = loader.load_row(0, tuple)
             rows.append(row)
             room -= sum(map(len, filter(None, row)))
             if room <= 0:

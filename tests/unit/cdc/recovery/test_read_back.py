@@ -9,7 +9,7 @@ from cdc.recovery.disk_set import DiskSet
 from cdc.recovery.published_ids import PublishedIds
 from cdc.recovery.read_back import Boundary, boundary_of, read_back
 from cdc.sinks import Record, RecordReader, Retained
-from cdc.table.snapshot.reader import Survey
+from cdc.table.snapshot.survey import Survey
 from tests.unit.cdc.position.positions import position
 
 BOUNDARY = Boundary(at_ms=1000, xmin=1000, epoch=0)

@@ -1,0 +1,233 @@
+"""Summarizes an outbox's rows before they are published, with one scan per table.
+
+The outbox may be far larger than the selection. The summary therefore answers all that
+needs a full scan, and tells later queries where in the table the selected rows begin.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from psycopg import sql
+
+from cdc.position import Latest, LeftOut
+from cdc.table.catalog.row_transactions import ROW_XID, latest_time
+from cdc.table.snapshot.query import is_in_bounds, is_published, rows_of, selected_rows
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from cdc.table.snapshot.query import OutboxTable, Selection
+
+_GROUPS: Final = sql.SQL("""
+SELECT {is_published}, {is_in_bounds}, {is_recent},
+       pg_catalog.count(*), pg_catalog.count(*) FILTER (WHERE {is_unsequenced}),
+       {oldest_s}, pg_catalog.min({txid}), pg_catalog.min(ctid)::text,
+       pg_catalog.min({seq}), pg_catalog.max({seq}), pg_catalog.max({xid}), {latest}
+  FROM {rows} GROUP BY 1, 2, 3
+""")
+# The value is clamped before it is converted, which could otherwise overflow.
+_OLDEST_S: Final = sql.SQL("""
+extract(epoch FROM LEAST(pg_catalog.now(), GREATEST('epoch',
+    LEAST(pg_catalog.min(GREATEST({column}, 'epoch')), '9999-12-31')::timestamptz
+    - {margin}::interval)))::int8""")
+_TXID: Final = sql.SQL(
+    "CASE WHEN txid <= '9223372036854775807' THEN txid::text::int8 ELSE 0 END"
+)
+_IS_UNSEQUENCED: Final = sql.SQL("(txid <> '0' AND seq IS NOT NULL) IS NOT TRUE")
+_TRUE: Final = sql.SQL("true::bool")
+_NULL: Final = sql.SQL("NULL::int8")
+_NO_ROWS_LATEST: Final = "0001-01-02 00:00:00+00"
+"""What ``latest_time`` returns for no rows."""
+
+
+class Group(NamedTuple):
+    """The rows of a table that agree in the first three attributes.
+
+    Attributes:
+        is_published: the publication's row filter passes them.
+        is_in_bounds: the bounds select them.
+        is_recent: they were written by the census's ``recent_xid`` or later.
+        unsequenced: how many lack a ``txid`` or a ``seq``.
+        oldest_s: a lower bound on their creation times; Unix time, 0 if unknown.
+        first_txid: the lowest ``txid``; 0 if unknown.
+        first_ctid: the lowest physical address.
+        last_xid: the newest transaction that wrote one of them. Only in a census.
+        latest: their latest creation time, as text. Only in a census.
+
+    """
+
+    is_published: bool
+    is_in_bounds: bool
+    is_recent: bool
+    rows: int
+    unsequenced: int
+    oldest_s: int
+    first_txid: int
+    first_ctid: str
+    first_seq: int | None
+    last_seq: int | None
+    last_xid: int
+    latest: str | None
+
+    @property
+    def is_selected(self) -> bool:
+        """Whether these rows are to be read."""
+        return self.is_published and self.is_in_bounds
+
+
+@dataclass(frozen=True, slots=True)
+class TableSummary:
+    """A table's groups of rows. Outside a census, there is only the selected one."""
+
+    table: OutboxTable
+    groups: Sequence[Group]
+
+    @property
+    def selected(self) -> list[Group]:
+        """The groups that are to be read."""
+        return [group for group in self.groups if group.is_selected]
+
+    @property
+    def start(self) -> str | None:
+        """The address of the first selected row; None if there is none."""
+        addresses = (group.first_ctid for group in self.selected)
+        return min(addresses, key=_block_and_offset, default=None)
+
+    @property
+    def left_out(self) -> LeftOut:
+        """The rows outside the bounds, except those that the row filter excludes."""
+        groups = [
+            one for one in self.groups if one.is_published and not one.is_in_bounds
+        ]
+        end = max((group.last_xid + 1 for group in groups), default=0)
+        if self.table.time_column is None:
+            return LeftOut(end)
+        # In UTC and ISO format, times sort as text.
+        latest = max((group.latest or "" for group in groups), default=_NO_ROWS_LATEST)
+        return LeftOut(end, Latest(self.table.time_column, latest))
+
+    @property
+    def is_interleaved(self) -> bool:
+        """Whether another row drew its ``seq`` after the first selected one."""
+        first = _numbers(group.first_seq for group in self.selected)
+        others = _numbers(one.last_seq for one in self.groups if not one.is_selected)
+        return bool(first and others) and max(others) >= min(first)
+
+    @property
+    def first_recent_seq(self) -> int:
+        """The lowest ``seq`` of a recent row; without one, the next after all rows."""
+        recent = _numbers(group.first_seq for group in self.groups if group.is_recent)
+        last = max(_numbers(group.last_seq for group in self.groups), default=0)
+        return min(recent, default=last + 1)
+
+
+class Survey(NamedTuple):
+    """A summary of the selected rows, valid only in the snapshot that produced it.
+
+    Attributes:
+        oldest_ms: a lower bound on their insert times; Unix time, 0 if unknown.
+        disorder: why their order is only approximate; empty if it is exact.
+        ambiguities: a message for each bounding time column whose zone is unknown.
+        first_xid: a lower bound on their ``txid``; 0 if unknown.
+        starts: see :class:`cdc.table.snapshot.query.Selection`.
+
+    """
+
+    rows: int
+    oldest_ms: int
+    disorder: str
+    ambiguities: list[str]
+    first_xid: int = 0
+    starts: Mapping[int, str | None] = {}
+
+
+class Census(NamedTuple):
+    """A survey, its selection, and a summary of all rows of each table, by oid."""
+
+    survey: Survey
+    selection: Selection
+    tables: Mapping[int, TableSummary]
+
+    @property
+    def left_out(self) -> dict[int, LeftOut]:
+        """The rows outside the bounds, by table oid."""
+        return {oid: summary.left_out for oid, summary in self.tables.items()}
+
+
+def groups_query(
+    table: OutboxTable, selection: Selection, recent_xid: int | None
+) -> sql.Composed:
+    """Return the query for a table's groups: all if ``recent_xid`` is given.
+
+    Otherwise only the selected rows are read, for which an index may suffice.
+    """
+    oldest_s: sql.Composable = sql.SQL("0")
+    if table.time_column in table.traits.readable:
+        oldest_s = _OLDEST_S.format(
+            column=sql.Identifier(table.time_column),
+            margin="14 h" if table.zones.possible else "0",
+        )
+    is_sequenced = table.traits.is_sequenced
+    parts: dict[str, sql.Composable] = {
+        "oldest_s": oldest_s,
+        "is_unsequenced": _IS_UNSEQUENCED if is_sequenced else _TRUE,
+        "txid": _TXID if is_sequenced else sql.SQL("0"),
+        "seq": sql.SQL("seq") if is_sequenced else _NULL,
+    }
+    if recent_xid is None:
+        return _GROUPS.format(
+            is_published=_TRUE,
+            is_in_bounds=_TRUE,
+            is_recent=_TRUE,
+            xid=0,
+            latest=latest_time(None),
+            rows=selected_rows(table, selection),
+            **parts,
+        )
+    return _GROUPS.format(
+        is_published=sql.SQL("({}) IS TRUE").format(is_published(table)),
+        is_in_bounds=sql.SQL("({}) IS TRUE").format(is_in_bounds(table, selection)),
+        is_recent=sql.SQL("{} >= {}").format(ROW_XID, recent_xid),
+        xid=ROW_XID,
+        latest=latest_time(table.time_column),
+        rows=rows_of(table),
+        **parts,
+    )
+
+
+def survey_of(
+    summaries: Sequence[TableSummary], *, has_times: bool, at_ms: int, xmax: int
+) -> Survey:
+    """Combine the summaries of a snapshot's tables, given its time and its xmax."""
+    selected = [group for summary in summaries for group in summary.selected]
+    disorder = [
+        f"{count} rows of {summary.table.name} have no txid and seq"
+        for summary in summaries
+        if (count := sum(group.unsequenced for group in summary.selected)) > 1
+    ]
+    if sum(bool(summary.selected) for summary in summaries) > 1:
+        disorder.append("the tables are published one after the other")
+    zones = [summary.table.zones.ambiguity for summary in summaries if has_times]
+    return Survey(
+        rows=sum(group.rows for group in selected),
+        oldest_ms=min([at_ms, *(group.oldest_s * 1000 for group in selected)]),
+        disorder="; ".join(disorder),
+        ambiguities=[*filter(None, zones)],
+        first_xid=min([xmax, *(group.first_txid for group in selected)]),
+        # The scan's lock keeps rows from moving, but not a partition from being added.
+        starts={
+            summary.table.relation.oid or 0: summary.start
+            for summary in summaries
+            if not summary.table.is_partitioned
+        },
+    )
+
+
+def _numbers(values: Iterable[int | None]) -> list[int]:
+    return [value for value in values if value is not None]
+
+
+def _block_and_offset(ctid: str) -> tuple[int, ...]:
+    return tuple(map(int, ctid.strip("()").split(",")))

@@ -1,0 +1,110 @@
+"""One scan summarizes a table, and later queries skip the rows before the selection."""
+
+from __future__ import annotations
+
+import pytest
+
+from cdc.position import Latest, LeftOut
+from cdc.sources.slot.completeness import Doubt, tables_in_doubt
+from cdc.table.snapshot.bounds import Bounds
+from cdc.table.snapshot.reader import open_snapshot
+from slots.postgres import connect
+from tests.integration.table.snapshot.snapshots import events_of, keys, opened
+from tests.relays.in_process import relay_source
+
+
+@pytest.fixture
+async def sequenced(plain):
+    await plain.execute(
+        "ALTER TABLE outbox ADD txid xid8 DEFAULT pg_current_xact_id(),"
+        " ADD seq bigserial"
+    )
+    return plain
+
+
+async def write(source, key, rows=1, created_at="2020-01-01"):
+    """Insert rows, and return the id of their transaction."""
+    async with await connect(relay_source(source).target) as connection:
+        written = await connection.rows(
+            "INSERT INTO public.outbox (aggregatetype, aggregateid, type, created_at)"
+            " SELECT 'order', %s, 'x', %s::timestamptz FROM generate_series(1, %s)"
+            " RETURNING txid::text::int8",
+            [key, created_at, rows],
+        )
+    return written[0][0]
+
+
+async def census_from(source, horizon):
+    """Return the census, the keys of the selected rows, and the tables in doubt."""
+    relay, bounds = relay_source(source), Bounds(horizon=horizon)
+    async with (
+        await connect(relay.target) as connection,
+        open_snapshot(connection, None) as snapshot,
+    ):
+        census = await snapshot.census(
+            relay.source, relay.mapping, bounds, recent_xid=horizon
+        )
+        events = await events_of(snapshot, relay, bounds, survey=census.survey)
+        return census, keys(events), await tables_in_doubt(connection, census)
+
+
+async def test_census_separates_selected_rows_from_the_others(sequenced):
+    await write(sequenced, "old", created_at="-infinity")
+    await write(sequenced, "old", created_at="infinity")
+    old = await write(sequenced, "old", 1000, "2020-01-02 03:04:05.5Z")
+    new = await write(sequenced, "new", 2, "2021-01-01Z")
+
+    census, selected, doubts = await census_from(sequenced, new)
+
+    ((oid, summary),) = census.tables.items()
+    latest = Latest("created_at", "2020-01-02 03:04:05.5+00")
+    assert census.left_out == {oid: LeftOut(old + 1, latest)}
+    assert (selected, doubts) == (["new", "new"], [])
+    assert census.survey[:5] == (2, 1_609_459_200_000, "", [], new)
+    assert not summary.start.startswith("(0,")
+    assert not summary.is_interleaved
+
+
+async def test_row_in_reused_space_is_selected(sequenced):
+    await write(sequenced, "old", 1000)
+    first = await write(sequenced, "first")
+    await sequenced.execute("UPDATE outbox SET type = 'y' WHERE seq = 500")
+    await sequenced.execute("DELETE FROM outbox WHERE seq < 300")
+    await sequenced.execute("VACUUM outbox")
+    await write(sequenced, "second")
+
+    census, selected, _ = await census_from(sequenced, first)
+
+    assert selected == ["old", "first", "second"]
+    assert [one.is_interleaved for one in census.tables.values()] == [True]
+
+
+async def test_empty_selection_has_no_rows(sequenced):
+    last = await write(sequenced, "old", 3)
+    relay, bounds = relay_source(sequenced), Bounds(horizon=last + 1)
+
+    async with opened(relay) as snapshot:
+        survey = await snapshot.survey(relay.source, relay.mapping, bounds)
+        assert await events_of(snapshot, relay, bounds, survey=survey) == []
+    assert survey[:2] == (0, snapshot.at_ms)
+
+
+async def test_any_hole_after_the_last_published_row_is_a_doubt(sequenced):
+    for deleted, is_in_doubt in (
+        ([], False),
+        ([1, 2], False),
+        ([4], True),
+        ([5], True),
+        ([6], True),
+        ([4, 5, 6], True),
+        ([1, 2, 3, 4], True),
+    ):
+        await sequenced.execute("TRUNCATE outbox RESTART IDENTITY")
+        await write(sequenced, "published", 3)
+        horizon = await write(sequenced, "missed", 3)
+        await sequenced.execute("DELETE FROM outbox WHERE seq = ANY (%s)", deleted)
+
+        census, _, doubts = await census_from(sequenced, horizon)
+
+        (oid,) = census.tables
+        assert doubts == [Doubt(oid, 6 - len(deleted))] * is_in_doubt, deleted
