@@ -76,7 +76,7 @@ def parse(data: bytes) -> Frame:
     raise DecodeError(f"replication frame: unknown kind 0x{tag:02x} at offset 0")
 
 
-def is_routine(data: bytes) -> bool:
+def is_routine(data: bytes | memoryview) -> bool:
     """Whether a frame is a keepalive that requests no reply."""
     return len(data) == _KEEPALIVE_SIZE and data[0] == _KEEPALIVE_TAG and not data[-1]
 

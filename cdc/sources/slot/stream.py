@@ -88,6 +88,7 @@ _IDLE_READ_S: Final = 0.1
 """Frames that complete no transaction are read and passed on at least this often."""
 
 _IDLE_READS: Final = 3
+_SKIMMED_RECORDS: Final = 16
 _SMALLEST_EVENT_BYTES: Final = 150
 """The server sends a keepalive of 23 bytes for each commit of another table. After a
 few reads of nothing else, the relay is woken only for this many bytes. A transaction
@@ -183,6 +184,7 @@ class ReplicationStream:
         self._is_paused = False  # until then
         self._wakes_at = math.inf  # when the task's timer fires
         self._idle_reads = 0  # consecutive reads without a WAL message
+        self._skimmed: list[bytes] = []  # taken from libpq, but not parsed yet
         self._read_error: Exception | None = None  # for the task to raise
         self._gap_at: int | None = None  # frames from here on follow a fatal notice
         self._is_watched = False
@@ -408,6 +410,8 @@ class ReplicationStream:
         self._is_readable = True
         if not (self._is_finishing or self.failure or self._read_error):
             try:
+                if self._idle_reads >= _IDLE_READS and self._skim_keepalives():
+                    return
                 self._read_all()
             except Exception as exc:  # noqa: BLE001 - raised by the task
                 self._read_error = exc
@@ -422,6 +426,33 @@ class ReplicationStream:
                 if is_on_time and not (self._has_leftover or self._is_paused):
                     return
         self._wake.set()
+
+    def _skim_keepalives(self) -> bool:
+        """Read cheaply; return whether there was nothing but routine keepalives.
+
+        Only the last of them is kept, for the next timed read. Anything else must be
+        passed on by a full read at once.
+        """
+        pgconn, latest = self._pgconn, None
+        # OpenSSL returns one record per read, and each keepalive is a record.
+        rereads = _SKIMMED_RECORDS if pgconn.ssl_in_use else 0
+        while True:
+            pgconn.consume_input()
+            size, data = pgconn.get_copy_data(1)
+            is_last_read = size == 0 or rereads == 0
+            while size > 0 and frames.is_routine(data):
+                latest = data
+                size, data = pgconn.get_copy_data(1)
+            if size or is_last_read:
+                break
+            rereads -= 1
+        if size == COPY_ENDED:
+            self._raise_end()
+        if latest is not None:
+            self._skimmed = [bytes(latest)]
+        if size:
+            self._skimmed.append(bytes(data))
+        return latest is not None and not (size or self.failure)
 
     def _read_all(self) -> None:
         """Drain the socket and the TLS and libpq buffers, as far as there is room."""
@@ -490,7 +521,9 @@ class ReplicationStream:
 
     def _take_frames(self) -> bool:
         """Drain libpq's buffer; return whether the room ran out first."""
-        room, routine = BUFFER_BYTES - self._buffered, None
+        skimmed, self._skimmed = self._skimmed, []
+        self._frames += map(self._note_keepalive, map(frames.parse, skimmed))
+        room, routine = BUFFER_BYTES - self._buffered - sum(map(len, skimmed)), None
         while True:
             try:
                 room, other = drain(self._pgconn, self._frames, room)

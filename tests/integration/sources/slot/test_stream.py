@@ -7,6 +7,7 @@ import time
 from typing import TYPE_CHECKING
 
 import pytest
+from psycopg.conninfo import make_conninfo
 from pydantic import SecretStr
 
 from cdc.errors import CdcError, DecodingFailed, StreamLost
@@ -14,6 +15,7 @@ from cdc.sources.slot.stream import ReplicationStream, server_error
 from cdc.wal import pgoutput
 from slots.lsn import ZERO, Lsn
 from slots.postgres import Target, connect
+from tests.servers.certificates import make_certificate
 from tests.waiting import eventually
 
 if TYPE_CHECKING:
@@ -102,13 +104,24 @@ async def test_stream_survives_single_byte_reads(
     assert kinds[-4:] == ["Begin", "Relation", "Insert", "Commit"]
 
 
+@pytest.mark.parametrize("sslmode", ["disable", "require"])
 async def test_commits_of_other_tables_delay_neither_an_event_nor_the_position(
-    source_of, monkeypatch
+    source_of, private_postgres, tmp_path, monkeypatch, sslmode
 ):
-    source = await source_of("18", "pgoutput")
+    server = None
+    if sslmode == "require":
+        server, certificate = private_postgres("15"), make_certificate(tmp_path)
+        server.set(
+            ssl="on",
+            ssl_cert_file=str(server.put("server.crt", certificate.chain)),
+            ssl_key_file=str(server.put("server.key", certificate.key)),
+        )
+        await asyncio.to_thread(server.restart)
+    source = await source_of("15", "pgoutput", server=server)
     await source.create_outbox()
     await source.execute("CREATE TABLE other (i int)")
-    connection = await connect(Target(dsn=SecretStr(source.dsn)), replication=True)
+    dsn = make_conninfo(source.dsn, sslmode=sslmode)
+    connection = await connect(Target(dsn=SecretStr(dsn)), replication=True)
 
     async with ReplicationStream(connection, publication="walferry") as stream:
 
@@ -119,7 +132,7 @@ async def test_commits_of_other_tables_delay_neither_an_event_nor_the_position(
 
         async def is_idle_after_another_commit():
             await source.execute("INSERT INTO other VALUES (1)")
-            return stream._idle_reads > 3
+            return stream._idle_reads >= 3
 
         await stream.start(source.slot, pgoutput.options("walferry"), at=ZERO)
         await eventually(is_idle_after_another_commit)
@@ -133,7 +146,11 @@ async def test_commits_of_other_tables_delay_neither_an_event_nor_the_position(
         await eventually(lambda: stream._read_at > time.monotonic() + 60)
         await eventually(is_idle_after_another_commit)
         await source.insert_event()
-        await read_until(lambda frame: frame[:1] == b"C")
+        received = []
+        await read_until(lambda frame: received.append(frame) or frame[:1] == b"C")
+
+    kinds = [frame[:1] for frame in received if isinstance(frame, bytes)]
+    assert kinds == [b"B", b"R", b"I", b"C"]
 
 
 async def test_broken_socket_is_unwatched_before_its_descriptor_can_be_reused(
