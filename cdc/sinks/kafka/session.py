@@ -113,6 +113,8 @@ class Session:
                 in_flight.unsubmitted = len(batch.events)
                 await self._route(spread(batch.events), delivery)
                 in_flight.unsubmitted = 0
+                # Otherwise the request would wait for the caller's bookkeeping.
+                sender.producer.dispatch()
         except CdcError as exc:
             first = in_flight.fail(exc)
             # Let the events before a rejected one arrive before the session ends.

@@ -280,18 +280,27 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
     ) -> Any:
         """Send a request to one broker, and return its response."""
         response = await super().send(node_id, request, group=group)
-        return self._note_throttle(response, node_id, group)
+        return self.note_throttle(response, node_id, group)
 
-    async def produce(self, node_id: int, topics: Topics) -> Any:
-        """Send record batches to a broker that :meth:`ready` has just confirmed."""
-        key, limit_s = (
-            (node_id, ConnectionGroup.DEFAULT),
-            self._request_timeout_ms / 1000,
-        )
-        response = await send_batches(self._conns[key], topics, limit_s)
-        return self._note_throttle(response, *key)
+    def is_ready(self, node_id: int) -> bool:
+        """Return whether a broker is connected, and does not throttle us."""
+        key = node_id, ConnectionGroup.DEFAULT
+        connection = self._conns.get(key)
+        is_connected = connection is not None and bool(connection.connected())
+        return is_connected and key not in self._throttled_until
 
-    def _note_throttle(self, response: Any, node_id: int, group: int) -> Any:
+    def produce(self, node_id: int, topics: Topics) -> asyncio.Future[Any]:
+        """Write record batches to a broker that was just found ready.
+
+        The caller must pass the response to :meth:`note_throttle`.
+        """
+        connection = self._conns[node_id, ConnectionGroup.DEFAULT]
+        return send_batches(connection, topics, self._request_timeout_ms / 1000)
+
+    def note_throttle(
+        self, response: Any, node_id: int, group: int = ConnectionGroup.DEFAULT
+    ) -> Any:
+        """Record the pause that a response demands, and return the response."""
         if throttle_ms := getattr(response, "throttle_time_ms", 0):
             # Capped, so that no wait is unbounded. The broker enforces the rest.
             wait_s = min(throttle_ms, _LONGEST_THROTTLE_MS) / 1000

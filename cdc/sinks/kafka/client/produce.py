@@ -102,8 +102,10 @@ def _string(text: str) -> bytes:
     return _INT16.pack(len(data)) + data
 
 
-async def send_batches(connection: Any, topics: Topics, limit_s: float) -> Any:
-    """Write a request without suspending first, and return its response."""
+def send_batches(
+    connection: Any, topics: Topics, limit_s: float
+) -> asyncio.Future[Any]:
+    """Write a request, and return the future of its response."""
     lowest, highest = connection._versions.get(_API_KEY, (0, 0))  # noqa: SLF001
     version = min(highest, _NEWEST)
     if version < max(lowest, _OLDEST):
@@ -123,10 +125,8 @@ async def send_batches(connection: Any, topics: Topics, limit_s: float) -> Any:
     response = loop.create_future()
     connection._requests.append((number, _PENDING[version], response))  # noqa: SLF001
     timer = loop.call_later(limit_s, _time_out, connection, response)
-    try:
-        return await response
-    finally:
-        timer.cancel()
+    response.add_done_callback(lambda _: timer.cancel())
+    return response
 
 
 def _time_out(connection: Any, response: asyncio.Future[Any]) -> None:

@@ -85,7 +85,7 @@ class Producer(KafkaClient):
         # Partitions with a batch in flight or awaiting a retry.
         self._muted: set[TopicPartition] = set()
         self._busy: set[int] = set()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Future[Any]] = set()  # also awaited responses
         self._has_room = asyncio.Event()
         self._is_dispatch_due = self._is_looking_up_leaders = self._is_abandoned = False
         self.error_messages: dict[TopicPartition, KafkaError] = {}
@@ -237,20 +237,24 @@ class Producer(KafkaClient):
         """Dispatch in the next loop iteration, so that batches share a request."""
         if self._queues and not self._is_dispatch_due:
             self._is_dispatch_due = True
-            asyncio.get_running_loop().call_soon(self._dispatch)
+            asyncio.get_running_loop().call_soon(self.dispatch)
 
-    def _dispatch(self) -> None:
+    def dispatch(self) -> None:
         """Give each idle broker the first batch of each of its partitions.
 
         Those that exceed ``max_request_bytes`` are first in line for the next request.
+        This follows :meth:`submit` by itself; calling it only saves the wait.
         """
         self._is_dispatch_due = False
-        if self.is_stopped:
+        if self.is_stopped or not self._queues:
             return
         requests = self._next_requests()
         for leader, batches in requests.items():
             self._busy.add(leader)
-            self._run(self._send(leader, batches))
+            if self.connections.is_ready(leader):
+                self._send(leader, batches)
+            else:
+                self._run(self._connect_and_send(leader, batches))
         if requests:
             self._has_room.set()
 
@@ -291,35 +295,67 @@ class Producer(KafkaClient):
         self._is_looking_up_leaders = False
         self._dispatch_soon()
 
-    async def _send(self, leader: int, batches: list[RecordBatch]) -> None:
-        """Send one request, and give each batch its outcome."""
+    async def _connect_and_send(self, leader: int, batches: list[RecordBatch]) -> None:
         try:
-            answer = await self._request(leader, batches)
-        except Exception as exc:  # noqa: BLE001 - an outcome, which is judged
-            for batch in batches:
-                self._judge(batch, exc)
-        else:
-            by_place = {batch.place: batch for batch in batches}
-            for topic, partitions in answer.topics:
-                for found in partitions:
-                    self._handle_partition_response(by_place[topic, found[0]], found)
-        self._busy.discard(leader)
-        self._dispatch_soon()
+            is_ready = await self.connections.ready(leader)
+        except Exception as exc:  # noqa: BLE001 - becomes the batches' outcome
+            self._request_failed(leader, batches, exc)
+            return
+        if is_ready:
+            self._send(leader, batches)
+            return
+        broker = self.connections.cluster.broker_metadata(leader)
+        where = f" ({broker.host}:{broker.port})" if broker else ""
+        error = NodeNotReadyError(f"broker {leader}{where} cannot be reached")
+        self._request_failed(leader, batches, error)
 
-    async def _request(self, leader: int, batches: list[RecordBatch]) -> Any:
+    def _send(self, leader: int, batches: list[RecordBatch]) -> None:
+        """Write one request to a broker that is ready."""
+        try:
+            response = self._write(leader, batches)
+        except Exception as exc:  # noqa: BLE001 - becomes the batches' outcome
+            self._request_failed(leader, batches, exc)
+        else:
+            self._tasks.add(response)
+            response.add_done_callback(partial(self._on_response, leader, batches))
+
+    def _write(self, leader: int, batches: list[RecordBatch]) -> asyncio.Future[Any]:
         topics: defaultdict[str, list[tuple[int, bytearray]]] = defaultdict(list)
         for batch in batches:
             topics[batch.topic].append((batch.partition, batch.data))
-        if not await self.connections.ready(leader):
-            broker = self.connections.cluster.broker_metadata(leader)
-            where = f" ({broker.host}:{broker.port})" if broker else ""
-            raise NodeNotReadyError(f"broker {leader}{where} cannot be reached")
         if self.is_stopped:
             raise KafkaError("not sent: the producer is closed")
-        # Nothing is awaited between this and the writing of the request.
         if self.before_send is not None:
             self.before_send()
-        return await self.connections.produce(leader, topics)
+        response: asyncio.Future[Any] = self.connections.produce(leader, topics)
+        return response
+
+    def _on_response(
+        self, leader: int, batches: list[RecordBatch], response: asyncio.Future[Any]
+    ) -> None:
+        """Give each batch of a request its outcome."""
+        self._tasks.discard(response)
+        if response.cancelled():
+            return  # halt() has failed the batches
+        try:
+            answer = self.connections.note_throttle(response.result(), leader)
+        except Exception as exc:  # noqa: BLE001 - becomes the batches' outcome
+            self._request_failed(leader, batches, exc)
+            return
+        by_place = {batch.place: batch for batch in batches}
+        for topic, partitions in answer.topics:
+            for found in partitions:
+                self._handle_partition_response(by_place[topic, found[0]], found)
+        self._busy.discard(leader)
+        self.dispatch()
+
+    def _request_failed(
+        self, leader: int, batches: list[RecordBatch], error: Exception
+    ) -> None:
+        for batch in batches:
+            self._judge(batch, error)
+        self._busy.discard(leader)
+        self._dispatch_soon()
 
     def _handle_partition_response(
         self, batch: RecordBatch, found: tuple[Any, ...]
