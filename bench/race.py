@@ -156,6 +156,18 @@ def warmed(run: Run, share: float) -> Run:
     )
 
 
+def beginning(run: Run, share: float) -> Run:
+    """Return a run up to the moment at which this share of its events had arrived."""
+    end = _at(run.points, share)
+    return replace(
+        run,
+        events=round(end.events),
+        seconds=end.seconds,
+        cpu_s=end.cpu_s,
+        walsender_cpu_s=end.walsender_cpu_s,
+    )
+
+
 def _at(points: tuple[Point, ...], share: float) -> Point:
     """Interpolate the moment at which this share of the events had arrived."""
     events = points[-1].events * share

@@ -2,8 +2,10 @@
 
 The relay publishes two thirds of the rows and is stopped before the last third is
 written. ``cdc resnapshot`` has to publish exactly that third. It is compared with
-streaming the same rows, and with Debezium's snapshot of them, which does not
-deduplicate.
+streaming the same rows, and with Debezium's snapshot, which does not deduplicate.
+
+Debezium reads the whole table, so that its JVM is warm by the last rows. Its first
+third counts as the whole command.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from bench.events import Events
 from bench.figures import spread
 from bench.laps import TEMPLATE, Results, arrived, fresh_lane, peak_mib, ratio
 from bench.process import Child
-from bench.race import RaceFailed, first_reader, warmed, whole_command
+from bench.race import RaceFailed, beginning, first_reader, warmed, whole_command
 from bench.source import Source
 from bench.table import Table, around, mebibytes
 from bench.walferry import Walferry
@@ -35,16 +37,21 @@ if TYPE_CHECKING:
 
 _STREAMING: Final = "walferry, streaming"
 _RESNAPSHOT: Final = "cdc resnapshot"
+_FIRST: Final = "first snapshot"
 _THEIRS: Final = "Debezium, tuned"
 _ROWS_PER_TRANSACTION: Final = 5
+_TABLE_SIZE: Final = 3
+"""In multiples of the rows that are written during the outage."""
 _SETTLE_S: Final = 5.0
 """The relay samples the server's transactions every two seconds."""
 _DEADLINE_S: Final = 900.0
 _HEAD: Final = (
     "who",
     "whole command, rows/s",
-    "second half, rows/s",
+    "last rows, rows/s",
     "us CPU a row",
+    "us CPU a row, last rows",
+    "drift",
     "RSS peak MiB",
 )
 
@@ -96,7 +103,7 @@ async def outage(
     source: Source, broker: Broker, events: Events
 ) -> AsyncIterator[Outage]:
     """Relay twice as many events as given, stop the relay, and write the given ones."""
-    earlier = replace(events, count=2 * events.count)
+    earlier = replace(events, count=(_TABLE_SIZE - 1) * events.count)
     await source.execute("TRUNCATE public.outbox RESTART IDENTITY")
     with fresh_lane(source, broker.address, "pgoutput") as lane:
         async with (
@@ -135,11 +142,10 @@ async def runs_after(staged: Outage, debezium: Debezium | None) -> AsyncIterator
     replay = ("replay", "--since", staged.began, "--yes")
     replaying = Walferry("cdc replay", arguments=replay, markers=0)
     yield await elsewhere(staged, replaying, exits=True)
+    yield await whole_table(staged, Walferry(_FIRST, {"CDC_SNAPSHOT": "outbox"}))
     if debezium is not None:
-        debezium.snapshot_query = (
-            f"SELECT * FROM public.outbox WHERE created_at >= '{staged.began}'"
-        )
-        yield await elsewhere(staged, debezium, exits=False)
+        debezium.snapshot_query = "SELECT * FROM public.outbox"
+        yield await whole_table(staged, debezium)
     resnapshot = Walferry(_RESNAPSHOT, arguments=("resnapshot", "--yes"))
     count = staged.events.count
     yield _exact(
@@ -156,8 +162,19 @@ async def elsewhere(staged: Outage, contestant: Contestant, *, exits: bool) -> R
             source.copied_slot(lane.slot, of=TEMPLATE),
         ):
             run = await whole_command(contestant, lane, ends, events.count, exits=exits)
-    # Debezium goes on to stream the same rows from its slot.
-    return run if isinstance(contestant, Debezium) else _exact(run)
+    return _exact(run)
+
+
+async def whole_table(staged: Outage, contestant: Contestant) -> Run:
+    """Publish all rows to an empty topic, with a contestant that creates its slot."""
+    source, count = staged.source, _TABLE_SIZE * staged.events.count
+    with fresh_lane(source, staged.broker.address, "pgoutput") as lane:
+        try:
+            async with staged.broker.topics(staged.events.topics(lane.prefix)) as ends:
+                run = await whole_command(contestant, lane, ends, count, exits=False)
+        finally:
+            await source.drop(lane.slot)
+    return _exact(run)
 
 
 def _exact(run: Run) -> Run:
@@ -168,22 +185,34 @@ def _exact(run: Run) -> Run:
 
 def summarize(report: Report, events: Events, results: Results) -> None:
     """Add the table and the targets to a report."""
-    halves: Results = {
-        name: [warmed(run, 0.5) for run in arrived(runs)]
+    last_rows = events.count // 2
+    ends: Results = {
+        name: [warmed(run, 1 - last_rows / run.events) for run in arrived(runs)]
         for name, runs in results.items()
     }
     title = f"Recovery of {events.count:,} rows, after twice as many were published"
-    with report.table(Table(title=title, head=_HEAD)) as table:
+    note = (
+        f"The last rows are the last {last_rows:,}. The first snapshot and Debezium"
+        f" publish all {_TABLE_SIZE * events.count:,} rows; Debezium's whole command"
+        f" ends at row {events.count:,}. Drift is the last quarter's rate over the"
+        " third's."
+    )
+    with report.table(Table(title=title, head=_HEAD, notes=[note])) as table:
         for name, runs in results.items():
+            wholes, last = arrived(runs), arrived(ends[name])
+            if name == _THEIRS:
+                wholes = [beginning(run, 1 / _TABLE_SIZE) for run in wholes]
             table.add(
                 name,
-                around(spread([run.rate for run in arrived(runs)])),
-                around(spread([run.rate for run in arrived(halves[name])])),
-                around(spread([run.cpu_us for run in arrived(runs)])),
-                mebibytes(max(run.rss_peak_bytes for run in arrived(runs))),
+                around(spread([run.rate for run in wholes])),
+                around(spread([run.rate for run in last])),
+                around(spread([run.cpu_us for run in wholes])),
+                around(spread([run.cpu_us for run in last])),
+                around(spread([run.drift for run in wholes])),
+                mebibytes(max(run.rss_peak_bytes for run in wholes)),
             )
     whole = ratio(results[_RESNAPSHOT], results[_STREAMING], "rate")
     report.target("resnapshot, whole command: rate / streaming", whole, least=0.667)
-    half = ratio(halves[_RESNAPSHOT], halves.get(_THEIRS, []), "rate")
-    report.target("resnapshot, second half: rate / Debezium's snapshot", half, least=2)
+    warm = ratio(ends[_RESNAPSHOT], ends.get(_THEIRS, []), "rate")
+    report.target("resnapshot, last rows: rate / Debezium's snapshot", warm, least=2)
     report.target("resnapshot: peak MiB", peak_mib(results[_RESNAPSHOT]), most=150)
