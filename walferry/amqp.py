@@ -66,10 +66,15 @@ class Message(NamedTuple):
 
 
 def message_row(
-    task_id: str, task: str, message: Message, virtual_host: str | None = None
+    task_id: str,
+    task: str,
+    message: Message,
+    virtual_host: str | None = None,
+    redis: Mapping[str, object] | None = None,
 ) -> OutboxRow:
     """Build the outbox row for a task message.
 
+    ``redis`` is given if the broker is Redis; see :mod:`walferry.celery_redis`.
     Raises UsageError if the relay could not publish the message unchanged.
     """
     # Celery passes all of its options as properties; AMQP clients ignore unknown ones.
@@ -91,6 +96,8 @@ def message_row(
     }
     if virtual_host is not None:
         header["virtual_host"] = virtual_host
+    if redis is not None:
+        header["redis"] = redis
     if "headers" in properties:
         typed: list[object] = []
         properties["headers"] = _for_jsonb(properties["headers"], [], typed)

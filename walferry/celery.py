@@ -3,7 +3,7 @@
 Enable it with ``Celery("shop", amqp="walferry.celery:OutboxAMQP")``. Inside a
 transaction, ``delay()`` writes the prebuilt message to the outbox, and the relay
 publishes it as Celery would have. Outside one, the task goes directly to the broker
-with publisher confirms.
+(with publisher confirms on RabbitMQ).
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from kombu.transport import TRANSPORT_ALIASES, resolve_transport
 
 from walferry.amqp import MOST_MS, Message, message_row
 from walferry.callers import is_called_by
+from walferry.celery_redis import redis_route, refuse_broadcast
 from walferry.errors import UsageError
 from walferry.outbox import TABLE
 from walferry.tasks import outside_transaction, task_connection, tasks_in, write_task
@@ -32,7 +33,8 @@ CONFIRM_TIMEOUT_S: Final = 10.0
 """During a memory or disk alarm, RabbitMQ accepts messages but never confirms them."""
 
 # "memory" is for tests that look for their tasks in the outbox table.
-_SUPPORTED: Final = {"amqp", "amqps", "pyamqp", "librabbitmq", "memory"}
+_AMQP: Final = {"amqp", "amqps", "pyamqp", "librabbitmq", "memory"}
+_REDIS: Final = {"redis", "rediss"}
 # These modules send periodic tasks, callbacks and the next task of a chain or chord.
 _CELERY_SENDERS: Final = (
     "celery.app.builtins",
@@ -47,22 +49,25 @@ _CELERY_SENDERS: Final = (
 def check_broker(app: Any) -> None:
     """Raise UsageError if the relay cannot deliver to a Celery app's broker."""
     if not app.conf.task_always_eager:
-        _require_rabbitmq(app)
+        _require_supported(app)
 
 
-def _require_rabbitmq(app: Any) -> None:
+def _require_supported(app: Any) -> None:
     # Parse the URL by hand: kombu would import a client that may not be installed.
+    names = set()
     for url in _broker_urls(app):
         scheme = url.partition("://")[0].partition("+")[0] if "://" in url else "amqp"
         name = app.conf.broker_transport or scheme.lower()
         if app.conf.broker_transport and name not in TRANSPORT_ALIASES:
             name = resolve_transport(name).driver_type
-        if name not in _SUPPORTED:
-            raise UsageError(
-                f"Celery's broker is {name}, but the relay delivers tasks only to"
-                " RabbitMQ, so tasks sent in a transaction would never run: set"
-                " broker_url to amqp://..., or remove amqp= from Celery(...)"
-            )
+        names.add(name)
+    if not (names <= _AMQP or names <= _REDIS):
+        raise UsageError(
+            f"Celery's broker is {' and '.join(sorted(names))}, but the relay delivers"
+            " tasks only to RabbitMQ or to Redis, so tasks sent in a transaction would"
+            " never run: set broker_url to amqp://... or redis://..., or remove amqp="
+            " from Celery(...)"
+        )
 
 
 def _broker_urls(app: Any) -> list[str]:
@@ -131,10 +136,17 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
                     producer.connection.collect()
                     raise
 
-            virtual_host = self._virtual_host(name, producer.connection)
+            broker = producer.connection
+            driver, virtual_host = self._own_broker(name, broker)
 
-            def write(finished: Message) -> None:
-                row = message_row(task_id, name, finished, virtual_host)
+            def write(prebuilt: Message, declared: list[Any]) -> None:
+                route = None
+                if driver == "redis":
+                    if prebuilt.is_mandatory:
+                        queues = [*self.queues.values(), *declared]
+                        refuse_broadcast(name, prebuilt.exchange, options, queues)
+                    route = redis_route(broker, name, prebuilt, declared)
+                row = message_row(task_id, name, prebuilt, virtual_host, route)
                 write_task(connection, row, self.table)
 
             # Celery's retry reconnects to the broker, which is not involved here.
@@ -155,12 +167,14 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
 
     @cached_property
     def _brokers(self) -> set[tuple[str, str, int, str]]:
-        _require_rabbitmq(self.app)  # the configuration may have changed since __init__
+        _require_supported(
+            self.app
+        )  # the configuration may have changed since __init__
         urls = _broker_urls(self.app)
         return {_address(self.app.connection_for_write(url)) for url in urls}
 
-    def _virtual_host(self, task: str, broker: Any) -> str | None:
-        """Return the virtual host that the relay has to publish to."""
+    def _own_broker(self, task: str, broker: Any) -> tuple[str, str | None]:
+        """Return the broker's kind, and the virtual host that a relay must have."""
         driver, *_, virtual_host = address = _address(broker)
         if address not in self._brokers:
             raise UsageError(
@@ -168,7 +182,8 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
                 " only to the app's own broker. To send it directly, outside the"
                 " transaction, pass outbox=False"
             )
-        return virtual_host if driver == "amqp" else None
+        # A relay for RabbitMQ, of any version, rejects a task for another virtual host.
+        return driver, {"amqp": virtual_host, "redis": "(Redis)"}.get(driver)
 
     def _ends_running_task(self, task_id: str, body: Any) -> bool:
         """Return whether a message comes from ``self.retry()`` or ``self.replace()``.
@@ -202,14 +217,18 @@ def _has_task(part: Any, task_id: str) -> bool:
 class _OutboxProducer(Producer):  # type: ignore[misc]
     """A producer that builds messages as usual but declares nothing."""
 
-    def maybe_declare(self, *_entity: object, **_options: object) -> None:
-        """Skip the declaration: there is no broker here, and workers declare queues."""
+    def maybe_declare(self, entity: object, *_more: object, **_options: object) -> None:
+        """Only note the entity: there is no broker here, and workers declare queues."""
+        self.channel.declared.append(entity)
 
 
 class _OutboxChannel:
     """Stands in for a broker channel, and passes each message to ``write``."""
 
-    def __init__(self, write: Callable[[Message], None], event_exchange: str) -> None:
+    def __init__(
+        self, write: Callable[[Message, list[Any]], None], event_exchange: str
+    ) -> None:
+        self.declared: list[Any] = []
         self._write = write
         self._event_exchange = event_exchange
 
@@ -248,4 +267,5 @@ class _OutboxChannel:
         body, properties = message
         # Monitoring events may have no listener, so they must not wait for a queue.
         is_mandatory = exchange != self._event_exchange
-        self._write(Message(exchange, routing_key, body, properties, is_mandatory))
+        prebuilt = Message(exchange, routing_key, body, properties, is_mandatory)
+        self._write(prebuilt, self.declared)

@@ -24,7 +24,7 @@ class Message:
     """A message, independent of the client that received it.
 
     Attributes:
-        topic: the Kafka topic or RabbitMQ routing key.
+        topic: the Kafka topic, RabbitMQ routing key or Redis stream.
         key: the event's key.
         value: the payload; None for a null value.
         headers: name and value pairs, in order.
@@ -70,9 +70,10 @@ class Arrival(NamedTuple):
 def read(message: Any) -> Message:
     """Normalize a message from one of the supported clients.
 
-    They are aiokafka, confluent-kafka, aio-pika, pika, kombu and FastStream. For pika,
-    pass the callback's ``(method, properties, body)``. A mapping is treated as the
-    headers.
+    They are aiokafka, confluent-kafka, aio-pika, pika, kombu, FastStream and redis-py.
+    For pika, pass the callback's ``(method, properties, body)``. For redis-py, pass
+    ``(stream, entry_id, fields)``, or only the last one or two of these. Any other
+    mapping is treated as the headers.
 
     Raises:
         UsageError: the message's type is not supported.
@@ -82,7 +83,11 @@ def read(message: Any) -> Message:
     if isinstance(message, Message):
         return message
     if isinstance(message, Mapping):
-        return Message(headers=_headers(message))
+        is_entry = b"id" in message or "cdc.payload" in message
+        return _redis(message) if is_entry else Message(headers=_headers(message))
+    match message:
+        case (_, Mapping()) | (_, _, Mapping()):
+            return _redis(*reversed(message))
     if callable(getattr(message, "headers", None)):
         return _confluent(message)
     if hasattr(message, "offset"):
@@ -93,6 +98,25 @@ def read(message: Any) -> Message:
             message.headers,
         )
     return _rabbitmq(message)
+
+
+def _redis(
+    fields: Mapping[Any, Any], entry_id: Any = None, stream: Any = ""
+) -> Message:
+    """Read a stream entry, whose names and values are bytes or text."""
+    named = {_storable(_bytes(name) or b""): _bytes(v) for name, v in fields.items()}
+    key, value = named.pop("cdc.key", None), named.pop("cdc.payload", None)
+    named.pop("cdc.null", None)  # a mapping keeps only one of the null headers' names
+    topic = _text(stream)
+    place = [topic, "" if entry_id is None else f"entry {_text(entry_id)}"]
+    return Message(
+        topic=topic,
+        key=key,
+        value=value,
+        headers=tuple(named.items()),
+        place=", ".join(filter(None, place)),
+        ordered_by=None if key is None else f"{topic} {_text(key)}",
+    )
 
 
 def _confluent(message: Any) -> Message:

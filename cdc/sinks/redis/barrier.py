@@ -47,10 +47,9 @@ class Barrier:
         """Find out what the server offers; raise if the relay cannot use it."""
         server = await self._connection.server()
         server.require_usable()
-        ask = self._connection.ask_if_allowed
-        setting = await ask("CONFIG", "GET", "appendfsync")
-        self._appendfsync = setting[1].decode() if setting else ""
-        self._has_waitaof = await ask("WAITAOF", 0, 0, 1) is not None
+        await self._read_appendfsync()
+        reply = await self._connection.ask_if_allowed("WAITAOF", 0, 0, 1)
+        self._has_waitaof = reply is not None
         self.assess(server)
         return server
 
@@ -80,6 +79,10 @@ class Barrier:
                     self.trouble = ""
                 self._passed = self._started
 
+    async def _read_appendfsync(self) -> None:
+        reply = await self._connection.ask_if_allowed("CONFIG", "GET", "appendfsync")
+        self._appendfsync = reply[1].decode() if reply else ""
+
     async def _wait(self, touch: Callable[[Connection], Awaitable[None]]) -> None:
         began_at = time.monotonic()
         await touch(self._connection)
@@ -97,7 +100,11 @@ class Barrier:
 
     async def _missing(self) -> tuple[str, str] | None:
         """Wait briefly; return what is still unconfirmed, and the remedy."""
-        await self.probe()  # a replica may have left, or the settings have changed
+        # The settings or the replicas may have changed. A forbidden command is not
+        # repeated, because operators watch the server's count of denials.
+        if self._appendfsync:
+            await self._read_appendfsync()
+        self.assess(await self._connection.server())
         ask, (disk, replicas) = self._connection.ask, self.durability
         step_ms = min(_STEP_MS, int(self._settings.timeout_s * 500) + 1)
         # With `always`, the reply to a write follows its fsync.

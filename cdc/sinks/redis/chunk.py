@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import TYPE_CHECKING
 
 import msgpack
@@ -86,6 +87,8 @@ class Chunk:
             raise refusal_of(
                 event, str(exc), "correct the task's routing, or CDC_REDIS__URL"
             ) from None
+        if not task.is_for_redis:
+            _warn_of_another_broker()
         self._task_topics.add(event.topic)
         for command in commands:
             self._commands.append(command)
@@ -114,6 +117,16 @@ class Chunk:
             "headers_dropped", event_id=event.event_id, topic=event.topic, reason=reason
         )
         return plain
+
+
+@cache  # once per process
+def _warn_of_another_broker() -> None:
+    _log.warning(
+        "task_for_another_broker",
+        reason="tasks that were written for another broker are delivered to Redis",
+        remedy="if their workers do not read this Redis, give them their own table and"
+        " relay",
+    )
 
 
 def refusal_of(event: Event, reason: str, remedy: str) -> RecordRefused:

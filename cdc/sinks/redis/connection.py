@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 _CONNECT_LIMIT_S: Final = 10.0
 _DENIALS: Final = ("NOPERM", "ACL failure", "user executing the script")
 _GRANT: Final = (
-    "give the user these ACL rules: +@read +@write +@scripting +@connection +info"
+    "give the user these ACL rules: +@read +@write +@scripting +@connection +info +time"
     " +publish &* ~walferry:*, and a ~pattern for its streams and queues"
 )
 

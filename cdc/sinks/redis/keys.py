@@ -36,8 +36,8 @@ def state_key(relay: str, state_id: str) -> str:
     return f"{_PREFIX}{relay}:state:{state_id}"
 
 
-def check_stream_name(name: str) -> str | None:
-    """Return what is wrong with a stream's name, or None."""
+def check_key(name: str) -> str | None:
+    """Return what is wrong with the name of a stream or queue, or None."""
     if name.startswith(_PREFIX):
         return f"keys that begin with {_PREFIX} are reserved for the relay's state"
     return any_name(name)

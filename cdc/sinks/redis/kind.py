@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from cdc.outbox import Template
 from cdc.sinks.interface import Naming
 from cdc.sinks.kind import SinkKind
-from cdc.sinks.redis.keys import check_stream_name
+from cdc.sinks.redis.keys import check_key
 from cdc.sinks.redis.settings import RedisSettings
 
 if TYPE_CHECKING:
@@ -18,11 +18,11 @@ _NEEDS_HEADERS: Final = "it is a Celery task: set CDC_OUTBOX__COLUMNS__HEADERS=h
 
 def _naming(_settings: RedisSettings, outbox: OutboxNaming) -> Naming:
     no_finished = "" if outbox.has_headers_column else _NEEDS_HEADERS
-    return Naming(outbox.topic, check_stream_name, no_finished)
+    return Naming(outbox.topic, check_key, no_finished)
 
 
 def _check_topic(template: str) -> None:
-    if wrong := check_stream_name(Template.parse(template).text):
+    if wrong := check_key(Template.parse(template).text):
         raise ValueError(wrong)
 
 
@@ -31,5 +31,8 @@ KIND: Final = SinkKind(
     settings=RedisSettings,
     naming=_naming,
     check_topic=_check_topic,
-    sentences={"redis_not_durable": "{reason}", "redis_lost_writes": "{reason}"},
+    sentences=dict.fromkeys(
+        ("redis_not_durable", "redis_lost_writes", "task_for_another_broker"),
+        "{reason}",
+    ),
 )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import secrets
 import time
@@ -50,6 +51,8 @@ class RedisPositions(TablePositions):
         self._settings = settings
         self._relay = relay
         self._last: StoredPosition | None = None
+        self._stored_losses: dict[str, int] = {}
+        self._turn = asyncio.Lock()
         self.receipt = Receipt(state_id=secrets.token_hex(4))
         self.make_durable: Callable[[], Awaitable[Receipt]] | None = None
         self.losses: dict[str, int] = {}
@@ -67,25 +70,28 @@ class RedisPositions(TablePositions):
 
     async def write(self, kept: StoredPosition) -> None:
         """Wait for the durability barrier, and then store the position."""
-        if kept.name != self._relay:
-            await super().write(kept)
-            return
-        receipt = await self.make_durable() if self.make_durable else self.receipt
-        document = kept.document
-        with suppress(ValueError):  # an unreadable position is the relay's to report
-            if self.losses:
-                # The new receipt erases the evidence, so the alarm must not come later.
-                position = parse(document)
-                lost = lost_topics(position, self.losses, time.time() * 1000)
-                document = position.with_recovery(lost_topics=lost).document()
-        members = {**json.loads(document), _MEMBER: asdict(receipt)}
-        await super().write(kept._replace(document=json.dumps(members).encode()))
-        self._last, self.receipt = kept, receipt
+        async with self._turn:
+            await (self._store if kept.name == self._relay else super().write)(kept)
 
     async def store_losses(self) -> None:
-        """Store the alarm now: a crash, or later appends, would hide the loss."""
-        if self._last is not None:
-            await self.write(self._last)
+        """Store new losses now: an idle relay writes no position, and may crash."""
+        async with self._turn:
+            if self._last is not None and self.losses != self._stored_losses:
+                await self._store(self._last)
+
+    async def _store(self, kept: StoredPosition) -> None:
+        receipt = await self.make_durable() if self.make_durable else self.receipt
+        document, losses = kept.document, dict(self.losses)
+        if losses:
+            # The new receipt erases the evidence, so the alarm must not come later.
+            with suppress(ValueError):  # the relay reports an unreadable position
+                position = parse(document)
+                lost = lost_topics(position, losses, time.time() * 1000)
+                document = position.with_recovery(lost_topics=lost).document()
+        members = {**json.loads(document), _MEMBER: asdict(receipt)}
+        self._last = None  # a write whose outcome is unknown must not be undone
+        await super().write(kept._replace(document=json.dumps(members).encode()))
+        self._last, self.receipt, self._stored_losses = kept, receipt, losses
 
     async def newest_published(self) -> str:
         async with connect(self._settings) as connection:

@@ -47,6 +47,7 @@ class Session:
 
     Attributes:
         receipt: includes the appends that are not durable yet.
+        durable: the receipt as of the last durability barrier.
         trouble: why appending is paused; empty if it is not.
 
     """
@@ -68,7 +69,7 @@ class Session:
         self._on_deleted = on_deleted
         self._owner = self._history = ""
         self._appended = b""
-        self.receipt = self._durable = receipt
+        self.receipt = self.durable = receipt
         self.trouble = ""
 
     async def claim(self, history: str) -> list[str]:
@@ -82,8 +83,8 @@ class Session:
             self._appended = position
         serial = int(count or 0)
         lost = self.receipt.lost_topics(serial)
-        self._durable = self.receipt.rewound(serial)
-        self.receipt = self._durable.after(serial, ())
+        self.durable = self.receipt.rewound(serial)
+        self.receipt = self.durable.after(serial, ())
         return lost
 
     def has(self, event: Event) -> bool:
@@ -125,9 +126,9 @@ class Session:
     async def make_durable(self) -> Receipt:
         """Wait for the barrier; return the receipt that it covers."""
         receipt = self.receipt
-        if not self._owner or receipt.serial > self._durable.serial:
+        if not self._owner or receipt.serial > self.durable.serial:
             await self._barrier.wait(self._touch)
-        self._durable = receipt
+        self.durable = receipt
         return receipt
 
     async def verify(self) -> None:

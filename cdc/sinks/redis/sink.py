@@ -174,14 +174,16 @@ class RedisSink(Sink):
                 )
             lost = await session.claim(self.history)
             positions.make_durable = session.make_durable
-            if lost:
-                self._note_lost(lost)
-                await positions.store_losses()
+            self._note_lost(lost)
+            await positions.store_losses()
         self._session, self._barrier = session, barrier
         self.durability = str(barrier.durability)
         self._monitor = self._spawn(self._watch(connection, session))
 
     def _reset(self) -> None:
+        if self._session is not None and self.is_leader:
+            # Recovery stores its position after it has left the sink.
+            self._positions.receipt = self._session.durable
         self._session = self._appending = self._positions.make_durable = None
         self.is_leader, self.before_send, self.durability = False, None, ""
 
@@ -205,6 +207,7 @@ class RedisSink(Sink):
             await session.verify()
             if self.is_leader:
                 self._note_lost(await trimming.step())
+                await self._positions.store_losses()
 
     def _note_lost(self, topics: Iterable[str]) -> None:
         losses = self._positions.losses

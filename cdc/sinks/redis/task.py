@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from pydantic import BaseModel, Field, ValidationError
 
 from cdc.outbox.headers import PREBUILT_HEADER
+from cdc.sinks.redis.keys import check_key
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -91,6 +92,11 @@ class Task:
         self._message = _message(event, header)
 
     @property
+    def is_for_redis(self) -> bool:
+        """Whether the service's broker was Redis when it wrote the row."""
+        return self._header.redis is not None
+
+    @property
     def bindings_key(self) -> str:
         """The set that binds queues to its exchange; empty if it needs none."""
         exchange, transport = self._header.exchange, self._transport
@@ -113,11 +119,10 @@ class Task:
         number = priority if isinstance(priority, int) else 0
         step = steps[bisect(steps, max(0, min(number, _MAX_PRIORITY))) - 1]
         suffix = f"{transport.separator}{step}" if step else ""
-        return [
-            ["LPUSH", transport.prefix + queue + suffix, self._message]
-            for queue in queues
-            if queue
-        ]
+        keys = [transport.prefix + queue + suffix for queue in queues if queue]
+        for wrong in filter(None, map(check_key, keys)):
+            raise ValueError(wrong)
+        return [["LPUSH", key, self._message] for key in keys]
 
     def _bound(self, members: Iterable[bytes]) -> list[str]:
         transport, key = self._transport, self._header.routing_key

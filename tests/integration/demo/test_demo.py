@@ -32,6 +32,7 @@ SUMMARY = re.compile(
         ("kafka", "slot"),
         ("rabbitmq", "polling"),
         pytest.param("http", "polling", marks=pytest.mark.slow),
+        pytest.param("redis", "slot", marks=pytest.mark.slow),
     ],
 )
 async def test_demo_finishes_and_receives_every_event(sink: str, source: str) -> None:

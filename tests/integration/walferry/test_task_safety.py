@@ -122,11 +122,11 @@ def test_strict_mode_applies_to_task_bodies_but_not_to_callbacks(topic):
 @pytest.mark.parametrize(
     "settings",
     [
-        {"broker_url": "redis://:secret@127.0.0.1:1/0"},
+        {"broker_url": "sentinel://:secret@127.0.0.1:1/0"},
         {"broker_url": "sqs://127.0.0.1:1"},
         {"broker_url": f"{NO_BROKER};rediss://127.0.0.1:1"},
-        {"broker_write_url": "redis+socket:///none"},
-        {"broker_transport": "redis"},
+        {"broker_write_url": "filesystem://"},
+        {"broker_transport": "sqs"},
     ],
 )
 def test_unsupported_broker_fails_at_startup_and_in_django_checks(database, settings):

@@ -216,3 +216,22 @@ def test_ordering_key_can_be_replaced_or_removed() -> None:
 
     assert ordering_keys(with_ordering_key(message, 7)) == {"7"}
     assert ordering_keys(with_ordering_key(message, None)) == set()
+
+
+@pytest.mark.parametrize("typed", [str, str.encode], ids=["text", "bytes"])
+def test_redis_entry_is_read_with_or_without_its_stream_and_id(typed: Any) -> None:
+    named = {"cdc.key": "4711", "cdc.payload": "{}", "id": ID, "cdc.null": "note"}
+    fields = {typed(name): typed(value) for name, value in named.items()}
+
+    whole = read((typed("orders"), typed("17-0"), fields))
+
+    assert whole == Message(
+        topic="orders",
+        key=b"4711",
+        value=b"{}",
+        headers=(("id", ID.encode()),),
+        place="orders, entry 17-0",
+        ordered_by="orders 4711",
+    )
+    for part in (read((typed("17-0"), fields)), read(fields)):
+        assert (part.key, part.value, event_id(part)) == (b"4711", b"{}", ID)

@@ -1,0 +1,267 @@
+"""Each event is appended once, and confirmed only when Redis has made it durable."""
+
+import asyncio
+import shutil
+import signal
+
+import pytest
+from redis.asyncio import Redis
+
+from tests.servers.redis import redis_server
+from tests.waiting import eventually
+
+pytestmark = [pytest.mark.postgres, pytest.mark.redis]
+slow = pytest.mark.slow
+
+PUBLISHED = "walferry_events_published_total"
+
+
+async def status_when(relay, condition):
+    async def matching():
+        code, _ = await relay.get("/status")
+        assert code == 200
+        status = await relay.status()
+        assert condition(status), status
+        return status
+
+    return await eventually(matching, 60)
+
+
+def reports_loss(status):
+    return any("are gone" in one["reason"] for one in status["problems"])
+
+
+@pytest.mark.parametrize(
+    ("flavor", "source"),
+    [("valkey", "slot"), pytest.param("redis", "polling", marks=slow)],
+)
+async def test_kills_inside_a_transaction_duplicate_nothing(shop_on, flavor, source):
+    shop = await shop_on(flavor)
+    if source == "polling":
+        shop.settings["CDC_SOURCE"] = source
+        await shop.cdc("init", "--upgrade", "--yes")
+        await shop.cdc("init", "--yes")
+    await shop.commit(9000)
+    for reached in (1, 5000):
+
+        async def has_progressed(reached=reached):
+            return await shop.client.xlen(shop.stream) >= reached
+
+        async with shop.relay():
+            await eventually(has_progressed, 60)
+    await shop.commit(1)
+    async with shop.relay():
+        await shop.has_each_once()
+
+
+@pytest.mark.parametrize(
+    ("flavor", "settings", "durability"),
+    [
+        ("redis", {}, "fsync"),
+        ("redis", {"appendonly": "no"}, "memory"),
+        ("redis", {"rename-command": 'CONFIG ""'}, "fsync"),
+        pytest.param("debian", {}, "delay", marks=slow),
+        pytest.param("redis", {"appendfsync": "no"}, "memory", marks=slow),
+        pytest.param("valkey", {}, "delay", marks=slow),
+        pytest.param("valkey", {"appendfsync": "always"}, "fsync", marks=slow),
+    ],
+)
+async def test_status_names_the_durability(shop_on, flavor, settings, durability):
+    shop = await shop_on(flavor, settings)
+    if flavor == "debian" and (await shop.client.info())["redis_version"] > "7.1":
+        durability = "fsync"
+    await shop.commit(3)
+    async with shop.relay() as relay:
+        await relay.streaming()
+        status = await relay.status()
+        await shop.has_each_once()
+        assert await relay.stop() == 0
+
+    assert (status["delivery"], status["durability"]) == ("exactly_once", durability)
+    assert await shop.stored_events() == 3
+    assert ("redis_not_durable" in relay.stderr) == (durability == "memory")
+
+
+async def test_events_lost_before_their_fsync_are_resent(shop_on, tmp_path):
+    """The relay cannot see that the server never syncs, so it waits for that."""
+    shop = await shop_on("redis", {"rename-command": 'CONFIG ""'})
+    await shop.commit(5)
+    async with shop.relay() as relay:
+        await shop.has_each_once()
+        assert await relay.stop() == 0
+    shop.server.stop()
+    synced = shop.server.folder / "appendonlydir"
+    shutil.copytree(synced, tmp_path / "synced")
+    shop.server.settings["appendfsync"] = "no"
+    shop.server.start()
+
+    async with shop.relay() as relay:
+        await relay.streaming()
+        await shop.commit(5)
+        await shop.has_each_once()
+        await status_when(relay, lambda status: "an fsync" in status["reason"])
+        assert await shop.stored_events() == 5
+
+        shop.server.kill()
+        shutil.rmtree(synced)
+        shutil.copytree(tmp_path / "synced", synced)
+        shop.server.settings["appendfsync"] = "everysec"
+        await asyncio.to_thread(shop.server.start)
+        await shop.stores_all()
+        await shop.has_each_once()
+        assert not reports_loss(await relay.status())
+
+
+@slow
+async def test_failover_to_a_lagging_replica_loses_nothing(shop_on, proxy):
+    shop = await shop_on("redis", {"appendonly": "no", "repl-diskless-sync-delay": "0"})
+    feed = await proxy("127.0.0.1", shop.server.port)
+    follow = {"replicaof": f"127.0.0.1 {feed.port}", "appendonly": "no"}
+    with redis_server("redis", follow) as replica:
+        async with shop.relay(CDC_REDIS__MIN_REPLICAS="1") as relay:
+            await shop.commit(5)
+            await shop.has_each_once()
+            await shop.stores_all()
+            assert (await relay.status())["durability"] == "replicas"
+            await feed.cut()
+            await shop.commit(5)
+            await shop.has_each_once()
+            await status_when(relay, lambda status: "1 replica" in status["reason"])
+        shop.server.kill()
+
+        async with Redis.from_url(replica.url) as shop.client:
+            await shop.client.replicaof("NO", "ONE")
+            assert await shop.numbers() == [*range(5)]
+            async with shop.relay(CDC_REDIS__URL=replica.url) as relay:
+                await relay.streaming()
+                await shop.has_each_once()
+                assert not reports_loss(await relay.status())
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        "restart",
+        "delete",
+        *(pytest.param(one, marks=slow) for one in ("rewind", "flush")),
+    ],
+)
+async def test_lost_events_are_reported_and_can_be_replayed(shop_on, fault):
+    shop = await shop_on("redis", {"appendonly": "no"})
+    async with shop.relay() as relay:
+        await relay.streaming()
+        await shop.commit(3, about="customer")
+        await relay.shows(PUBLISHED, 3)
+        if fault == "rewind":
+            await shop.client.save()
+        await shop.commit(4)
+        await relay.shows(PUBLISHED, 7)
+        assert await relay.stop() == 0
+
+    async with shop.relay() as relay:
+        await relay.streaming()
+        if fault == "flush":
+            await shop.client.flushall()
+        elif fault == "delete":
+            await shop.client.delete(shop.stream)
+        else:
+            shop.server.kill()
+            await asyncio.to_thread(shop.server.start)
+        status = await status_when(relay, lambda s: reports_loss(s) and s["ready"])
+
+        async def is_stored():
+            query = "SELECT position -> 'lost_topics' FROM walferry_position"
+            return await shop.source.value(query)
+
+        await eventually(is_stored)
+
+    lost = str(status["problems"])
+    assert shop.stream in lost
+    assert ("customer" in lost) == (fault in ("restart", "flush"))
+    assert "are gone" in await shop.cdc("status", code=8)
+    assert (await shop.ask("audit", code=7))["losses"]
+    await shop.cdc("replay", "--since", "1970-01-01", "--yes")
+    assert await shop.numbers() == [3, 4, 5, 6]
+
+
+async def test_relay_pauses_before_maxmemory_and_resumes(shop):
+    used = (await shop.client.info("memory"))["used_memory"]
+    await shop.client.config_set("maxmemory", 2 * used + (4 << 20))
+    await shop.commit(2000, padding=10_000)
+    async with shop.relay() as relay:
+        await status_when(relay, lambda status: "maxmemory" in status["reason"])
+        assert await shop.client.xlen(shop.stream) < 2000
+        assert await shop.client.set("a worker's write", "succeeds")
+
+        await shop.client.config_set("maxmemory", 0)
+        await relay.streaming()
+        await relay.shows(PUBLISHED, 2000)
+    await shop.has_each_once()
+
+
+async def test_key_of_another_type_stops_the_batch_without_duplicates(shop):
+    await shop.client.set("outbox.event.taken", "text")
+    await shop.commit(3)
+    await shop.commit(1, about="taken")
+    await shop.commit(3)
+    async with shop.relay() as relay:
+        assert await relay.exited() == 5
+    assert "rename or delete that key" in relay.stderr
+    assert await shop.numbers() == [0, 1, 2]
+
+    await shop.client.delete("outbox.event.taken")
+    async with shop.relay() as relay:
+        await relay.streaming()
+        await shop.stores_all()
+        assert not reports_loss(await relay.status())
+    assert await shop.numbers() == [0, 1, 2, 4, 5, 6]
+    assert await shop.numbers("outbox.event.taken") == [3]
+
+
+@slow
+async def test_frozen_server_times_out_and_duplicates_nothing(shop):
+    async with shop.relay(CDC_REDIS__TIMEOUT_S="3") as relay:
+        await relay.streaming()
+        shop.server.send(signal.SIGSTOP)
+        await shop.commit(5)
+        await status_when(relay, lambda status: "no reply" in status["reason"])
+        shop.server.send(signal.SIGCONT)
+        await shop.commit(5)
+        await shop.has_each_once()
+
+
+@slow
+async def test_parked_events_are_appended_by_a_retry(shop):
+    await shop.client.set(shop.stream, "text")
+    async with shop.relay(CDC_ON_REFUSED="park") as relay:
+        await relay.streaming()
+        await shop.commit(2)
+        await relay.shows("walferry_parked_events", 2)
+        await shop.client.delete(shop.stream)
+        await shop.cdc("parked", "retry", "--all")
+        await shop.commit(2)
+        await shop.has_each_once()
+        assert not reports_loss(await relay.status())
+
+
+@slow
+async def test_relays_with_one_name_on_two_servers_share_a_redis(shop, source_of):
+    other = await source_of("15", "pgoutput")
+    await other.create_outbox()
+    theirs = {
+        "CDC_POSTGRES__DSN": other.dsn,
+        "CDC_SLOT__NAME": other.slot,
+        "CDC_SLOT__PUBLICATION": other.publication,
+    }
+    async with (
+        shop.relay(CDC_NAME="a") as one,
+        shop.relay(CDC_NAME="a", **theirs) as two,
+    ):
+        await one.streaming()
+        await two.streaming()
+        await shop.commit(3)
+        await other.insert_event("customer")
+        await one.shows(PUBLISHED, 3)
+        await two.shows(PUBLISHED, 1)
+
+    assert "retrying" not in one.stderr + two.stderr

@@ -1,0 +1,154 @@
+"""Checks, access, trimming, audit, trace and destroy with the Redis sink."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from cdc.local import PortLease
+from tests.servers.certificates import make_certificate
+from tests.waiting import eventually
+
+pytestmark = [pytest.mark.postgres, pytest.mark.redis]
+
+GUIDE = Path(__file__).parents[4] / "docs" / "redis.md"
+
+
+async def deliver(shop, count, **settings):
+    async with shop.relay(**settings) as relay:
+        await relay.streaming()
+        await shop.commit(count)
+        await shop.has_each_once()
+        assert await relay.stop() == 0
+
+
+@pytest.mark.parametrize(
+    ("flavor", "settings", "named"),
+    [
+        (
+            "redis",
+            {"maxmemory": "1gb", "maxmemory-policy": "allkeys-lru"},
+            "allkeys-lru",
+        ),
+        ("redis", {"cluster-enabled": "yes"}, "Redis Cluster"),
+        ("valkey", {"cluster-enabled": "yes"}, "Redis Cluster"),
+        ("redis", {"requirepass": "hunter2"}, "refuses the login"),
+    ],
+)
+async def test_unusable_server_is_refused_by_name(shop_on, flavor, settings, named):
+    with PortLease() as bus:
+        shop = await shop_on(flavor, {"cluster-port": str(bus.port), **settings})
+
+        assert named in await shop.cdc("run", code=3)
+        assert named in await shop.cdc("check", code=3)
+
+
+@pytest.mark.slow
+async def test_policy_that_begins_to_evict_stops_the_relay(shop_on):
+    shop = await shop_on("redis", {"maxmemory": "1gb"})
+    async with shop.relay() as relay:
+        await relay.streaming()
+        await shop.client.config_set("maxmemory-policy", "allkeys-lfu")
+        assert await relay.exited() == 3
+
+    await shop.client.execute_command(re.search(r"CONFIG SET [\w -]+", relay.stderr)[0])
+    await deliver(shop, 1)
+
+
+async def test_documented_user_works_over_tls(shop_on, tmp_path):
+    certificate = make_certificate(tmp_path)
+    key, password = tmp_path / "redis.key", tmp_path / "password"
+    key.write_text(certificate.key)
+    password.write_text("p@ss/word\n")
+    with PortLease() as lease:
+        tls = {"tls-cert-file": certificate.ca_file, "tls-key-file": key}
+        tls |= {"tls-port": lease.port, "tls-auth-clients": "no"}
+        shop = await shop_on("debian", tls)
+    rules = re.search(r"^ACL SETUSER .*", GUIDE.read_text(), re.MULTILINE)[0]
+    await shop.client.execute_command(*rules.replace("PASSWORD", "p@ss/word").split())
+    shop.settings["CDC_REDIS__URL"] = f"rediss://walferry@127.0.0.1:{lease.port}"
+    shop.settings["CDC_REDIS__PASSWORD_FILE"] = str(password)
+
+    assert "CDC_REDIS__CAFILE" in await shop.cdc("check", code=3)
+    shop.settings["CDC_REDIS__CAFILE"] = str(certificate.ca_file)
+    await deliver(shop, 3)
+    await shop.cdc("check")
+    url = {"CDC_REDIS__URL": "redis://:hunter2@127.0.0.1:1"}
+    assert "hunter2" not in await shop.cdc("config", **url)
+    await shop.cdc("audit")
+    assert "denies access" in await shop.cdc("check", code=3, CDC_OUTBOX__TOPIC="other")
+
+
+async def test_trimming_keeps_what_a_group_still_needs(shop):
+    client, stream = shop.client, shop.stream
+    await client.xgroup_create(stream, "billing", "0", mkstream=True)
+    await deliver(shop, 300)
+    ((_, read),) = await client.xreadgroup("billing", "a", {stream: ">"}, count=250)
+    ids = [entry_id for entry_id, _ in read]
+
+    async def begins_at(number):
+        async def check():
+            assert await shop.numbers() == [*range(number, 300)]
+            return True
+
+        await eventually(check)
+
+    async def is_explained():
+        report = await shop.ask("audit", CDC_REDIS__KEEP_S="0.01")
+        return report["counts"]["expired"] == 300
+
+    async with shop.relay(CDC_REDIS__KEEP_S="0.01", CDC_STATUS_INTERVAL_S="0.2"):
+        await client.xack(stream, "billing", *ids[:120], *ids[121:])
+        await begins_at(120)
+        await client.xack(stream, "billing", ids[120])
+        await begins_at(250)
+        await client.xgroup_destroy(stream, "billing")
+        await begins_at(300)
+        await eventually(is_explained, 60)
+
+
+async def test_audit_and_trace_read_the_stream(shop):
+    client, stream = shop.client, shop.stream
+    await shop.source.execute("ALTER TABLE outbox ADD IF NOT EXISTS headers jsonb")
+    await shop.source.execute(
+        """ALTER TABLE outbox ALTER headers SET DEFAULT '{"a": null}'"""
+    )
+    await client.xgroup_create(stream, "billing", "0", mkstream=True)
+    await client.xadd(stream, {"another": b"producer\xff"})
+    async with shop.relay(CDC_STATUS_INTERVAL_S="0.2") as relay:
+        await relay.streaming()
+        await shop.commit(50)
+
+        async def is_verified():
+            report = await shop.ask("audit")
+            return report["result"] == "clean" and report["counts"]["verified"] == 50
+
+        await eventually(is_verified, 60)
+        entry_id, fields = (await client.xrange(stream))[10]
+        trace = await shop.cdc("trace", fields[b"id"].decode())
+        assert f"offset {entry_id.decode()}" in trace
+        assert "billing" in trace
+
+        await client.xdel(stream, entry_id)
+        # Until the horizon has passed its transaction, it counts as pending.
+        report = await eventually(lambda: shop.ask("audit", code=7), 60)
+        assert report["counts"]["missing"] == 1
+        assert await relay.stop() == 0
+
+
+async def test_resnapshot_omits_what_the_stream_has(shop):
+    await deliver(shop, 5)
+    await shop.source.drop_slot()
+    await shop.commit(5)
+
+    await shop.cdc("resnapshot", "--all", "--yes")
+    await deliver(shop, 5)
+
+
+async def test_destroy_leaves_only_the_streams(shop):
+    await deliver(shop, 3)
+
+    await shop.cdc("destroy", "--yes")
+
+    assert await shop.client.keys() == [shop.stream.encode()]
+    assert await shop.numbers() == [0, 1, 2]

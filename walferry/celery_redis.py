@@ -1,0 +1,93 @@
+"""Describes where kombu's Redis transport would put a message. Does no I/O.
+
+The relay cannot know the service's transport options, and a wrong key would fill a list
+that no worker reads. So each task's row carries them.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from kombu.transport.virtual.exchange import TopicExchange
+
+from walferry.errors import UsageError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from walferry.amqp import Message
+
+
+def redis_route(
+    broker: Any, task: str, message: Message, declared: Sequence[Any]
+) -> dict[str, object]:
+    """Return the ``redis`` object of a row.
+
+    Args:
+        broker: the app's kombu connection.
+        task: the task's name.
+        message: the task, or a monitoring event about it.
+        declared: the queues that Celery would have declared before sending it.
+
+    """
+    options = broker.transport_options
+    database = str(broker.virtual_host or "").strip("/") or "0"
+    if not database.isdecimal():
+        raise UsageError(
+            f"task {task} cannot be sent: broker_url must end with a database number"
+        )
+    route: dict[str, object] = {"database": int(database)}
+    names = {"prefix": "global_keyprefix", "separator": "sep"}
+    route |= {ours: options[name] for ours, name in names.items() if options.get(name)}
+    if steps := options.get("priority_steps"):
+        route["priority_steps"] = list(steps)
+    if not message.is_mandatory:
+        route["channel"] = _channel(options, database, message)
+    elif message.exchange:
+        route["bindings"] = [
+            binding
+            for queue in declared
+            for binding in _bindings(queue, message.exchange)
+        ]
+    return route
+
+
+def refuse_broadcast(
+    task: str, exchange: str, options: Mapping[str, Any], queues: Sequence[Any]
+) -> None:
+    """Raise UsageError if the task's options or queues make its exchange a fanout."""
+    if not exchange:
+        return
+    known: list[Any] = [options.get("exchange")]
+    for queue in (options.get("queue"), *queues):
+        bound = (queue, *getattr(queue, "bindings", ()))
+        known += [getattr(one, "exchange", None) for one in bound]
+    types = {one.type for one in known if getattr(one, "name", None) == exchange}
+    if "fanout" in {*types, options.get("exchange_type")}:
+        raise UsageError(
+            f"task {task} is a broadcast task (exchange {exchange}), which Redis drops"
+            " while no worker listens, so the outbox cannot guarantee its delivery. To"
+            " send it directly, outside the transaction, pass outbox=False"
+        )
+
+
+def _bindings(queue: Any, exchange: str) -> list[tuple[str, str, str]]:
+    """Return a queue's bindings to an exchange: routing key, pattern and queue."""
+    found = []
+    for one in (queue, *getattr(queue, "bindings", ())):
+        own = getattr(one, "exchange", None)
+        if getattr(own, "name", None) == exchange:
+            key, is_topic = one.routing_key or "", one.exchange.type == "topic"
+            pattern = TopicExchange(None).key_to_pattern(key) if is_topic else ""
+            found.append((key, pattern, queue.name))
+    return found
+
+
+def _channel(options: Mapping[str, Any], database: str, message: Message) -> str:
+    """Return the Pub/Sub channel of a monitoring event."""
+    prefix = options.get("fanout_prefix", True)
+    if not isinstance(prefix, str):
+        prefix = "/{db}." if prefix else ""
+    channel = prefix.format(db=database) + message.exchange
+    has_key = message.routing_key and options.get("fanout_patterns", True)
+    return f"{channel}/{message.routing_key}" if has_key else channel
