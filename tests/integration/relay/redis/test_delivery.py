@@ -38,9 +38,9 @@ def reports_loss(status):
 async def test_kills_inside_a_transaction_duplicate_nothing(shop_on, flavor, source):
     shop = await shop_on(flavor)
     if source == "polling":
-        shop.settings["CDC_SOURCE"] = source
         await shop.cdc("init", "--upgrade", "--yes")
-        await shop.cdc("init", "--yes")
+        await shop.cdc("switch", source)
+        shop.settings["CDC_SOURCE"] = source
     await shop.commit(9000)
     for reached in (1, 5000):
 
