@@ -48,6 +48,7 @@ nav:
   - Sinks:
       - Kafka: kafka.md
       - RabbitMQ: rabbitmq.md
+      - Redis: redis.md
       - HTTP: http.md
       - JSON lines: jsonl.md
       - Custom sinks: own-sink.md

@@ -148,7 +148,7 @@ class Naming(NamedTuple):
 
 NO_TASKS: Final = (
     "it is a prebuilt AMQP message, such as a Celery task: tasks need their own table"
-    " and a relay with CDC_SINK=rabbitmq"
+    " and a relay with CDC_SINK=rabbitmq, or whichever broker their workers read"
 )
 """Published as an ordinary event, a task would be lost: no worker would read it."""
 
