@@ -11,11 +11,10 @@ from cdc.setup.debezium.placeholders import unresolved
 
 Value: TypeAlias = "str | bool | int | dict[str, str]"
 
-_ACCEPT: Final = (
-    "if consumers can accept the difference, change those options in a copy of the file"
-    " and import that"
+_RESOLVE: Final = (
+    "nothing was written; import a copy of the file with the values filled in, or"
+    f" {EXPORT}"
 )
-_RESOLVE: Final = f"import a copy of the file with the values filled in, or {EXPORT}"
 
 
 class Translation(NamedTuple):
@@ -33,7 +32,14 @@ class Unsupported(SettingsError):
 
     """
 
-    def __init__(self, message: str, lines: list[str], hint: str) -> None:
+    hint = (
+        "nothing was written; if consumers can accept the difference, change those"
+        " options in a copy of the file and import that"
+    )
+
+    def __init__(
+        self, message: str, lines: list[str], *, hint: str | None = None
+    ) -> None:
         super().__init__(message, hint=hint)
         self.lines = lines
 
@@ -138,10 +144,10 @@ class Report:
             )
             # Other rejections may follow from the default that replaced a placeholder.
             if any(why == unresolved(self.options.get(one, "")) for one, why in errors):
-                problem, hint = "cannot import these Debezium options", _RESOLVE
-            else:
-                problem, hint = "unsupported Debezium options", _ACCEPT
-            raise Unsupported(
-                f"{problem}: {listed}", lines, f"nothing was written; {hint}"
-            )
+                raise Unsupported(
+                    f"cannot import these Debezium options: {listed}",
+                    lines,
+                    hint=_RESOLVE,
+                )
+            raise Unsupported(f"unsupported Debezium options: {listed}", lines)
         return Translation(self.settings, lines)
