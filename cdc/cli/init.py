@@ -134,8 +134,8 @@ def init(
     if print_only:
         _print_sql(settings, new, upgrade=upgrade, is_proposal=bool(proposed))
     else:
-        _save(settings, given, new, upgrade=upgrade, yes=yes)
-        _create(settings, queues or (), upgrade=upgrade)
+        plan = _save(settings, given, new, upgrade=upgrade, yes=yes)
+        _create(settings, plan, queues or (), upgrade=upgrade)
 
 
 def _from_table(
@@ -188,8 +188,8 @@ def _save(
     *,
     upgrade: bool,
     yes: bool,
-) -> None:
-    """Show what is about to happen, get it confirmed, and save any new settings."""
+) -> Plan:
+    """Have the plan confirmed, save any new settings, and return the plan."""
     from cdc.settings.writing import add_to_file, as_toml
     from cdc.setup.plan import read_plan
     from cdc.wiring import sink_of, target_of
@@ -207,13 +207,14 @@ def _save(
         _point_to_outboxes(settings, given)
         _show(plan, settings, upgrade=upgrade, asks=not yes and sys.stdin.isatty())
         ask(f"Create {action}", yes=yes)
-        return
+        return plan
     echo(f"Settings for {given.toml}:", *_indented(as_toml(new).splitlines()))
     _preview(settings)
     _show(plan, settings, upgrade=upgrade, asks=not yes)
     confirm(f"Write {given.toml}, and create {action}", yes=yes)
     add_to_file(given.toml, new)
     echo(f"{given.toml} written")
+    return plan
 
 
 def _show(plan: Plan, settings: Settings, *, upgrade: bool, asks: bool) -> None:
@@ -246,12 +247,14 @@ def _show(plan: Plan, settings: Settings, *, upgrade: bool, asks: bool) -> None:
         )
 
 
-def _create(settings: Settings, queues: Sequence[str], *, upgrade: bool) -> None:
+def _create(
+    settings: Settings, plan: Plan, queues: Sequence[str], *, upgrade: bool
+) -> None:
     from cdc.setup.init import create_missing_objects, upgrade_outbox
     from cdc.wiring import sink_of
 
     if upgrade:
-        echo(*run_to_end(upgrade_outbox(settings)))
+        echo(*run_to_end(upgrade_outbox(settings, plan)))
         try:
             sink_of(settings)
         except SettingsError as exc:
@@ -259,7 +262,8 @@ def _create(settings: Settings, queues: Sequence[str], *, upgrade: bool) -> None
             print_warning(f"only the tables were set up: {exc}")
             return
     echo(
-        *run_to_end(create_missing_objects(settings, queues)) or ["nothing was missing"]
+        *run_to_end(create_missing_objects(settings, queues, plan))
+        or ["nothing was missing"]
     )
 
 

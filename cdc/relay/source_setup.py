@@ -43,5 +43,5 @@ class SourceSetup(Protocol):
 
         """
 
-    async def init(self, positions: PositionStore) -> list[str]:
-        """Execute the plan for the current catalog; return a line for each change."""
+    async def init(self, positions: PositionStore, approved: Plan | None) -> list[str]:
+        """Execute the plan, if it is within the approved one; return what was done."""

@@ -11,7 +11,7 @@ from cdc.setup.plan import UP_TO_DATE
 from cdc.sinks.stores.parking_table import TableParking
 from cdc.sources.registry import setup_of
 from cdc.table.requirements.init import refuse_unsuitable_tables, table_steps
-from cdc.table.requirements.plan import execute, read_catalog
+from cdc.table.requirements.plan import Plan, execute, read_catalog
 from cdc.wiring import relay_of, sink_of
 from slots.errors import SlotError
 from slots.postgres import connect
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 async def create_missing_objects(
-    settings: Settings, queues: Sequence[str] = ()
+    settings: Settings, queues: Sequence[str] = (), approved: Plan | None = None
 ) -> list[str]:
     """Create the objects that the sink and source lack; return a line for each."""
     config, sink = relay_of(settings), sink_of(settings)
@@ -44,7 +44,7 @@ async def create_missing_objects(
         # `cdc parked park` needs it, and the relay's role may not create tables.
         with suppress(CdcError, SlotError):
             done += await sink.parking.make()
-    return done + await setup_of(settings).init(positions)
+    return done + await setup_of(settings).init(positions, approved)
 
 
 def with_queues(sink: Sink) -> Sink:
@@ -57,11 +57,12 @@ def with_queues(sink: Sink) -> Sink:
     return sink
 
 
-async def upgrade_outbox(settings: Settings) -> list[str]:
+async def upgrade_outbox(settings: Settings, approved: Plan) -> list[str]:
     """Create the outbox tables, or add ``txid`` and ``seq``; return what was done."""
     config = relay_of(settings)
     async with await connect(config.target) as connection:
         catalog = await read_catalog(connection, config.source)
         await refuse_unsuitable_tables(catalog, config.source)
         steps = await table_steps(catalog, config.source, upgrade=True)
+        Plan(steps).require_within(approved)
         return await execute(connection, steps) or [UP_TO_DATE]

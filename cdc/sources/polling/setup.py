@@ -105,7 +105,7 @@ class PollingSetup:
             )
         return ok(name, f"{relay} is at event number {stored.end_lsn:d}")
 
-    async def init(self, positions: PositionStore) -> list[str]:
+    async def init(self, positions: PositionStore, approved: Plan | None) -> list[str]:
         """Create what is missing, and record the point from which rows are polled."""
         config = self._config
         async with open_connection(config) as connection, positions:
@@ -113,7 +113,7 @@ class PollingSetup:
             if stored is not None:
                 await require_own_polls(connection, config, stored, is_leader=False)
             await refuse_slot_relay(connection, config, stored)
-            done, start = await _prepare(connection, config)
+            done, start = await _prepare(connection, config, approved)
             if stored is None and not await _has_polls(connection, config):
                 await refuse_restored_rows(connection, config.source.tables)
             if stored is not None or not (started := await execute(connection, start)):
@@ -184,7 +184,7 @@ async def prepare_tables(connection: Connection, config: RelayConfig) -> list[st
 
 
 async def _prepare(
-    connection: Connection, config: RelayConfig
+    connection: Connection, config: RelayConfig, approved: Plan | None = None
 ) -> tuple[list[str], Sequence[Step]]:
     """Execute the plan up to its start; return what was done, and the other steps."""
     await identify(connection)
@@ -193,6 +193,7 @@ async def _prepare(
     await refuse_unsuitable_tables(catalog, config.source)
     refuse_failures(table_requirements(catalog.existing, config.source))
     plan = await _plan(catalog, config, catalog.server.role)
+    plan.require_within(approved)
     done = await execute(connection, [*plan.tables, *plan.objects])
     refuse_failures(await check_polling(connection, config))
     return done, plan.start

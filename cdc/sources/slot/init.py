@@ -88,6 +88,7 @@ async def init(
     config: SourceConfig,
     *,
     with_slot: bool = True,
+    approved: Plan | None = None,
     slot_timeout_s: float = SLOT_TIMEOUT_S,
 ) -> list[str]:
     """Execute the plan; return what was done. A rerun resumes after a failure.
@@ -107,10 +108,13 @@ async def init(
             found = coverage(catalog.existing, config, server.version)
             refuse_failures(one for one in found if one.name.startswith("outbox."))
         steps = await plan(catalog, config, slot_timeout_s=slot_timeout_s)
+        if not with_slot:
+            steps = steps._replace(start=())
+        steps.require_within(approved)
         done = await execute(connection, [*steps.tables, *steps.objects])
         tables = await read_tables(connection, config.tables, config.publication)
         refuse_failures(coverage(tables, config, server.version))
-        return done + await execute(connection, steps.start if with_slot else ())
+        return done + await execute(connection, steps.start)
 
 
 async def _publication_steps(

@@ -77,7 +77,7 @@ class ReplicationSetup:
             judged = missing
         return [judged if one is missing else one for one in results]
 
-    async def init(self, positions: PositionStore) -> list[str]:
+    async def init(self, positions: PositionStore, approved: Plan | None) -> list[str]:
         """Create outbox tables, publication and slot.
 
         Raises SlotGone if the slot is missing while a position is stored: a new one
@@ -96,12 +96,12 @@ class ReplicationSetup:
         if known is not None and slot is None:
             if known.polling.poll is None:
                 # Every way to recover needs the tables and the publication.
-                await init(config.target, source, with_slot=False)
+                await init(config.target, source, with_slot=False, approved=approved)
                 async with inspect(config, positions) as state:
                     verify_database(known, state.server)
             raise _slot_gone(config, known)
         with_slot = slot is not None or not config.first_snapshot
-        done = await init(config.target, source, with_slot=with_slot)
+        done = await init(config.target, source, with_slot=with_slot, approved=approved)
         is_new = slot is None and with_slot
         if slot and not known and source.uses_publication:
             advanced = await skip_undecodable(

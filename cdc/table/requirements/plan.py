@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from cdc.errors import RequirementMissing
 from cdc.table.catalog.server import read_server
 from cdc.table.catalog.statements import identifier
 from cdc.table.catalog.tables import read_tables
@@ -72,6 +73,25 @@ class Plan(NamedTuple):
     @property
     def steps(self) -> list[Step]:
         return [step for part in self for step in part]
+
+    @property
+    def pending(self) -> frozenset[str]:
+        """The statements that executing the plan would run."""
+        return frozenset(one for step in self.steps if step.run for one in step.sql)
+
+    def require_within(self, approved: Plan | None) -> None:
+        """Raise RequirementMissing if this plan runs a statement that was not approved.
+
+        A plan is read again before it runs, because the database can change while the
+        user decides. It may have become shorter, but nothing else.
+        """
+        if approved is not None and (added := self.pending - approved.pending):
+            statements = " ".join(" ".join(sorted(added)).split())
+            raise RequirementMissing(
+                "the database has changed since the plan was shown, and now also"
+                f" needs: {statements}",
+                hint="run the command again to review the new plan",
+            )
 
 
 async def execute(connection: Connection, steps: Iterable[Step]) -> list[str]:

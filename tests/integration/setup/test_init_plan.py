@@ -8,6 +8,7 @@ import pytest
 
 from tests.integration.setup.test_check_and_print import PUBLISHED, as_dba, insert
 from tests.relays.process import RelayProcess
+from tests.relays.terminal import Terminal
 from tests.released.capture import CUSTOM_SINK
 
 pytestmark = pytest.mark.postgres
@@ -34,6 +35,33 @@ async def test_unpublished_columns_are_listed_with_a_working_setting(project):
     assert "header  tenant: a" in again
     assert "header  channel: web" in again
     assert "not published" not in again
+
+
+@pytest.mark.parametrize(
+    ("source_kind", "change"),
+    [
+        ("polling", "CREATE TABLE outbox (LIKE template)"),
+        ("slot", "CREATE PUBLICATION walferry"),
+    ],
+)
+async def test_statement_that_was_not_in_the_confirmed_plan_is_not_run(
+    project, source_kind, change
+):
+    await project.sql(
+        "CREATE TABLE template (id uuid, aggregatetype text, aggregateid text,"
+        " type text, payload jsonb)"
+    )
+    project.settings["CDC_SOURCE"] = source_kind
+
+    async with Terminal("init", settings=project.settings) as user:
+        await user.shows("[y/N]")
+        await project.sql(change)
+        user.type("y\n")
+        assert await user.exited() == 3
+
+    assert "has changed" in user.text
+    assert " ADD " in user.text
+    assert "nothing was missing" not in await project.cdc("init", "--yes")
 
 
 async def test_polling_shows_its_new_columns_before_asking(project):
