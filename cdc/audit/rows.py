@@ -13,6 +13,7 @@ from cdc.errors import MappingError
 from cdc.parking.entry import Outcome
 from cdc.position import UNCHANGED, read_back_from_ms
 from cdc.position.gaps import NO_END
+from cdc.position.horizon import passed_below
 from cdc.position.record import Latest
 from cdc.retention import unpublished_in
 from cdc.table.catalog.row_transactions import COMMIT_TIME, ROW_XID
@@ -48,6 +49,9 @@ SELECT NOT pg_catalog.current_setting('track_counts')::bool OR EXISTS (
            SELECT FROM parts WHERE pg_catalog.pg_stat_get_tuples_updated(relid) > 0),
        ARRAY(SELECT DISTINCT a.xmin::text::int8 FROM pg_catalog.pg_attribute a
                JOIN parts ON a.attrelid = relid)
+"""
+_OPEN_TRANSACTIONS: Final = """
+SELECT x::text::int8 FROM pg_catalog.pg_snapshot_xip(pg_catalog.pg_current_snapshot()) x
 """
 
 
@@ -88,6 +92,7 @@ class RowReader:
         self._selection = selection
         self._mapping = mapping
         self._outcomes = outcomes
+        self._passed_below = 0
         self._has_updates = True
         self._records_inserts = False
         self._alterations: Collection[int] = ()
@@ -105,6 +110,9 @@ class RowReader:
         )
         # An update moves the commit time along with xmin, but neither of these columns.
         self._records_inserts = bool(table.time_column or table.traits.is_sequenced)
+        if position is not None:
+            still_open = {xid for (xid,) in await connection.rows(_OPEN_TRANSACTIONS)}
+            self._passed_below = passed_below(position, still_open)
         in_gap = _gap_conditions(table, gaps, position)
         facts = ROW_XID, self._time_ms(table), *in_gap, in_a_gap(table, {}, position)
         query = sql.SQL("SELECT {} FROM {} {}").format(
@@ -134,7 +142,9 @@ class RowReader:
             and (self._has_updates or xids.truncated(xid) in self._alterations)
         )
         is_in_gap = (by_time if is_dated or may_be_updated else by_xid) == b"t"
-        outcome = self._outcomes.of(event_id, key, xid=xid, is_in_gap=is_in_gap)
+        outcome = self._outcomes.of(
+            event_id, key, xid=xid, is_in_gap=is_in_gap, passed_below=self._passed_below
+        )
         if_absent = _IF_ABSENT[outcome]
         if event is None and outcome is Outcome.PUBLISHED:
             if_absent = Verdict.UNMAPPABLE.value

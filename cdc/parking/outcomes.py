@@ -94,14 +94,23 @@ class Outcomes:
             by_key.setdefault(entry.key, []).append(entry)
 
     def of(
-        self, event_id: str, key: bytes | None, *, xid: int, is_in_gap: bool
+        self,
+        event_id: str,
+        key: bytes | None,
+        *,
+        xid: int,
+        is_in_gap: bool,
+        passed_below: int = 0,
     ) -> Outcome:
-        """Return the outcome of a row, given its full transaction id."""
+        """Return the outcome of a row, given its full transaction id.
+
+        ``passed_below`` extends the horizon for the rows of one snapshot.
+        """
         if entry := self.entry_of(event_id, key):
             return entry.outcome
         if self.position is None:
             return Outcome.UNKNOWN
-        if xid >= (self.position.coverage.horizon or 0):
+        if xid >= passed_below and xid >= (self.position.coverage.horizon or 0):
             return Outcome.PENDING
         since_xid = self._unlisted_since()
         may_be_parked = since_xid is not None and xid >= since_xid

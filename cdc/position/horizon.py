@@ -10,12 +10,18 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
+from cdc.position.record import Running
+
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from cdc.position.record import Position, TransactionSample
     from slots.lsn import Lsn
 
 MAX_SAMPLES: Final = 24
 """Keeps the position small. Older samples are thinned out, recent ones kept."""
+
+_MAX_RUNNING: Final = 16
 
 
 def sampled(position: Position, sample: TransactionSample) -> Position:
@@ -31,19 +37,43 @@ def sampled(position: Position, sample: TransactionSample) -> Position:
 
 def acknowledged(position: Position, end_lsn: Lsn) -> Position:
     """Advance a position to ``end_lsn``, and its horizon with it."""
-    horizon = position.coverage.horizon
+    horizon, running = position.coverage.horizon, position.coverage.running
     for sample in position.coverage.samples:
-        if sample.lsn <= end_lsn and (horizon is None or sample.xmin > horizon):
-            horizon = sample.xmin
+        if sample.lsn <= end_lsn:
+            horizon = max(horizon or 0, sample.xmin)
+            if sample.running:
+                running = Running(sample.lsn, sample.running[:_MAX_RUNNING])
+    if running is not None and running.xids[0] != horizon:
+        running = None
     overlap = position.recovery.overlap
     if overlap is not None and end_lsn >= overlap.until:
         overlap = None
     starts = tuple(start for start in position.epoch_starts if start > end_lsn)
     return (
         replace(position, end_lsn=end_lsn, epoch_starts=starts)
-        .with_coverage(horizon=horizon)
+        .with_coverage(horizon=horizon, running=running)
         .with_recovery(overlap=overlap)
     )
+
+
+def passed_below(position: Position, still_open: Collection[int]) -> int:
+    """Return the id below which the relay has passed every committed transaction.
+
+    An open transaction holds the horizon back, but has no visible rows. So the bound
+    moves past those that are ``still_open``, up to the first that may have committed
+    since the sample. Its subtransactions have higher ids than it has.
+    """
+    coverage = position.coverage
+    horizon, running = coverage.horizon or 0, coverage.running
+    if running is None or running.xids[:1] != (horizon,):
+        return horizon
+    # Samples are discarded when their history or source is left.
+    limits = [one.xmax for one in coverage.samples if one.lsn == running.lsn]
+    if not limits or running.lsn > position.end_lsn:
+        return horizon
+    if len(running.xids) == _MAX_RUNNING:
+        limits.append(running.xids[-1])
+    return min(limits + [xid for xid in running.xids if xid not in still_open])
 
 
 def horizon_at(position: Position, lsn: Lsn) -> int | None:

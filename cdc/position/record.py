@@ -54,13 +54,22 @@ class TransactionSample(NamedTuple):
     """The server's snapshot bounds and WAL insert position, read in one statement.
 
     Every transaction below ``xmin`` committed before ``lsn``. None at or above ``xmax``
-    had begun at ``at_ms`` (Unix milliseconds).
+    had begun at ``at_ms`` (Unix milliseconds). ``running`` lists the open ones between
+    the two in ascending order, if that is known; it is not stored with the sample.
     """
 
     xmin: int
     xmax: int
     lsn: Lsn
     at_ms: int
+    running: tuple[int, ...] = ()
+
+
+class Running(NamedTuple):
+    """The oldest transactions that were open at the sample with this LSN."""
+
+    lsn: Lsn
+    xids: tuple[int, ...]
 
 
 class Overlap(NamedTuple):
@@ -282,7 +291,14 @@ class LastStop(NamedTuple):
 
 
 class LostTopic(NamedTuple):
-    """A topic that lost published events; ``at_ms`` is when the relay noticed."""
+    """A topic that lost published events.
+
+    Attributes:
+        topic: its name. A sink that the audit cannot read gives a description with a
+            space instead, such as ``stream outbox``.
+        at_ms: when the relay noticed.
+
+    """
 
     topic: str
     at_ms: int
@@ -291,6 +307,11 @@ class LostTopic(NamedTuple):
     def text(self) -> str:
         """What was lost."""
         at = datetime.fromtimestamp(self.at_ms / 1000, UTC)
+        if " " in self.topic:
+            return (
+                f"{self.topic} was found missing or replaced at {at:%Y-%m-%d %H:%M:%S}"
+                " UTC: if it was deleted, its unconsumed events are gone"
+            )
         return (
             f"topic {self.topic} was found deleted, recreated or truncated at"
             f" {at:%Y-%m-%d %H:%M:%S} UTC: events that were published to it are gone"
@@ -299,6 +320,11 @@ class LostTopic(NamedTuple):
     @property
     def remedy(self) -> str:
         """What an operator can do."""
+        if " " in self.topic:
+            return (
+                "recreate it, then republish with `cdc replay --since TIME`, from the"
+                " last event that was consumed; this alarm ends after 24 hours"
+            )
         return (
             "`cdc audit` lists those that are still in the outbox, and prints the"
             " command that publishes them again; this alarm ends after 24 hours"
@@ -393,6 +419,7 @@ class Coverage:
         covered: the tables whose rows are published, with their gaps. Nothing is proven
             about any other table.
         samples: the candidates for the next horizon, newest last.
+        running: for the newest acknowledged sample, if any transaction was open.
         additions_at_ms: identifies the last record of added tables that was applied.
         switch_epochs: the latest epochs that only ``cdc switch`` separates.
         resnapshots: the latest resnapshots that left unproven or skipped rows behind.
@@ -403,6 +430,7 @@ class Coverage:
     horizon: int | None = None
     covered: tuple[Covered, ...] = ()
     samples: tuple[TransactionSample, ...] = ()
+    running: Running | None = None
     additions_at_ms: int = 0
     switch_epochs: tuple[int, ...] = ()
     resnapshots: tuple[PastResnapshot, ...] = ()
@@ -610,6 +638,8 @@ def _plain(value: Any) -> Any:
     """Convert a field's value to its JSON form."""
     if isinstance(value, Lsn):
         return str(value)
+    if isinstance(value, TransactionSample):
+        value = value[:-1]  # older releases read exactly four members
     if isinstance(value, tuple):
         return [_plain(one) for one in value]
     if isinstance(value, Unfinished):
@@ -645,6 +675,8 @@ def _value(kind: Any, found: Any) -> Any:
         return {name: _value(str, one) for name, one in _value(dict, found).items()}
     if kind is Unfinished:
         return _object(kind, _value(dict, found))
+    if kind is TransactionSample:
+        found = [*_value(list, found), []]
     if issubclass(kind, tuple):
         types = _hints(kind).values()
         members = zip(types, _value(list, found), strict=True)

@@ -13,12 +13,13 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from cdc.position import acknowledged, sampled
+from cdc.position.horizon import passed_below
 from cdc.relay.leadership import store_position
 from cdc.relay.supervisor import uncancelled
 from cdc.wal import xids
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Collection, Mapping
 
     from cdc.metrics import RelayMetrics
     from cdc.position import LastTransaction, Position, TransactionSample
@@ -178,21 +179,24 @@ class Checkpointer:
         return self._source.confirmed >= self._stored.end_lsn
 
     def _completes_horizon(self) -> bool:
-        """Tell whether a write would move the horizon past the last event.
+        """Return whether a write would prove that the last event has been passed.
 
-        On a quiet database that event would otherwise stay pending for `cdc audit`.
+        On a quiet database that event would otherwise stay pending for `cdc audit`, and
+        could not be pruned. The audit also discounts transactions that are still open.
         """
         last, stored = self._last_transaction, self._stored
         if last is None:
             return False
-        before, after = (
-            horizon is not None and xids.precedes(last.xid, horizon)
-            for horizon in (
-                stored.coverage.horizon,
-                acknowledged(stored, self._target).coverage.horizon,
-            )
+        samples, advanced = stored.coverage.samples, acknowledged(stored, self._target)
+
+        def has_passed(position: Position, still_open: Collection[int]) -> bool:
+            bound = passed_below(position, still_open)
+            return bound > 0 and xids.precedes(last.xid, bound)
+
+        return any(
+            has_passed(advanced, still_open) and not has_passed(stored, still_open)
+            for still_open in ((), samples[-1].running if samples else ())
         )
-        return after and not before
 
     def _advanced(self, position: Position, end_lsn: Lsn) -> Position:
         """Return the position to store once all before ``end_lsn`` is acknowledged."""

@@ -87,7 +87,7 @@ class Poll:
     def sample(self) -> TransactionSample:
         """The transactions that are published once this poll is acknowledged."""
         return TransactionSample(
-            self.now.xmin, self.now.xmax, self.end, self.at_us // 1000
+            self.now.xmin, self.now.xmax, self.end, self.at_us // 1000, self.now.running
         )
 
     @property

@@ -156,7 +156,8 @@ _SAMPLE: Final = """
 SELECT pg_catalog.pg_snapshot_xmin(s)::text, pg_catalog.pg_snapshot_xmax(s)::text,
        CASE WHEN NOT pg_catalog.pg_is_in_recovery()
             THEN pg_catalog.pg_current_wal_insert_lsn()::text END,
-       (extract(epoch FROM pg_catalog.statement_timestamp()) * 1000)::int8
+       (extract(epoch FROM pg_catalog.statement_timestamp()) * 1000)::int8,
+       ARRAY(SELECT x::text::int8 FROM pg_catalog.pg_snapshot_xip(s) AS x ORDER BY 1)
   FROM pg_catalog.pg_current_snapshot() AS s
 """
 
@@ -249,10 +250,10 @@ async def read_publication(connection: Connection, config: SourceConfig) -> Publ
 
 async def sample(connection: Connection) -> TransactionSample | None:
     """Sample the current snapshot and WAL position; None on a standby."""
-    ((xmin, xmax, lsn, at_ms),) = await connection.rows(_SAMPLE)
+    ((xmin, xmax, lsn, at_ms, running),) = await connection.rows(_SAMPLE)
     if lsn is None:
         return None
-    return TransactionSample(int(xmin), int(xmax), Lsn.parse(lsn), at_ms)
+    return TransactionSample(int(xmin), int(xmax), Lsn.parse(lsn), at_ms, (*running,))
 
 
 async def next_transaction(connection: Connection) -> int:

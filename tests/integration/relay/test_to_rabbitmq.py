@@ -321,3 +321,28 @@ async def test_oversized_event_blocks_its_key_until_the_limit_is_raised(
             whole = [before, other, large, behind]
             await eventually(lambda: arrived(whole), what="the parked ones arrive")
             assert await relay.stop() == 0
+
+
+async def test_deleted_stream_is_still_reported_after_init(rabbitmq, source_of, topic):
+    source = await source_of()
+    settings = environment(
+        source,
+        CDC_SINK="rabbitmq",
+        CDC_RABBITMQ__URL=rabbitmq.stream_url,
+        CDC_RABBITMQ__EXCHANGE=topic,
+        CDC_RABBITMQ__STREAM="true",
+    )
+    assert (await cdc("init", settings=settings))[0] == 0
+
+    async with RelayProcess(settings) as relay, Queues(rabbitmq.url, topic) as queues:
+        await relay.streaming()
+        await source.insert_event()
+        await relay.shows("walferry_events_published_total", 1)
+        await queues.ask(commands.Queue.Delete(queue=topic))
+        await relay.logged(event="topic_lost")
+        assert await relay.exited() == 3
+    assert (await cdc("init", settings=settings))[0] == 0
+
+    _, status, _ = await cdc("status", "--json", settings=settings)
+    assert f"stream {topic} was found" in status
+    assert "cdc replay --since" in status

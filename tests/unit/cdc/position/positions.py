@@ -88,7 +88,8 @@ positions = st.builds(
         max_size=3,
     ).map(tuple),
     samples=st.lists(
-        st.builds(TransactionSample, numbers, numbers, lsns, numbers), max_size=3
+        st.builds(TransactionSample, numbers, numbers, lsns, numbers, st.just(())),
+        max_size=3,
     ).map(tuple),
     fingerprint=st.dictionaries(texts, texts, max_size=3),
     stored_at_ms=numbers,

@@ -14,10 +14,11 @@ from cdc.position import (
     acknowledged,
     ended_by_ms,
     horizon_at,
+    parse,
     read_back_from_ms,
     sampled,
 )
-from cdc.position.horizon import MAX_SAMPLES
+from cdc.position.horizon import MAX_SAMPLES, passed_below
 from slots.lsn import Lsn
 from tests.unit.cdc.relay.parts import stored_position
 
@@ -52,7 +53,9 @@ class History:
         tops = [xids[0] for xids in self.open]
         xmin = min(tops, default=self.next_xid)
         self.lsn += 1  # unrelated WAL
-        return TransactionSample(xmin, self.next_xid, Lsn(self.lsn), self.clock_ms)
+        return TransactionSample(
+            xmin, self.next_xid, Lsn(self.lsn), self.clock_ms, tuple(tops)
+        )
 
     def _xid(self) -> int:
         self.clock_ms += 1
@@ -99,6 +102,8 @@ def check(history: History, position: Position) -> None:
     waiting = [
         xid for lsn, xids in history.ended if lsn > position.end_lsn for xid in xids
     ]
+    bound = passed_below(parse(position.document()), [one[0] for one in history.open])
+    assert all(xid >= bound for xid in waiting)
     waiting += [xid for xids in history.open for xid in xids]
     assert all(xid >= position.coverage.horizon for xid in waiting)
     since_ms = read_back_from_ms(position, position.coverage.horizon)
@@ -167,3 +172,19 @@ def test_end_time_of_a_horizon_is_that_of_its_first_sample() -> None:
         90,
     ]
     assert ended_by_ms(position, 10) == 99
+
+
+def test_open_transaction_holds_back_only_the_horizon():
+    sample = TransactionSample(50, 99, Lsn(10), 1, (50, 55))
+    position = acknowledged(sampled(stored_position(0), sample), Lsn(10))
+    crowded = sampled(
+        position, TransactionSample(50, 99, Lsn(11), 1, (*range(50, 90),))
+    )
+
+    bounds = [passed_below(position, one) for one in ({50, 55}, {50}, {55})]
+
+    assert (position.coverage.horizon, bounds) == (50, [99, 55, 50])
+    assert passed_below(position.with_coverage(samples=()), {50, 55}) == 50
+    later = sampled(position, TransactionSample(99, 99, Lsn(12), 1))
+    assert acknowledged(later, Lsn(12)).coverage.running is None
+    assert 50 < passed_below(acknowledged(crowded, Lsn(11)), range(50, 90)) < 90

@@ -1,7 +1,12 @@
 """A lost topic is remembered across restarts, for a day."""
 
 from cdc.position import parse
-from cdc.position.losses import LOST_TOPIC_ALARM_MS, known_losses, lost_topics
+from cdc.position.losses import (
+    LOST_TOPIC_ALARM_MS,
+    known_losses,
+    lost_topics,
+    with_lost_topics,
+)
 from tests.unit.cdc.position.positions import position
 
 
@@ -14,3 +19,12 @@ def test_lost_topic_is_stored_and_reported_until_its_alarm_ends():
     assert ("orders" in loss.text, "cdc audit" in loss.remedy) == (True, True)
     assert lost_topics(stored, {"orders": 3000}, 4000) == (("orders", 3000),)
     assert known_losses(stored, 1000 + LOST_TOPIC_ALARM_MS) == []
+
+
+def test_lost_queue_is_repaired_without_the_audit():
+    stored = with_lost_topics(position(), {"queue 'mail'": 1000}, 2000)
+
+    (loss,) = known_losses(stored, 2000)
+
+    assert loss.text.startswith("queue 'mail'")
+    assert "cdc replay --since" in loss.remedy
