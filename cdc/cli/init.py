@@ -197,7 +197,7 @@ def _save(
 
     if not (upgrade or new):
         sink_of(settings)  # report invalid settings before connecting
-    plan = run_to_end(read_plan(settings, upgrade=upgrade))
+    plan: Plan = run_to_end(read_plan(settings, upgrade=upgrade))
     alters = upgrade or any(step.alters for step in plan.tables)
     what = (
         "txid, seq and any other missing objects" if alters else "the missing objects"
