@@ -14,6 +14,7 @@ _ANOMALIES = {
     "out_of_order": "reordered",
     "missing": "lost",
 }
+_LASTING_S = 1.0  # longer than an event that is merely in flight
 _ALARMS = {
     "outage": "while there was no slot",
     "topic_lost": "deleted, recreated or truncated",
@@ -171,12 +172,16 @@ async def outage(system):
     async def is_shown():
         found = [await relay.metrics() for relay in system.relays]
         return any(
-            one and one["oldest_unacked_seconds"] > 0 and not one["healthy"]
+            one and one["oldest_unacked_seconds"] > _LASTING_S and not one["healthy"]
             for one in found
         )
 
+    async def is_unhealthy():
+        words = "status", "--json", "--timeout", "1s"
+        return (await system.cdc(*words, codes=(0, _UNHEALTHY))).code
+
     await system.operate_until(is_shown, "the metrics show a waiting event")
-    await system.cdc("status", "--json", "--timeout", "1s", codes=(_UNHEALTHY,))
+    await system.operate_until(is_unhealthy, "cdc status shows the outage")
 
 
 async def trace_lost(system, number, *, is_expired):

@@ -54,7 +54,6 @@ async def replace_table(system):
     if needs_rows or system.rng.random() < 0.5:
         copy = _COPY_ROWS + _CONTINUE_SEQ * application.has_sequence
         history.note_rewrite()
-        system.has_open_gap = True
     else:
         history.left_behind |= rows
     script = f"CREATE TABLE rebuilt (LIKE {table} INCLUDING ALL);"
