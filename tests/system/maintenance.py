@@ -66,6 +66,7 @@ async def replace_table(system):
         script += swap + copy.format(new=table, old=old)
     await migrate(system, script)
     history.replaced_tables.append((rows, set(history.committed)))
+    system.has_open_gap = True  # for the rows that the new table begins with
     await _restart(system)
     await system.init(upgrade=application.has_sequence)
     system.may_stop = True
