@@ -362,7 +362,11 @@ async def inspect(
 ) -> AsyncIterator[RelayState]:
     """Read a relay's state without taking its lock; it may be running."""
     async with _connections(config.target) as (connection, replication), positions:
-        yield await _read(RelayState, config, positions, connection, replication)
+        # A running relay stores a position and then confirms it. If the slot were read
+        # after the position, it could be ahead, as if someone else had moved it.
+        slot = await get_slot(connection, config.source.slot)
+        state = await _read(RelayState, config, positions, connection, replication)
+        yield replace(state, server=replace(state.server, slot=slot))
 
 
 @asynccontextmanager
