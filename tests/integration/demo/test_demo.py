@@ -47,7 +47,7 @@ async def test_demo_finishes_and_receives_every_event(sink: str, source: str) ->
     assert committed == acknowledged == total_events()
     assert missing == duplicated == 0
     assert f"verified on {committed} of {committed} events" in out
-    assert ("running cdc audit" in out) == (sink == "kafka")
+    assert ("running cdc audit" in out) == (sink in ("kafka", "redis"))
     assert ("slot lag" in out) == (source == "slot")
     assert "Traceback" not in err
 

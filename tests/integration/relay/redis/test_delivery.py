@@ -142,8 +142,7 @@ async def test_failover_to_a_lagging_replica_loses_nothing(shop_on, proxy):
     "fault",
     [
         "restart",
-        "delete",
-        *(pytest.param(one, marks=slow) for one in ("rewind", "flush")),
+        *(pytest.param(one, marks=slow) for one in ("delete", "rewind", "flush")),
     ],
 )
 async def test_lost_events_are_reported_and_can_be_replayed(shop_on, fault):

@@ -55,6 +55,7 @@ async def test_policy_that_begins_to_evict_stops_the_relay(shop_on):
     await deliver(shop, 1)
 
 
+@pytest.mark.slow
 async def test_documented_user_works_over_tls(shop_on, tmp_path):
     certificate = make_certificate(tmp_path)
     key, password = tmp_path / "redis.key", tmp_path / "password"
@@ -136,6 +137,7 @@ async def test_audit_and_trace_read_the_stream(shop):
         assert await relay.stop() == 0
 
 
+@pytest.mark.slow
 async def test_resnapshot_omits_what_the_stream_has(shop):
     await deliver(shop, 5)
     await shop.source.drop_slot()
