@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import aclosing
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -11,8 +12,10 @@ from psycopg import sql
 from cdc.errors import CdcError
 from cdc.relay.teardown import Removal
 from cdc.sources.slot.backlog import pending_rows
+from cdc.sources.slot.former_tables import read_former_tables
 from cdc.sources.slot.ownership import require_unclaimed_slot
 from cdc.sources.slot.requirements import require
+from cdc.sources.slot.unread import is_drained
 from cdc.table.catalog.identity import published_tables
 from cdc.table.catalog.statements import statement
 from cdc.table.catalog.tables import read_tables
@@ -71,6 +74,12 @@ async def plan_removal(
                 f"no stored position proves that slot {name} belongs to this relay"
             )
         teardown.obstacles += await _pending(connection, config, position)
+        left = tuple((await read_former_tables(connection, config, position)).left)
+        theirs = replace(config, source=replace(config.source, tables=left))
+        if position and left and not await is_drained(theirs, position.end_lsn):
+            teardown.obstacles.append(
+                f"slot {name} may hold events of its former table {left[0]}"
+            )
         drop = partial(drop_slot, connection, name)
         teardown.removals.append(Removal(f"slot {name}", drop))
     if config.source.uses_publication:

@@ -2,26 +2,39 @@
 
 from __future__ import annotations
 
+import asyncio
+import time
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from cdc.errors import StreamLost
 from cdc.outbox import TableName
 from cdc.position.identity import Comparison, Verdict
 from cdc.relay.ownership import name_taken
-from cdc.table.catalog.identity import read_catalog, read_names
+from cdc.table.catalog.identity import read_names
+from cdc.table.catalog.lookup import NAMED_TABLES, names_of
 from cdc.table.catalog.partitions import read_partitions
 from cdc.wal import wal2json
+from slots.errors import SlotError
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from cdc.position import Position
     from cdc.position.record import TableIdentity
     from cdc.relay.leadership import RelayConfig
     from cdc.table.catalog.source_config import SourceConfig, SourceInfo
     from cdc.wal.changes import Begin, Relation
+    from cdc.wal.frames import Frame
     from slots.postgres import Connection
+
+_OIDS: Final = f"""
+SELECT c.oid::int8,
+       (SELECT xmax::text::int8 FROM pg_catalog.pg_class WHERE oid = c.oid)
+  FROM {NAMED_TABLES} ORDER BY w.position
+"""  # noqa: S608 - made of constants
+_VISIBLE_WITHIN_S: Final = 10.0
+_RETRY_S: Final = 0.02
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,10 +92,32 @@ async def read_former_tables(
 
 
 async def require_same_tables(
-    connection: Connection, source: SourceConfig, info: SourceInfo
+    connection: Connection,
+    source: SourceConfig,
+    info: SourceInfo,
+    frames: Sequence[Frame] = (),
 ) -> None:
-    """End the session if a table was replaced; the next start says what to do."""
-    catalog = await read_catalog(connection, source)
-    for name, table in zip(source.tables, catalog.tables, strict=True):
-        if table.oid not in (0, info.tables[name]):
-            raise StreamLost(f"table {name} was replaced by a table of the same name")
+    """End the session if a table was replaced; the next start says what to do.
+
+    A commit is streamed just before it becomes visible. So this waits while a table's
+    catalog row is being changed by a transaction that is among wal2json's ``frames``.
+
+    A failed query ends nothing. A server that shuts down closes ordinary connections
+    first, and still streams its last events.
+    """
+    deadline = time.monotonic() + _VISIBLE_WITHIN_S
+    while True:
+        try:
+            found = await connection.rows(_OIDS, names_of(source.tables))
+        except SlotError:
+            return
+        for name, (oid, _) in zip(source.tables, found, strict=True):
+            if oid not in (None, info.tables[name]):
+                raise StreamLost(f"table {name} was replaced by a new one of that name")
+        heads = tuple({b'{"action":"I","xid":%d,' % xmax for _, xmax in found if xmax})
+        is_outdated = heads and any(
+            isinstance(frame, bytes) and frame.startswith(heads) for frame in frames
+        )
+        if not is_outdated or time.monotonic() > deadline:
+            return
+        await asyncio.sleep(_RETRY_S)

@@ -72,7 +72,7 @@ class _CheckedStream(ReplicationStream):
     Unlike pgoutput, wal2json gives no sign that a name has passed to another table.
     """
 
-    before_rows: Callable[[], Awaitable[None]] | None = None
+    before_rows: Callable[[list[Frame]], Awaitable[None]] | None = None
 
     async def read(self) -> list[Frame]:
         frames = await super().read()
@@ -80,7 +80,7 @@ class _CheckedStream(ReplicationStream):
             isinstance(frame, bytes) and frame.startswith(b'{"action":"I"')
             for frame in frames
         ):
-            await self.before_rows()
+            await self.before_rows(frames)
         return frames
 
 

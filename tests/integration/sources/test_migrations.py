@@ -63,11 +63,27 @@ async def test_running_wal2json_relay_does_not_republish_copied_rows(relay_of):
         await relay.has(*ids)
         await relay.source.execute(f"{REPLACE}; {COPY}")
         assert await running.exited(30) == OPERATOR
+    assert relay.ids() == ids
     ids.append(await insert_and_delete(relay))
 
     await recover_replaced_table(relay)
 
     assert [*ids, *await relay.run_once(1)] == relay.ids()
+
+
+async def test_wal2json_stream_outlives_the_connection_that_checks_its_tables(relay_of):
+    relay = await relay_of(SlotRelay, "wal2json")
+    async with relay.process() as running:
+        await running.streaming()
+        walsender = (await relay.source.slot_row())["active_pid"]
+        await relay.source.execute(
+            "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity"
+            " WHERE datname = current_database() AND application_name ~ '^walferry'"
+            " AND backend_type = 'client backend'"
+        )
+        await relay.has(await insert(relay))
+
+        assert (await relay.source.slot_row())["active_pid"] == walsender
 
 
 @pytest.mark.parametrize("before", [None, PARTITIONED], ids=["plain", "partitioned"])

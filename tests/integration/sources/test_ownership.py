@@ -98,6 +98,8 @@ async def test_drained_relay_moves_to_another_table(relay_of, kind, plugin):
             assert await running.exited(30) == OPERATOR
 
     if kind is SlotRelay:
+        code, out, err = await relay.cdc("destroy", "--yes", **BILLING)
+        assert code == OPERATOR, out + err
         assert [*ids, *await relay.run_once(1)] == relay.ids()
 
 
