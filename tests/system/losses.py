@@ -243,10 +243,10 @@ async def recreate_topic(system):
         if system.rng.random() < 0.5:
             await system.stop_relays()
         await system.broker.delete_topic()
-        await _audit(system, loss)
-        await system.broker.create_topic("orders")
         if system.settings["sink"] != "jsonl":
             system.due_alarms.add("topic_lost")
+        await _audit(system, loss)
+        await system.broker.create_topic("orders")
         await system.write()
 
 
