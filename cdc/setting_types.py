@@ -33,7 +33,7 @@ from pydantic import (
 
 from cdc.outbox import Template, check_topic, parse_tables
 from cdc.outbox.envelope import PAYLOAD
-from cdc.outbox.headers import is_reserved
+from cdc.outbox.headers_column import is_reserved
 from slots.state.limits import parse_bytes, parse_seconds
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ from slots.state import (
     is_replaced,
     server_health,
 )
-from slots.state.health import RESNAPSHOT
+from slots.state.alarm_rules import RESNAPSHOT
 from slots.state.limits import HOUR_S, MINUTE_S, show_seconds
 
 if TYPE_CHECKING:

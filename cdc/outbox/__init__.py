@@ -1,4 +1,4 @@
-"""Maps outbox rows to events. Start at ``mapping``, then read ``row``.
+"""Maps outbox rows to events. Start at ``mapping``, then read ``event_builder``.
 
 By default, a payload passes through as the bytes that Postgres printed, unparsed.
 """
@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from cdc.outbox.deprecated import Binding, Mapping, Run, Stamp
 from cdc.outbox.event import LAST, Event, EventBatch, batch_of, mark_last
+from cdc.outbox.event_builder import IS_COMPILED, RowMapper, TransactionHeaders
 from cdc.outbox.mapping import (
     DEFAULT_TOPIC,
     Columns,
@@ -15,7 +16,6 @@ from cdc.outbox.mapping import (
     TableName,
     parse_tables,
 )
-from cdc.outbox.row import IS_COMPILED, RowMapper, TransactionHeaders
 from cdc.outbox.topic import Template, check_topic, constant_topics
 
 __all__ = [

@@ -1,4 +1,4 @@
-/* Builds the event of one row, like RowMapper._event in row.py.
+/* Builds the event of one row, like RowMapper._event in event_builder.py.
  *
  * NULL or 0 without an exception means that the row is left to Python.
  */
@@ -171,7 +171,7 @@ add_templates(Draft *draft, const Mapping *mapping, const Cell *cells)
     return 1;
 }
 
-/* is_reserved in headers.py. */
+/* is_reserved in headers_column.py. */
 static int
 is_reserved(Text name)
 {
@@ -201,7 +201,7 @@ add_member(Draft *draft, const Mapping *mapping, Text name, const Cell *value)
     return is_added;
 }
 
-/* Add the members of the headers column; header_pairs in headers.py. */
+/* Add the members of the headers column; header_pairs in headers_column.py. */
 static int
 add_column(Draft *draft, const Mapping *mapping, Text text)
 {

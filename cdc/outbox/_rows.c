@@ -124,7 +124,7 @@ write_headers(Plan *plan, Transaction *open)
     return open->xid_header && open->committed_header && open->timestamp ? 0 : -1;
 }
 
-/* Return the headers of the next row; TransactionHeaders.of in row.py. */
+/* Return the headers of the next row; TransactionHeaders.of in event_builder.py. */
 static PyObject *
 our_headers(const Plan *plan, const Transaction *open)
 {

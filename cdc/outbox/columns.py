@@ -6,14 +6,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from cdc.outbox.envelope import ROUTE
-from cdc.outbox.topic import Template
+from cdc.outbox.topic import DEFAULT_TOPIC, Template
 from cdc.wal.changes import Column, ColumnType
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
-
-DEFAULT_TOPIC: Final = "outbox.event.{aggregatetype}"
-"""In this template, the mapped aggregate type overrides a column ``aggregatetype``."""
 
 AUTO: Final = ("auto",)
 """As the headers role: use a JSON column named ``headers`` if the table has one."""

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Generic, NamedTuple, Self, TypeVar
 
+from cdc.outbox.event_builder import RowMapper
 from cdc.outbox.event_position import transaction_prefix
 from cdc.outbox.mapping import EventMapping
-from cdc.outbox.row import RowMapper
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

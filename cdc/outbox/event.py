@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple
 
 from cdc.outbox.event_position import commit_lsn_in as commit_lsn_in  # noqa: PLC0414
 from cdc.outbox.event_position import position_of as position_of  # noqa: PLC0414
-from cdc.outbox.headers import is_reserved, size_of
+from cdc.outbox.headers_column import is_reserved, size_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

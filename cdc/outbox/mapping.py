@@ -6,9 +6,10 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from cdc.outbox.columns import AUTO, DEFAULT_TOPIC, ColumnMapping, Columns, Encoding
-from cdc.outbox.row import RowMapper
+from cdc.outbox.columns import AUTO, ColumnMapping, Columns, Encoding
+from cdc.outbox.event_builder import RowMapper
 from cdc.outbox.table_name import TableName
+from cdc.outbox.topic import DEFAULT_TOPIC
 from slots.text import counted
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from cdc.errors import MappingError
-from cdc.outbox.headers import PREBUILT_HEADER
+from cdc.outbox.headers_column import PREBUILT_HEADER
 from cdc.wal.changes import UNCHANGED
 
 if TYPE_CHECKING:
@@ -19,6 +19,9 @@ if TYPE_CHECKING:
 
 NameRule: TypeAlias = "Callable[[str], str | None]"
 """Returns what is wrong with a name, or None if it is legal."""
+
+DEFAULT_TOPIC: Final = "outbox.event.{aggregatetype}"
+"""In this template, the mapped aggregate type overrides a column ``aggregatetype``."""
 
 MAX_TOPIC_LENGTH: Final = 249
 _CHARACTERS: Final = re.compile(r"[a-zA-Z0-9._-]+")

@@ -32,8 +32,8 @@ from cdc.wal.changes import Column, ColumnType, Relation
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
 
+    from cdc.outbox.event_builder import RowMapper
     from cdc.outbox.mapping import EventMapping
-    from cdc.outbox.row import RowMapper
     from cdc.wal.changes import Value
 
 DETAILED: Final = 10_000

@@ -14,8 +14,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from cdc.errors import MappingError
+    from cdc.outbox.event_builder import RowMapper, TransactionHeaders
     from cdc.outbox.mapping import EventMapping
-    from cdc.outbox.row import RowMapper, TransactionHeaders
     from cdc.parking.order import ParkedHead, Scope
     from cdc.wal.changes import Value
 

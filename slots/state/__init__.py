@@ -1,12 +1,11 @@
 """The model of replication slots and their diagnosis, without any I/O.
 
 Start reading at ``slot.py``, which defines a reading. ``trend`` derives rates from
-successive readings, ``health`` compares them with the thresholds in ``limits``, and
-``causes`` explains why WAL is retained.
+successive readings, ``alarm_rules`` compares them with the thresholds in ``limits``,
+and ``causes`` explains why WAL is retained.
 """
 
-from slots.state.causes import Cause, causes, describe_risk
-from slots.state.health import (
+from slots.state.alarm_rules import (
     Diagnosis,
     Finding,
     Kind,
@@ -15,6 +14,7 @@ from slots.state.health import (
     most_urgent,
     server_health,
 )
+from slots.state.causes import Cause, causes, describe_risk
 from slots.state.limits import LIMIT_NAMES, Level, Limits, Threshold
 from slots.state.slot import (
     Blocker,

@@ -12,7 +12,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from slots.state.health import DISK_HINT, inactivity, loss, raise_wal_limit_sql
+from slots.state.alarm_rules import DISK_HINT, inactivity, loss, raise_wal_limit_sql
 from slots.state.limits import (
     MB,
     show_bytes,
@@ -29,7 +29,7 @@ from slots.text import alter_system, sql_literal
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
 
-    from slots.state.health import Diagnosis
+    from slots.state.alarm_rules import Diagnosis
     from slots.state.slot import Blocker, Reading, Slot
     from slots.state.trend import Trend
 

@@ -11,7 +11,7 @@ import pytest
 from aiokafka.record.memory_records import MemoryRecords
 
 from cdc.errors import MappingError
-from cdc.outbox import headers
+from cdc.outbox import headers_column as headers
 from cdc.sinks.kafka import encoding
 from cdc.sources.slot.copy_data import python_drain
 from tests.fuzz.inputs import JSONB, NOW_MS, TEXT, Inputs

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from cdc.errors import SettingsError
 from cdc.outbox import check_topic
 from cdc.outbox.envelope import PAYLOAD
-from cdc.outbox.headers import is_reserved
+from cdc.outbox.headers_column import is_reserved
 from cdc.outbox.topic import TABLE_FIELDS
 from cdc.setup.debezium.converters import is_class
 from cdc.setup.debezium.files import items

@@ -8,7 +8,7 @@ import structlog
 
 from cdc.errors import RecordTooLarge
 from cdc.outbox.event import without_detected_headers
-from cdc.outbox.headers import PREBUILT_HEADER
+from cdc.outbox.headers_column import PREBUILT_HEADER
 from cdc.sinks.interface import Sink
 from cdc.sinks.rabbitmq.access import Broker
 from cdc.sinks.rabbitmq.kind import naming_of

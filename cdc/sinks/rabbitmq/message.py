@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from cdc.errors import RecordRefused, RecordTooLarge
 from cdc.outbox.event import reference_of
-from cdc.outbox.headers import PREBUILT_HEADER
+from cdc.outbox.headers_column import PREBUILT_HEADER
 from cdc.sinks.rabbitmq.backlog import Message
 from cdc.sinks.rabbitmq.destination import destination, parts_of
 from cdc.sinks.rabbitmq.names import MAX_SHORT, check_routing_key

@@ -14,7 +14,7 @@ from functools import reduce
 from operator import getitem
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from cdc.outbox.headers import PREBUILT_HEADER
+from cdc.outbox.headers_column import PREBUILT_HEADER
 from cdc.sinks.rabbitmq.names import MAX_SHORT, check_exchange
 
 if TYPE_CHECKING:

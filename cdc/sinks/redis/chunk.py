@@ -11,7 +11,7 @@ import structlog
 from cdc.errors import RecordRefused, RecordTooLarge
 from cdc.outbox.event import reference_of, without_detected_headers
 from cdc.outbox.event_position import POSITION
-from cdc.outbox.headers import PREBUILT_HEADER
+from cdc.outbox.headers_column import PREBUILT_HEADER
 from cdc.sinks.redis.address import parse_url
 from cdc.sinks.redis.entry import MAX_HEADERS, xadd
 from cdc.sinks.redis.task import Task

@@ -18,8 +18,8 @@ from cdc.table.catalog.statements import (
 )
 from cdc.table.requirements.server import common_requirements
 from slots.state import WalStatus
+from slots.state.alarm_rules import WAL_LIMIT, raise_wal_limit_sql, wal_limit
 from slots.state.causes import describe_consumer
-from slots.state.health import WAL_LIMIT, raise_wal_limit_sql, wal_limit
 from slots.state.limits import MB
 from slots.text import counted
 

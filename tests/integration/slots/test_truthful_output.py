@@ -8,7 +8,7 @@ import pytest
 from psycopg import sql
 
 from slots import catalog
-from slots.state.health import wal_limit
+from slots.state.alarm_rules import wal_limit
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres

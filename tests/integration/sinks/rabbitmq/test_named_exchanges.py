@@ -11,7 +11,7 @@ import pytest
 from pamqp import commands
 
 from cdc.outbox import batch_of
-from cdc.outbox.headers import PREBUILT_HEADER
+from cdc.outbox.headers_column import PREBUILT_HEADER
 from tests.integration.sinks.rabbitmq.events import batch, event, numbers, sink_to
 from tests.waiting import eventually
 

@@ -1,6 +1,6 @@
 import pytest
 
-from cdc.outbox import row
+from cdc.outbox import event_builder as row
 
 
 @pytest.fixture(params=["as built", "python"])

@@ -16,9 +16,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cdc.outbox import IS_COMPILED, LAST, mark_last
-from cdc.outbox import row as row_module
+from cdc.outbox import event_builder as row_module
 from cdc.outbox.event import Event
-from cdc.outbox.row import MAX_COLUMNS
+from cdc.outbox.event_builder import MAX_COLUMNS
 from cdc.outbox.topic import Template
 from cdc.wal.changes import NEWEST_US, OLDEST_US, Begin
 from cdc.wal.frames import POSTGRES_EPOCH_US, Keepalive

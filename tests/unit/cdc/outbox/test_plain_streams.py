@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 import pytest
 
 from cdc.errors import CdcError
-from cdc.outbox import DEFAULT_TOPIC, Columns, EventMapping, Template, row
+from cdc.outbox import DEFAULT_TOPIC, Columns, EventMapping, Template
+from cdc.outbox import event_builder as row
 from cdc.relay.assembler import Assembler
 from cdc.sources.slot.relations import RelationCache
 from cdc.wal import pgoutput, wal2json

@@ -21,8 +21,8 @@ from slots.state import (
     describe_risk,
     diagnose,
 )
+from slots.state.alarm_rules import DISK_HINT
 from slots.state.causes import absent_standbys, describe_blocker
-from slots.state.health import DISK_HINT
 from slots.state.limits import GB, MB
 from tests.unit.slots.readings import BEGIN, at, behind, idle, reading, slot
 

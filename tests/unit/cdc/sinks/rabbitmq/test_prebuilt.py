@@ -11,7 +11,7 @@ from pamqp import frame
 
 from cdc.errors import RecordRefused, RecordTooLarge
 from cdc.outbox import Event
-from cdc.outbox.headers import PREBUILT_HEADER
+from cdc.outbox.headers_column import PREBUILT_HEADER
 from cdc.sinks.rabbitmq.message import MessageEncoder
 
 POSITION = ("cdc.position", b"0000-000000001A2B3C4D-00000002")

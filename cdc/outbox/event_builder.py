@@ -12,7 +12,7 @@ from cdc.errors import MappingError
 from cdc.outbox.event import Event, with_detected_headers
 from cdc.outbox.event_position import position_header, transaction_prefix
 from cdc.outbox.fields import Binder, Field
-from cdc.outbox.headers import (
+from cdc.outbox.headers_column import (
     HEADER_OVERHEAD_BYTES,
     PREBUILT_HEADER,
     header_pairs,

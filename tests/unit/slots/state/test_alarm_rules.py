@@ -24,7 +24,7 @@ from slots.state import (
     most_urgent,
     server_health,
 )
-from slots.state.health import raise_wal_limit_sql
+from slots.state.alarm_rules import raise_wal_limit_sql
 from slots.state.limits import GB, MB
 from tests.unit.slots.readings import BEGIN, at, behind, idle, reading, slot
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cdc.outbox.headers import header_pairs
+from cdc.outbox.headers_column import header_pairs
 
 
 @pytest.mark.parametrize(
