@@ -18,7 +18,7 @@ from cdc.sinks import RecordReader
 from cdc.wal import xids
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable
+    from collections.abc import AsyncGenerator, Callable, Collection
 
     from cdc.outbox import Event
     from cdc.parking.entry import Entry
@@ -39,7 +39,8 @@ class PublishedIds:
         reader: entered.
         known: scratch space.
         since_ms: older records are not read; Unix time.
-        epoch: of the relay. After the first, even long ids may have been used before.
+        epochs: the relay's epochs with this server's transaction ids; a switch adds
+            one. After the first epoch, even long ids may have been used before.
         run_id: of this run, which an earlier attempt may have used.
         reread: yields all rows again, if their order is exact.
 
@@ -56,7 +57,7 @@ class PublishedIds:
         known: DiskSet,
         *,
         since_ms: int = 0,
-        epoch: int = 0,
+        epochs: Collection[int] = (0,),
         run_id: str = "",
         reread: Callable[[], AsyncGenerator[Piece, None]] | None = None,
     ) -> None:
@@ -64,7 +65,8 @@ class PublishedIds:
         self._has_records = isinstance(reader, RecordReader)
         self._known = known
         self._since_ms = since_ms
-        self._epoch = epoch
+        self._epoch = max(epochs)
+        self._own_epochs = {f"{one:04X}" for one in epochs}
         self._run_id = run_id.encode()
         self._reread = reread
         self.newer: NewerValues | None = None
@@ -151,7 +153,7 @@ class PublishedIds:
         content = self._content(event.topic, event)
         if is_long:
             return [content]
-        streamed = b"%04X %d" % (self._epoch, xids.truncated(xid))
+        streamed = b"own %d" % xids.truncated(xid)
         return [(*content, streamed), (*content, self._run_id)]
 
     def _mark_of(self, topic: str, record: Record) -> Member:
@@ -159,9 +161,10 @@ class PublishedIds:
         if len(record.event_id) >= _LONG_ID:
             return content
         headers = dict(record.headers)
-        epoch = record.position.partition("-")[0].encode()
-        xid = headers.get("cdc.xid")
-        return *content, epoch + b" " + xid if xid else headers.get("cdc.replay")
+        is_own = record.position.partition("-")[0] in self._own_epochs
+        if xid := headers.get("cdc.xid"):
+            return *content, (b"own " if is_own else b"other ") + xid
+        return *content, headers.get("cdc.replay")
 
     def _content(self, topic: str, event: Event | Record) -> Member:
         if is_unique(event.event_id):

@@ -236,7 +236,7 @@ class RowPublisher:
             reader,
             known,
             since_ms=since_ms,
-            epoch=position.epoch,
+            epochs=position.own_epochs,
             run_id=self.run_id,
             reread=None if survey.disorder else lambda: self._reread(bounds),
         )

@@ -77,8 +77,13 @@ def event(event_id, topic="t", key=b"k", value=b"v"):
     ],
 )
 async def test_weaker_ids_need_more_to_match(known, row, xid, epoch, is_there):
-    published = PublishedIds(Topic(RANDOM, DERIVED, "1"), known, epoch=epoch)
+    published = PublishedIds(Topic(RANDOM, DERIVED, "1"), known, epochs=[epoch])
     assert await published.has(row, xid) is is_there
+
+
+async def test_number_matches_across_a_switch(known):
+    published = PublishedIds(Topic("1"), known, epochs=(0, 1))
+    assert await published.has(event("1"), 7)
 
 
 async def test_record_of_this_run_accounts_for_one_row(known):
@@ -91,7 +96,7 @@ async def test_record_of_this_run_accounts_for_one_row(known):
 
 @pytest.mark.parametrize(("epoch", "found"), [(0, [RANDOM, DERIVED]), (1, [RANDOM])])
 async def test_ids_alone_never_prove_a_number(known, epoch, found):
-    published = PublishedIds(OnlyIds(), known, epoch=epoch)
+    published = PublishedIds(OnlyIds(), known, epochs=[epoch])
     assert [
         one for one in (RANDOM, DERIVED, "1") if await published.has(event(one), 7)
     ] == found
