@@ -189,6 +189,7 @@ async def dump_and_restore(system):
 @step("maintenance")
 async def second_service(system):
     """Another service tries the same names for its own table, and is refused."""
+    await system.create_missing_topics()
     await system.catch_up()
     before = len(system.history.committed)
     await _fall_behind(system)
