@@ -1,8 +1,19 @@
-"""A relay's position: its progress, its WAL history, and how both are verified.
+"""A relay's position: the checkpoint that it stores, and how that is verified.
 
-Pure. Start at ``record``, which defines what is stored. ``horizon`` and ``gaps``
-determine which rows may be unpublished. ``verification`` compares the position with a
-server, and ``publication_changes`` with the publication. ``resume`` continues from it.
+This package does no I/O. It uses these terms:
+
+- Horizon: a transaction id. Every event that the source delivered from an older
+  transaction has been acknowledged by the broker.
+- Gap: a range of transaction ids whose rows may never have been published, even if
+  they are below the horizon. Such rows are called unproven, and are not pruned.
+- History: one sequence of commits. A restore or a lossy failover starts another, in
+  which LSNs and transaction ids can recur. The epoch is incremented when that happens.
+- Term: a counter that a relay increments whenever it starts to lead. The position with
+  the highest term wins, so a replaced relay cannot overwrite its successor's.
+
+Start at ``record``, which defines what is stored. ``horizon`` and ``gaps`` determine
+which rows may be unpublished. ``verification`` compares the position with a server, and
+``publication_changes`` with the publication. ``resume`` continues from the position.
 """
 
 from cdc.position.gaps import (

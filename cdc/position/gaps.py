@@ -1,9 +1,11 @@
-"""Tracks the rows below the horizon that may never have been published.
+"""Tracks the outbox rows that the relay has passed but may never have published.
 
-Passing a transaction does not prove that its rows were published: they may predate the
-relay, or an operator may have skipped them. So the position keeps gaps for each table,
-as ranges of transaction ids. Retention deletes a row only if it is below the horizon
-and in no gap. When in doubt, a gap is made wider.
+The horizon is the transaction id below which the relay has passed every transaction.
+Rows below it can still be unpublished: they may predate the relay, or an operator may
+have skipped them. So the position lists the tables that the relay publishes (the
+covered tables), each with the ranges of transaction ids that are in doubt (its gaps).
+Retention deletes a row only if it is below the horizon and in no gap. When in doubt, a
+gap is made wider.
 
 An UPDATE or a table rewrite gives a row a new transaction id, outside its gap. Such a
 row is recognized by its time column instead.
@@ -76,7 +78,10 @@ def gaps_of(
 
 
 def copies_of(position: Position) -> Copies | None:
-    """Return the limits that identify rows with a copied ``txid``, if still valid."""
+    """Return the limits that identify rows copied in with their ``txid``.
+
+    Returns None if there are none, or if their xids may be another server's.
+    """
     copies = position.coverage.copies
     return copies if copies and copies.epoch in position.own_epochs else None
 
@@ -141,7 +146,7 @@ def with_gaps_published(
     """
     proven = covering(position, tables, whole=tables, next_xid=next_xid)
     if copies := copies_of(position):
-        # Above the horizon, a copy cannot be told from a row of a savepoint yet.
+        # Above the horizon, a copied row still looks like one inserted in a savepoint.
         checked = max(copies.updated_before, position.coverage.horizon or 0)
         proven = proven.with_coverage(
             copies=copies._replace(since=xmin, updated_before=checked)
@@ -164,7 +169,8 @@ def with_gaps_published(
 def interrupted(position: Position) -> Position:
     """Return the position after a part of the stream was skipped.
 
-    Everything above the horizon is unproven until the next session begins.
+    Every table gets an open gap from the horizon on, which the relay closes when it
+    next starts streaming.
     """
     given_up = Gap(position.coverage.horizon or 0, NO_END)
     most = _max_gaps_per_table(position)
@@ -181,8 +187,8 @@ def unproven_between(
 ) -> Position:
     """Return the position with a gap for the rows of some transactions, in all tables.
 
-    Rows written in savepoints have later ids. So the gap stays open until there is a
-    sample that was taken after the last transaction had ended.
+    Rows written in savepoints have later ids. So the gap stays open until a snapshot
+    has been sampled in which transaction ``last`` has ended.
     """
     ended = next((one for one in position.coverage.samples if one.xmin > last), None)
     end, latest = NO_END, None
@@ -213,7 +219,7 @@ def republished(
 def _covered(
     position: Position, left_out: Mapping[int, LeftOut], next_xid: int
 ) -> tuple[Covered, ...]:
-    """Return the coverage of tables from which only these rows are missing."""
+    """Return each table's coverage, given that only ``left_out`` is unpublished."""
     found = []
     for table, (end, latest) in left_out.items():
         known = position.coverage.by_table.get(table)

@@ -1,6 +1,7 @@
-"""Derives the horizon, below which every transaction is acknowledged, from samples.
+"""Computes the horizon: the xid below which every transaction is acknowledged.
 
-A sample's ``xmin`` becomes the horizon once the sample's LSN is acknowledged, because
+The relay periodically samples the server's snapshot together with its WAL position. A
+sample's ``xmin`` becomes the horizon once the sample's LSN is acknowledged, because
 every older transaction committed before that LSN. After a slot is lost, the horizon
 bounds the rows to examine; it does not say which of them are missing.
 """
@@ -57,17 +58,18 @@ def acknowledged(position: Position, end_lsn: Lsn) -> Position:
 
 
 def passed_below(position: Position, still_open: Collection[int]) -> int:
-    """Return the id below which the relay has passed every committed transaction.
+    """Return the xid below which the relay has passed every committed transaction.
 
-    An open transaction holds the horizon back, but has no visible rows. So the bound
-    moves past those that are ``still_open``, up to the first that may have committed
-    since the sample. Its subtransactions have higher ids than it has.
+    An open transaction holds the horizon back, but has no visible rows. So the result
+    skips the transactions that are ``still_open``, and stops at the first one that may
+    have committed since the snapshot was sampled. Subtransactions need no check,
+    because their ids are higher than their parent's.
     """
     coverage = position.coverage
     horizon, running = coverage.horizon or 0, coverage.running
     if running is None or running.xids[:1] != (horizon,):
         return horizon
-    # Samples are discarded when their history or source is left.
+    # The sample is gone if the relay has moved to another WAL history or source.
     limits = [one.xmax for one in coverage.samples if one.lsn == running.lsn]
     if not limits or running.lsn > position.end_lsn:
         return horizon
@@ -77,10 +79,10 @@ def passed_below(position: Position, still_open: Collection[int]) -> int:
 
 
 def horizon_at(position: Position, lsn: Lsn) -> int | None:
-    """Return a horizon for everything that committed at ``lsn`` or later.
+    """Return an xid that no transaction committing at or after ``lsn`` is below.
 
-    None if no sample is old enough. The stored horizon applies only from the stored
-    position on.
+    Returns None if no sample is old enough. The stored horizon is used only if ``lsn``
+    is at or after the stored position.
     """
     known = [sample.xmin for sample in position.coverage.samples if sample.lsn <= lsn]
     if lsn >= position.end_lsn and position.coverage.horizon is not None:

@@ -1,8 +1,9 @@
-"""Whether a position describes the database and the tables that a relay is given.
+"""Checks that a stored position belongs to the configured database and tables.
 
 A name is not an identity: a migration can put a new table under an old name, and a
-second service or a staging copy can use the same relay name. :func:`compare` decides
-that for both sources. The WAL history is checked separately, in ``verification``.
+second service or a staging copy can use the same relay name. :func:`compare` makes the
+check for both the slot and the polling source. The WAL history is checked separately,
+in ``verification``.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Catalog:
-    """What the database has now.
+    """The current identity of the database and its outbox tables.
 
     Attributes:
         database_oid: 0 if unknown.
@@ -36,7 +37,7 @@ class Catalog:
 
 
 class Verdict(enum.Enum):
-    """How the catalog relates to a position."""
+    """How the current database and tables differ from those in a stored position."""
 
     SAME = enum.auto()
     """The same tables. They may have been renamed, rewritten, truncated or altered."""
@@ -47,7 +48,7 @@ class Verdict(enum.Enum):
     UNORDERED = enum.auto()
     """``txid`` was dropped, so polling cannot select the rows written before."""
     FOREIGN = enum.auto()
-    """The position is of other tables of this database, which still exist.
+    """The position belongs to other tables of this database, which still exist.
 
     A second service looks exactly like a relay that was moved to other tables. Only
     the relay's activity and the tables' events can tell them apart.

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from cdc.position.record import Position
 
 LOST_TOPIC_ALARM_MS: Final = 86_400_000
-"""The relay cannot see a repair, so the alarm ends by itself."""
+"""The relay cannot detect that a lost topic was refilled, so the alarm expires."""
 
 
 class Loss(Protocol):
@@ -32,7 +32,7 @@ class Loss(Protocol):
 def lost_topics(
     position: Position | None, noticed: Mapping[str, int], now_ms: float
 ) -> tuple[LostTopic, ...]:
-    """Return the stored and the newly noticed lost topics whose alarm is still up."""
+    """Return the stored and the newly noticed lost topics whose alarm is active."""
     stored = position.recovery.lost_topics if position else ()
     return tuple(
         LostTopic(topic, at_ms)
@@ -44,7 +44,7 @@ def lost_topics(
 def with_lost_topics(
     position: Position, noticed: Mapping[str, int], now_ms: float
 ) -> Position:
-    """Return the position to store, with the alarms that are still up."""
+    """Return the position with new lost-topic alarms, and without expired ones."""
     return position.with_recovery(lost_topics=lost_topics(position, noticed, now_ms))
 
 

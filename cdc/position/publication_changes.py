@@ -3,6 +3,10 @@
 Rows committed while a table is outside its publication never arrive. The server gives
 no notice, and its keepalives keep advancing. However, any catalog entry that is removed
 and added again, or changed and changed back, gets a new row version.
+
+A "part" is one catalog entry that affects which rows are streamed: the publication
+itself, its entry for a table, or a table's row filter, storage or name. The position
+stores a fingerprint, which maps the name of each part to its version.
 """
 
 from __future__ import annotations
@@ -35,8 +39,9 @@ NAME: Final = "name of "
 """The name prefix of the part for a table's name; the table's oid follows.
 
 wal2json selects rows by the name that their table had when they were written. The
-version is ``XMIN OWNER NAME``, of the table's row type: only a rename, SET SCHEMA, a
-new owner and privileges on the type update that, so a reverted rename shows too.
+version is ``XMIN OWNER NAME``, of the table's row type: that pg_type row is updated
+only by a rename, SET SCHEMA, a new owner or a grant on the type, so even a reverted
+rename is detected.
 """
 
 
@@ -65,8 +70,9 @@ def changed_parts(
     Args:
         before: the parts at the last check.
         now: the current parts.
-        horizon: all older transactions had committed by the last check. A part that
-            one of them created is no change, and may stand in for another part.
+        horizon: all older transactions had committed by the last check. A part that one
+            of them created does not count as changed, and can keep a table published
+            after another part was removed.
 
     """
 
@@ -133,8 +139,8 @@ def _is_older(version: str, horizon: int | None) -> bool:
 def remembered(before: Mapping[str, str], now: Publication) -> Mapping[str, str]:
     """Return the parts to compare with next time.
 
-    While a table is outside the publication, the old parts are kept, so that its return
-    is detected as a gap.
+    While a table is outside the publication, the old parts are kept, so that a change
+    is detected when the table is added back.
     """
     return {**before, **now.parts} if now.outside else now.parts
 

@@ -3,6 +3,8 @@
 The record is one flat JSON object in a Kafka topic, a file or a table; the groups of
 ``Position`` exist only in Python. Fields are added but never renamed, so that a newer
 relay can read an older record.
+
+The package's docstring defines horizon, gap, history, epoch and term.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from slots.text import counted
 
 VERSION: Final = 1
 POLLING_VERSION: Final = 2
-"""For a polling relay, whose numbers an older release would mistake for LSNs."""
+"""Used by a polling relay: older releases would mistake its event numbers for LSNs."""
 
 _OLD_NAMES: Final = {"last_transaction": "anchor"}
 """Renamed fields, which are still stored under their original name."""
@@ -32,19 +34,20 @@ _SNAPSHOT: Final = re.compile(r"[0-9]+:[0-9]+:([0-9]+(,[0-9]+)*)?")
 class LastTransaction(NamedTuple):
     """The last acknowledged transaction that had events.
 
-    It identifies the WAL history: on no other does this xid end at this LSN.
+    It is used to detect a restored or diverged server, where this xid would not end at
+    this LSN.
     """
 
     end_lsn: Lsn
     xid: int
     committed_at_us: int
-    """Unix microseconds; distinguishes it from another history's use of the xid."""
+    """Unix microseconds; detects a restored server that has reused the same xid."""
     event_id: str = ""
-    """The id of its last event. While that row exists, it proves the history."""
+    """The id of its last event. A server that has that row has this transaction."""
 
 
 class PollId(NamedTuple):
-    """Identifies a stored poll; another history may reuse its number, not its time."""
+    """Identifies a stored poll. A restored server may reuse its number, not its time."""
 
     first: int
     at_us: int
@@ -53,9 +56,10 @@ class PollId(NamedTuple):
 class TransactionSample(NamedTuple):
     """The server's snapshot bounds and WAL insert position, read in one statement.
 
-    Every transaction below ``xmin`` committed before ``lsn``. None at or above ``xmax``
-    had begun at ``at_ms`` (Unix milliseconds). ``running`` lists the open ones between
-    the two in ascending order, if that is known; it is not stored with the sample.
+    Every transaction below ``xmin`` committed before ``lsn``. No transaction at or
+    above ``xmax`` had begun at ``at_ms`` (Unix milliseconds). ``running`` lists the
+    open transactions between the two in ascending order, if they are known; that list
+    is not stored with the sample.
     """
 
     xmin: int
@@ -104,10 +108,11 @@ class Latest(NamedTuple):
 
 
 class Gap(NamedTuple):
-    """The rows whose full xid is at least ``first`` and below ``end``.
+    """A range of transactions whose rows may never have been published.
 
-    An UPDATE gives a row a new xid, so a row with a higher xid is outside the gap only
-    if it is newer than ``latest``. That is None without a time column.
+    It includes the full xids from ``first`` up to, but excluding, ``end``. An UPDATE
+    gives a row a new xid, so a row with a higher xid is outside the gap only if it is
+    newer than ``latest``, which is None if the table has no time column.
     """
 
     first: int
@@ -120,9 +125,9 @@ class Covered(NamedTuple):
 
     Attributes:
         table: its oid.
-        since: a partition attached by this transaction or a later one may contain
-            rows that were never streamed as this table's.
-        gaps: sorted and disjoint.
+        since: a partition attached by this transaction or a later one may contain rows
+            that were never streamed as this table's.
+        gaps: the xid ranges whose rows may be unpublished, sorted and disjoint.
 
     """
 
@@ -132,15 +137,17 @@ class Covered(NamedTuple):
 
 
 class Copies(NamedTuple):
-    """Identifies rows that brought their own ``txid``, which polling never selects.
+    """Limits that identify rows copied into the outbox with their old ``txid``.
 
-    Such a row has an ``xmin`` far from its ``txid``. So has one that was updated, or
-    inserted in a savepoint, and these limits exclude both. All ids are full ones.
+    Polling never selects such a row. Its ``xmin`` is far from its ``txid``, but that is
+    also true of a row that was updated, or inserted in a savepoint; these limits
+    exclude both cases. All transaction ids are 64-bit.
 
     Attributes:
-        epoch: in which the ids are valid.
+        epoch: the epoch in which these transaction ids are valid.
         since: row versions of older transactions are described by the gaps alone.
-        end: the first transaction after a switch to a slot, which publishes copies.
+        end: the first transaction after a switch to a slot, which does publish copied
+            rows.
         updated_before: row versions of older transactions may be updates.
         savepoint_lead: the largest ``xmin - txid`` of a polled row.
         updates: a digest that changes when an outbox table is updated or rewritten.
@@ -176,11 +183,12 @@ class Tally(NamedTuple):
     """Compares polled rows with the inserts that the server has counted.
 
     Attributes:
-        counters: as last read.
+        counters: the server's statistics when they were last read.
         number: the next event number at that time.
         credit: polled rows that the counters do not include yet, because sessions
             report their statistics with a delay.
-        old_credit: the same for the previous period; it expires with this one.
+        old_credit: credit from the previous period, which expires when the current
+            period ends.
         period_ms: when this period began, in milliseconds since 1970.
 
     """
@@ -244,10 +252,10 @@ class Unfinished:
         run_id: the value in the ``cdc.replay`` header of its events.
         bounds: the operator's bounds, for resuming after a crash.
         began_at_ms: this run published nothing before that time.
-        slot_at: the start LSN of the slot that it created; 0 until then. A slot
-            still at that LSN may be dropped and recreated without confirmation.
-        had_other_bounds: an earlier attempt used different bounds, so the run id is
-            on other rows too.
+        slot_at: the start LSN of the slot that it created; 0 until then. A slot still
+            at that LSN may be dropped and recreated without confirmation.
+        had_other_bounds: an earlier attempt used different bounds, so events outside
+            these bounds carry the run id too.
 
     """
 
@@ -258,13 +266,17 @@ class Unfinished:
     had_other_bounds: bool = False
 
     def resumed(self, bounds: Mapping[str, str]) -> Unfinished:
-        """Return the record of the next attempt, which has these bounds."""
+        """Return the record for resuming this resnapshot with the given bounds."""
         had_others = self.had_other_bounds or bounds != self.bounds
         return replace(self, bounds=bounds, had_other_bounds=had_others)
 
 
 class PastResnapshot(NamedTuple):
-    """Its events are newer than all rows of transactions below ``follows``."""
+    """A finished resnapshot, whose events are newer than all rows below ``follows``.
+
+    ``follows`` is a transaction id. A later replay of an older row must not overwrite
+    what the resnapshot published for the same key.
+    """
 
     run_id: str
     epoch: int
@@ -272,7 +284,7 @@ class PastResnapshot(NamedTuple):
 
 
 class FailedTransaction(NamedTuple):
-    """A transaction at which a session stopped, and which an operator may skip."""
+    """A transaction at which the relay failed, and which an operator may skip."""
 
     commit_lsn: Lsn
     is_decodable: bool
@@ -280,7 +292,7 @@ class FailedTransaction(NamedTuple):
 
 
 class LastStop(NamedTuple):
-    """Why the relay stopped in a term; ``kind`` is an error's, or ``requested``."""
+    """Why the relay last stopped; ``kind`` is the error's kind, or ``requested``."""
 
     term: int
     at_ms: int
@@ -338,7 +350,7 @@ class Outage(NamedTuple):
     """
 
     since_lsn: Lsn | None
-    """None on another history, whose positions cannot be compared."""
+    """None if the WAL history has changed, so that the LSNs cannot be compared."""
     until_lsn: Lsn
     since_ms: int
     until_ms: int
@@ -384,15 +396,16 @@ class Identity:
         database: the database's name.
         database_oid: 0 in a position from before 0.3.0.
         tables: the outbox tables; empty in a position from before 0.3.0.
-        former_tables: what the relay read before its tables were replaced, or before
-            it moved to other ones. The slot may still have their rows.
+        former_tables: the tables that the relay read before they were replaced, or
+            before it was reconfigured to read others. The slot may still have their
+            rows.
         may_move: an operator has confirmed that the next list of tables is this
             relay's, even if it shares none with ``tables``.
         slot: the slot's name.
         plugin: the slot's output plugin.
         fingerprint: the catalog version of each part of the publication.
-        server_started_us: start time of the server process that is known to be on this
-            history, in microseconds since 1970; 0 if none is.
+        server_started_us: the start time of the postmaster whose WAL history has been
+            verified, in microseconds since 1970; 0 if none has been.
 
     """
 
@@ -415,15 +428,19 @@ class Coverage:
 
     Attributes:
         horizon: a full transaction id. All events that the source delivered from older
-            transactions are acknowledged. None until that is known of any.
+            transactions are acknowledged. None until a first value is known.
         covered: the tables whose rows are published, with their gaps. Nothing is proven
             about any other table.
-        samples: the candidates for the next horizon, newest last.
-        running: for the newest acknowledged sample, if any transaction was open.
+        samples: recent snapshots of the server, newest last. Each one's xmin becomes
+            the horizon once its LSN is acknowledged.
+        running: the transactions that were open at the newest acknowledged sample, if
+            there were any.
         additions_at_ms: identifies the last record of added tables that was applied.
-        switch_epochs: the latest epochs that only ``cdc switch`` separates.
+        switch_epochs: the latest consecutive epochs between which only the source
+            changed (``cdc switch``), so that they share their transaction ids.
         resnapshots: the latest resnapshots that left unproven or skipped rows behind.
-        copies: None if the relay has never polled.
+        copies: the limits that identify copied rows; None if the relay has never
+            polled.
 
     """
 
@@ -468,7 +485,8 @@ class RecoveryState:
             published them.
         given_up: undelivered events that commit below this LSN are skipped. The server
             may forget that the slot was advanced there.
-        doubt: why this history may not be the relay's; empty if there is no reason.
+        doubt: why the server's WAL history may differ from the one that the relay has
+            read; empty if nothing suggests that.
         recovered: causes of slot loss that were recovered from automatically.
         failed: the transaction that stopped the last session, if one did.
         skipped: commit LSNs of the transactions that an operator has skipped.
@@ -490,12 +508,13 @@ class RecoveryState:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PollingState:
-    """Where a polling relay is. Every LSN of its position is an event number.
+    """A polling relay's progress. Every LSN in its position is an event number.
 
     Attributes:
         poll: the poll that ``end_lsn`` lies in or ends; None with a slot.
         recounts: how often deleted rows have shifted the numbers within a poll.
-        tally: None until the first session.
+        tally: the comparison of polled rows with the server's insert count; None until
+            the relay has run.
         deleted_rows: a recent loss; None if there was none.
 
     """
@@ -508,12 +527,13 @@ class PollingState:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Position:
-    """A relay's checkpoint, with one group of fields for each part that adds to it.
+    """A relay's checkpoint. Related fields are grouped into nested records.
 
     Attributes:
         name: the relay's name, and the record's key.
-        term: the number of times that the relay has started.
-        epoch: the first part of ``cdc.position``; incremented on another history.
+        term: incremented whenever a relay starts to lead; the highest term wins.
+        epoch: the first part of ``cdc.position``; incremented when the WAL history
+            changes, as after a restore.
         epoch_starts: where the latest epochs begin in the WAL, if they begin at a
             timeline switch that ``end_lsn`` has not reached.
         end_lsn: everything up to here is acknowledged. The slot is never confirmed

@@ -3,8 +3,8 @@
 A stream starts at the slot's position, which a server restart may have moved back.
 Transactions up to the last acknowledged one are duplicates, and are dropped. That
 transaction must appear in the stream; otherwise the history has diverged, as on a
-restored volume, which passes every other check. An event between it and the stored
-position is a mismatch too, unless an operator has skipped it.
+restored volume, which passes every other check. An event between that transaction and
+the stored position is a mismatch too, unless an operator has skipped it.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def first_position(
 def resumed(
     position: Position, server: ServerState, *, slot: str, plugin: str
 ) -> Position:
-    """Return a stored position adapted to this server, under the next term.
+    """Return a stored position adapted to this server, with its term incremented.
 
     After a promotion it is rewound to the timeline switch: later samples describe
     transactions that the new primary never had.
@@ -120,14 +120,15 @@ def after_lossy_failover(position: Position, server: ServerState) -> Position:
         )
         .with_recovery(failed=None)
         .with_identity(
-            # A changed publication is a gap of its own, which the next start reports.
+            # Keep the old fingerprint, so that the next start reports a changed
+            # publication.
             fingerprint=position.identity.fingerprint
         )
     )
 
 
 class ResumeFilter:
-    """Skips transactions that an earlier session published, and verifies the last one.
+    """Skips transactions that are already published, and verifies the last one.
 
     It also drops transactions that an overlapping resnapshot has published, and those
     that an operator has skipped.
@@ -135,13 +136,13 @@ class ResumeFilter:
     Args:
         position: the stored position.
         start: the slot's own position, where the stream begins.
-        end_lsn: the end of our history: the stored position, or the point at which
-            the server's timeline diverged from it.
+        end_lsn: the stored position, or the server's timeline switch if that is
+            earlier.
         has_new_tables: tables were added to the configuration. Their rows may appear
-            where our history had no events, and are published.
+            before ``end_lsn``, where the relay had seen no events, and are published.
 
     Attributes:
-        is_open: everything from now on is new.
+        is_open: filtering has ended, because every further transaction is new.
 
     """
 
@@ -170,20 +171,22 @@ class ResumeFilter:
     def begin(self, transaction: Begin) -> None:
         """Record the start of a transaction.
 
-        Raises SourceMismatch if the last acknowledged one should have preceded it.
+        Raises SourceMismatch if the last acknowledged transaction should have come
+        before this one, but did not.
         """
         self._transaction = transaction
         self.passed(transaction.commit_lsn)
 
     def earlier_epoch(self, transaction: Begin) -> int | None:
-        """Return a transaction's epoch, unless that is the current one."""
+        """Return a transaction's epoch, or None if it belongs to the current epoch."""
         epoch = self._position.epoch_at(transaction.commit_lsn)
         return None if epoch == self._position.epoch else epoch
 
     def is_already_published(self) -> bool:
         """Return whether an outbox row of the open transaction is a duplicate.
 
-        Raises SourceMismatch for a row where our history had no events.
+        Raises SourceMismatch for a row before the stored position that the relay has
+        never seen.
         """
         if self.is_open:
             return False

@@ -1,8 +1,8 @@
-"""Whether an existing slot may be another relay's, for a relay without a position.
+"""Decides whether a relay with no stored position has found another relay's slot.
 
 A slot records neither its consumer nor its publication, and the other relay's position
-may be in a store that we cannot see. What the database shows instead is whether some
-other outbox table has no slot to serve it but this one.
+may be in a store that we cannot see. So the evidence is indirect: the slot is suspect
+if the database has another outbox table that no other slot could be serving.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class OutboxTable(NamedTuple):
-    """A table that looks like an outbox; ``is_older`` compares it with the slot."""
+    """A table that looks like an outbox; ``is_older`` if it predates the slot."""
 
     oid: int
     schema: str
@@ -45,10 +45,10 @@ class SlotActivity(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SlotUse:
-    """The evidence about one slot.
+    """The catalog facts that indicate which relay a slot belongs to.
 
     Attributes:
-        publication: the name of ours; None with wal2json.
+        publication: the name of this relay's publication; None with wal2json.
 
     """
 
@@ -59,7 +59,7 @@ class SlotUse:
     tables: Sequence[OutboxTable] = ()
 
     def unserved(self) -> list[OutboxTable]:
-        """Return the other outbox tables for which no other slot can account."""
+        """Return the other outbox tables that no other slot could be serving."""
         theirs = [table for table in self.tables if not table.is_ours]
         names = {slot.name for slot in self.other_slots}
         served = [one for one in self.publications if one.name in names]

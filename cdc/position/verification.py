@@ -77,7 +77,7 @@ class ServerState:
 
     @property
     def slot_at(self) -> Lsn | None:
-        """Where the slot's stream would begin; None if the slot is missing or lost."""
+        """Where the slot's stream would begin; None if it is missing or invalidated."""
         slot = self.slot
         return None if slot is None or slot.is_lost else slot.confirmed_flush_lsn
 
@@ -109,7 +109,7 @@ SAME_HISTORY = frozenset(
         MismatchCause.UNFINISHED,
     }
 )
-"""Causes that leave the WAL history, and thus the stored horizon, valid."""
+"""Causes after which the server still has the same WAL, so stored xids stay valid."""
 
 
 class SourceMismatch(OperatorNeeded):
@@ -163,7 +163,7 @@ class SourceMismatch(OperatorNeeded):
 
     @property
     def is_same_history(self) -> bool:
-        """Whether the stored horizon may be used to find what is missing."""
+        """Whether the WAL history is unchanged, so stored xids can find missed rows."""
         return self.cause in SAME_HISTORY and not self.position.recovery.doubt
 
     def _choices(self) -> dict[str, str]:
@@ -291,8 +291,9 @@ def waits_for_promotion(position: Position, server: ServerState) -> str:
 def on_own_timeline(position: Position, server: ServerState) -> Position:
     """Move a position to the server's timeline, if the same postmaster streamed it.
 
-    A standby may be promoted while a relay streams from its slot. Everything that it
-    has sent, before and after, belongs to its history.
+    A standby may be promoted while a relay streams from its slot. Everything that the
+    standby has sent, before and after the promotion, is part of its WAL, so nothing has
+    diverged.
     """
     if (
         server.started_us == 0
@@ -303,7 +304,7 @@ def on_own_timeline(position: Position, server: ServerState) -> Position:
 
 
 def history_end(position: Position, server: ServerState) -> Lsn:
-    """Return the end of the stored history on this server.
+    """Return the LSN up to which this server has the WAL that the relay has read.
 
     That is the stored position, or the timeline switch if that is earlier. WAL lost
     after the switch held no events, or the last transaction would be missing too.
@@ -354,7 +355,7 @@ def _verify_history(position: Position, server: ServerState) -> None:
 
 
 def _published_after(switch: Lsn, position: Position, server: ServerState) -> str:
-    """Say where a published event lies after a timeline switch; empty if none does."""
+    """Describe a published event's LSN after the timeline switch; empty if none."""
     last = position.last_transaction
     if last is not None and last.end_lsn > switch:
         return f"ends at {last.end_lsn}"

@@ -87,7 +87,8 @@ class Window:
     def unanswered(self) -> int:
         """How many batches were sent after the newest acknowledged one.
 
-        The others in flight wait for something else, such as a missing topic.
+        Older unacknowledged batches are not counted: they are delayed by something
+        other than the sink's speed, such as a missing topic.
         """
         return self._sent - self._newest_acknowledged
 
@@ -124,8 +125,8 @@ class Window:
                 self.position = batch.last.end_lsn
         else:
             before.after = after
-            # Its predecessor inherits its position. A batch that waits for days
-            # therefore keeps no later batch in memory.
+            # The previous batch takes over this batch's end position, so a batch that
+            # waits for days keeps no later batch in memory.
             before.last = batch.last or before.last
         if after is None:
             self._newest = before
@@ -142,9 +143,9 @@ class Window:
             self.full_since = None
 
     def shrink(self, batch: SentBatch, events: int, size_bytes: int) -> SentBatch:
-        """Keep only what a batch still waits for; return the part that is durable.
+        """Reduce a batch to its unacknowledged events; return the acknowledged part.
 
-        The position waits for the rest as before.
+        The position still does not pass the batch until all of it is acknowledged.
         """
         done = SentBatch(
             events=batch.events - batch.refused - events,
@@ -159,7 +160,7 @@ class Window:
         return done
 
     def offer(self, position: Lsn) -> None:
-        """Advance to a position without events, as soon as nothing is in flight.
+        """Advance to an LSN that has no events, as soon as nothing is in flight.
 
         That is a keepalive's ``wal_end`` outside a transaction, or the end of a
         transaction that has no events.

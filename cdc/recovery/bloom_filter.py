@@ -1,4 +1,4 @@
-"""A Bloom filter of fixed size, which spares most lookups on disk."""
+"""A Bloom filter of fixed size, which avoids most lookups on disk."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ _PATTERNS: Final = bytes(
 
 
 class BloomFilter:
-    """Never misses a member, and mistakes a few other strings for members.
+    """A set of strings with no false negatives, and a few false positives.
 
-    That is 0.2 % of them with a million members, and 3 % with ten million. It uses
-    Python's ``hash``, so it is valid only within one process.
+    The false positive rate is 0.2 % with a million members, and 3 % with ten million.
+    The filter uses Python's ``hash``, so it is valid only within one process.
     """
 
     def __init__(self) -> None:

@@ -49,7 +49,7 @@ async def corrections_of(
             for one in rows.get(entry.event_id, ())
             if entry.table in ("", str(one[0].table))
         ]
-        # Another table, or a restored server, may have given a number to another event.
+        # A numeric id may belong to another event in another table, or after a restore.
         has_table = bool(entry.table) or len(config.source.tables) == 1
         is_certain = is_unique(entry.event_id) or (
             has_table and epoch_of(entry.position) == epoch

@@ -23,7 +23,7 @@ _BUFFERED: Final = 100_000
 
 
 class DiskSet:
-    """Counts tuples. Use as a context manager; a full disk is RequirementMissing."""
+    """A context manager that counts tuples. A full disk raises RequirementMissing."""
 
     _database: sqlite3.Connection
 

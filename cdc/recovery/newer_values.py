@@ -1,7 +1,11 @@
 """Determines whether a compacted topic holds a newer value of a row's key.
 
 Publishing such a row would make a stale value win. The newer event's row may have been
-pruned, so its record is the evidence. Without proof, the row is published.
+pruned, so the topic's records are used as the evidence. When in doubt, the row is
+published.
+
+A gap is a range of xids whose rows may be unpublished. The horizon is the xid below
+which the relay has passed every transaction.
 """
 
 from __future__ import annotations
@@ -40,13 +44,14 @@ _HAS_UPDATED: Final = sql.SQL(
 
 
 class NewerValues:
-    """Learns from the records of compacted topics, then judges rows.
+    """Reads the records of compacted topics, then reports which rows they supersede.
 
     Args:
         known: scratch space.
-        position: of the relay.
-        gaps: of all tables that are read.
-        horizon: that of a resnapshot; None if rows are selected for being in a gap.
+        position: the relay's stored position.
+        gaps: the gaps of all tables that are read.
+        horizon: the xid from which a resnapshot reads rows; None if rows are selected
+            for being in a gap.
         skipped: the skipped events that are being retried.
         pending_from: events from this ``cdc.position`` on are left to the source.
 
@@ -73,7 +78,8 @@ class NewerValues:
         }
         # A transaction that was skipped is not pending, although it may lie ahead.
         self._pending_from = "" if position.recovery.skipped else pending_from
-        # Nor is one that the publication omitted: accepting that gap moves no slot.
+        # A transaction that the publication omitted is not pending either, because
+        # accepting that loss does not move the slot.
         self._passed_below = (
             (position.coverage.horizon or 0) if position.recovery.given_up else NO_END
         )
@@ -107,15 +113,17 @@ class NewerValues:
         if entry is not None:
             return self._newest.get((topic, key), "") > entry.position
         gaps = [one for one in self._gaps if one.first <= xid < one.end]
-        # Rows from before their table was covered may have committed at any position.
+        # Rows that predate the relay's use of their table may have committed at any
+        # LSN.
         was_passed = bool(gaps) and all(one.first for one in gaps)
         has_pending = known.count(("pending", topic, key))
         if was_passed and xid < self._passed_below and has_pending:
             return True
         ends = [one.end for one in gaps]
         if self._horizon is not None and (xid >= self._horizon or not ends):
-            # Below the horizon it was published, and is only read for being updated.
-            # If its key's record is older, it is a new row with a copied txid instead.
+            # A row below the horizon was published, and is only selected because it was
+            # updated. But if its key's record is older, it is a new row with a copied
+            # txid.
             newest = known.count(("exists", topic, key))
             return xid < self._horizon and (newest == _UNKNOWN or _reaches(newest, xid))
         # A row outside all gaps was rewritten or published; use the last gap's end.
@@ -138,7 +146,7 @@ async def followed_by(
 ) -> int:
     """Return a transaction id below which all rows are older than the selected ones.
 
-    It is 0 if one of them may be an old row that an UPDATE has given a new ``xmin``.
+    It is 0 if a selected row may be an old row that an UPDATE has given a new ``xmin``.
     """
     selection = census.selection
     is_exact = [table.traits.is_sequenced for table in selection.tables] == [True]

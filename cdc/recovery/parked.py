@@ -43,7 +43,7 @@ class ParkedEvents:
     """The parked and skipped events of a relay, which may be running.
 
     Events are named by position or id; no name means all. Raises SettingsError for an
-    unknown name, and for a sink without a parking place.
+    unknown name, and for a sink without a parking store.
     """
 
     def __init__(self, config: RelayConfig, sink: Sink) -> None:
@@ -77,7 +77,7 @@ class ParkedEvents:
             return found
 
     async def park(self, position: str) -> None:
-        """Have the relay park the event that it stops at."""
+        """Ask the relay to park the event at ``position``, at which it has stopped."""
         try:
             EventPosition.parse(position)
         except ValueError:
@@ -97,15 +97,18 @@ class ParkedEvents:
         wait_s: float,
         as_parked: bool = False,
     ) -> dict[str, Any]:
-        """Have the relay ``retry`` or ``discard`` parked events.
+        """Ask the relay to ``retry`` or ``discard`` parked events.
 
-        Without names, events that are only blocked by another are not discarded. A
-        retry uses rows that were updated since, unless ``as_parked`` is set.
+        Without ``names``, events that are only blocked by another are not discarded. A
+        retry uses a row's current contents if it was updated after parking, unless
+        ``as_parked`` is set.
 
         Returns:
-            The positions that are ``done``; those ``left``, with the reason; what the
-            answer ``waits`` for, if there is none yet; and for a retry, the events
-            whose rows are ``corrected`` or, with the reason, ``not_compared``.
+            A dictionary. ``done`` lists the positions that were handled, and ``left``
+            gives the reason for each of the others. ``waits`` says why the relay has
+            not answered yet. For a retry, ``corrected`` lists the events whose rows
+            have changed, and ``not_compared`` gives the reason for each row that could
+            not be compared.
 
         """
         result: dict[str, Any] = {"done": [], "left": {}, "waits": ""}
@@ -146,7 +149,8 @@ class ParkedEvents:
         keys = {one.key for one in found} - {None}
         retried = {one.position for one in found}
         retried |= {at for at, head in store.log.events.items() if head.key in keys}
-        # An interrupted retry is looked for in the topic of the row that it has used.
+        # Keep the corrections of an interrupted retry: they determine the topic in
+        # which the relay looks for the events that it already sent.
         if store.log.began_ms is None or as_parked:
             await store.write(
                 (CORRECTION + at, None) for at in retried & store.log.corrections.keys()
@@ -191,7 +195,8 @@ class ParkedEvents:
         while loop.time() < deadline:
             async for piece in self._place.read(read_to):
                 read_to = piece.next
-                # One by one: the relay removes an answer when it writes the next.
+                # Check after each record: the relay removes an answer when it writes
+                # the next.
                 for key, document in piece.records:
                     if (name := store.log.name_of(key) or "") in names:
                         store.log.take(key, document)

@@ -19,12 +19,12 @@ class Progress:
 
     Attributes:
         total: rows to read; 0 while unknown.
-        rows: read so far.
+        rows: rows read so far.
         read_back: records read from the sink, to find out which rows it holds.
         present: rows that the sink already held.
         published: rows that the sink has acknowledged.
-        size_bytes: of the published rows.
-        began_at: by a monotonic clock, in seconds.
+        size_bytes: the size of the published rows.
+        began_at: the start time on the monotonic clock, in seconds.
         withheld: rows that were not published, by outcome.
         disorder: why the order is only approximate; empty if it is not.
 

@@ -21,7 +21,10 @@ if TYPE_CHECKING:
 
 _PROBED_OFFSETS: Final = 100
 _OPEN_TRANSACTION_MS: Final = 10_000
-"""A row is stamped when its transaction begins, which may be before a sample."""
+"""How far a row's timestamp may precede the snapshot that was sampled before it.
+
+A row is stamped with the time at which its transaction began.
+"""
 
 
 class Boundary(NamedTuple):
@@ -30,7 +33,7 @@ class Boundary(NamedTuple):
     Attributes:
         at_ms: Unix time by the server's clock.
         xmin: all transactions below this one had ended by then.
-        epoch: in which that transaction id is valid.
+        epoch: the epoch in which that transaction id is valid.
 
     """
 
@@ -49,7 +52,7 @@ class Boundary(NamedTuple):
 
 
 def boundary_of(position: Position, survey: Survey) -> Boundary | None:
-    """Return the latest sample that precedes the surveyed rows, if there is one."""
+    """Return a boundary from the last snapshot sampled before these rows, if any."""
     samples = [one for one in position.coverage.samples if one.xmax <= survey.first_xid]
     # Rows that were copied from another table have new transactions, but old times.
     if not samples or survey.oldest_ms < samples[-1].at_ms - _OPEN_TRANSACTION_MS:
@@ -76,7 +79,7 @@ async def read_back(
 async def _starts(
     reader: RecordReader, topic: str, since_ms: int, boundary: Boundary
 ) -> list[tuple[int, int]]:
-    """Return each partition and its first offset; nothing if the reader cannot seek."""
+    """Return each partition and its first offset; empty if the reader cannot seek."""
     starts = []
     for partition in await reader.partitions(topic, None):
         with_margin = await reader.offsets(topic, partition, since_ms)
@@ -85,7 +88,8 @@ async def _starts(
             return []
         start, probe = with_margin.start, without.start - _PROBED_OFFSETS
         if probe > start:
-            # A partition is in commit order, so all before such a record is older too.
+            # A partition is in commit order, so if a record predates the boundary, all
+            # earlier records do too.
             async with aclosing(reader.records_from(topic, partition, probe)) as chunks:
                 if any(map(boundary.follows, await anext(chunks, []))):
                     start = probe

@@ -1,9 +1,10 @@
 """Decides which rows of the table are published, and records why the others are not.
 
-A row is omitted if the sink holds its event or the stream will deliver it. It is
-withheld if it has a recorded outcome, or under ``CDC_ON_REFUSED``. Such a row has no
-place in the stream, so it is parked or skipped at a position just before the point
-where the stream continues, which no streamed event has.
+A row is omitted if the sink holds its event or the stream will deliver it. A row is
+withheld if it was parked, skipped or discarded earlier, or if it is rejected now and
+``CDC_ON_REFUSED`` says to continue. A row from the table has no position in the stream,
+so it is parked or skipped under an unused position just before the point where the
+stream resumes.
 """
 
 from __future__ import annotations
@@ -63,8 +64,9 @@ class Candidate:
 class Handover(NamedTuple):
     """The position of a relay whose lock we hold, and where its stream continues.
 
-    ``gaps`` are those of each partition, if rows are selected by a horizon. The sink
-    is read back from ``since_ms`` or from the oldest row on, whichever is earlier.
+    If rows are selected from an xid on, ``gaps`` holds each partition's ranges of xids
+    that may be unpublished. The sink is read back from ``since_ms`` or from the oldest
+    row on, whichever is earlier.
     """
 
     position: Position
@@ -81,7 +83,8 @@ class Handover(NamedTuple):
     def has_passed(self, entry: Entry) -> bool:
         """Return whether the stream has handled every event before this one."""
         position = self.position
-        # On another history, nothing says how far the old one was acknowledged.
+        # After a restore or failover, it is unknown how far the previous epoch's events
+        # were acknowledged.
         is_known = (
             position.coverage.horizon or epoch_of(entry.position) == position.epoch
         )
@@ -89,12 +92,12 @@ class Handover(NamedTuple):
 
 
 class Triage:
-    """Selects the events to send, one piece at a time, and records the others.
+    """Selects the events to send, one chunk at a time, and records the others.
 
     Args:
-        store: entered.
-        settings: of the relay.
-        outcomes: recorded in that store.
+        store: the open parking store.
+        settings: the relay's parking settings.
+        outcomes: what that store has recorded for each event.
         handover: None without the relay's lock; nothing is parked or skipped then.
         retries: rows with these outcomes are tried again.
 
@@ -137,7 +140,7 @@ class Triage:
             self._blocked.add(self._store.log.events[entry.position])
 
     async def select(self, piece: Piece) -> list[Event]:
-        """Return the events of a piece to send; call :meth:`record` afterwards.
+        """Return the events of a chunk to send; call :meth:`record` afterwards.
 
         Raises MappingError for an invalid row if the policy is to stop.
         """
@@ -260,7 +263,8 @@ class Triage:
 
 
 def _free_positions(store: ParkingStore, handover: Handover) -> Iterator[str]:
-    # A commit LSN is aligned; with polling, only index 0 can have this number.
+    # No streamed event has these positions: commit LSNs are aligned, and with polling
+    # only an event with index 0 can have this number.
     number = max(0, handover.stream_at - 1)
     epoch, log = handover.position.epoch_at(handover.stream_at), store.log
     used = map(EventPosition.parse, (*log.events, *log.skipped, *log.settled))

@@ -1,7 +1,7 @@
 """Publishes the rows that retention keeps because nothing proves them published.
 
-They predate the relay's coverage of their table, or were skipped
-(:mod:`cdc.position.gaps`). This needs the relay's lock.
+Such "unproven" rows were written before the relay began to publish their table, or were
+skipped (:mod:`cdc.position.gaps`). Publishing them needs the relay's lock.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ async def publish_unproven(
     """Publish the unproven rows of all tables; return the position to store.
 
     Rows that the source has yet to deliver are omitted: those in a slot's ``backlog``,
-    or those that a ``polled`` snapshot does not show.
+    or those that are not visible in the ``polled`` snapshot.
     """
     position = position.with_coverage(covered=run.accounted(position).coverage.covered)
     bounds = Bounds(

@@ -30,10 +30,10 @@ if TYPE_CHECKING:
     from cdc.wal.frames import Frame
 
 BATCH_BYTES: Final = 512 << 10
-"""A batch ends here, so that the window in flight stays bounded."""
+"""The default size at which a batch is full, which bounds the data in flight."""
 
 _MAX_ACTIVE: Final = 512
-"""Tables or partitions whose rows may alternate within the compiled core."""
+"""How many tables or partitions the C extension keeps row mappers for at a time."""
 
 
 class Decoder(Protocol):
@@ -60,7 +60,7 @@ class Assembler:
     Args:
         decoder: for the slot's output plugin.
         relations: the tables known so far.
-        resume_filter: drops what an earlier session has published.
+        resume_filter: drops the transactions that were published before a reconnect.
         refusals: marks the events that must not be delivered. By default, a row that
             cannot be mapped raises an error.
         batch_bytes: the size at which a batch is full.
@@ -68,7 +68,7 @@ class Assembler:
 
     Attributes:
         transaction: the open transaction, whose commit has not been read yet.
-        position: every transaction that commits before it has been consumed.
+        position: every transaction that commits before this LSN has been consumed.
         transactions: the number of commits in the batch that is being built.
         is_full: whether the last :meth:`take` filled the batch.
         skipped: counts the changes that produced no event; the caller clears it.
@@ -115,7 +115,7 @@ class Assembler:
 
     @property
     def is_on_our_history(self) -> bool:
-        """Whether the stream has proven to continue what is stored."""
+        """Whether the stream is verified to continue from the stored position."""
         return self._filter is None
 
     @property
@@ -198,8 +198,8 @@ class Assembler:
         batch = EventBatch(
             events=events,
             size_bytes=self._size_bytes - kept_bytes,
-            # Until the history is proven, a dropped duplicate may have been a new
-            # event.
+            # Until the stream is verified against the stored position, a row that was
+            # dropped as a duplicate may have been a new event.
             position=self.position if self._filter is None else None,
             end_lsn=last and last.end_lsn,
             last_transaction=last,
@@ -223,7 +223,7 @@ class Assembler:
         self._rows = 0
 
     def _next(self, frames: Iterator[Frame]) -> Frame | None:
-        """Let the C extension consume plain rows; return the first frame it leaves."""
+        """Let the C extension consume simple rows; return the first other frame."""
         if self._plain is None:
             return next(frames, None)
         room = self._batch_bytes - self._size_bytes
@@ -332,7 +332,7 @@ class Assembler:
             self._forget_mappers()
 
     def _is_redelivered(self) -> bool:
-        """Tell whether an earlier session published the open transaction's rows."""
+        """Return whether the open transaction's rows are already published."""
         if self._filter is None or not self._filter.is_already_published():
             return False
         self.skipped[SkipKind.REPEAT] += 1

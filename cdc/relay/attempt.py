@@ -1,4 +1,4 @@
-"""What the sessions of all sources share: running the relay, and stopping it."""
+"""The base class for one attempt to connect and publish, which is called a session."""
 
 from __future__ import annotations
 
@@ -72,16 +72,16 @@ class Attempt(ABC):
     @property
     @abstractmethod
     def place(self) -> str:
-        """Where in the source it is, for error messages; empty before it streams."""
+        """The current location in the source, for errors; empty before streaming."""
 
     @property
     def trusted_position(self) -> Position | None:
-        """The position, once its horizon and gaps can be trusted for pruning."""
+        """The position, once it is verified well enough to prune by; else None."""
         return None if self._relay is None else self._relay.position
 
     @property
     def term(self) -> int | None:
-        """The term of this session; None unless it has begun to stream."""
+        """The leader term (a fencing counter); None until streaming has begun."""
         return None if self._relay is None else self._relay.position.term
 
     @property
@@ -96,7 +96,7 @@ class Attempt(ABC):
 
     @abstractmethod
     async def run(self) -> None:
-        """Publish until stopped; raise whatever else ends it."""
+        """Publish until :meth:`stop` is called, or raise the error that ends it."""
 
     def stop(self) -> None:
         """Drain and end; a session that is not streaming yet ends immediately."""
@@ -116,7 +116,8 @@ class Attempt(ABC):
             parking=self._parking if self._parking.is_needed else None,
         )
         if gc.get_freeze_count():
-            # `cdc run` collects rarely, and tracebacks hold the last session's events.
+            # `cdc run` rarely collects garbage, and tracebacks still reference the
+            # previous session's events.
             gc.collect()
         self._on_state(State.STREAMING, "")
         return self._relay
@@ -171,7 +172,8 @@ class Attempt(ABC):
     async def _record_stop(
         self, checkpointer: Checkpointer, exc: Exception | None
     ) -> None:
-        # Never vouch for an unproven history, or undo a write of unknown outcome.
+        # Do not write if that would mark an unverified server as verified, or could
+        # overwrite a newer position whose write has an unknown outcome.
         position = self._saved or self.trusted_position
         if position is None or not checkpointer.is_up_to_date:
             return

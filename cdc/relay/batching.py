@@ -55,7 +55,7 @@ class RelationFinder(Protocol):
         """Resolve a relation as it was when a transaction wrote to it."""
 
     def expire_lookups(self) -> None:
-        """Forget answers that may have changed since the last read."""
+        """Forget catalog lookups that may be outdated since the last read."""
 
 
 class ReplicationSource:

@@ -1,8 +1,11 @@
 """Advances the position: acknowledged by the sink, then stored, then confirmed.
 
 The slot is never confirmed beyond the stored position, even on an idle server. A slot
-that is ahead of it was therefore advanced by someone else. A slot that is behind it has
-lost a confirmation, which is harmless: the duplicates are dropped.
+that is ahead of the stored position was therefore advanced by someone else. A slot that
+is behind has lost a confirmation, which is harmless: the duplicates are dropped.
+
+The position also holds a horizon: the xid below which every transaction is published.
+It is computed from samples of the server's snapshot (:mod:`cdc.position.horizon`).
 """
 
 from __future__ import annotations
@@ -94,7 +97,7 @@ class Checkpointer:
             self._confirm(end_lsn)
             self._changed.set()
             return
-        # Once events are waiting to be stored, the time of the next write is set.
+        # If events were already waiting to be stored, a write is already scheduled.
         is_scheduled = (
             self._target > self._stored.end_lsn
             and self._last_transaction != self._stored.last_transaction
@@ -146,7 +149,7 @@ class Checkpointer:
             await self._write()
 
     def _pace(self) -> WriteInterval:
-        """Return the store's pace, slower for the large record of many tables."""
+        """Return the write intervals, longer if many tables make the record large."""
         pace = self._store.pace
         least_s = len(self._stored.identity.tables) // _TABLES_PER_STEP * _STEP_S
         if least_s <= pace.events_s:
@@ -172,14 +175,15 @@ class Checkpointer:
         return self._written_at + pause_s - time.monotonic()
 
     def _may_repeat(self) -> bool:
-        """Return whether the stream has confirmed the stored position.
+        """Return whether the stored position may be rewritten as a heartbeat.
 
-        Until then the history is unverified, and a write would vouch for this server.
+        It may once the stream has confirmed it. Until then the server's WAL history is
+        unverified, and a write would mark it as verified.
         """
         return self._source.confirmed >= self._stored.end_lsn
 
     def _completes_horizon(self) -> bool:
-        """Return whether a write would prove that the last event has been passed.
+        """Return whether a write would move the horizon past the last event's xid.
 
         On a quiet database that event would otherwise stay pending for `cdc audit`, and
         could not be pruned. The audit also discounts transactions that are still open.

@@ -1,4 +1,4 @@
-"""The one assessment of a relay's health. Pure: the callers gather the evidence.
+"""Assesses a relay's health, for every place that shows it. Does no I/O.
 
 A process judges its own :func:`readiness`, which answers ``/readyz`` and reaches
 ``cdc status`` in its heartbeat. :func:`assess` combines that with losses, parked events
@@ -33,7 +33,10 @@ _MISMATCHED: Final = frozenset({State.SLOT_LOST, State.POSITION_MISMATCH})
 _OWN_KINDS: Final = frozenset(
     {Kind.CONSUMER, Kind.OUTAGE, Kind.PARKED, Kind.ROWS_DELETED, Kind.TOPIC_LOST}
 )
-"""The alarms that an assessment raises. As evidence they would outlive their cause."""
+"""The alarms that :func:`assess` itself raises.
+
+They are ignored in its input, where they would keep themselves active.
+"""
 
 SERVER_KINDS: Final = frozenset({Kind.SLOT_COUNT, Kind.NO_WAL_LIMIT})
 """Advice about the server's settings, which says nothing about delivery."""
@@ -52,7 +55,7 @@ class Activity:
     """What one relay process knows about its own work.
 
     Attributes:
-        reason: why it is not streaming; ``remedy`` fixes that.
+        reason: why the process is not streaming; ``remedy`` says what to do about it.
         troubles: what the sink is waiting for.
         standby_wait: set while Postgres withholds events until a standby has them.
 
@@ -91,7 +94,7 @@ class Readiness(NamedTuple):
 
 
 def readiness(activity: Activity) -> Readiness:
-    """Judge a process.
+    """Return whether a process is ready, and if not, why.
 
     Losses, parked events and alarms do not count: a new process would inherit them,
     and a rolling update would never finish.
@@ -184,7 +187,7 @@ class Health:
 
 
 def assess(evidence: Evidence) -> Health:
-    """Judge a relay."""
+    """Combine the evidence about a relay into its health."""
     findings = *_undelivered(evidence), *_new_alarms(evidence)
     return Health(evidence.state, tuple(evidence.obstacles), findings)
 

@@ -37,9 +37,10 @@ _log = structlog.get_logger("cdc.relay")
 def stop_of(
     exc: Exception | None, term: int, signal: str = "", *, during: str = ""
 ) -> LastStop:
-    """Describe the error that ended a term.
+    """Build the record of why the relay stopped.
 
-    None is a requested stop; ``during`` is the error that was being retried, if any.
+    ``exc`` is None for a requested stop. ``during`` is the error that was being retried
+    at that time, if any.
     """
     now_ms = time.time_ns() // 1_000_000
     process = f"{socket.gethostname()}, pid {os.getpid()}"
@@ -75,11 +76,12 @@ def summarized(stop: LastStop | None) -> LastStop | None:
 async def record_late_stop(
     positions: PositionStore, name: str, stop: LastStop, lost: Mapping[str, int]
 ) -> None:
-    """Record a stop between two sessions, unless another relay has led since.
+    """Record a stop while disconnected, unless another relay has led since.
 
-    This needs no lock: only this process writes under the stop's term, and readers
-    prefer any later term. The position keeps its time, which bounds a possible outage.
-    ``lost`` are the sink's lost topics, which may be the reason for the stop.
+    This needs no lock: only this process writes positions with the stop's term, and
+    readers prefer any later term. The position keeps its timestamp, which marks the
+    start of a possible outage. ``lost`` holds the sink's lost topics, which may be the
+    reason for the stop.
     """
     try:
         async with asyncio.timeout(_LATE_WRITE_S), positions:

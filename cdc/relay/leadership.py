@@ -1,7 +1,9 @@
-"""A relay's leadership: its lock, its term and its stored position, for any source.
+"""Elects a relay's leader, and reads and writes its position, for any source.
 
 Only one relay with a given name leads at a time, whichever source it reads. The others
-wait as standbys, with open connections.
+wait as standbys, with open connections. Each new leader increments the term, a counter
+in the position. The highest term wins, so a former leader cannot overwrite its
+successor's position.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ if TYPE_CHECKING:
     from slots.postgres import Connection, Target
 
 TakeLock: TypeAlias = Callable[[float], Awaitable[bool]]
-"""Tries a relay's lock for up to so many seconds; tells whether it was acquired."""
+"""Tries a relay's lock for the given number of seconds; returns True on success."""
 
 LOCK_WAIT_S: Final = 5.0
 """How long a command waits for the lock; a paused relay rechecks at this interval."""
@@ -139,7 +141,7 @@ async def stored_position(positions: PositionStore, name: str) -> Position | Non
 
 
 def begun_position(stored: StoredPosition | None) -> Position | None:
-    """Return a stored position, unless no relay has run with it yet."""
+    """Parse a stored position; return None if no relay has run with it yet."""
     return None if stored is None or stored.term == PREPARED else parse_stored(stored)
 
 

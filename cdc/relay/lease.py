@@ -1,4 +1,4 @@
-"""What holding a relay's lock means, for any source."""
+"""The lease: the leader's hold on the relay's advisory lock, for any source."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class LeaderLease(ABC):
     @property
     @abstractmethod
     def history(self) -> str:
-        """Names the period within which no two events get the same position."""
+        """A token that changes whenever event positions may be reused."""
 
     @abstractmethod
     async def confirm(self) -> None:

@@ -1,9 +1,9 @@
 """The advisory lock that makes one relay of each name the leader.
 
-It is held on the replication connection, so that the server releases it if the holder
-freezes: through ``idle_session_timeout`` before streaming, and ``wal_sender_timeout``
-during it. On an ordinary connection it would last as long as the host answers TCP
-keepalives.
+The lock is held on the replication connection, so that the server releases it if the
+holder freezes: through ``idle_session_timeout`` before streaming, and
+``wal_sender_timeout`` while streaming. On an ordinary connection it would last as long
+as the host answers TCP keepalives.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ _PAUSE_S: Final = 0.2
 _ANSWER_LIMIT_S: Final = 10.0
 """This timeout plus the keepalive interval must stay below ``IDLE_LIMIT_S``."""
 
-# pg_locks shows the halves of the key as oids. A relay that polls also locks the halves
-# as a pair (objsubid 2) once it publishes. Its locks move between two sessions, so
-# pg_locks is read only once.
+# pg_locks shows the halves of the key as oids. A polling relay also locks the halves as
+# a pair (objsubid 2) once it publishes. Its locks alternate between two connections, so
+# pg_locks is read only once, for a consistent view.
 _HOLDER: Final = """
 WITH locks AS MATERIALIZED (
     SELECT pid, objsubid FROM pg_catalog.pg_locks
@@ -53,7 +53,7 @@ SELECT l.pid, a.application_name, a.client_addr::text AS address,
 
 @dataclass(frozen=True, slots=True)
 class LockHolder:
-    """The session that holds a relay's lock.
+    """The Postgres backend that holds a relay's lock.
 
     Attributes:
         streams: it is publishing. False for an operator's command, and for a relay
@@ -120,7 +120,7 @@ async def kept_alive(replication: Connection) -> AsyncIterator[asyncio.Task[None
 async def alongside(
     guard: Coroutine[Any, Any, None],
 ) -> AsyncIterator[asyncio.Task[None]]:
-    """Run a task during the block; if it fails, cancel the block and raise that."""
+    """Run a task during the block; on its failure, cancel the block and re-raise."""
     first: BaseException | None = None
     try:
         async with asyncio.TaskGroup() as group:

@@ -1,4 +1,4 @@
-"""How a running relay watches its source, in every state."""
+"""The interface through which a relay monitors its source, even when not streaming."""
 
 from __future__ import annotations
 
@@ -15,11 +15,12 @@ if TYPE_CHECKING:
 
 
 class Monitoring(NamedTuple):
-    """What the relay gives to the watch over its source.
+    """The relay's metrics, limits and callbacks that a :class:`SourceWatch` uses.
 
     Attributes:
-        findings: returns what the relay itself has to report.
-        has_begun: tells whether the source must exist by now.
+        findings: returns the relay's own alarms.
+        has_begun: returns whether startup is far enough that a missing slot is an
+            alarm.
 
     """
 
@@ -45,7 +46,7 @@ class SourceWatch(Protocol):
         """Return what the status page shows of the source."""
 
     async def stand_down(self) -> None:
-        """Forget all alarms: another relay leads, and reports them."""
+        """Clear all alarms, because another relay is the leader and reports them."""
 
     async def close(self) -> None:
         """Close the connection."""

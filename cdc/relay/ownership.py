@@ -1,4 +1,4 @@
-"""Refuses the name, slot and position of another relay, for any source."""
+"""Keeps a relay from using another relay's name, slot or position."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class NameTaken(OperatorNeeded):
 
 
 def name_taken(config: RelayConfig, found: Comparison, evidence: str = "") -> NameTaken:
-    """Return the error for a position of other tables, with or without evidence."""
+    """Return the error for a stored position that belongs to other tables."""
     both = [*(table.name for table in found.tables), *map(str, config.source.tables)]
     hint = (
         f"for a second relay, set {own_names(config)} and run `cdc init`; to move this"
@@ -71,7 +71,11 @@ async def require_own_tables(
 async def other_tables(
     connection: Connection, config: RelayConfig, position: Position
 ) -> Comparison | None:
-    """Return the comparison if a position is of other tables in this database."""
+    """Compare a position's tables with the configured ones.
+
+    Returns the comparison if the position belongs to other tables of this database, and
+    otherwise None.
+    """
     recorded, known = recorded_tables(position), position.identity
     catalog = await read_catalog(connection, config.source, recorded)
     # Oids mean nothing in another database; that mismatch is reported later.
@@ -90,15 +94,16 @@ async def require_own_position(
     is_drained: Callable[[Comparison], Awaitable[bool]],
     is_leader: bool,
 ) -> None:
-    """Raise NameTaken if a position of other tables is still needed for them.
+    """Raise NameTaken if the position belongs to other tables that still need it.
 
-    A stopped relay whose tables have no waiting events may move to other tables.
-    ``is_drained`` returns False if events wait, or if it cannot tell.
+    A stopped relay whose tables have no pending events may move to other tables.
+    ``is_drained`` returns False if events are pending, or if it cannot tell.
     """
     found = await other_tables(connection, config, position)
     if found is None or position.identity.may_move:
         return
-    # In this order, a relay that starts and publishes meanwhile shows either way.
+    # Check the events before the lock: a relay that starts and publishes in between is
+    # then caught by one of the two checks.
     has_events = not await is_drained(found)
     if not is_leader and await lock_holder(connection, config.name):
         raise name_taken(config, found, "is running")
@@ -107,7 +112,7 @@ async def require_own_position(
 
 
 def confirmed_move(position: Position) -> tuple[Position, list[str]]:
-    """Return the result of ``cdc adopt`` for a position of other tables."""
+    """Return the position and output of ``cdc adopt`` for a move to other tables."""
     confirmed = replace(position, term=position.term + 1).with_identity(
         may_move=True, former_tables=()
     )
@@ -119,14 +124,15 @@ async def require_stopped(
 ) -> None:
     """Raise NameTaken if a relay on another server or database writes this position.
 
-    The leader lock excludes only relays of the same database. Any other shows by its
-    heartbeat, so this may wait for a few of them.
+    The leader lock excludes only relays of the same database. A relay elsewhere can
+    only be detected by its periodic writes of the position, so this may wait for a few
+    heartbeat intervals.
     """
     identity, stop = known.identity, known.last_stop
     is_here = (identity.database, identity.server_started_us) == (database, started_us)
     if is_here or (stop is not None and stop.term == known.term):
         return
-    # Timed here: the clock that wrote `stored_at_ms` may differ from ours.
+    # Use our own clock: the one that wrote `stored_at_ms` may differ.
     deadline = time.monotonic() + _MISSED_HEARTBEATS * positions.pace.heartbeat_s
     while time.monotonic() < deadline:
         await asyncio.sleep(_POLL_S)
@@ -142,7 +148,7 @@ async def require_stopped(
 
 
 def own_names(config: RelayConfig) -> str:
-    """Return settings that share nothing with the other relay."""
+    """Suggest settings for a name, slot and publication that no other relay uses."""
     source = config.source
     suffix = re.sub(r"[^a-z0-9]+", "_", str(source.tables[0]).lower())
     suffix = suffix.removeprefix("public_")

@@ -54,14 +54,17 @@ LINGER_THRESHOLD: Final = 2
 
 LINGER_S: Final = 0.005
 MAX_LINGER_S: Final = 0.25
-"""A batch lingers ``LINGER_S`` for each unacknowledged one, up to this limit. Most of a
-batch's cost is fixed, and a broker that accepts one batch per partition at a time would
-never catch up with many small ones.
+"""A batch lingers ``LINGER_S`` for each unacknowledged batch, up to this limit.
+
+Most of a batch's cost is fixed, and a broker that accepts one batch per partition at a
+time would never catch up with many small ones.
 """
 
 WAITING_BYTES: Final = 1024
-"""The overhead of a batch that waits for its topic. It counts against the window, or
-many small batches would use several times that much memory.
+"""The memory overhead of a batch that waits for an unavailable topic.
+
+It counts against the window. Otherwise many small batches would use several times the
+window's size in memory.
 """
 
 LOST_GRACE_S: Final = 1.0
@@ -84,7 +87,7 @@ class Pump:
 
     Args:
         source: provides the batches.
-        sink: already entered.
+        sink: already open.
         window: tracks the batches in flight.
         acknowledged: called with the position up to which everything is acknowledged,
             the last transaction before it, and the batch that was just acknowledged
@@ -165,7 +168,7 @@ class Pump:
 
     async def _publish_batch(self, batch: EventBatch) -> None:
         """Wait for room in the window, then publish a batch."""
-        # A withdrawn batch never leaves the window.
+        # Do not wait after a stop has withdrawn a batch: its space is never freed.
         while self._window.is_full and not self._has_withdrawn:
             self._has_room.clear()
             await self._has_room.wait()
@@ -265,13 +268,13 @@ def _by_topic(batch: EventBatch) -> list[EventBatch]:
 
 
 class Relay:
-    """Runs the pump and the checkpointer for one session.
+    """Runs the pump and the checkpointer for one attempt to publish.
 
     Args:
         source: provides the batches, and is told each stored position.
-        sink: already entered.
+        sink: already open.
         checkpointer: stores a position before the source confirms it.
-        metrics: gets access to the window.
+        metrics: reports on the window of events in flight.
         window_bytes: the limit on data in flight, which one batch may exceed.
         parking: handles rejected events; None if nothing is or can be parked.
 
@@ -420,7 +423,7 @@ class Relay:
             return exc
         failure = self._source.failure
         if isinstance(failure, DecodingFailed):
-            # Leave it to the next session. This one would blame the open transaction,
+            # Let the next attempt report it. This one would blame the open transaction,
             # although the undecodable one may come later.
             return self._reason
         # A stop that coincides with a failure must not hide the failure.

@@ -1,4 +1,4 @@
-"""Backoff between sessions, and the detection of a failure that keeps recurring."""
+"""Backoff between connection attempts, and detection of a recurring failure."""
 
 from __future__ import annotations
 

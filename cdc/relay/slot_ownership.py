@@ -26,7 +26,7 @@ class HeldSlot:
     Create it once the stream has started.
 
     Args:
-        descriptor: of the replication connection's socket.
+        descriptor: the file descriptor of the replication connection's socket.
         timeout_s: the server's ``wal_sender_timeout``; 0 means no timeout.
 
     """

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class Source(Protocol):
-    """Provides events in batches, and releases those that are acknowledged."""
+    """Provides events in batches, and is told when they are acknowledged."""
 
     async def next_batch(self, *, linger_s: float) -> EventBatch | None:
         """Wait for the next batch; return None when the source is exhausted.
@@ -40,7 +40,7 @@ class Source(Protocol):
         ...
 
     def acknowledge(self, position: Lsn) -> None:
-        """Release everything before a position, which is delivered and stored."""
+        """Record that all events before a position are delivered and checkpointed."""
         ...
 
 
@@ -84,7 +84,7 @@ class FrameStream(Protocol):
         """The highest position that was confirmed."""
 
     async def read(self) -> list[Frame]:
-        """Wait for messages and take them all; after the last, raise the failure."""
+        """Wait for messages and return them all; after the last, raise the failure."""
 
     def interrupt(self) -> None:
         """Make a waiting :meth:`read` return."""
@@ -93,7 +93,7 @@ class FrameStream(Protocol):
         """Note the end of a transaction that was read."""
 
     def confirm(self, position: Lsn) -> None:
-        """Let the server release everything before a position."""
+        """Let the server discard the WAL, or the polls, before a position."""
 
     def check_held(self) -> None:
         """See :class:`LiveSource`."""

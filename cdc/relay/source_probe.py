@@ -1,4 +1,4 @@
-"""What the diagnostics need to know about a source."""
+"""Read-only queries about a source, for status, audit, trace and prune."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Lag:
 
 
 class SourceProbe(Protocol):
-    """Read-only queries about a source. They enter the position store themselves."""
+    """Reads a source's lag and position. Methods open the position store themselves."""
 
     async def lag(
         self, connection: Connection, limits: Limits
@@ -39,11 +39,14 @@ class SourceProbe(Protocol):
     async def position(
         self, positions: PositionStore, *, stored_only: bool = False
     ) -> Position | None:
-        """Return the stored position; None if the relay has never run.
+        """Return the stored position, or None if the relay has never run.
 
-        On an idle server its horizon may be raised, but only until the next write.
-        ``stored_only`` forgoes that, so that a later call never proves less.
+        The position includes a horizon: the xid below which every transaction is
+        published. On an idle server, the result may have a higher horizon than the
+        stored one, which lasts only until the server's next write. Pass ``stored_only``
+        to get a horizon that a later call never lowers.
 
-        Raises OperatorNeeded if its horizon may not apply to this server's history.
+        Raises OperatorNeeded if the stored xids may not be valid on this server, as
+        after a restore.
         """
         ...

@@ -28,9 +28,9 @@ class SourceSetup(Protocol):
     async def check_position(
         self, results: list[CheckResult], positions: PositionStore | None
     ) -> list[CheckResult]:
-        """Return all results, completed and corrected by the stored position.
+        """Add the check of the stored position, and adjust ``results`` to match it.
 
-        There is no store when the sink has failed its checks.
+        ``positions`` is None if the sink has failed its checks.
         """
 
     async def plan(self, catalog: Catalog | None, role: str, *, upgrade: bool) -> Plan:
@@ -44,4 +44,4 @@ class SourceSetup(Protocol):
         """
 
     async def init(self, positions: PositionStore, approved: Plan | None) -> list[str]:
-        """Execute the plan, if it is within the approved one; return what was done."""
+        """Execute the plan, unless it exceeds ``approved``; return what was done."""

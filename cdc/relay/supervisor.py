@@ -1,6 +1,7 @@
 """Runs one session after another, and decides what happens when one ends.
 
-Depending on :func:`cdc.errors.disposition` and the state machine, it retries after a
+A session is one attempt to connect, become the leader and publish. Depending on
+:func:`cdc.errors.disposition` and the state machine, the supervisor retries after a
 delay, waits for the slot, recovers automatically, waits for an operator, or exits. This
 is the only place that logs a session's exception.
 """
@@ -116,16 +117,16 @@ class Supervisor:
         self._task: asyncio.Task[Exception | None] | None = None
         self._repeated_failure = RepeatedFailure(STUCK_AFTER)
         self._unconnected_since: float | None = time.monotonic()
-        """None once Postgres has let us in: what fails later may pass."""
+        """None after the first connection, when the startup timeout ends."""
         self._waiting_since: float | None = None
         self._healthy_since: float | None = None
-        """Since when a session streams, or stands by."""
+        """When the current session began to stream, or became a standby."""
         self._has_streamed = self._has_waited = False
         self._latest_error: dict[str, object] = {}
         self._pauses: Iterator[float] = self._new_backoff()
         self.state = State.STARTING
         self.reason = ""
-        """Why it does not stream, one line; empty while it does."""
+        """One line on why the relay is not streaming; empty while it is."""
 
     @property
     def has_begun(self) -> bool:
@@ -234,7 +235,7 @@ class Supervisor:
 
     async def _after(self, exc: Exception, place: str) -> ExitCode | None:
         """Handle a session's error; return an exit code, or None to continue."""
-        # Not the exception itself, whose traceback would keep the events in memory.
+        # Keep only the log fields: the traceback would keep the events in memory.
         self._latest_error = log_fields_of(exc)
         since, self._healthy_since = self._healthy_since, None
         lasted_s = 0.0 if since is None else time.monotonic() - since
@@ -252,7 +253,7 @@ class Supervisor:
             return await self._wait_for_slot(exc)
         self._recovering = self._recovery(exc)
         if self._recovering is not None:
-            # It may run for hours, so the startup timeout no longer applies.
+            # A recovery may run for hours, so the startup timeout no longer applies.
             self._unconnected_since = None
             _log.warning("recovering", **log_fields_of(exc))
             self.reason = self._blocked_reason or str(exc)
@@ -284,7 +285,7 @@ class Supervisor:
         return ExitCode.UNACKNOWLEDGED if retryable else code
 
     async def _wait_for_slot(self, exc: SlotBusy | SlotNotReady) -> ExitCode | None:
-        """Wait for the slot's consumer, or for transactions that block a new slot."""
+        """Wait until the slot is free, or open transactions stop blocking a new one."""
         try:
             self._refuse_long_wait(str(exc), exc.hint)
         except SlotWaitExpired as expired:

@@ -28,7 +28,8 @@ _log = structlog.get_logger("cdc.retention")
 class Pruning:
     """Prunes periodically while the relay runs; a failed round is logged and retried.
 
-    A round is skipped while ``outcomes`` has no position with a horizon.
+    A round is skipped until the position in ``outcomes`` shows which transactions are
+    published.
     """
 
     def __init__(
@@ -91,7 +92,7 @@ class Pruning:
         return done.worked_s
 
     def _log_unproven(self, table: TableName, done: TablePruned) -> None:
-        """Log the unproven rows, and again whenever their number has doubled."""
+        """Warn of old rows that may be unpublished; repeat when their count doubles."""
         if not done.unproven:
             self._unproven.pop(table, None)
         elif done.unproven >= 2 * self._unproven.get(table, 0):

@@ -1,7 +1,7 @@
 """Keeps rows that were parked or skipped for a NULL id, and have been given one since.
 
-Their recorded id no longer finds them, so they are kept by their transaction: exactly
-with the column ``txid``, otherwise together with all later rows.
+Their recorded id no longer finds them, so their whole transaction is kept. If the table
+has no ``txid`` column to identify that transaction, all later rows are kept too.
 """
 
 from __future__ import annotations
@@ -43,9 +43,9 @@ async def changed_in(
     held: Sequence[NullIds],
     position: Position,
 ) -> list[NullIds]:
-    """Return the transactions whose rows without an id are no longer all in a table."""
+    """Return the transactions that now have fewer NULL-id rows than were recorded."""
     oids = [one.table for one in position.coverage.covered if one.table != table.oid]
-    # A name that no other table has may be this one's former name.
+    # Unless another table has the recorded name, it may be this table's former name.
     others = {str(TableName(*name)) for name in await connection.rows(_NAMES, [oids])}
     ours = [one for one in held if one.first.table not in others]
     writer = sql.SQL("CASE WHEN {} THEN txid::xid ELSE xmin END").format(_HAS_TXID)
@@ -72,7 +72,7 @@ def may_be_one_of(changed: Sequence[NullIds], table: Table) -> sql.Composable:
 
 
 def warning_for(changed: NullIds, table: Table) -> str:
-    """Say which rows stay, and how to release them."""
+    """Return a warning that says which rows are kept, and how to allow pruning."""
     entry = changed.first
     rows = "the rows of its transaction" if has_txid(table) else "all later rows"
     option = " --skipped" if entry.outcome is Outcome.SKIPPED else ""

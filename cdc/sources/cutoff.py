@@ -1,4 +1,4 @@
-"""Where a replication stream ends, expressed as a snapshot for polling. Pure."""
+"""Ends a replication stream at an LSN, and finds the snapshot to poll from. Pure."""
 
 from __future__ import annotations
 
@@ -16,13 +16,15 @@ if TYPE_CHECKING:
 class CutoffFilter(ResumeFilter):
     """Passes the transactions that commit before an LSN, and no later one.
 
-    A snapshot and the LSN read after it are not the same cut, so the transactions in
-    between are added to the snapshot. The filter never opens: the slot therefore only
-    advances to published transactions, and an interrupted switch loses nothing.
+    A snapshot and the LSN read after it do not cover the same transactions, so those
+    that commit in between are added to the snapshot. Filtering never ends (``is_open``
+    stays False): the slot therefore only advances to published transactions, and an
+    interrupted switch loses nothing.
 
     Attributes:
         is_reached: every transaction before the cutoff has been read.
-        last_commit: of the last one with events; 0 if there was none.
+        last_commit: the commit LSN of the last transaction with events; 0 if there was
+            none.
 
     """
 

@@ -62,7 +62,7 @@ class Destroy:
         self._seen_stopped: Position | None = None
 
     async def plan(self) -> Teardown:
-        """Return what would be removed. Raises if the relay is running, anywhere."""
+        """Return what would be removed. Raises if the relay is running on any host."""
         async with self._planned(with_lock=False) as teardown:
             return teardown
 
@@ -80,7 +80,7 @@ class Destroy:
         teardown, sink = Teardown(), self._sink
         async with remedies_of(sink), AsyncExitStack() as stack:
             connection = await self._connect(stack, teardown, with_lock=with_lock)
-            # Stores that are tables are gone or out of reach with their database.
+            # A store in the source database cannot be read without a connection to it.
             has_positions, has_parking = (
                 connection is not None or not isinstance(store, SourceTable)
                 for store in (sink.positions, sink.parking)
@@ -174,7 +174,7 @@ class Destroy:
     async def _describes_this_database(
         self, connection: PooledConnection, position: Position, teardown: Teardown
     ) -> bool:
-        """Tell whether a position describes this database; raise if it is another's."""
+        """Return whether a position is for this database; raise if another relay's."""
         server = await identify(connection)
         tables = recorded_tables(position)
         catalog = await read_catalog(connection, self._slot.source, tables)
@@ -223,7 +223,10 @@ class Destroy:
 
 
 async def _read_parked(place: ParkingPlace, log: ParkedLog) -> set[str]:
-    """Fill a relay's log; return the keys of all its records, readable or not."""
+    """Load the parking store into ``log``; return the keys of this relay's records.
+
+    The keys include those of records that cannot be parsed.
+    """
     keys: set[str] = set()
     async for piece in place.read():
         for key, document in piece.records:

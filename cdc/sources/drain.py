@@ -1,4 +1,4 @@
-"""Sessions that publish up to a given point and end, for an operator's commands."""
+"""Publishes the backlog up to a given point and then stops, for ``cdc switch``."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ _CHECK_S: Final = 0.05
 
 
 class Draining(Attempt):
-    """Stops by itself once :meth:`_is_done`, or when the sink stalls."""
+    """A relay run that stops once :meth:`_is_done` is true, or the sink stalls."""
 
     @abstractmethod
     def _is_done(self, relay: Relay) -> bool:
-        """Tell whether everything that it is to publish is acknowledged and stored."""
+        """Return whether all events to drain are acknowledged and checkpointed."""
 
     @property
     def position(self) -> Position | None:
@@ -71,7 +71,7 @@ class _PollDrain(Draining, PollSession):
 
 
 async def drain(lease: PollLease, sink: Sink) -> tuple[Position, Poll]:
-    """Publish all that has committed by now; return the position and the last poll."""
+    """Publish every committed event; return the position and the last poll."""
     state = lease.state
     position, newest = await lease.next_position()
     last = (

@@ -44,7 +44,7 @@ class SourceKind(ABC):
         on_state: Callable[[State, str], None],
         parking: Parking,
     ) -> Attempt:
-        """Create one session of ``cdc run``; each retry gets a new one."""
+        """Create one attempt to connect and publish; each retry gets a new one."""
 
     @abstractmethod
     def watch(self, monitoring: Monitoring) -> SourceWatch:

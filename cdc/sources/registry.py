@@ -38,7 +38,7 @@ def setup_of(settings: Settings) -> SourceSetup:
 async def switch_source(
     settings: Settings, source: str, *, force: bool = False
 ) -> list[str]:
-    """Switch to a source, whichever the settings name; return what was done."""
+    """Switch to ``source``, regardless of ``CDC_SOURCE``; return what was done."""
     sink = sink_of(settings)
     if isinstance(sink.positions, NoPositions):
         raise SettingsError(

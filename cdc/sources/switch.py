@@ -1,8 +1,9 @@
-"""``cdc switch``: moves a stopped relay between a slot and polling, during writes.
+"""``cdc switch``: moves a stopped relay between a slot and polling.
 
-Each direction publishes from the old source up to a cut, then stores a position of the
-new source under the next epoch. That one write is the switch: until then the relay is
-an ordinary one of the old source, and afterwards only cleanup remains.
+Applications can keep writing meanwhile. In either direction, the command publishes from
+the old source up to a cutoff, then stores a position for the new source under the next
+epoch. That one write is the switch: before it the relay still uses the old source, and
+after it only cleanup remains.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ async def to_polling(
     session = _SlotDrain(slot, sink)
     await session.drain()
     async with locked(polling, sink.positions) as (connection, lock):
-        # The stream's connection held the lock, and has ended.
+        # The lock was released when the stream's connection closed, so check again.
         stored = await stored_position(sink.positions, polling.name)
         if (
             stored is None
@@ -106,7 +107,8 @@ async def to_slot(slot: RelayConfig, polling: RelayConfig, sink: Sink) -> list[s
         if stored.polling.poll if stored else not await has_slot(connection, slot):
             state = await load_state(connection, polling, sink.positions)
             lease = PollLease(state, lock, sink.positions)
-            # With a stored position, the new slot cannot pass for the relay's source.
+            # Store a position first, so that the new slot is not mistaken for the
+            # relay's source.
             position, _ = await lease.next_position()
             lease = replace(
                 lease, state=replace(state, stored=await lease.write(position))
@@ -164,7 +166,7 @@ def _successor_position(old: Position, new: Position) -> Position:
 
 
 class _CutoffAtLock:
-    """A cutoff after everything committed by the time the session gets the lock."""
+    """A cutoff after everything committed by the time the relay gets the lock."""
 
     filter: CutoffFilter
     _cut: Overlap
@@ -211,7 +213,7 @@ class _SlotDrain(Draining, Session):
 async def _cut(connection: Connection) -> Overlap:
     """Return a snapshot, and an LSN past the commit of every transaction it sees."""
     ((snapshot, lsn),) = await connection.rows(_CUT)
-    # A commit record takes the stream of an idle server past that LSN.
+    # Write a commit record, so that an idle server's stream gets past that LSN.
     await connection.run("SELECT pg_current_xact_id()")
     return Overlap(snapshot, Lsn.parse(lsn))
 
@@ -232,7 +234,11 @@ async def _refuse_row_filters(connection: Connection, slot: RelayConfig) -> None
 async def _refuse_deleting_writers(
     connection: Connection, slot: RelayConfig, position: Position
 ) -> None:
-    """Refuse if the row of the newest event is gone, as Debezium users arrange it."""
+    """Refuse to switch to polling if the newest event's row was deleted.
+
+    Debezium users often delete rows right after inserting them, and polling would never
+    see such rows.
+    """
     last = position.last_transaction
     if last is None or not last.event_id:
         return

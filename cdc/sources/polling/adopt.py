@@ -1,8 +1,8 @@
-"""``cdc adopt`` for a polling relay: continue from what this database knows.
+"""``cdc adopt`` for a polling relay: resume from the poll table in this database.
 
-Polls keep their numbers wherever they can, so that the sink and the parking store still
-recognise their events. Otherwise they are renumbered under a new epoch. Either way the
-command can be repeated after an interruption.
+Recorded polls keep their event numbers wherever possible, so that the sink and the
+parking store still recognise their events. Otherwise the events are renumbered under a
+new epoch. Either way the command can be repeated after an interruption.
 """
 
 from __future__ import annotations
@@ -46,10 +46,11 @@ _UNPROVEN: Final = (
     "to publish older rows that the sink lacks: cdc replay --unproven --yes"
 )
 _REQUEUED: Final = Visibility(2, 2)
-"""Shows txid 1, which no transaction has: restored, unpublished rows are given it."""
+"""A snapshot that sees the unused txid 1, which marks restored rows as unpublished."""
 
-# A row written since the restore has a higher seq, and no xmin of the restore. A
-# published row is only rewritten if this cluster's counter has yet to pass its txid.
+# A row written since the restore has a higher seq, and its xmin is not that of a
+# restoring transaction. A published row is only rewritten if this cluster's xid counter
+# has yet to pass its txid.
 _REQUEUE: Final = """
 UPDATE {table} SET txid = CASE WHEN {is_published} THEN '0' ELSE '1' END::xid8
  WHERE txid > '0' AND (NOT ({is_published}) OR txid = '1' OR txid >= {xmin})
@@ -112,7 +113,7 @@ async def adopt(
 async def _confirm_move(
     connection: PooledConnection, config: RelayConfig, positions: PositionStore
 ) -> list[str]:
-    """Let the relay leave its previous tables; return nothing if it does not move."""
+    """Let the relay move to other tables; return an empty list if it is not moving."""
     try:
         stored = await stored_position(positions, config.name)
     except UnreadablePosition:
@@ -143,7 +144,11 @@ async def _require_mismatch(lease: PollLease) -> None:
 
 
 async def _continue_in_place(lease: PollLease) -> list[str]:
-    """Continue with the polls that survive; return nothing if they are not ours."""
+    """Resume from the polls that are still in the poll table, in the same epoch.
+
+    Returns the lines to print, or an empty list if those polls do not match the stored
+    position.
+    """
     state = lease.state
     ends, stored = await state.polls.ends(), state.stored
     if ends is None or stored is None or ends[1].is_restored:
@@ -170,7 +175,8 @@ async def _continue_in_place(lease: PollLease) -> list[str]:
         is_unordered = state.comparison.verdict is Verdict.UNORDERED
         if oldest.confirmed > stored.end_lsn or is_unordered:
             position, lines = interrupted(position), [*lines, _UNPROVEN]
-        # Before the commit: the old position would skip events of a shrunk poll.
+        # Store the position before committing: the old one would skip events of a poll
+        # whose count was lowered.
         recounts = stored.polling.recounts + bool(shrunk)
         await lease.write(
             position.with_polling(recounts=recounts)
@@ -225,7 +231,7 @@ async def _replace_polls(
 async def _requeue(
     state: PollState, published: Visibility, max_seq: int, now: Visibility
 ) -> None:
-    """Replace the transaction ids that rows have brought from another cluster."""
+    """Reset the ``txid`` of restored rows: to 0 if published, and to 1 if not."""
     for table in state.outbox.tables:
         is_published = sql.SQL(_IS_PUBLISHED).format(
             max_seq=max_seq, published=snapshot(published), table=table.source

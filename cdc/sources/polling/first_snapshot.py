@@ -1,4 +1,4 @@
-"""``CDC_SNAPSHOT=outbox`` for a polling relay: publish the rows that predate it."""
+"""``CDC_SNAPSHOT=outbox`` with polling: publishes the rows that predate the relay."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 async def publish_existing_rows(lease: PollLease, sink: Sink) -> PollLease:
     """On a first start, publish one snapshot and start polling exactly after it.
 
-    Returns the lease with the position that is stored by then.
+    Returns the lease, updated with the newly stored position.
     """
     state = lease.state
     if state.stored is not None or await state.polls.ends() is not None:

@@ -1,4 +1,4 @@
-"""Leadership of a polling relay, and the position with which its term begins."""
+"""Makes a polling relay the leader, and computes the position that it starts from."""
 
 from __future__ import annotations
 
@@ -42,7 +42,10 @@ _log = structlog.get_logger("cdc.relay")
 
 @dataclass(frozen=True, slots=True)
 class PollLease(LeaderLease):
-    """No other relay of this name polls, publishes or stores a position."""
+    """The leader's hold on the relay's advisory lock, and the state read under it.
+
+    While it is held, no other relay of this name polls, publishes or stores a position.
+    """
 
     state: PollState
     lock: TransactionLock
@@ -50,13 +53,13 @@ class PollLease(LeaderLease):
 
     @property
     def history(self) -> str:
-        """Names the period within which no two events get the same position."""
+        """A token that changes whenever event numbers may be reused."""
         server, stored = self.state.server, self.state.stored
         start = f"{server.system_id}.{server.timeline}.{server.started_us}"
         return f"polling {start} {stored.polling.recounts if stored else 0}"
 
     async def confirm(self) -> None:
-        """Renew the lock; raise if another relay may have it by now."""
+        """Renew the lock; raise if another relay may have acquired it."""
         await self.lock.confirm()
 
     async def write(self, position: Position) -> Position:
@@ -65,10 +68,11 @@ class PollLease(LeaderLease):
         return await store_position(self.positions, position)
 
     async def verify(self) -> tuple[Poll, Poll]:
-        """Return the oldest and the newest poll; raise PollMismatch."""
+        """Return the oldest and the newest poll, or raise PollMismatch."""
         stored, server = self.state.stored, self.state.server
         oldest, newest = await self.state.verify(is_leader=True)
-        # A relay that died with its primary has published beyond what it stored.
+        # A relay that crashed together with its primary may have published events
+        # beyond its stored position.
         if (
             stored is not None
             and stored.identity.server_started_us != server.started_us
@@ -115,7 +119,7 @@ class PollLease(LeaderLease):
         return position, newest
 
     def _with_dropped_tables(self, position: Position, last: Poll) -> Position:
-        """Record a possible loss if a replaced table is gone with its waiting rows."""
+        """Record a possible loss if a replaced table was dropped with pending rows."""
         found, names = self.state.comparison, self.state.catalog.names
         if found.verdict is not Verdict.REPLACED or all(
             table.oid in names for table in found.tables
@@ -131,7 +135,7 @@ class PollLease(LeaderLease):
         return position.with_polling(deleted_rows=known._replace(until_ms=now_ms))
 
     async def _add_tables(self, last: Poll) -> Poll:
-        """Queue the rows that newly configured tables got before the last poll."""
+        """Record a poll for the existing rows of newly configured tables."""
         state = self.state
         polled = set(state.outbox.of(last))
         added = [table for table in state.outbox.tables if table not in polled]

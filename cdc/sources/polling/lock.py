@@ -5,7 +5,8 @@ block its ``PAUSE``. So two connections take turns: each begins a transaction wi
 lock in shared mode before the other one commits. Every relay, of any release or source,
 first needs the same key exclusively, which it cannot get while the turns overlap.
 
-No statement in these transactions has parameters: their portal would keep a snapshot.
+No statement in these transactions has parameters, because the portal of such a
+statement would keep a snapshot open.
 """
 
 from __future__ import annotations
@@ -28,8 +29,10 @@ TRANSACTION_S: Final = 1.0
 """How long each transaction lasts, at most a third of the lease."""
 
 POOL_WAIT_S: Final = 3.0
-"""The lock is given up when a pooler has no connection for the next turn for so long.
-A pooler that is being paused waits for the current turn, and so do all its clients."""
+"""How long to wait for a pooled connection before giving up the lock.
+
+A pooler that is being paused waits for our open transaction, and so do all its clients.
+"""
 
 _RETRY_S: Final = 0.2
 _ANSWER_LIMIT_S: Final = 10.0
@@ -43,7 +46,7 @@ _ONLY_SHARE: Final = b"ROLLBACK TO exclusive"
 
 
 class TransactionLock:
-    """Postgres releases it once its holder has been silent for ``lease_s``."""
+    """An advisory lock that Postgres releases if its holder is idle for ``lease_s``."""
 
     _held: HeldSlot
 
@@ -67,11 +70,11 @@ class TransactionLock:
             await connection.configure({"idle_in_transaction_session_timeout": limit})
         while not await self._try():
             await self._holder.run("ROLLBACK")
-            # A standby must not leave it to the server to close its idle connection.
+            # Alternate the connections, so that the server closes neither as idle.
             self._holder, self._spare = self._spare, self._holder
             if time.monotonic() >= deadline:
                 return False
-            # Two contenders that keep the same rhythm would exclude each other.
+            # Without jitter, two contenders could keep blocking each other.
             await asyncio.sleep(_RETRY_S * random.uniform(0.5, 1.5))  # noqa: S311
         return True
 
@@ -88,10 +91,10 @@ class TransactionLock:
             await self.confirm()
 
     async def confirm(self) -> None:
-        """Begin the next turn, which proves that the lock is still ours."""
+        """Move the lock to a new transaction, which proves that we still hold it."""
         async with self._mutex:
             self.check()
-            # The lease runs from the moment of sending, but only an answer proves it.
+            # The new timeout counts from now, but applies only once the server answers.
             extended = HeldSlot(self._spare.pgconn.socket, self._lease_s)
             try:
                 await self._rotate()
@@ -125,7 +128,7 @@ class TransactionLock:
         await connection.run(_BEGIN)
         self._held = HeldSlot(connection.pgconn.socket, self._lease_s)
         await connection.run("SAVEPOINT exclusive")
-        # Asked first, or every standby would briefly show as a holder.
+        # Try the exclusive lock first, or every standby would briefly show as a holder.
         ((is_free, pid),) = await connection.rows(_IS_FREE % self._key)
         if not is_free:
             return False
@@ -142,7 +145,8 @@ class TransactionLock:
     async def _rotate(self) -> None:
         await self._spare.run(_BEGIN, limit_s=self._wait_s)
         row = await self._spare.row(self._share, limit_s=_ANSWER_LIMIT_S)
-        # Only if the previous transaction is still alive was there no interruption.
+        # A successful COMMIT proves that the previous transaction held the lock until
+        # now.
         await self._holder.run("COMMIT", limit_s=_ANSWER_LIMIT_S)
         if row is None or not row[0]:
             raise ServerUnavailable("another session holds it")

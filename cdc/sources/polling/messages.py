@@ -1,7 +1,7 @@
 """Presents polled rows as pgoutput messages. Pure.
 
-Everything after the source is then shared with the replication stream, the compiled
-core included. The layout is that of "Logical Replication Message Formats" in the
+Polling can then share the rest of the pipeline with the replication stream, including
+the C extension. The layout is that of "Logical Replication Message Formats" in the
 Postgres manual; an event number takes the place of each LSN.
 """
 
@@ -20,11 +20,14 @@ if TYPE_CHECKING:
     from cdc.sources.polling.poll import Poll
 
 ROW_HEAD: Final = struct.Struct("!6xqqq4xI")
-"""A row of binary COPY, before its Insert message: the events of the whole poll, those
-up to the end of the row's transaction, those of that transaction, and its id."""
+"""What precedes the Insert message in a row of binary COPY.
+
+It holds the number of events in the poll, the number up to the end of the row's
+transaction, the number in that transaction, and the transaction's id.
+"""
 
 _LEAD: Final = struct.Struct("!30xI")
-"""Within that head: the largest ``xmin - txid`` of the whole poll."""
+"""The field of ``ROW_HEAD`` with the largest ``xmin - txid`` of the whole poll."""
 
 _BEGIN: Final = struct.Struct("!cQqI")
 _COMMIT: Final = struct.Struct("!cxQQq")
@@ -34,7 +37,7 @@ _POSTGRES_EPOCH_US: Final = 946_684_800_000_000
 def relation_message(
     oid: int, table: TableName, columns: Sequence[tuple[str, int]]
 ) -> bytes:
-    """Describe a table; each column is a name and the oid of its type."""
+    """Build a table's Relation message; each column is a name and a type oid."""
     head = struct.pack("!cI", b"R", oid) + f"{table.schema}\0{table.name}\0n".encode()
     described = (
         f"\0{name}\0".encode() + struct.pack("!Ii", type_oid, -1)
@@ -79,7 +82,7 @@ class Framer:
         self._index = None
 
     def frames(self, rows: Iterable[memoryview]) -> list[bytes]:
-        """Return the messages for the next rows; raise PollMismatch."""
+        """Return the next rows' messages; raise PollMismatch on a wrong count."""
         poll, index, frames = self._poll, self._index, []
         first, at_us = poll.first, poll.at_us - _POSTGRES_EPOCH_US
         for row in rows:

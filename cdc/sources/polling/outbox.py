@@ -19,7 +19,10 @@ if TYPE_CHECKING:
 CURRENT_SNAPSHOT: Final = sql.SQL("(SELECT pg_current_snapshot())")
 
 PLANNER: Final = {"enable_seqscan": "off"}
-"""The statistics of ``txid`` are always stale: it only grows, from 0 in old rows."""
+"""Forces index scans, because the planner's statistics for ``txid`` are always stale.
+
+The column only grows, and is 0 in rows that predate it.
+"""
 
 GROUP: Final = 32
 """How many tables are planned together."""
@@ -53,7 +56,8 @@ SELECT DISTINCT relid::int8
  WHERE a.attrelid = ANY (%s::int8[]::oid[]) AND a.attname = 'seq'
    AND (SELECT relkind FROM pg_class WHERE oid = relid) = 'S'
 """
-# A restarted sequence gets a new file, and a new default rewrites the column's row.
+# Restarting a sequence changes its relfilenode, and setting a default rewrites the
+# column's pg_attribute row.
 _LAYOUT: Final = """(
 SELECT md5(concat(
            string_agg(concat_ws(' ', attrelid, attname, atttypid, atthasdef,
@@ -101,7 +105,7 @@ class Outbox:
 
     @property
     def is_unchanged(self) -> sql.Composed:
-        """The condition that no table has been altered since it was described."""
+        """An SQL condition that no table has been altered since :func:`describe`."""
         return sql.SQL("{} = {}").format(
             _layout(self.oids, self.sequences), self.layout
         )
@@ -135,7 +139,7 @@ def identifier(table: TableName) -> sql.Identifier:
 
 
 def oids_by_name(tables: Iterable[PolledTable]) -> dict[str, int]:
-    """Return tables as a poll records them."""
+    """Return each table's oid by name, as the poll table stores them."""
     return {str(table.name): table.oid for table in tables}
 
 
@@ -159,7 +163,8 @@ def union_all(queries: Sequence[sql.Composable]) -> sql.Composable:
     """Combine one query per table, so that planning takes linear time.
 
     Postgres merges the branches of a UNION ALL into the outer query at a cost that is
-    quadratic in their number. ``OFFSET 0`` has each group of them planned by itself.
+    quadratic in their number. ``OFFSET 0`` makes it plan each group of branches
+    separately.
     """
     union = sql.SQL(" UNION ALL ")
     if len(queries) <= GROUP:
@@ -174,7 +179,10 @@ def union_all(queries: Sequence[sql.Composable]) -> sql.Composable:
 def rows_between(
     tables: Iterable[PolledTable], prev: Visibility, now: sql.Composable
 ) -> sql.Composable:
-    """Return the query for ``txid``, ``seq``, ``xmin`` and ``relid`` of those rows."""
+    """Return a query for the rows that committed between two snapshots.
+
+    It selects ``txid``, ``seq``, ``xmin`` and ``relid``.
+    """
     condition = committed_between(prev, now).as_string()
     return union_all(
         [

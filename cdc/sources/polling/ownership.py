@@ -1,4 +1,4 @@
-"""Refuses a position that a polling relay of other tables still needs."""
+"""Keeps a relay from taking over a polling relay with its name but other tables."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ async def require_own_polls(
     *,
     is_leader: bool,
 ) -> None:
-    """Raise NameTaken if this name's relay is running or behind on other tables."""
+    """Raise NameTaken if a relay of this name still reads other tables.
+
+    That is the case if it is running, or if those tables have unpublished events.
+    """
 
     async def is_drained(found: Comparison) -> bool:
         try:

@@ -13,8 +13,10 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
 TIMELINE_STEP: Final = 1 << 40
-"""Numbers jump by this much on a new timeline: the old primary may have used more of
-them than the promoted server knows."""
+"""Event numbers jump by this much on a new timeline.
+
+The old primary may have used numbers that the promoted server does not know of.
+"""
 
 
 class Visibility(NamedTuple):
@@ -42,7 +44,10 @@ class Visibility(NamedTuple):
 
 
 BEFORE_ALL: Final = Visibility(1, 1)
-"""Shows only rows with txid 0, which predate the column and are never polled."""
+"""A snapshot that sees only rows with txid 0, which predate the column.
+
+Those rows are never polled.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,12 +56,13 @@ class Poll:
 
     Attributes:
         first: the number of its first event.
-        events: how many rows ``now`` shows and ``prev`` does not.
+        events: how many rows are visible in snapshot ``now`` but not in ``prev``.
         tables: the outbox tables that were counted: their oids by name.
         max_seq: the highest ``seq`` in this poll or an earlier one.
-        timeline: of the server; 0 where the server does not tell.
+        timeline: the server's timeline; 0 if the server hides it.
         at_us: when it was recorded, in microseconds since 1970.
-        confirmed: events below this number are acknowledged; 0 if none of its own are.
+        confirmed: events below this number are acknowledged; 0 if no event of this poll
+            is.
         is_restored: the row was copied, by a dump or by logical replication, so its
             transaction ids may be another cluster's.
 
@@ -75,7 +81,7 @@ class Poll:
 
     @property
     def id(self) -> PollId:
-        """What a stored position remembers of it."""
+        """The identifier by which a stored position refers to this poll."""
         return PollId(self.first, self.at_us)
 
     @property
@@ -85,22 +91,25 @@ class Poll:
 
     @property
     def sample(self) -> TransactionSample:
-        """The transactions that are published once this poll is acknowledged."""
+        """The poll's snapshot, with the event number at which it is all published."""
         return TransactionSample(
             self.now.xmin, self.now.xmax, self.end, self.at_us // 1000, self.now.running
         )
 
     @property
     def is_settled(self) -> bool:
-        """Whether the horizon passes all events so far without another poll."""
+        """Whether all events so far are below this poll's xmin.
+
+        If not, pruning cannot count them as published until there is another poll.
+        """
         return not self.events or not self.now.running
 
     def covers(self, name: str, oid: int) -> bool:
-        """Tell whether a table was polled, be it renamed or recreated since."""
+        """Return whether a table was polled, even if renamed or recreated since."""
         return name in self.tables or oid in self.tables.values()
 
     def next_number(self, timeline: int) -> int:
-        """Return the number at which the following poll begins."""
+        """Return the next poll's first event number, which jumps on a new timeline."""
         if timeline == self.timeline or not self.timeline:
             return int(self.end)
         steps = self.end // TIMELINE_STEP + max(1, timeline - self.timeline)

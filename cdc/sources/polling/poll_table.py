@@ -64,8 +64,8 @@ SELECT n.nspname FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
 _FIELDS: Final = """first, events, prev::text, now::text, tables, max_seq, timeline,
 (extract(epoch FROM at) * 1000000)::int8, confirmed, xmin <> txid::xid"""
 
-# The primary key rejects a second successor of one poll. A relay that was frozen until
-# that successor was deleted finds the predecessor gone.
+# The primary key stops two relays from appending after the same poll. A relay that was
+# paused until the other's poll was deleted finds that its own last poll is gone too.
 _APPEND: Final = """
 SET LOCAL statement_timeout = {limit_ms};
 WITH found AS (
@@ -110,7 +110,7 @@ def create_statement(table: TableName) -> str:
 
 
 def start_statement(table: TableName, config: RelayConfig) -> str:
-    """Return the idempotent statement after which a new relay misses no commit."""
+    """Return the idempotent INSERT that marks where a new relay starts polling."""
     tables, comma = config.source.tables, sql.SQL(", ")
     oid, highest = sql.SQL("({}, {}::regclass)"), sql.SQL("(SELECT max(seq) FROM {})")
     return (
@@ -147,7 +147,7 @@ class PollTable:
         return (polls[0], polls[1]) if polls else None
 
     async def at(self, number: int) -> Poll | None:
-        """Return the last poll that begins at or before a number."""
+        """Return the last poll that begins at or before an event number."""
         polls = await self._polls(
             "SELECT {fields} FROM {table} WHERE name = {name} AND first <= {number}"
             " ORDER BY first DESC LIMIT 1",
@@ -156,7 +156,7 @@ class PollTable:
         return polls[0] if polls else None
 
     async def after(self, number: int) -> AsyncGenerator[Poll, None]:
-        """Yield the polls that end after a number, in order and in bounded memory."""
+        """Yield the polls that end after an event number, in order, 500 at a time."""
         current = await self.at(number)
         first = 0 if current is None else current.first
         while polls := await self._polls(
@@ -170,7 +170,7 @@ class PollTable:
             first = polls[-1].first + 1
 
     async def waiting(self, confirmed: int) -> tuple[int, float]:
-        """Count the polled events from a number on; also return their oldest time."""
+        """Return how many polled events are unacknowledged, and their oldest time."""
         query = self._query(
             "SELECT sum(least(events, first + events - {at}))::int8,"
             " extract(epoch FROM min(at))::float8 FROM {table}"

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class PollingProbe:
-    """The :class:`~cdc.relay.source_probe.SourceProbe` of polling."""
+    """Reads a polling relay's lag and position, whether or not the relay runs."""
 
     config: RelayConfig
 
@@ -50,7 +50,7 @@ class PollingProbe:
     async def position(
         self, positions: PositionStore, *, stored_only: bool = False
     ) -> Position | None:
-        """Return the stored position, once its poll proves the server's history."""
+        """Return the stored position, after verifying it against the poll table."""
         del stored_only  # polling always returns the stored horizon
         async with inspect(self.config, positions) as state:
             if state.stored is None:

@@ -30,15 +30,15 @@ if TYPE_CHECKING:
 PIECE_BYTES: Final = 256 << 10
 
 _FEW_TABLES: Final = 8
-"""With more, asking which tables have rows is cheaper than planning to read all."""
+"""With more tables, first ask which have new rows, to save planning time."""
 
 _FILE_HEADER_BYTES: Final = 19
 _TRAILER_BYTES: Final = 2
 
 # Transactions are ordered by their last insert. Only their summaries are sorted, and
-# OFFSET 0 keeps the planner from joining in a way that would sort the payloads.
-# COPY takes its snapshot before its locks, and would find a table empty that was
-# rewritten while it waited: the first statement takes the locks.
+# OFFSET 0 keeps the planner from joining in a way that would sort the payloads. The
+# first statement locks the tables: COPY takes its snapshot before its locks, so it
+# would see no rows in a table that was rewritten while it waited.
 _READ: Final = """
 SELECT FROM ({tables}) AS locked LIMIT 0;
 COPY (
@@ -79,7 +79,7 @@ _CELL: Final = "coalesce('t' || int4send(length({0})) || {0}, 'n')"
 
 
 class PollReader:
-    """Has a connection of its own, because closing that is how a COPY is abandoned."""
+    """Reads polls on a separate connection, which it closes to abandon a COPY."""
 
     def __init__(self, target: Target) -> None:
         self._target = target
@@ -89,9 +89,11 @@ class PollReader:
     async def rows(
         self, poll: Poll, tables: Sequence[PolledTable], done: int
     ) -> AsyncGenerator[list[memoryview], None]:
-        """Yield rows in pieces, without the transactions in the first ``done`` events.
+        """Yield a poll's rows in chunks, resuming after its first ``done`` events.
 
-        The server holds a snapshot and table locks until this is exhausted or closed.
+        Only whole transactions are skipped, and never the last one, so the caller must
+        drop the remaining duplicates. The server holds a snapshot and table locks until
+        the generator is exhausted or closed.
         """
         connection = await self._connected()
         if len(tables) > _FEW_TABLES:

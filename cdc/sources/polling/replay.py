@@ -27,7 +27,7 @@ SELECT txid::text::int8
 
 
 async def replay_unproven(run: RowPublisher) -> Progress:
-    """Publish the unproven rows that polling will not, and store what is proven now."""
+    """Publish the rows that polling may have missed, and record them as published."""
     async with lead(run.config, run.sink.positions) as lease:
         state = lease.state
         position, newest = await lease.next_position()
@@ -46,7 +46,7 @@ async def replay_unproven(run: RowPublisher) -> Progress:
 
 
 async def _passed(state: PollState, number: int, newest: Poll) -> Visibility:
-    """Return the snapshot that shows exactly the transactions before a number."""
+    """Return a snapshot that sees exactly the transactions before an event number."""
     queued = set(newest.now.running)
     async with statement_limit(state.connection, SCAN_LIMIT_S):
         async for poll in state.polls.after(number):

@@ -1,4 +1,4 @@
-"""What polling needs from the database, and which server that is."""
+"""Checks the requirements of polling, and identifies the server."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ SELECT FROM pg_replication_slots WHERE slot_name = %s AND database = current_dat
 
 
 class ServerIdentity(NamedTuple):
-    """The id is empty and the timeline 0 where a managed service hides them."""
+    """Identifies a server; a hidden ``system_id`` is empty, a hidden timeline 0."""
 
     system_id: str
     timeline: int
@@ -104,7 +104,7 @@ async def check_polling(
 async def _access(
     connection: Connection, tables: Sequence[TableName], privileges: Sequence[str]
 ) -> list[CheckResult]:
-    """Check those of the tables that exist."""
+    """Check the role's access to each table; skip tables that do not exist."""
     asked = names_of(tables) | {"privileges": list(privileges)}
     rows = await connection.rows(_ACCESS, asked)
     return [

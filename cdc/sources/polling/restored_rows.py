@@ -23,7 +23,8 @@ async def refuse_restored_rows(
 ) -> None:
     """Raise RequirementMissing for rows whose txid this cluster has yet to assign.
 
-    Polling would select them once the cluster gets there, however much later that is.
+    Polling would select them once the cluster's xid counter reaches their txid, however
+    much later that is.
     """
     for table in tables:
         name = identifier(table)

@@ -1,4 +1,4 @@
-"""One session of a polling relay: lead, verify, publish, and shut down cleanly."""
+"""One attempt to poll: become the leader, verify, publish, and shut down cleanly."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ if TYPE_CHECKING:
     from slots.lsn import Lsn
 
 _SAMPLE_MS: Final = 2000
-"""A position keeps few samples; they have to reach back as far as the sink lags."""
+"""The minimum time between the snapshots that are saved in the position.
+
+A position keeps only a few, and they have to reach back as far as the sink lags.
+"""
 
 
 class PollSession(Attempt):
@@ -40,7 +43,7 @@ class PollSession(Attempt):
         return "" if self._relay is None else f"event number {self._relay.confirmed:d}"
 
     async def run(self) -> None:
-        """Publish until stopped; raise whatever else ends it."""
+        """Publish until :meth:`stop` is called, or raise the error that ends it."""
         config, sink = self._config, self._sink
         async with (
             remedies_of(sink),
@@ -128,7 +131,7 @@ class _Relations:
 
 
 class _Checkpointer(Checkpointer):
-    """Anchors each position at the newest poll, and derives the horizon from polls."""
+    """Adds the newest poll's id and snapshot to each stored position."""
 
     def __init__(
         self,
@@ -142,7 +145,7 @@ class _Checkpointer(Checkpointer):
         self._stream = stream
 
     def _pace(self) -> WriteInterval:
-        # Unlike an LSN, the number does not advance because a position was stored.
+        # Storing a position advances the WAL, but not the event number.
         return replace(super()._pace(), idle_bytes=0)
 
     def _advanced(self, position: Position, end_lsn: Lsn) -> Position:

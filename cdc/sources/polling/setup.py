@@ -142,7 +142,7 @@ class PollingSetup:
 
 
 async def _has_polls(connection: PooledConnection, config: RelayConfig) -> bool:
-    """Tell whether the relay has polled; ``cdc adopt`` then handles restored rows."""
+    """Return whether the relay has polled; ``cdc adopt`` then fixes restored rows."""
     table = await poll_table.find(connection, config) or poll_table.default_name(config)
     return await poll_table.PollTable(connection, table, config.name).ends() is not None
 
@@ -186,7 +186,7 @@ async def prepare_tables(connection: Connection, config: RelayConfig) -> list[st
 async def _prepare(
     connection: Connection, config: RelayConfig, approved: Plan | None = None
 ) -> tuple[list[str], Sequence[Step]]:
-    """Execute the plan up to its start; return what was done, and the other steps."""
+    """Run all steps but the first poll; return what was done, and the steps left."""
     await identify(connection)
     refuse_failures(common_requirements(await read_server(connection)))
     catalog = await read_catalog(connection, config.source)
@@ -202,7 +202,7 @@ async def _prepare(
 async def unpolled_rows(
     connection: Connection, config: RelayConfig
 ) -> list[CheckResult]:
-    """Warn of tables that are emptied as they are written, or have child tables."""
+    """Warn of tables whose rows have all been deleted, or that have child tables."""
     results, name = [], "polling.rows"
     for table in await read_tables(connection, config.source.tables, ""):
         deleted = await connection.row(

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 LIMIT_BYTES: Final = 256 << 20
 LIMIT_S: Final = 2.0
-"""Rows beyond either limit are left to another query."""
+"""Spooling stops at either limit, and a new query reads the remaining rows."""
 
 _LENGTH: Final = struct.Struct("!I")
 

@@ -1,4 +1,4 @@
-"""The stored position and the poll table, and whether they belong together."""
+"""Reads the stored position and the poll table, and checks that they match."""
 
 from __future__ import annotations
 
@@ -102,7 +102,8 @@ class PollState:
     async def verify(self, *, is_leader: bool) -> tuple[Poll, Poll]:
         """Return the oldest and the newest poll if the relay can continue from them.
 
-        Without the lock, the relay may have advanced since its position was read.
+        Unless ``is_leader``, a running relay may have advanced since the position was
+        read, so the poll table is allowed to be ahead.
 
         Raises PollMismatch, or RequirementMissing before ``cdc init``.
         """
@@ -144,7 +145,7 @@ class PollState:
         return ends
 
     async def _verify_tables(self, oldest: Poll, newest: Poll) -> None:
-        """Raise PollMismatch if a migration has put rows out of polling's reach."""
+        """Raise PollMismatch if a migration has hidden pending rows from polling."""
         found = self.comparison
         if found.verdict is Verdict.UNORDERED:
             raise PollMismatch(
@@ -193,7 +194,10 @@ class PollState:
             )
 
     async def renamed(self) -> list[str]:
-        """Say how to continue a relay whose default name changed with its database."""
+        """Return hints for resuming a relay whose default name has changed.
+
+        The default name changes when the database is renamed.
+        """
         return [
             f"to continue relay {name} and its backlog, set"
             f" CDC_NAME={shell_command(name)}"
@@ -224,7 +228,7 @@ class PollState:
         return replace(poll, events=events)
 
     async def present(self) -> Poll:
-        """Return an empty poll at the current snapshot, for a new beginning."""
+        """Return an empty poll at the current snapshot, from which to start polling."""
         tables = self.outbox.tables
         highest = sql.SQL(", (SELECT max(seq) FROM {})")
         query = sql.SQL("SELECT pg_current_snapshot()::text, greatest(0{})").format(
@@ -244,7 +248,7 @@ class PollState:
         )
 
     def position_at(self, number: int, newest: Poll) -> Position:
-        """Return the position of the next term, on this server."""
+        """Return the position for starting at an event number, with the next term."""
         server, stored = self.server, self.stored
         identity = Identity(
             system_id=server.system_id,

@@ -1,7 +1,8 @@
-"""Follows the server's statistics of the outbox, to learn what polls cannot see.
+"""Reads the server's statistics for the outbox, to detect what polling cannot see.
 
-They reveal rows that were deleted too early (:mod:`cdc.sources.polling.tally`), and
-whether a row with a late ``xmin`` may be an update rather than a copy.
+They reveal rows that were deleted before they were polled (see
+:mod:`cdc.sources.polling.tally`). They also show whether the outbox was updated. If it
+was not, a row whose ``xmin`` is much newer than its ``txid`` must have been copied in.
 """
 
 from __future__ import annotations
@@ -24,10 +25,10 @@ if TYPE_CHECKING:
 
 _INTERVAL_S: Final = 1.0
 _PAUSE_FACTOR: Final = 50
-"""With many tables, a pause is this many times as long as the reading before it."""
+"""With many tables, wait this many times the query's duration before repeating it."""
 
 _FIRST_CREDIT: Final = 100_000
-"""At most this many existing rows are assumed to be missing from a first reading."""
+"""At most this many existing rows are assumed not to be in the statistics yet."""
 
 _READ: Final = """
 SELECT md5(concat_ws(' ', string_agg(oid::text, ',' ORDER BY oid),
@@ -57,7 +58,7 @@ class Reading(NamedTuple):
 
 
 class Statistics:
-    """Turns readings into the parts of a position that describe unpolled rows.
+    """Tracks deleted and copied rows from the statistics, for the stored position.
 
     Attributes:
         deleted_rows: the current loss, if any.
@@ -113,7 +114,10 @@ class Statistics:
             self._copies = self._copies._replace(savepoint_lead=lead)
 
     def compare(self, reading: Reading, newest: Poll) -> bool:
-        """Apply a reading from before the latest poll; tell whether to store it now."""
+        """Apply statistics that were read before the latest poll.
+
+        Returns True if they revealed a change that should be stored immediately.
+        """
         before, now_ms = (self.deleted_rows, self._copies), _now_ms()
         self._tally, lost = tallied(
             self._tally,
@@ -128,7 +132,7 @@ class Statistics:
         return (self.deleted_rows, self._copies) != before
 
     def annotate(self, position: Position) -> Position:
-        """Return a position with all that is known by now."""
+        """Return the position with the current findings on deleted and copied rows."""
         return position.with_coverage(copies=self._copies).with_polling(
             tally=self._tally, deleted_rows=self.deleted_rows
         )

@@ -28,15 +28,17 @@ if TYPE_CHECKING:
     from slots.lsn import Lsn
 
 QUERY_S: Final = 2.0
-"""After a query has followed the sink's pace for so long, its remaining rows go to a
-temporary file. An open query holds back VACUUM, migrations and a pooler's PAUSE."""
+"""How long a query may wait for a slow sink before its rows go to a temporary file.
+
+An open query holds back VACUUM, migrations and a pooler's PAUSE.
+"""
 
 _CONFIRM_S: Final = 1.0
 _READER_IDLE_S: Final = 10.0
 """An unused connection is closed before a proxy or an idle timeout drops it."""
 
 _SCAN_PAUSE_S: Final = 0.003
-"""For each table, between two scans of all. A scan costs the server about a tenth."""
+"""The pause between two polls, per table; about ten times what scanning one takes."""
 
 _QUIET_FACTOR: Final = 10
 
@@ -86,7 +88,7 @@ class PollStream:
         self.failure: CdcError | None = None
 
     async def read(self) -> list[Frame]:
-        """Wait for messages and take them all; none after :meth:`interrupt`."""
+        """Wait for messages and return them all; :meth:`interrupt` ends the wait."""
         await self._arrived.wait()
         if self.failure is None:
             self._arrived.clear()
@@ -126,7 +128,7 @@ class PollStream:
             if self._interval_s is not None:
                 await self._keep_polling(self._interval_s)
         except (CdcError, SlotError) as exc:
-            # The next session's checks name a lasting cause, with its remedy.
+            # If the cause persists, the checks on reconnecting report it with a remedy.
             self.failure = (
                 exc
                 if isinstance(exc, CdcError)
@@ -156,10 +158,10 @@ class PollStream:
             await asyncio.sleep(max(0.0, began + interval_s - time.monotonic()))
 
     async def _is_scan_due(self, interval_s: float) -> bool:
-        """Ration the scans where there are too many tables to scan at each interval.
+        """Return whether to poll now; with many tables, some intervals are skipped.
 
-        While the snapshot stays the same, no transaction has ended. Such a server is
-        only scanned now and then, for the comparison with its statistics.
+        While the snapshot stays the same, no transaction has ended. The tables are then
+        scanned only occasionally, for the comparison with the server's statistics.
         """
         if self._scan_pause_s <= interval_s:
             return True
@@ -181,17 +183,18 @@ class PollStream:
             self.newest, self._must_store = poll, False
             self.statistics.note_poll(poll)
         if reading is not None and self.statistics.compare(reading, self.newest):
-            # A position is only stored when it advances, which takes a poll.
+            # A position is only stored when it advances, so force an empty poll.
             self._must_store = poll is None
         return poll
 
     async def _poll(self) -> Poll | None:
-        """Record a poll if there are new rows; while idle, probe read-only first."""
+        """Record a poll if there are new rows; while idle, check read-only first."""
         state, last, settles = self._state, self.newest, self._must_store
         if self._probe and not settles:
             ((has_rows, have_ended),) = await state.connection.script(self._probe)
-            # One empty poll moves the horizon past events that overlapped with other
-            # transactions, so that retention and audits can count them as published.
+            # Events that overlapped with other transactions are not below their poll's
+            # xmin. One empty poll fixes that, so that retention and audits count them
+            # as published.
             settles = have_ended and not last.is_settled
             if not has_rows and not settles:
                 return None
@@ -235,7 +238,7 @@ class PollStream:
     async def _stream_directly(
         self, pieces: AsyncIterator[list[memoryview]], framer: Framer
     ) -> bool:
-        """Follow the sink's pace for a while; tell whether the query has ended."""
+        """Pass rows on at the sink's pace; return False if ``QUERY_S`` runs out."""
         deadline, done = None, framer.done
         async for rows in pieces:
             # Time counts from the first new row, so that every query makes progress.
@@ -266,6 +269,6 @@ class PollStream:
 
 
 def _unless_locked(exc: SlotError) -> None:
-    """Re-raise an error, unless the query only gave way to a migration's lock."""
+    """Re-raise an error, unless it is a lock timeout, as a migration can cause."""
     if exc.sqlstate != pg_errors.LockNotAvailable.sqlstate:
         raise exc

@@ -15,8 +15,12 @@ if TYPE_CHECKING:
     from cdc.position.record import WriteCounters
 
 CREDIT_PERIOD_MS: Final = 600_000
-"""A session normally reports its statistics within a minute. Credit that is not used up
-after one or two periods was for inserts that a reset of the counters has hidden."""
+"""How long a polled row may be missing from the server's insert count.
+
+Such rows are called credit. A backend normally reports its statistics within a minute,
+so credit that is left after one or two periods was for inserts that a reset of the
+counters has hidden.
+"""
 
 ALARM_MS: Final = 3_600_000
 """How long a loss is reported after it was last noticed."""
@@ -25,8 +29,9 @@ ALARM_MS: Final = 3_600_000
 def committed_inserts(before: WriteCounters, after: WriteCounters) -> int:
     """Return a lower bound of the inserts that committed between two readings.
 
-    Only ``committed`` excludes rollbacks, and it includes updates and deletes.
-    Subtracting all attempted ones, and a reset by ANALYZE, can only lower the result.
+    Only ``committed`` excludes rollbacks, and it includes updates and deletes. All
+    attempted updates and deletes are subtracted. Both that and a reset by ANALYZE can
+    only lower the result.
     """
     updated, deleted = after.updated - before.updated, after.deleted - before.deleted
     if after.scope != before.scope or min(updated, deleted) < 0:
@@ -57,7 +62,7 @@ def tallied(
 
 
 def with_loss(known: DeletedRows | None, lost: int, now_ms: int) -> DeletedRows | None:
-    """Add newly lost rows to a known loss, or let that expire."""
+    """Add newly lost rows to the recorded loss, which expires after ``ALARM_MS``."""
     if known is None or now_ms - known.until_ms >= ALARM_MS:
         return DeletedRows(lost, now_ms, now_ms) if lost else None
     return DeletedRows(known.rows + lost, known.since_ms, now_ms) if lost else known

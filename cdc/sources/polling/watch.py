@@ -104,7 +104,7 @@ class BacklogWatch:
         return [Section(title="Backlog", note=note, figures=figures)]
 
     async def stand_down(self) -> None:
-        """Leave the alarms to the leader."""
+        """Clear the alarms and metrics, because this relay is no longer the leader."""
         await self.close()
         self._alarms, self._backlog, self.latest = Alarms(Limits()), None, None
         self._alarm_metrics.clear()

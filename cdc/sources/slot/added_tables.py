@@ -1,8 +1,8 @@
 """Records the tables that ``cdc init`` adds to a relay which has already run.
 
 A running relay ignores their rows until it is restarted with the new setting. Only the
-leader may write the position, so the point from which those rows are due is stored
-under a second name, as a position that covers just these tables.
+leader may write the position, so the point from which those rows must be published is
+stored under a second key, as a position that lists just these tables.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _log = structlog.get_logger("cdc.relay")
 def new_tables(
     position: Position | None, tables: Mapping[TableName, int]
 ) -> dict[TableName, int]:
-    """Return the tables that earlier sessions are known not to have published."""
+    """Return the tables that the stored position shows to be new to the relay."""
     known = (
         {covered.table for covered in position.coverage.covered} if position else set()
     )

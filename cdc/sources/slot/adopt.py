@@ -88,7 +88,7 @@ async def adopt(
 
 
 def _claim(lease: Lease) -> tuple[Position, list[str]]:
-    """Take a position or a slot that was refused because it may be another relay's."""
+    """Claim a position or a slot that was refused as possibly another relay's."""
     slot = lease.server.slot
     if slot is not None and slot.active:
         raise slot_in_use(slot)
@@ -185,7 +185,7 @@ def _new_epoch_lines(position: Position) -> list[str]:
 async def _gap(
     lease: Lease, known: Position, found: SourceMismatch | None, lsn: Lsn
 ) -> tuple[Position, list[str]]:
-    """Resume after a gap in the same WAL history."""
+    """Skip the events before ``lsn``, on a server with the same WAL history."""
     if found is not None and not found.is_same_history:
         raise found
     if found is None:
@@ -197,7 +197,7 @@ async def _gap(
     # This can fail, so it runs before anything is changed.
     position, doubt = await check_history(lease, known)
     if doubt:
-        # The history cannot be verified, so its horizon cannot be trusted.
+        # The WAL history cannot be verified, so the stored xids cannot be trusted.
         position = lease.resumed(known.with_coverage(horizon=None, samples=()))
     position, copies = await skip_copies(lease, known, position)
     begins, how = await _move_slot(lease, known, lsn)

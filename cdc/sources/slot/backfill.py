@@ -39,10 +39,10 @@ _log = structlog.get_logger("cdc.recovery")
 
 
 class Backfill:
-    """Runs before a session streams, so that each key stays in order.
+    """Runs before streaming starts, so that each key stays in order.
 
-    If the backfill is not possible, the rows remain unproven and the session logs a
-    warning.
+    If the backfill is not possible, the rows stay marked as possibly unpublished, and a
+    warning is logged.
     """
 
     def __init__(
@@ -59,7 +59,8 @@ class Backfill:
         if known is None or not new:
             return lease
         added = await read_additions(lease.positions, known)
-        # A store keeps state for the name that it has read last.
+        # A position store keeps state for the key that it read last, so read ours
+        # again.
         lease = await lease.refreshed()
         covered = tuple(
             one for one in added.coverage.covered if one.table in new.values()

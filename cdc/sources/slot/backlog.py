@@ -66,9 +66,9 @@ async def pending_rows(
     info: SourceInfo,
     position: Position | None,
 ) -> AsyncGenerator[tuple[str, str, bytes | None], None]:
-    """Yield table, id and key of each row that the next session will publish.
+    """Yield table, id and key of each row that the slot has yet to deliver.
 
-    The connection is in a transaction, and the slot is not in use.
+    The connection must be in a transaction, and the slot must not be in use.
     """
     async with aclosing(pending_inserts(connection, config, info, position)) as inserts:
         async for _, mapper, insert in inserts:

@@ -1,7 +1,7 @@
 """Determines whether a resnapshot saw every row inserted while there was no slot.
 
 A row that was deleted in the meantime leaves a hole in ``seq`` and shows in the
-server's statistics. Either source can rule out a deletion; if neither does, the
+server's statistics. Either of the two can rule out a deletion; if neither does, the
 operator is warned.
 """
 
@@ -67,7 +67,8 @@ def first_concurrent_xid(position: Position) -> int:
 async def tables_in_doubt(connection: Connection, census: Census) -> list[Doubt]:
     """Return the tables that may have lost rows, as of the resnapshot's snapshot.
 
-    The census must count the rows from :func:`first_concurrent_xid` on as recent.
+    The row counts in ``census`` must treat the rows from :func:`first_concurrent_xid`
+    on as recent.
     """
     return [
         Doubt(oid, sum(group.rows for group in summary.groups))
@@ -79,7 +80,10 @@ async def tables_in_doubt(connection: Connection, census: Census) -> list[Doubt]
 async def had_no_deletes(
     connection: Connection, doubts: list[Doubt], *, since_ms: int, until_ms: int
 ) -> bool:
-    """Tell whether statistics rule out deletions in a period; may wait for them."""
+    """Return whether the server's statistics rule out deletions in a period.
+
+    This may wait for idle backends to report their statistics.
+    """
 
     async def is_clean(*, counts_inserts: bool) -> bool:
         for oid, rows in doubts:
@@ -92,7 +96,7 @@ async def had_no_deletes(
         return not doubts
     ((wait_s,),) = await connection.rows(_UNREPORTED_S, [until_ms])
     await asyncio.sleep(wait_s)
-    # A promoted standby has rows that it never counted.
+    # A promoted standby has rows that its statistics never counted.
     return await is_clean(counts_inserts=True)
 
 

@@ -1,8 +1,9 @@
 """Keeps wal2json from publishing the rows that were copied into a rebuilt outbox.
 
 pgoutput does not send them, because the new table is not in the publication yet.
-wal2json selects by name, and does. Skipping a copying transaction loses nothing: its
-rows are in the table's gap, from which a replay publishes what the sink lacks.
+wal2json selects tables by name, so it does send them. Skipping a copying transaction
+loses nothing: its rows stay marked as possibly unpublished, and ``cdc replay
+--unproven`` publishes those that the sink lacks.
 """
 
 from __future__ import annotations
@@ -97,7 +98,7 @@ async def _copied(
         ]
     table, rows = sql.Identifier(new.schema, new.name), Counter[int]()
     for is_copy in signs:
-        # A sign is unavailable if a column or a privilege is missing.
+        # Skip a test that needs a missing column or privilege.
         with suppress(PermissionDenied, ServerRefused):
             async with statement_limit(lease.connection, SCAN_LIMIT_S):
                 query = _ROWS_BY_TRANSACTION.format(new=table, is_copy=is_copy)

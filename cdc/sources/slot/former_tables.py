@@ -1,4 +1,4 @@
-"""What a stream does with the tables that the relay read before its current ones."""
+"""Handles streamed rows of tables that the relay read before its current ones."""
 
 from __future__ import annotations
 
@@ -43,9 +43,11 @@ class FormerTables:
 
     Attributes:
         replaced: maps each partition of a replaced table to its successor. Their
-            waiting rows are still due, and wal2json does not name their parent.
-        left: the tables that the relay has moved away from. If one gets an event after
-            all, this may be a second service, which must not confirm past it.
+            pending rows must still be published, and wal2json does not name their
+            parent.
+        left: the tables that are no longer configured. If one still gets an event, this
+            relay may be a second service with the same name, and must not confirm the
+            slot past that event.
 
     """
 
@@ -62,7 +64,7 @@ class FormerTables:
         return wal2json.options(names)
 
     def check_insert(self, relation: Relation, begun: Begin | None) -> None:
-        """Raise NameTaken for a new row of a table that the relay has left."""
+        """Raise NameTaken for a new row in a table that is no longer configured."""
         table = self.left.get(TableName(relation.schema, relation.name))
         position = self.position
         if table and begun and position and begun.commit_lsn >= position.end_lsn:
@@ -97,13 +99,13 @@ async def require_same_tables(
     info: SourceInfo,
     frames: Sequence[Frame] = (),
 ) -> None:
-    """End the session if a table was replaced; the next start says what to do.
+    """Raise StreamLost if a table was replaced; reconnecting reports the remedy.
 
     A commit is streamed just before it becomes visible. So this waits while a table's
     catalog row is being changed by a transaction that is among wal2json's ``frames``.
 
-    A failed query ends nothing. A server that shuts down closes ordinary connections
-    first, and still streams its last events.
+    A failed query is ignored, because a server that shuts down closes ordinary
+    connections first, and still streams its last events.
     """
     deadline = time.monotonic() + _VISIBLE_WITHIN_S
     while True:

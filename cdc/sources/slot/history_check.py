@@ -1,7 +1,8 @@
 """Detects a restored or unrelated server when there is no stream to verify.
 
 A restored volume that has since been written to passes every LSN comparison. Its new
-rows may have xids below the stored horizon, where no recovery would look for them.
+rows may have xids below the stored horizon (the xid below which everything counts as
+published), where no recovery would look for them.
 """
 
 from __future__ import annotations
@@ -43,11 +44,11 @@ SELECT pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::int8
 
 
 async def check_history(state: RelayState, known: Position) -> tuple[Position, str]:
-    """Check that a stored position belongs to this server's WAL history.
+    """Check that this server has the WAL that the stored position refers to.
 
     Returns:
-        The resumed position, with a valid horizon, and an empty string; or the
-        position and the reason why its horizon cannot be trusted.
+        The position to resume from, and the reason why its xid horizon cannot be
+        trusted; the reason is empty if it can.
 
     """
     try:
@@ -78,7 +79,7 @@ async def missing_proof(state: RelayState, known: Position) -> str:
     if (
         last is None
         or server.started_us == known.identity.server_started_us
-        # Verified already: the timeline was left after the last event.
+        # Already verified: the timeline switch came after the last event.
         or known.identity.timeline in server.switches
         or await _last_row_exists(state.connection, last, state.config)
     ):
@@ -145,7 +146,8 @@ async def check_horizon(
 
     Any of these is proof: the server has not restarted since the position was last
     confirmed; the last event's row exists, which proves the horizon as of that event;
-    or every row below the horizon is older than the horizon.
+    or every row with an xid below the horizon is dated before the time by which those
+    transactions had ended.
 
     Returns the same pair as :func:`check_history`.
     """
@@ -153,7 +155,7 @@ async def check_horizon(
     if horizon is None or started_us == position.identity.server_started_us:
         return position, ""
     if last is not None and await _last_row_exists(connection, last, config):
-        # If the histories diverge, they do so after that event.
+        # If the server's WAL has diverged, it did so after that event.
         samples = tuple(
             one for one in position.coverage.samples if one.lsn <= last.end_lsn
         )
@@ -191,8 +193,7 @@ async def _last_row_exists(
         return False
     source = config.source
     tables = await read_tables(connection, source.tables, source.publication)
-    # A row inserted in a subtransaction has a higher xid than its parent, never a
-    # lower.
+    # A row inserted in a subtransaction has a higher xid than its parent.
     query = sql.SQL(
         "SELECT EXISTS (SELECT FROM {table} WHERE {id} = {value}"
         " AND (xmin::text::int8 - {xid}) & {mask} < {half})"

@@ -1,4 +1,7 @@
-"""Leadership of a relay that reads a slot, verified against the server's history."""
+"""Makes a relay that reads a slot the leader, and verifies its stored position.
+
+A lease is the leader's hold on the relay's advisory lock.
+"""
 
 from __future__ import annotations
 
@@ -82,8 +85,8 @@ class RelayState:
     Attributes:
         connection: an ordinary connection.
         replication: a replication connection that is not streaming yet.
-        sample: the server's running transactions; None on a standby. Like every
-            sample, it is taken before the publication is read.
+        sample: the server's current snapshot and WAL position; None on a standby. It
+            must be taken before the publication is read.
         refusal: why the name or the slot is not this relay's, if it is not.
 
     """
@@ -126,7 +129,7 @@ class RelayState:
         )
 
     def resumed(self, position: Position) -> Position:
-        """Return a stored position adapted to this server, under the next term."""
+        """Return a stored position adapted to this server, with the next term."""
         source = self.config.source
         return resumed(position, self.server, slot=source.slot, plugin=source.plugin)
 
@@ -141,7 +144,7 @@ class RelayState:
         *,
         is_slot_new: bool = False,
     ) -> Position:
-        """Return a position that covers these tables; see :func:`cover`."""
+        """Return a position that lists these tables as published; see :func:`cover`."""
         column = self.config.source.time_column
         return await cover(
             self.connection, position, tables, column, is_quiet=is_slot_new
@@ -182,7 +185,7 @@ class RelayState:
         )
 
     def _prepared(self, first: Position) -> Position:
-        """Reuse the coverage recorded at slot creation, if nothing has changed."""
+        """Reuse the table state that :func:`prepare` stored, if nothing has changed."""
         if self.stored is None:
             return first
         prepared = parse_stored(self.stored)
@@ -219,7 +222,7 @@ class Lease(RelayState, LeaderLease):
 
     @property
     def history(self) -> str:
-        """Identifies the period within which event positions are unique."""
+        """A token that changes whenever event positions may be reused."""
         return history_of(self.server, self.config.source.tables)
 
     async def hand_over(self) -> Connection:
@@ -288,7 +291,7 @@ class Lease(RelayState, LeaderLease):
     async def begin(
         self, position: Position, tables: Mapping[TableName, int]
     ) -> Position:
-        """Store the new term's position once its stream has started; return it.
+        """Store and return the leader's first position, once streaming has started.
 
         Until then, the slot and its position may belong to another consumer.
 
@@ -306,9 +309,9 @@ class Lease(RelayState, LeaderLease):
         warn_of_earlier_rows(position, new_tables(self.position(), tables))
         if self.position() is None and (left_out := await self.left_out(tables)):
             _log.warning("rows_not_in_stream", reason=left_out, remedy=REMEDY)
-        # After a server restart, only the stream can prove the WAL history, and it
-        # blocks further writes on a mismatch. So the new start time is left to the next
-        # write.
+        # After a server restart, only the stream can verify the WAL history, and it
+        # blocks further writes on a mismatch. So the server's new start time is not
+        # stored until the next write.
         proven_us = (self.position() or position).identity.server_started_us
         stored = await self.write(position.with_identity(server_started_us=proven_us))
         return stored.with_identity(
@@ -345,7 +348,7 @@ def _readable(stored: StoredPosition | None) -> Position | None:
 
 
 async def prepare(state: RelayState) -> None:
-    """Record the table coverage of a new slot, for the relay's first start.
+    """Record which tables have rows when a slot is created, for the first start.
 
     Otherwise rows written before that start could not be distinguished from rows that
     predate the slot.
@@ -514,7 +517,7 @@ async def _published(
 
 
 def history_of(server: ServerState, tables: Sequence[TableName]) -> str:
-    """Return an identifier for the period within which event positions are unique."""
+    """Return a token that changes whenever event positions may be reused."""
     # A restored disk keeps its system identifier and timeline, hence the start time. A
     # different set of tables changes how a transaction's events are numbered.
     start = f"{server.system_id}.{server.timeline}.{server.started_us}"

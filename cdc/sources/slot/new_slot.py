@@ -1,4 +1,4 @@
-"""Creates the slot of a resnapshot, with the snapshot that its stream continues."""
+"""Creates the new slot for a resnapshot, and exports the snapshot at its start."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ async def wait_for_transactions(lease: Lease, *, timeout_s: float) -> None:
             hint=f"{blockers}; end them, then try again",
         ) from exc
     except ServerRefused as exc:
-        # The old slot may occupy the last free place; skip the trial then.
+        # The old slot may be the last one that max_replication_slots allows.
         if exc.sqlstate != _NO_SLOT_FREE:
             raise
 

@@ -59,8 +59,9 @@ async def require_unclaimed_slot(
 ) -> None:
     """Raise NameTaken if a slot for which we have no position may be another relay's.
 
-    A relay that cannot store a position finds a slot that was read at every start. So
-    other tables' events in that slot are no evidence against it.
+    A relay that cannot store a position finds, at every start, a slot that has already
+    been read. For such a relay (``can_adopt`` is False), other tables' events in the
+    slot do not count as evidence.
     """
     use = await read_slot_use(connection, config.source)
     if use is None:

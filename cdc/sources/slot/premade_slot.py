@@ -58,7 +58,7 @@ async def skip_undecodable(
                 if age.status is Status.FAILURE:
                     raise _refusal(config, age.detail)
             return []
-        # A transaction is decoded at its commit, with changes that may be older.
+        # Wait, because a transaction that commits later may contain older changes.
         await await_open_transactions(connection)
         ((end,),) = await connection.rows(
             "SELECT pg_catalog.pg_current_wal_flush_lsn()::text"

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class SlotProbe:
-    """The probe for a replication slot."""
+    """Reads the lag and position of a relay with a slot, whether or not it runs."""
 
     config: RelayConfig
 
@@ -51,7 +51,7 @@ class SlotProbe:
     async def position(
         self, positions: PositionStore, *, stored_only: bool = False
     ) -> Position | None:
-        """Return the stored position, with the most recent horizon that is proven."""
+        """Return the verified position; see :meth:`SourceProbe.position`."""
         async with inspect(self.config, positions) as state:
             known = state.position()
             if known is None:

@@ -37,7 +37,7 @@ def coverage(
     server_version: int,
     existing: Collection[TableName] = (),
 ) -> Iterator[CheckResult]:
-    """Check everything between a committed row and the stream."""
+    """Check that the tables are usable, and that their rows reach the stream."""
     yield from table_requirements(tables, config, existing)
     yield from replication_coverage(tables, config, server_version)
 

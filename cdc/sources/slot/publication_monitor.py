@@ -31,14 +31,15 @@ if TYPE_CHECKING:
     from slots.postgres import Connection, Target
 
 _SAMPLE_S: Final = 2.0
-"""Time between transaction samples, unless the status interval is shorter. After a slot
-loss, rows from about this long before it are examined again.
+"""How often the server's snapshot is sampled, unless the status interval is shorter.
+
+After a slot is lost, rows from about this long before the loss are examined again.
 """
 
 _ANSWER_LIMIT_S: Final = 5.0
 
 _MISSED_POLLS: Final = 2
-"""The walsender counts as gone once this many consecutive polls miss it."""
+"""The walsender counts as gone once this many consecutive checks do not find it."""
 
 _log = structlog.get_logger("cdc.relay")
 
@@ -139,8 +140,8 @@ class PublicationMonitor:
             self._polled_at = time.monotonic()
 
     async def _sample(self, connection: Connection) -> None:
-        # Sample first: a sample may become a horizon only if a later check shows that
-        # the publication was still complete.
+        # Sample first: rows below a sample's xmin may count as published only if a
+        # later check shows that the publication was still complete.
         taken = await sample(connection)
         now = await self.check(connection)
         if now.outside:

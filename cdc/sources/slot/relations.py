@@ -87,7 +87,8 @@ class RelationCache:
         if before is not None and _layout(before) == _layout(relation):
             known = self.mappers[before]
             if relation.oid is None:
-                # Only the decoder evicted it. Skip the lookup: the table may be gone.
+                # The decoder's cache evicted it; nothing changed. Skip the lookup,
+                # because the table may be gone.
                 return self._remember(relation, known)
         table = await self._table_of(relation, xid)
         if table is None:
@@ -100,17 +101,17 @@ class RelationCache:
         return self._remember(relation, known)
 
     async def _check(self, table: TableName) -> None:
-        """Check one table; once a read has described many, check all in one query."""
+        """Verify that a table is published; check all at once if many are pending."""
         self._single_checks += 1
         if self._single_checks * _TABLES_PER_QUERY < len(self._names):
             await self._covered(table)
         else:
             await self._covered(None)
-            # That holds for every frame received before it.
+            # This check is valid for every frame received so far.
             self._is_checked = True
 
     def expire_lookups(self) -> None:
-        """Forget the answers that held only for the frames read so far.
+        """Forget the catalog lookups that were valid only for the frames read so far.
 
         Call this after each read of the stream. The publication may have changed, and
         a table that wal2json named may have become a partition of the outbox.

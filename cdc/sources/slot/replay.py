@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 async def replay_unproven(run: RowPublisher) -> Progress:
-    """Publish unproven rows under the relay's lock, and store the new coverage."""
+    """Publish possibly missed rows under the relay's lock, and mark them published."""
     async with lead(run.config, run.sink.positions) as lease:
         connection, position = lease.connection, await _verified(lease)
         info = await require(connection, run.config.source)
@@ -39,7 +39,7 @@ async def replay_unproven(run: RowPublisher) -> Progress:
 
 
 async def _verified(lease: Lease) -> Position:
-    """Return the stored position, once the server agrees with it."""
+    """Return the stored position, after verifying it against the server."""
     known = lease.position()
     if known is None:
         raise RequirementMissing(

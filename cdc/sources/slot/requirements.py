@@ -1,4 +1,4 @@
-"""The requirements that a slot session enforces at its start and while it runs."""
+"""The requirements that a relay with a slot checks at startup and while it runs."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 async def require(connection: Connection, config: SourceConfig) -> SourceInfo:
-    """Verify that a session can start, and describe the source.
+    """Verify that streaming can start, and describe the source.
 
     Reads only catalogs that any role may read. The replication privilege is not checked
     here; opening the replication connection tests it.
@@ -57,8 +57,8 @@ async def still_covered(
 ) -> None:
     """Verify, in one query, that all configured rows and columns are still published.
 
-    Raises RequirementMissing, or OperatorNeeded if a table was recreated during the
-    session: rows written before it joined the publication may never arrive.
+    Raises RequirementMissing, or OperatorNeeded if a table was recreated while the
+    relay ran: rows written before it joined the publication may never arrive.
     """
     for table in await require_tables(connection, config):
         if table.oid != info.tables[table.table_name]:

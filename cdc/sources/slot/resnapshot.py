@@ -3,8 +3,8 @@
 The new slot exports a snapshot. Rows committed before its consistent point are read
 from the table and later ones from the stream, with no gap or overlap. Only rows that
 the sink lacks are published, with a ``cdc.replay`` header. The position records the
-resnapshot before the first step, so after a crash it is repeated and recognizes the
-slot that it created.
+resnapshot before the first step, so after a crash the resnapshot is repeated and
+recognizes the slot that it created.
 """
 
 from __future__ import annotations
@@ -77,8 +77,8 @@ class ResnapshotRequest:
     """The options of a resnapshot.
 
     Attributes:
-        bounds: ``since`` (a time, an id or an LSN) or ``all``; empty to use the
-            stored horizon.
+        bounds: ``since`` (a time, an id or an LSN) or ``all``; empty to start at the
+            oldest xid that may be unpublished.
         may_drop: the old slot may be dropped.
         dry_run: only count the rows.
         slot_timeout_s: how long slot creation may wait for open transactions.
@@ -195,7 +195,7 @@ class Resnapshot:
             )
         except SourceMismatch as exc:
             if self._request.is_automatic:
-                # Store the doubt, so that later starts ask for an operator too.
+                # Store the mismatch, so that later starts ask for an operator too.
                 known = exc.position
                 await lease.write(
                     replace(known, term=known.term + 1).with_recovery(doubt=str(exc))
@@ -279,9 +279,9 @@ class Resnapshot:
     def _slot_timeout_s(self, position: Position) -> float:
         """Return how long slot creation may wait for open transactions.
 
-        An automatic resnapshot logs its blockers and retries, waiting as long as all
-        earlier attempts together. With a fixed timeout it would never succeed on a
-        server whose transactions are always longer.
+        An automatic resnapshot logs its blockers and retries, each time waiting as long
+        as all earlier attempts took together. With a fixed timeout it would never
+        succeed on a server whose transactions are always longer.
         """
         limit_s = self._request.slot_timeout_s
         begun = position.recovery.unfinished
@@ -365,7 +365,11 @@ async def _with_this_run(
     snapshot: Snapshot,
     census: Census,
 ) -> tuple[PastResnapshot, ...]:
-    """Return the resnapshots whose records a later replay must not overwrite."""
+    """Return the list of past resnapshots to store, with this run added if needed.
+
+    The list keeps a later replay of older rows from overwriting a resnapshot's newer
+    values in a compacted topic. It is empty if no unpublished or skipped rows remain.
+    """
     position, left_out = plan.position, census.left_out
     covered = republished(position, left_out, next_xid=snapshot.xmax).coverage.covered
     if not run.store.log.skipped and not any(table.gaps for table in covered):
@@ -382,7 +386,10 @@ async def _with_this_run(
 def _covers_outage(
     lease: Lease, plan: Plan, position: Position, left_out: Mapping[int, LeftOut]
 ) -> bool:
-    """Tell whether all surviving rows of the outage were read, on the same server."""
+    """Return whether every remaining row from the time without a slot was read.
+
+    That also requires the server to be on the same timeline as before.
+    """
     known, outage = lease.position(), position.recovery.outage
     return (
         known is not None

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from slots.state import Slot
 
 FIRST: Final = "first"
-"""The bounds of a first start, which cover every row."""
+"""The key in ``bounds`` that marks a relay's first snapshot, which reads every row."""
 
 _log = structlog.get_logger("cdc.recovery")
 
@@ -34,14 +34,14 @@ class Plan:
     """The inputs of a resnapshot.
 
     Attributes:
-        position: the resumed position, under the next term.
+        position: the position to resume from, with its term incremented.
         bounds: the rows to scan.
         bounds_given: the bounds as they were requested.
         read_back_from_ms: older records in the sink need not be read back.
-        lost_from: the last LSN reached on the old slot. None on another WAL history
-            or if a table was replaced; the outage cannot be proven harmless then.
-        left_at_ms: the Unix time at which that LSN was stored; 0 for a first start
-            and for a resumed resnapshot.
+        lost_from: the last LSN reached on the old slot. None on another WAL history or
+            if a table was replaced; lost events cannot be ruled out then.
+        left_at_ms: the Unix time at which that LSN was stored; 0 for a first start and
+            for a resumed resnapshot.
         tables: the oids of the outbox tables.
 
     """
@@ -64,7 +64,7 @@ class Plan:
         return shell_command(*words, "--yes")
 
     def with_lower_horizon(self, position: Position) -> Plan:
-        """Return the plan for a position whose horizon may be lower."""
+        """Return the plan for a position that may require scanning from a lower xid."""
         horizon = self.bounds.horizon
         if (
             horizon is not None

@@ -141,7 +141,7 @@ def plugin_not_allowed(plugin: str, listed: list[str] | None = None) -> CheckRes
         "plugin.allowed",
         f"the server may not load {plugin}: output_plugin_libraries does not list it"
         + shown,
-        # A list kept as one quoted string is one wrong name: start from the default.
+        # A list that was set as one quoted string is a single wrong name; omit it.
         allow_plugin(plugin, [name for name in listed or [] if "," not in name]),
     )
 

@@ -1,4 +1,4 @@
-"""One session on a slot: acquire the lock, verify, stream, and shut down cleanly."""
+"""One attempt to stream a slot: acquire the lock, verify, stream, and shut down."""
 
 from __future__ import annotations
 
@@ -55,21 +55,21 @@ _log = structlog.get_logger("cdc.relay")
 
 
 class Cutoff(Protocol):
-    """The point at which a session stops publishing."""
+    """The point in the WAL at which the relay stops publishing."""
 
     async def choose(self, lease: Lease) -> None:
-        """Choose the point, once the session has the lock."""
+        """Choose the cutoff, once the relay has the lock."""
 
     def filter_for(
         self, lease: Lease, position: Position, info: SourceInfo
     ) -> ResumeFilter:
-        """Return the filter that passes only the transactions before it."""
+        """Return the filter that passes only the transactions before the cutoff."""
 
 
 class _CheckedStream(ReplicationStream):
     """Runs a check between receiving wal2json's rows and handing them on.
 
-    Unlike pgoutput, wal2json gives no sign that a name has passed to another table.
+    Unlike pgoutput, wal2json gives no sign that a name now refers to another table.
     """
 
     before_rows: Callable[[list[Frame]], Awaitable[None]] | None = None
@@ -119,7 +119,7 @@ class Session(Attempt):
         return self.stream.standby_notice if self.stream else ""
 
     async def run(self) -> None:
-        """Relay events until stopped; raise the error that ends the session early."""
+        """Relay events until stopped, or raise the error that ends the attempt."""
         async with (
             remedies_of(self._sink),
             hold_leadership(
@@ -231,7 +231,7 @@ class Session(Attempt):
             raise exc.at(relay.position) from exc
 
     async def _name_transaction(self, exc: CdcError, relay: Relay) -> None:
-        """Add a hint on skipping the event or transaction at which the session failed.
+        """Add a hint on how to skip the event or transaction that caused an error.
 
         Its commit LSN is stored, so that `cdc adopt` skips that one and no other.
         """
@@ -247,7 +247,7 @@ class Session(Attempt):
             exc.commit_lsn = commit_lsn
         is_decodable = isinstance(exc, MappingError | RecordRefused)
         if not is_decodable and (relay.unacknowledged or self._assembler.transactions):
-            # Skipping it advances the slot, which would skip those events too.
+            # Skipping it advances the slot, which would skip unacknowledged events too.
             exc.hint = f"{exc.hint}; earlier events are not acknowledged yet"
             return
         adopt = (
@@ -278,7 +278,7 @@ async def _advance_slot(lease: Lease, confirmed: Lsn) -> None:
     cannot confirm the earlier events, which would otherwise be resent each time.
     """
     try:
-        # Not over a new connection: with several hosts it may lead to another server.
+        # Reuse the connection: with several hosts, a new one may reach another server.
         await advance_slot(lease.connection, lease.config.source.slot, confirmed)
     except SlotError as exc:
         _log.warning("slot_advance_failed", reason=str(exc))

@@ -95,7 +95,7 @@ class ReplicationSetup:
             )
         if known is not None and slot is None:
             if known.polling.poll is None:
-                # Every way to recover needs the tables and the publication.
+                # Create the tables and the publication, which any recovery needs.
                 await init(config.target, source, with_slot=False, approved=approved)
                 async with inspect(config, positions) as state:
                     verify_database(known, state.server)

@@ -79,7 +79,7 @@ least 8 KiB per call.
 """
 
 _TRICKLE_BYTES: Final = 8 << 10
-"""Less than this waits for the next read; chasing each message would be a busy loop."""
+"""Fewer bytes are left for the next read, because reading each would be a busy loop."""
 
 _LARGE_READ_BYTES: Final = 4 << 10
 """After a larger read, GSSAPI may hold bytes that the socket does not report."""
@@ -90,9 +90,12 @@ _IDLE_READ_S: Final = 0.1
 _IDLE_READS: Final = 3
 _SKIMMED_RECORDS: Final = 16
 _SMALLEST_EVENT_BYTES: Final = 150
-"""The server sends a keepalive of 23 bytes for each commit of another table. After a
-few reads of nothing else, the relay is woken only for this many bytes. A transaction
-with a row is larger, so it is not delayed: its Begin and Commit alone take 107."""
+"""The socket's wake-up threshold (SO_RCVLOWAT) while only keepalives arrive.
+
+The server sends a keepalive of 23 bytes for each commit of another table. A transaction
+with a row exceeds the threshold, so it is not delayed: its Begin and Commit alone take
+107 bytes.
+"""
 
 _COMMITS: Final = (b"C", b'{"action":"C')
 _BOUNDARIES: Final = (*_COMMITS, b"B", b'{"action":"B')
@@ -110,7 +113,7 @@ _REPEATED: Final = 1.5
 """A server waiting for a standby repeats its notice after each status update."""
 
 _GONE: Final = ("08", "57", "531", "53300", "55000", "55006", "58030", "58P01")
-"""SQLSTATEs for which no transaction is to blame.
+"""SQLSTATEs that do not indicate a problem with the transaction being decoded.
 
 The connection, server or slot went away, the stream was cancelled, or the server's disk
 is full or failing. Slot loss is read from the catalog before the next attempt: the
@@ -181,7 +184,7 @@ class ReplicationStream:
         self._wake = asyncio.Event()
         self._pacing = ReadPacing(partial(tcp_buffer_bytes, self._descriptor))
         self._read_at = math.inf  # when to read without waiting for the socket
-        self._is_paused = False  # until then
+        self._is_paused = False  # until _read_at
         self._wakes_at = math.inf  # when the task's timer fires
         self._idle_reads = 0  # consecutive reads without a WAL message
         self._skimmed: list[bytes] = []  # taken from libpq, but not parsed yet
@@ -303,9 +306,9 @@ class ReplicationStream:
             self._wake.set()
 
     def unanswered(self, seconds: float, *, is_stopping: bool) -> None:
-        """Report that the server has not answered on another connection for so long.
+        """Report that the server has not answered another connection for ``seconds``.
 
-        While the stream is being read, this counts only if it is silent too. While
+        While the stream is being read, the stream ends only if it is silent too. While
         reading is paused, a server that is shutting down would wait for us forever.
         """
         if not self._is_watched:
@@ -430,8 +433,8 @@ class ReplicationStream:
     def _skim_keepalives(self) -> bool:
         """Read cheaply; return whether there was nothing but routine keepalives.
 
-        Only the last of them is kept, for the next timed read. Anything else must be
-        passed on by a full read at once.
+        Only the last keepalive is kept, for the next timed read. After any other frame,
+        the caller must do a full read immediately.
         """
         pgconn, latest = self._pgconn, None
         # OpenSSL returns one record per read, and each keepalive is a record.
@@ -479,7 +482,7 @@ class ReplicationStream:
     def _account_for(
         self, new: list[Frame], size_bytes: int, *, is_large: bool
     ) -> bool:
-        """Adapt to the frames of one read; return whether the relay needs them now."""
+        """Update the read pacing; return whether the relay needs these frames now."""
         if is_large:
             self._count_idle_read(is_idle=False)
             self._pacing.count(len(new), size_bytes)
@@ -502,7 +505,7 @@ class ReplicationStream:
             )
 
     def _consume(self) -> bool:
-        """Read frames; tell whether that has emptied the socket, or nearly."""
+        """Read frames; return True if the socket has little or no data left."""
         silent_reads, uses_tls = 0, self._pgconn.ssl_in_use
         self._has_leftover = self._take_frames()
         while not self._has_leftover and silent_reads < _READS_PER_WAKEUP:
@@ -520,7 +523,7 @@ class ReplicationStream:
         )
 
     def _take_frames(self) -> bool:
-        """Drain libpq's buffer; return whether the room ran out first."""
+        """Drain libpq's buffer; return True if the frame buffer filled up first."""
         skimmed, self._skimmed = self._skimmed, []
         self._frames += map(self._note_keepalive, map(frames.parse, skimmed))
         room, routine = BUFFER_BYTES - self._buffered - sum(map(len, skimmed)), None
@@ -534,7 +537,7 @@ class ReplicationStream:
                 raise self.failure
             if isinstance(other, int):
                 break
-            # The server sends one after almost every commit; only the last matters.
+            # A keepalive follows almost every commit; only the last one matters.
             routine = (len(self._frames), other) if frames.is_routine(other) else None
             if routine is None:
                 self._frames.append(self._note_keepalive(frames.parse(other)))
@@ -578,7 +581,7 @@ class ReplicationStream:
         return now - self._heard_at if self._is_watched else 0.0
 
     def _send_status(self) -> None:
-        """Send a status update; a full socket keeps it for the next flush."""
+        """Send a status update; if the socket is full, the next flush sends it."""
         silent_s = self._silent_s(time.monotonic())
         status = frames.status_update(
             received=self._received,

@@ -1,7 +1,8 @@
-"""Finds the oldest event in a slot that the relay cannot read at the moment.
+"""Finds the oldest unpublished event in a slot while the relay is not streaming.
 
 Peeking at the slot itself would keep a relay from acquiring it, and would decode the
-same WAL on every call. A temporary copy can be consumed, and ends with its connection.
+same WAL on every call. A temporary copy of the slot can be consumed instead, and is
+dropped when its connection closes.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from slots.postgres import Connection
 
 _SEARCH_S: Final = 2.0
-"""A search starts no further step after this long; the next one continues it."""
+"""A search pauses after this long, and the next call continues it."""
 
 _DRAINED_LIMIT_S: Final = 15.0
 _STEP_LIMIT_S: Final = 10.0
@@ -30,7 +31,7 @@ _STEP_BYTES: Final = 64 * 1024 * 1024
 _STEP_CHANGES: Final = 1000
 _US: Final = 1_000_000
 
-# One slot stays free for whoever needs it more, such as a resnapshot.
+# Leave one slot free for more important uses, such as a resnapshot.
 _COPY: Final = """
 SELECT (pg_catalog.pg_copy_logical_replication_slot(
             %s, 'walferry_peek_' || pg_catalog.pg_backend_pid(), true)).slot_name::text
@@ -93,7 +94,7 @@ class UnreadEvents:
         """Whether the last search has reached the end of the WAL."""
 
     async def search(self, acknowledged: Lsn, *, even_active: bool = False) -> None:
-        """Update :attr:`oldest_at_s`; raise SlotError.
+        """Search further, and update :attr:`oldest_at_s`. May raise SlotError.
 
         ``acknowledged`` may be ahead of the slot, which lags when a stream breaks off.
         """
@@ -118,7 +119,7 @@ class UnreadEvents:
             await self._drop_copy(connection)
 
     async def is_empty(self, acknowledged: Lsn) -> bool:
-        """Search to the end; return False if there is an event, or it cannot tell."""
+        """Search to the end of the WAL; return True only if there is no event."""
         deadline = time.monotonic() + _DRAINED_LIMIT_S
         while time.monotonic() < deadline:
             await self.search(acknowledged, even_active=True)

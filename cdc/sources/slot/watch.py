@@ -77,7 +77,7 @@ class SlotWatch(Watch):
         await super().close()
 
     def findings(self) -> list[Finding]:
-        """Return the slot's alarms; the relay knows best why its slot is inactive."""
+        """Return the slot's alarms, except inactivity, which the relay explains."""
         return [
             Finding(one.kind, one.level, one.text, one.remedy)
             for one in (self.latest.alarms if self.latest else ())
