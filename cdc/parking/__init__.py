@@ -2,5 +2,6 @@
 
 Start at ``policy``, which applies ``CDC_ON_REFUSED`` to the stream. ``store`` and
 ``log`` record such events, ``release`` retries them, and ``delivery`` connects all this
-to the pump. ``outcomes`` answers what became of any event.
+to the pump. ``outcomes`` reports whether any given event was published, parked, skipped
+or discarded.
 """

@@ -1,6 +1,8 @@
 """Connects parking to the pump, as a wrapper around both its source and its sink.
 
 An event is therefore parked durably and in stream order, before any later one is sent.
+
+A session is one attempt of the relay to connect and publish. Most rejections end it.
 """
 
 from __future__ import annotations
@@ -49,7 +51,7 @@ REQUEST_POLL_S: Final = 1.0
 """How often a relay with parked or skipped events polls for operators' requests."""
 
 POLLS_PER_CHECK: Final = 15
-"""After this many polls it also checks that the store still exists."""
+"""After this many polls, the relay also checks that the parking store still exists."""
 
 LIMIT_S: Final = 5.0
 """For this long, events larger than a rejected one are rejected without being sent."""
@@ -92,12 +94,12 @@ class Batches(Protocol):
         ...
 
     def acknowledge(self, position: Lsn) -> None:
-        """Release everything before a position."""
+        """Acknowledge to the source all events before ``position``."""
         ...
 
 
 class Parking:
-    """Manages a relay's rejected events; like the sink, it outlives sessions.
+    """Manages a relay's rejected events; like the sink, it survives reconnects.
 
     Use it as an async context manager while the relay leads. Pass :meth:`refusals` to
     the source, wrap the source with :meth:`carry`, and :meth:`annotate` each position.
@@ -131,7 +133,8 @@ class Parking:
             required_parking_place(sink)
         self._store = ParkingStore(sink, settings.relay, detailed=DETAILED, most=most)
         self._left_at, self._history = -math.inf, ""
-        # A rejection ends the session, so what it has shown is kept for the next one.
+        # A rejection ends the session, so remember the event and any size limit for the
+        # next one.
         self._limits: dict[str, int] = {}
         self._refused = Rejections(limits=self._limits)
         self._failed = Rejections(limits=self._limits)  # retries of parked events
@@ -142,10 +145,10 @@ class Parking:
         self._is_due = self._is_stale = False
 
     def for_history(self, history: str) -> Self:
-        """Forget what is known of another history; return self, to be entered.
+        """Drop cached state if the ``history`` token has changed; return self.
 
-        A promoted standby or a restored backup may lack parked events, and has other
-        events at positions that were rejected.
+        The token changes on a failover or restore. The new server may lack parked
+        events, and may have different events at the positions that were rejected.
         """
         if history != self._history:
             self._history, self._left_at = history, -math.inf
@@ -153,7 +156,7 @@ class Parking:
         return self
 
     async def __aenter__(self) -> Self:
-        """Read what is parked: another relay may have led since."""
+        """Read the parking store, which another leader may have changed meanwhile."""
         store = self._store
         if self._is_stale or time.monotonic() - self._left_at > REREAD_AFTER_S:
             store.forget()
@@ -188,7 +191,7 @@ class Parking:
 
     @property
     def is_needed(self) -> bool:
-        """Whether batches have to pass through here; ask after :meth:`refusals`."""
+        """Whether batches must pass through parking; valid after :meth:`refusals`."""
         has_work = self.log.held or self.log.requests or self._refusals.is_needed
         return self._settings.policy != "stop" or bool(has_work)
 
@@ -213,7 +216,7 @@ class Parking:
     def learn(self, refusal: RecordRefused) -> bool:
         """Remember what the sink rejects, so that the next session omits it.
 
-        Returns False if an operator has to decide, or if that would not help.
+        Returns False if an operator has to decide, or if reconnecting would not help.
         """
         position = refusal.event_position
         is_parked = position in self.log.events
@@ -225,7 +228,7 @@ class Parking:
         limits = dict(self._limits)
         rejections.learn(refusal)
         if self._limits != limits:
-            # On a timer: the next batch may be hours away.
+            # Expire the limits on a timer, because the next batch may be hours away.
             asyncio.get_running_loop().call_later(LIMIT_S, self._forget_limits)
         return True
 
@@ -269,7 +272,7 @@ class Parking:
         return self._refusals
 
     def carry(self, source: Batches) -> Self:
-        """Return the source, with retried events among its batches."""
+        """Wrap a source, so that retried events are inserted among its batches."""
         store, reader = self._store, self._sink.published_ids
         self._source = source
         self._release = Release(
@@ -284,7 +287,7 @@ class Parking:
         return self
 
     async def _listen(self, place: ParkingPlace) -> None:
-        """Poll for what commands have written; all other new records are our own."""
+        """Poll the store for operators' requests; all other new records are ours."""
         heard_to, failure = self._store.read_to, ""
         for look in itertools.count(1):
             await asyncio.sleep(REQUEST_POLL_S)
@@ -319,10 +322,10 @@ class Parking:
         self._refusals.forget_limits()
 
     def _prefix(self, lsn: Lsn) -> str:
-        """Return text that sorts after the events that commit before an LSN."""
+        """Return a string that sorts after the positions of events before ``lsn``."""
         return transaction_of(self._position.epoch_at(lsn), lsn)
 
-    # The source of the pump
+    # Methods that the pump calls on its source
 
     async def next_batch(self, *, linger_s: float) -> EventBatch | None:
         """Return retried events first, then the source's next batch."""
@@ -352,10 +355,10 @@ class Parking:
         self._source.interrupt()
 
     def acknowledge(self, position: Lsn) -> None:
-        """Release everything before a position."""
+        """Acknowledge to the source all events before ``position``."""
         self._source.acknowledge(position)
 
-    # The sink of the pump
+    # Methods that the pump calls on its sink
 
     @property
     def troubles(self) -> Sequence[str]:
@@ -407,7 +410,7 @@ class Retry:
     """A delivery of retried events, complete once they have left the store.
 
     Attributes:
-        delivery: the sink's own.
+        delivery: the delivery that the sink returned.
 
     """
 

@@ -1,4 +1,4 @@
-"""What is recorded about an event that was not simply published."""
+"""The record of an event that was parked, skipped or discarded."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ VERSION: Final = 1
 """The format version of every document in the parking store."""
 
 _MAX_XID_LEAD: Final = 1 << 28
-"""No event is this many transactions ahead of the latest sample."""
+"""No event's xid is this far ahead of the latest snapshot in the stored position."""
 
 
 class Outcome(enum.StrEnum):
@@ -60,7 +60,7 @@ class Entry(NamedTuple):
     checksum: int | None = None
 
     def facts(self) -> dict[str, Any]:
-        """Return its JSON members."""
+        """Return the entry as JSON members."""
         return {
             "version": VERSION,
             "outcome": self.outcome.value,
@@ -76,7 +76,7 @@ class Entry(NamedTuple):
         }
 
     def document(self) -> bytes:
-        """Return it as it is stored. Version 0.1 ignores such documents."""
+        """Serialize the entry for the store. Version 0.1 ignores such documents."""
         return orjson.dumps(self.facts())
 
 
@@ -119,7 +119,7 @@ def parked_entry(members: dict[str, Any]) -> Entry:
 
 
 def checksum_of(value: bytes | None) -> int:
-    """Return what distinguishes the payloads of two events with the same id."""
+    """Return a payload's CRC, which tells two events with the same id apart."""
     return zlib.crc32(value or b"")
 
 
@@ -129,7 +129,7 @@ def epoch_of(event_position: str) -> int:
 
 
 class XidRange(NamedTuple):
-    """The transactions of some events: 32-bit ids, and the oldest event's position."""
+    """The range of 32-bit xids of some events, and the oldest event's position."""
 
     position: str
     first: int

@@ -1,4 +1,4 @@
-"""Parks or skips events that a sink rejects while its session continues."""
+"""Parks or skips events that a sink rejects, without making the relay reconnect."""
 
 from __future__ import annotations
 
@@ -22,13 +22,14 @@ if TYPE_CHECKING:
 class LiveRejections:
     """The :class:`cdc.sinks.interface.RejectionHandler` of one session.
 
-    The stream's own filter only learns of a parked key at the end of the next round of
-    retries. Until then, this class withholds the key's later events.
+    The stream's filter (``Refusals``) only learns of a parked key at the end of the
+    next round of retries. Until then, this class withholds the key's later events.
 
     Args:
-        settings: of the relay.
+        settings: the relay's parking settings.
         release: tracks the parked events that are being retried.
-        scope: within which the sink orders the events of a key.
+        scope: returns the group, usually the topic, within which the sink orders the
+            events of a key.
         store: durably parks or skips events.
 
     """
@@ -54,7 +55,7 @@ class LiveRejections:
         return is_retry or self._settings.policy != "stop"
 
     def reject(self, event: Event, reason: str) -> None:
-        """Take over a rejected event."""
+        """Queue a rejected event to be parked or skipped by :meth:`flush`."""
         if not self._release.keep_parked(position_of(event.headers), reason):
             refused = refuse(event, reason)
             refused.is_skipped = self._settings.policy == "skip"
@@ -65,7 +66,7 @@ class LiveRejections:
             self._blocked.add(self._key(event))
 
     def withhold(self, event: Event) -> bool:
-        """Take over an event if an earlier one with its key is parked."""
+        """Withhold an event if an earlier one with its key is parked; True if so."""
         if not self._blocked or self._key(event) not in self._blocked:
             return False
         if not self._release.keep_parked(position_of(event.headers)):
@@ -73,16 +74,16 @@ class LiveRejections:
         return True
 
     async def flush(self) -> None:
-        """Store every event taken over so far."""
+        """Durably store every event that was rejected or withheld so far."""
         async with self._lock:
-            # Events stay listed until they are stored, so after a failed write no
-            # other caller can take them for durable.
+            # Events stay in the list until they are stored, so that after a failed
+            # write no other caller assumes that they are durable.
             while count := len(self._unstored):
                 await self._store(self._unstored[:count])
                 del self._unstored[:count]
 
     async def before_round(self) -> None:
-        """Hand the blocked keys over to the store, which a round of retries reads."""
+        """Flush, and forget the blocked keys; the retry reads them from the store."""
         await self.flush()
         self._blocked.clear()
 

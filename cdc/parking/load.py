@@ -17,8 +17,9 @@ async def load_outcomes(
 ) -> Outcomes:
     """Read a relay's outcomes. Needs no lock, and writes nothing.
 
-    The position must have been read first: an exception is recorded before the position
-    passes it. Only the first ``detailed`` parked events get an entry.
+    The position must have been read first, because a parked or skipped event is
+    recorded before the position passes it. Only the first ``detailed`` parked events
+    get an entry.
 
     Raises OperatorNeeded if the parking store is lost or in a newer format, and
     SinkDenied if it is needed and cannot be read.

@@ -55,7 +55,10 @@ CORRECTION: Final = "+"
 """Precedes the position of a parked event whose corrected row is to be delivered."""
 
 REMOVED: Final = "="
-"""Written with the first removal: it distinguishes a drained store from a lost one."""
+"""The name of a record written with the first removal.
+
+It distinguishes a store that was emptied on purpose from one that was lost.
+"""
 
 
 class Row(NamedTuple):
@@ -90,14 +93,14 @@ class RefusedEvent(Event):
         return None if self.event is None else self.event.topic
 
     def head(self, scope: Scope) -> ParkedHead:
-        """Return what decides which events it blocks."""
+        """Return the scope and key that determine which later events it blocks."""
         topic = self.wanted_topic
         return ParkedHead(
             topic and scope(topic, self.headers), self.key, self.is_behind
         )
 
     def entry(self) -> Entry:
-        """Return the record of having skipped it."""
+        """Return the entry that records this event as skipped."""
         return Entry(
             outcome=Outcome.SKIPPED,
             position=position_of(self.headers),
@@ -152,13 +155,13 @@ class ParkedLog:
         requests: operators' unanswered requests, by name.
         answers: the answered ones.
         began_ms: when the current retry began, in Unix time; None without one.
-        unlisted: spans the parked events without an entry.
+        unlisted: the xid range of the parked events without an entry.
         skipped: the skipped events, by position.
         settled: discarded events, and those published from a corrected row.
-        held: spans all parked and skipped events; None if there are none.
+        held: the xid range of all parked and skipped events; None if there are none.
         corrections: documents to deliver instead of the parked ones, by position.
         unreadable: what is wrong with documents in another format, by name.
-        forgotten: spans the discarded events whose records were trimmed.
+        forgotten: the xid range of the discarded events whose records were trimmed.
 
     """
 
@@ -183,11 +186,11 @@ class ParkedLog:
     _heads: dict[ParkedHead, ParkedHead] = field(default_factory=dict)
 
     def key_of(self, name: str) -> str:
-        """Return the key of an event's position, or of a request."""
+        """Return the store's key for an event's position, or for a request's name."""
         return f"{self.relay}{_SEPARATOR}{name}"
 
     def name_of(self, key: str) -> str | None:
-        """Return the position or the request of a key; None for another relay's."""
+        """Return the position or request name in a key; None for another relay's."""
         relay, _, name = key.rpartition(_SEPARATOR)
         return name if relay == self.relay else None
 
@@ -210,15 +213,16 @@ class ParkedLog:
             self.held = None
 
     def take_commands(self, records: Iterable[tuple[str, bytes | None]]) -> None:
-        """Apply only the records that a command may have written."""
+        """Apply only the records that an operator's command may have written."""
         for key, document in records:
             if (self.name_of(key) or "").startswith((REQUEST, SETTLED, CORRECTION)):
                 self.take(key, document)
 
     def accounts_for(self, position: str) -> bool:
-        """Tell whether an event is here, or may have been removed on purpose.
+        """Return whether an event is in the log, or may have been removed on purpose.
 
-        Version 0.1 names no event in its position, and does not mark removals.
+        ``position`` is empty if version 0.1 wrote the checkpoint, which named no event.
+        That version did not mark removals either.
         """
         if not position:
             return bool(self.events) or self._has_tombstones or self.has_removed
@@ -268,7 +272,7 @@ class ParkedLog:
         entry = parked_entry(members)
         scope = entry.topic and self.scope(entry.topic, headers_in(members))
         head = ParkedHead(scope, entry.key, entry.is_behind)
-        # A million events may be blocked by one.
+        # Share equal heads, because one event may block a million others.
         self.events[position] = self._heads.setdefault(head, head)
         self.ids[position] = entry.event_id
         self.held = including(self.held, entry)
@@ -361,7 +365,7 @@ def document_of(refused: RefusedEvent) -> bytes:
 
 
 def _without_value(document: bytes) -> Any:
-    """Parse a document; of a large event only what precedes its value or row."""
+    """Parse a document; if it is large, omit its value or row and all that follows."""
     found = _BEFORE_VALUE.search(document) if len(document) > _LARGE_BYTES else None
     return orjson.loads(document[: found.end()] + b"null}" if found else document)
 

@@ -11,7 +11,7 @@ Scope: TypeAlias = Callable[[str, Sequence[tuple[str, bytes | None]]], str]
 
 
 def by_topic(topic: str, _headers: object) -> str:
-    """Return the usual scope of ordering."""
+    """Return the topic, which is the default scope within which a key is ordered."""
     return topic
 
 
@@ -56,7 +56,8 @@ class RetrySchedule:
         due: events by position. Each is removed when the log reaches it.
 
     Attributes:
-        late: events that the log had too early. They need another pass.
+        late: events that appear in the log before an earlier event of their key. They
+            need another pass.
 
     """
 
@@ -68,7 +69,7 @@ class RetrySchedule:
         self.late: dict[str, ParkedHead] = {}
 
     def take(self, position: str) -> ParkedHead | None:
-        """Return an event if it is due, and the next one of its key."""
+        """Return an event if it is due and next in line for its key; else None."""
         head = self._due.pop(position, None)
         if head is None:
             return None

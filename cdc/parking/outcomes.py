@@ -1,4 +1,7 @@
-"""Derives each event's outcome from the position and the parking store."""
+"""Determines whether an event is published, pending, parked, skipped or discarded.
+
+The answer comes from the stored position and the parking store.
+"""
 
 from __future__ import annotations
 
@@ -53,9 +56,10 @@ class HeldRows(NamedTuple):
     """The rows of parked and skipped events, which retention must keep.
 
     Attributes:
-        ids: an empty one stands for rows without an id.
+        ids: their event ids; an empty string stands for rows without an id.
         since_xid: also every row from this transaction on, if there are too many ids.
-        null_ids: an operator may give these rows an id.
+        null_ids: the rows without an id, by transaction, in case an operator gives them
+            one.
 
     """
 
@@ -104,7 +108,8 @@ class Outcomes:
     ) -> Outcome:
         """Return the outcome of a row, given its full transaction id.
 
-        ``passed_below`` extends the horizon for the rows of one snapshot.
+        A row is pending unless its xid is below the stored horizon or ``passed_below``,
+        a bound that is valid only for the rows of one snapshot.
         """
         if entry := self.entry_of(event_id, key):
             return entry.outcome

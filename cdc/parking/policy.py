@@ -53,10 +53,12 @@ class Refusals:
         ids: the ids of those that the stream may redeliver, by position. After a change
             of the outbox tables, another event may have the same position.
         refused: by position, why the sink rejected an event or an operator parked it.
-        limits: by topic, the payload size from which events are rejected without a try.
+        limits: by topic, the payload size from which events are rejected without being
+            sent.
         is_there: tells whether an event was already delivered. Such an event goes to
             the sink, which deduplicates it, whatever the limits are now.
-        scope: within which the sink orders the events of a key.
+        scope: returns the group, usually the topic, within which the sink orders the
+            events of a key.
 
     """
 
@@ -125,7 +127,7 @@ class Refusals:
         self._limits.clear()
 
     def too_large(self, event: Event) -> str | None:
-        """Return why an event's size rules it out; None if it has to be tried."""
+        """Return why an event is known to be too large; None if it may fit."""
         return Rejections(limits=self._limits).too_large(event)
 
     @property

@@ -17,7 +17,8 @@ class Rejections:
     """Rejected events, and the size limits that they revealed.
 
     Attributes:
-        reasons: by the reference of the event (see ``reference_of``).
+        reasons: why each event was rejected, keyed by its reference (see
+            ``reference_of``).
         limits: by topic, a payload size that is too large.
 
     """
@@ -36,7 +37,7 @@ class Rejections:
         return len(self.reasons) > known
 
     def too_large(self, event: Event) -> str | None:
-        """Return why an event's size rules it out; None if it has to be tried."""
+        """Return why an event is known to be too large; None if it may fit."""
         limit, size = self.limits.get(event.topic), len(event.value or b"")
         if limit is None or size < limit:
             return None

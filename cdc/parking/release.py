@@ -1,7 +1,8 @@
 """Retries and discards parked events when an operator asks, and answers the request.
 
-Retried events travel in batches of their own between those of the stream. The position
-does not pass what follows until they have been removed from the parking store.
+Retried events travel in batches of their own between those of the stream. The stored
+position does not advance past later events until the retried ones have been removed
+from the parking store.
 """
 
 from __future__ import annotations
@@ -36,14 +37,14 @@ _CLOCK_SKEW_MS: Final = 60_000
 
 
 class Release:
-    """Takes events out of the parking store, during one session.
+    """Retries or discards parked events, until the relay reconnects.
 
     Args:
-        store: entered.
-        settings: of the relay.
+        store: the open parking store.
+        settings: the relay's parking settings.
         refusals: the stream's filter; it is told which keys are free again.
         failed: why retries have failed, by position. These events stay parked.
-        reader: tells what an interrupted retry has delivered.
+        reader: reads the sink back, to find what an interrupted retry has delivered.
 
     Attributes:
         in_flight: positions of retried events that are not acknowledged yet.
@@ -77,8 +78,9 @@ class Release:
     async def round(self, reached: str, epoch: int) -> AsyncGenerator[EventBatch, None]:
         """Go through the parked events once, and yield those to deliver now.
 
-        No event of the stream comes in between. Events after ``reached`` stay: the
-        stream has yet to resend what precedes them, if it ever gets to their epoch.
+        No streamed event is sent in between. Events after ``reached`` stay parked,
+        because the stream has yet to resend the events before them. That does not apply
+        to events of a later epoch than ``epoch``, which this stream never reaches.
         """
         async with self._lock:
             self._is_running = True
@@ -118,7 +120,7 @@ class Release:
         return positions
 
     def keep_parked(self, position: str, reason: str = "") -> bool:
-        """Leave a retried event parked; return False if it is no retry in flight.
+        """Leave a retried event parked; return False if it is not being retried.
 
         Without a reason, the event only waits for an earlier one.
         """
@@ -141,7 +143,8 @@ class Release:
         await self._answer()
 
     async def _remove(self, positions: set[str]) -> None:
-        # A stream that resends a corrected event has the faulty row, to be ignored.
+        # Record corrected events as published, so that the original row is ignored if
+        # the stream resends it.
         corrected = [
             parked_entry(orjson.loads(self._log.corrections[position]))
             for position in positions & self._log.corrections.keys()
@@ -180,7 +183,7 @@ class Release:
         turns: RetrySchedule,
         blocked: Keys,
     ) -> list[Event]:
-        """Return the events whose turn it is; one that still fails blocks its key."""
+        """Rebuild the events to retry next; one that still fails blocks its key."""
         events = []
         for position, document in documents:
             head = turns.take(position)
@@ -226,7 +229,7 @@ class Release:
             since_ms = 0  # records have the time of their rows
         found: set[tuple[str, str]] = set()
         if self._reader is not None:
-            # With write-only access, they are delivered at least once.
+            # Without read access, the events may be delivered twice.
             with suppress(SinkDenied):
                 async with self._reader as reader:
                     async for some in reader.event_positions(topic, since_ms=since_ms):

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from cdc.sinks import ParkingPlace, Sink
 
 MAX_PARKED: Final = 1_000_000
-"""They take 250 MB of the relay's memory, and add half a minute to a start."""
+"""This many parked events take 250 MB of memory, and add half a minute to startup."""
 
 MAX_SKIPPED: Final = 10_000
 """Further skips are recorded in the position, as a range of transactions."""
@@ -67,17 +67,17 @@ def required_parking_place(sink: Sink) -> ParkingPlace:
 
 
 class ParkingStore:
-    """Parked, skipped and discarded events. Entering it reads what is new.
+    """Parked, skipped and discarded events. Opening the store reads its new records.
 
     Args:
-        sink: need not be entered, nor have a parking place.
+        sink: need not be open, and need not support parking.
         relay: the relay's name.
         detailed: see :class:`cdc.parking.log.ParkedLog`.
         most: the limit on parked events.
 
     Attributes:
-        denial: why the place cannot be read. Most relays never park anything, and need
-            no access to it.
+        denial: the error if the store's topic or table may not be read. Most relays
+            never park anything, and need no access to it.
 
     """
 
@@ -141,7 +141,7 @@ class ParkingStore:
             )
 
     def verify(self, position: Position | None) -> None:
-        """Raise unless the events that a position refers to can be accounted for."""
+        """Raise if the position refers to parked events that are lost or unreadable."""
         if position is None or not (
             position.parking.has_parked or position.parking.held_event
         ):
@@ -165,7 +165,7 @@ class ParkingStore:
             first, last = self._unrecorded.full(position)
             position = unproven_between(position, first, last, time_column)
             if last < (position.coverage.horizon or 0):
-                # The write that moved the horizon there has stored the whole gap.
+                # An earlier write has already stored these transactions as unproven.
                 self._unrecorded = None
         return position.with_parking(
             has_parked=bool(log.events),
@@ -217,7 +217,10 @@ class ParkingStore:
         await self.release(self.log.events.keys() & {one.position for one in entries})
 
     async def trim(self, passed: str) -> None:
-        """Reduce the oldest final outcomes to a range, once no stream resends them."""
+        """Replace the oldest final outcomes by an xid range, to bound their number.
+
+        Only events before ``passed`` are trimmed, since the stream cannot resend those.
+        """
         log, span = self.log, self.log.forgotten
         passed_ones = (one for one in log.settled.values() if one.position < passed)
         old = [*islice(passed_ones, max(0, len(log.settled) - MAX_DISCARDED))]
@@ -267,7 +270,10 @@ class ParkingStore:
             self._unrecorded = including(self._unrecorded, entry)
 
     async def _record_skips(self, entries: Sequence[Entry]) -> CdcError | None:
-        """Return what prevents it: skipping must work without a parking store."""
+        """Record skipped events; return the error if the store is not usable.
+
+        The error is not raised, because skipping must work without a parking store.
+        """
         if self.denial is not None:
             return self.denial
         try:

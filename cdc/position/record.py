@@ -47,7 +47,7 @@ class LastTransaction(NamedTuple):
 
 
 class PollId(NamedTuple):
-    """Identifies a stored poll. A restored server may reuse its number, not its time."""
+    """Identifies a stored poll. After a restore its number may recur, not its time."""
 
     first: int
     at_us: int

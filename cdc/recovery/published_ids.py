@@ -1,7 +1,7 @@
 """Finds the rows that the sink already holds, by reading back each topic.
 
-The less an id proves, the more has to match: a random UUID identifies its event, but a
-number is used again by other tables and after a restore.
+A random UUID is enough to identify an event. A numeric id may be reused by another
+table or after a restore, so more of the record has to match.
 """
 
 from __future__ import annotations
@@ -36,17 +36,17 @@ class PublishedIds:
     """Distinguishes new events from published ones. Query each row once, in order.
 
     Args:
-        reader: entered.
+        reader: an open reader of the sink.
         known: scratch space.
         since_ms: older records are not read; Unix time.
         epochs: the relay's epochs with this server's transaction ids; a switch adds
             one. After the first epoch, even long ids may have been used before.
-        run_id: of this run, which an earlier attempt may have used.
+        run_id: this run's id, which an earlier attempt may have used.
         reread: yields all rows again, if their order is exact.
 
     Attributes:
-        newer: judges the rows of compacted topics.
-        boundary: records of other topics need not be read before it.
+        newer: finds the rows for which a compacted topic has a newer value.
+        boundary: earlier records need not be read, unless the topic is compacted.
         on_read: called with the number of records in each chunk that is read back.
 
     """
@@ -76,7 +76,7 @@ class PublishedIds:
         self._ids = BloomFilter()
 
     def may_have(self, event: Event) -> bool:
-        """Return False if :meth:`has` certainly would; this is much cheaper."""
+        """Return False only if :meth:`has` would too; this check is much cheaper."""
         return self._is_compacted.get(event.topic, True) or event.event_id in self._ids
 
     async def has(self, event: Event, xid: int, entry: Entry | None = None) -> bool:
@@ -145,7 +145,7 @@ class PublishedIds:
                     known.set(("survivor", topic, event.key), known.count(rows))
 
     def _marks(self, event: Event, xid: int) -> list[Member]:
-        """Return the fingerprints of an event's record; none if its id is no proof."""
+        """Return the fingerprints of an event's record; none if its id is ambiguous."""
         is_long = len(event.event_id) >= _LONG_ID
         if not self._has_records:
             is_proof = is_unique(event.event_id) or (is_long and not self._epoch)

@@ -58,8 +58,11 @@ SKEW_MS: Final = 300_000
 """The clocks of the server, the relay and the brokers may differ by this much."""
 
 DELIVERY_LIMIT_S: Final = 600.0
-"""An event for a missing topic would otherwise wait forever and keep the snapshot open,
-which stops VACUUM from removing dead rows."""
+"""Publishing fails if nothing is acknowledged for this long.
+
+An event for a missing topic would otherwise wait forever and keep the snapshot open,
+which stops VACUUM from removing dead rows.
+"""
 
 _log = structlog.get_logger("cdc.recovery")
 
@@ -84,13 +87,13 @@ def suggesting_park(command: str) -> Iterator[None]:
 
 @dataclass(slots=True, kw_only=True)
 class RowPublisher:
-    """Publishes rows of snapshots. Entering it enters the sink and its parking store.
+    """Publishes table rows; as a context manager, opens the sink and parking store.
 
     Attributes:
-        leading: prepares the sink for the holder of the relay's lock.
+        leading: marks the sink as the leader's, if the caller holds the relay's lock.
         dry_run: count the rows without publishing them.
         run_id: the value of each event's ``cdc.replay`` header.
-        progress: of the latest call to :meth:`publish`.
+        progress: the counts of the latest call to :meth:`publish`.
 
     """
 
@@ -127,14 +130,17 @@ class RowPublisher:
         await self._stack.__aexit__(kind, exc, traceback)
 
     async def reconnect(self) -> None:
-        """Leave and re-enter the sink, which is unusable after a rejection."""
+        """Close and reopen the sink, which is unusable after a rejection."""
         before_send = self.sink.before_send
         await self._connected.aclose()
         await self._connected.enter_async_context(self.leading(self.sink))
         self.sink.before_send = before_send
 
     def accounted(self, position: Position) -> Position:
-        """Return the position, with a lower horizon if the parking store was lost."""
+        """Return the position, adjusted if the parking store was lost.
+
+        The rows of the lost parked events then count as unpublished again.
+        """
         try:
             self.store.verify(position)
         except ParkingLost as exc:
@@ -169,13 +175,14 @@ class RowPublisher:
         """Publish rows; return when all are acknowledged, parked or skipped.
 
         Args:
-            snapshot: to read from.
-            bounds: of the rows.
+            snapshot: the snapshot to read from.
+            bounds: which rows to read.
             handover: given by the holder of the relay's lock. Without it, events that
                 the sink holds are published again, and rejected rows are only reported.
             retries: rows with these outcomes are tried again.
             backlog: table, id and key of the rows that the stream will deliver.
-            survey: of the same snapshot and bounds, if the caller has one.
+            survey: the row counts for the same snapshot and bounds, if the caller has
+                them.
 
         """
         config = self.config
@@ -382,7 +389,8 @@ class RowPublisher:
             return await stored_position(positions, self.config.name)
 
     async def _reread(self, bounds: Bounds) -> AsyncGenerator[Piece, None]:
-        # A key's newest row may follow its gap, or be published but not yet confirmed.
+        # A key's newest row may be outside the selected xid ranges, or be published but
+        # not yet confirmed.
         bounds = replace(bounds, gaps=None, polled=None)
         async with (
             await connect(self.config.target) as connection,
@@ -419,7 +427,7 @@ class RowPublisher:
 
 
 class _Batches:
-    """Presents batches as the source of a pump. They have no position to confirm."""
+    """Adapts a generator of batches to a pump. There is no position to confirm."""
 
     def __init__(self, batches: AsyncGenerator[EventBatch, None]) -> None:
         self._batches = batches

@@ -1,7 +1,8 @@
 """Finds the other relays that read a table, and how far each of them has published.
 
-Their positions are in their own sinks, out of reach. What the database knows is enough,
-whether they run or not: a polling relay's polls, and the slot of any other.
+Their positions are in their own sinks, out of reach. The database shows enough, whether
+or not they are running: a polling relay has rows in the poll table, and any other relay
+has a slot.
 """
 
 from __future__ import annotations
@@ -41,8 +42,8 @@ SELECT n.nspname::text, c.relname::text, CURRENT_USER::text,
   FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
  WHERE c.relname = 'walferry_poll' AND c.relkind = 'r' ORDER BY 1
 """
-# A relay reads the table if its newest poll does. Polls that came with a dump have the
-# transaction ids of another cluster, and prove nothing.
+# A relay reads the table if its newest poll does. Polls that were restored from a dump
+# have the transaction ids of another cluster, and prove nothing.
 _POLLING: Final = sql.SQL("""
 SELECT name, pg_catalog.min(CASE
            WHEN is_restored THEN 0
@@ -56,7 +57,7 @@ SELECT name, pg_catalog.min(CASE
  WHERE tables ? {name} OR pg_catalog.jsonb_path_exists(tables, {has_oid}::jsonpath)
  GROUP BY name HAVING pg_catalog.bool_or(first = newest) ORDER BY name
 """)
-# The slots with which a subscriber copies a table end by themselves.
+# Ignore the tablesync slots of subscriptions, which are dropped automatically.
 _SLOTS: Final = sql.SQL("""
 SELECT s.slot_name::text, s.plugin::text, COALESCE({catalog_xmin}, 0),
        s.confirmed_flush_lsn::text
@@ -74,8 +75,8 @@ class OtherRelay(NamedTuple):
 
     Attributes:
         description: names it in a message.
-        horizon: it has published its rows from all older transactions.
-        remedy: how to release the rows that are kept for it.
+        horizon: an xid; that relay has published the rows of all older transactions.
+        remedy: how to allow pruning of the rows that are kept for that relay.
 
     """
 
@@ -139,8 +140,8 @@ async def _streaming(
         # Not pg_publication_tables, which lists every table to answer for one.
         (theirs,) = await read_tables(connection, [table.table_name], name)
         has_table[name] = theirs.is_published
-    # A slot does not record its publication. One that has a publication of its own name
-    # is taken to read that, or one that no slot is named after.
+    # A slot does not record its publication. If a publication has the slot's name,
+    # assume that the slot reads either that one, or one that no slot is named after.
     taken = {own, *(slot for slot, *_ in slots)}
     published = {
         name
@@ -155,7 +156,8 @@ async def _streaming(
         may_read = published if slot in has_table else any(has_table.values())
         if plugin == PGOUTPUT and not (is_known or may_read):
             continue
-        # catalog_xmin lags on a quiet server, where our own samples may prove more.
+        # catalog_xmin lags on a quiet server, where the snapshots that we have sampled
+        # may give a higher xid.
         at = Lsn.parse(confirmed or "0/0")
         sampled = horizon_at(position, at) if has_slot else None
         found.append(

@@ -25,9 +25,12 @@ if TYPE_CHECKING:
     from slots.postgres import Connection
 
 LOCK_LIMIT_S: Final = 0.1
-"""The drop needs the parent, too, and new inserts queue behind us meanwhile. Below
-``deadlock_timeout``, so that we are the one that gives way to an insert that has locked
-parent and partition the other way round."""
+"""The lock timeout for dropping a partition.
+
+The drop also locks the parent, so new inserts queue behind us meanwhile. The timeout is
+below ``deadlock_timeout``, so that we fail, rather than an insert that has locked the
+parent and the partition in the opposite order.
+"""
 
 _FINAL_CHECK_TIMEOUT_MS: Final = 2000
 """Limits the final check, which repeats an earlier one and finds its pages cached."""
@@ -51,7 +54,7 @@ async def may_be_dropped(connection: Connection, rows: Rows) -> bool:
 async def drop_partition(connection: Connection, rows: Rows) -> str | None:
     """Drop a fully published partition; return the reason if that was not possible.
 
-    The connection's ``lock_timeout`` is :data:`LOCK_LIMIT_S`.
+    The connection's ``lock_timeout`` must be :data:`LOCK_LIMIT_S`.
     """
     partition = rows.partition
     if not partition.may_drop:

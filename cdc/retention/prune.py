@@ -1,9 +1,10 @@
 """Delete outbox rows that are old enough and certainly published.
 
-Age alone is never enough. A row stays until every relay's horizon has passed its
-transaction, and for as long as it is in a gap (:mod:`cdc.position.gaps`). Rows are
-deleted in small transactions with pauses in between. Locked rows are left for the next
-round, so that no writer waits for us.
+Age alone is never enough. A row stays until its xid is below every relay's horizon (the
+xid below which that relay has passed every transaction). It also stays while it is in a
+gap, a range of xids whose rows may never have been published
+(:mod:`cdc.position.gaps`). Rows are deleted in small transactions with pauses in
+between. Locked rows are left for the next round, so that no writer waits for us.
 """
 
 from __future__ import annotations
@@ -51,8 +52,10 @@ if TYPE_CHECKING:
     from slots.postgres import Connection
 
 PAUSES: Final = 9
-"""Each pause is this many times as long as the work before it, which leaves most of the
-server's time to the application and the relay."""
+"""Each pause is this many times as long as the work before it.
+
+That leaves most of the server's time to the application and the relay.
+"""
 
 _ANSWER_LIMIT_S: Final = 300.0
 _BIG_TABLE_ROWS: Final = 100_000
@@ -90,10 +93,11 @@ class Retention:
     Attributes:
         keep_s: rows younger than this stay; seconds.
         age_column: holds the time from which a row's age is counted.
-        time_zone: of that column, if its type has none; empty if unknown.
+        time_zone: the zone of that column, if its type has none; empty if unknown.
         id_columns: the first of these that a table has holds the event id.
-        batch_rows: deleted in one transaction.
-        publication: rows that it leaves out stay; empty for a plugin without one.
+        batch_rows: how many rows are deleted in one transaction.
+        publication: rows that this publication filters out are kept; empty for a plugin
+            without one.
 
     """
 
@@ -296,7 +300,7 @@ class _TablePruner:
         return True
 
     async def _has_index(self, rows: Rows) -> bool:
-        """Tell whether the age column is indexed; warn if a big table lacks that."""
+        """Return whether the age column is indexed; warn if a large table's is not."""
         partition, column = rows.partition, rows.time_column
         parameters = [partition.oid, column]
         ((has_index,),) = await self._connection.rows(_HAS_INDEX, parameters)
@@ -321,7 +325,7 @@ class _TablePruner:
         while not is_over:
             row = await self._batch(rows, DELETE_OLDEST, since=since)
             if row is None:
-                break  # a row is locked, so this batch cannot be passed
+                break  # a row is locked, so we cannot get past this batch
             deleted, found, last = row
             since = last or since
             # If others have changed every row of the batch, try again next round.

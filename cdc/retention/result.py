@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
 REMEDY: Final = "to publish them, stop the relay and run: cdc replay --unproven --yes"
-"""Publishes the unproven rows, after which they can be pruned."""
+"""The hint for rows that may be unpublished; replaying them allows pruning."""
 
 
 @dataclass(slots=True, kw_only=True)

@@ -1,7 +1,8 @@
 """The SQL that deletes a table's rows which are old and certainly published.
 
-A row is certainly published if it is older than the horizon, in no gap
-(:mod:`cdc.position.gaps`), and neither parked nor skipped
+A row is certainly published if its xid is below the horizon (up to which the relay has
+passed every transaction) and in no gap (a range that the relay may have missed; see
+:mod:`cdc.position.gaps`), and if its event is neither parked nor skipped
 (:mod:`cdc.parking.outcomes`). Rows that the publication's filter excludes always stay,
 because another consumer may be responsible for them.
 """
@@ -68,7 +69,7 @@ SELECT (SELECT pg_catalog.count(*) FROM gone),
            WHERE is_shown AND NOT (is_over AND is_published)))::timestamptz
   FROM seen
 """)
-"""Returns how many rows were deleted and how many found, and what is kept there."""
+"""Returns how many rows were deleted and found, then the counts of kept rows."""
 
 COUNT_KEPT: Final = sql.SQL("""
 WITH {held}
@@ -119,7 +120,7 @@ class Rows:
         held: rows of parked and skipped events.
         was_without_id: the condition for such rows that may have been given an id.
         id_column: None if the table has none of the mapped names.
-        row_filter: of the publication, as SQL; None when it sends every row.
+        row_filter: the publication's row filter, as SQL; None when it sends every row.
         limit: rows deleted in one transaction.
 
     """
@@ -144,7 +145,7 @@ class Rows:
         column, time_type = self.time_column, sql.SQL(self.time_type)
         age = COMMIT_TIME if column is None else sql.Identifier(column)
         is_ours = self._is_ours()
-        # Printed by the server, for a session with our search_path.
+        # The server deparsed the filter under our search_path.
         is_in_filter = sql.SQL(f"({self.row_filter or 'true'}) IS TRUE")
         is_sent = sql.SQL("({} AND {})").format(is_in_filter, is_ours)
         is_in_gap, is_held = self.is_unproven, self._is_held()
@@ -155,7 +156,7 @@ class Rows:
             is_over=sql.SQL("({} < {}::{} AND {})").format(
                 age, self.cutoff(self.zones), time_type, is_sent
             ),
-            # A Python datetime can hold it.
+            # Whether the time fits in a Python datetime.
             is_shown=sql.SQL(
                 "{0} >= '0001-01-02'::{1} AND {0} < '9999-12-31'::{1}"
             ).format(age, time_type),
@@ -196,9 +197,10 @@ class Rows:
         return sql.SQL("({})").format(sql.SQL(" OR ").join(conditions))
 
     def _is_ours(self) -> sql.Composable:
-        """Return the condition for a partition that has not been detached since.
+        """Return an SQL condition that the partition is still attached.
 
-        Pruning the ones before it may have taken hours, and this one be an archive now.
+        Pruning the earlier partitions may take hours, during which this partition may
+        be detached for archiving.
         """
         oid, root = self.partition.oid, self.partition.root
         if oid == root:

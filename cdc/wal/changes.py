@@ -142,7 +142,11 @@ class Begin(NamedTuple):
 
     @property
     def timed_at_us(self) -> int:
-        """The time for records and latencies: the commit time, if it is trustworthy."""
+        """The timestamp for records and latency metrics.
+
+        It is the commit time, unless a replication origin has set that; then it is the
+        time at which the relay read the transaction.
+        """
         return self.read_at_us or self.committed_at_us
 
 

@@ -26,7 +26,9 @@ WAL_DATA_HEADER = 1 + struct.calcsize("!QQq")
 """The number of bytes before the plugin's message in an XLogData frame."""
 
 REPLY_PAUSE_S: Final = 0.1
-"""The minimum time between replies: during shutdown, each one triggers a new request.
+"""The minimum time between replies.
+
+While the server shuts down, it answers each reply with a new request.
 """
 
 CONFIRM_PAUSE_S: Final = 0.1

@@ -14,26 +14,38 @@ if TYPE_CHECKING:
 
 INTERVAL_S: Final = 0.004
 BURST: Final = 8
-"""Reads that need no pause after a quiet period; one transaction may take four."""
+"""How many reads after a quiet period need no pause; one transaction may take four."""
 
 LIGHT_INTERVAL_S: Final = 0.0005
 LIGHT_FRAMES: Final = 24
-"""Reads of fewer frames may be this frequent: there, latency matters more than CPU."""
+"""A read of fewer frames is followed by the shorter ``LIGHT_INTERVAL_S``.
+
+At such a low rate, latency matters more than CPU time.
+"""
 
 EMPTY_TRANSACTIONS: Final = 8
-"""Postgres 14 and wal2json send the transactions of other tables, without their rows.
-After this many in a row, reads are not light, since nobody waits for them."""
+"""After this many empty transactions in a row, the shorter interval is not used.
+
+Postgres 14 and wal2json send the transactions of other tables without their rows, and
+their latency does not matter.
+"""
 
 BULK_INTERVAL_S: Final = 0.001
 BULK_FRAMES: Final = 96
 BULK_BYTES: Final = 48 << 10
-"""Beyond these, a full interval could fill a Unix socket and stall the walsender."""
+"""A read of this many frames or bytes is followed by ``BULK_INTERVAL_S``.
+
+A full interval could fill a Unix socket's buffer and stall the walsender.
+"""
 
 BACKLOG_INTERVAL_S: Final = 0.025
 BACKLOG_FRAMES_PER_S: Final = 20_000
 BACKLOG_BUFFER_BYTES: Final = 512 << 10
-"""The walsender sends each message by itself, which can be half of its CPU time. While
-the socket stays unread, TCP merges them. That needs a receive buffer of this size."""
+"""The receive buffer that is needed to pause for ``BACKLOG_INTERVAL_S``.
+
+The walsender sends each message separately, which can take half of its CPU time. While
+the socket stays unread, TCP merges the messages.
+"""
 
 
 class ReadPacing:

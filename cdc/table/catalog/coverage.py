@@ -30,7 +30,7 @@ async def cover(
     """Record in the position the transaction from which each table is published.
 
     Args:
-        connection: to the source database.
+        connection: a connection to the source database.
         position: the stored position.
         tables: the tables that the source already captures, with their oids.
         time_column: the column with a row's creation time.

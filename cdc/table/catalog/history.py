@@ -151,7 +151,7 @@ SELECT EXISTS (
 """
 
 # The order matters: first the statement timestamp, then the snapshot, then the insert
-# LSN. The sample's guarantees hold only in this order.
+# LSN. The guarantees of TransactionSample hold only in this order.
 _SAMPLE: Final = """
 SELECT pg_catalog.pg_snapshot_xmin(s)::text, pg_catalog.pg_snapshot_xmax(s)::text,
        CASE WHEN NOT pg_catalog.pg_is_in_recovery()

@@ -44,7 +44,7 @@ async def read_catalog(
     config: SourceConfig,
     recorded: Iterable[TableIdentity] = (),
 ) -> Catalog:
-    """Identify the configured tables, and find out what became of the recorded ones."""
+    """Identify the configured tables, and read the current names of ``recorded``."""
     ((database_oid,),) = await connection.rows(_DATABASE)
     tables = config.tables
     found = await connection.rows(_CONFIGURED, names_of(tables))

@@ -16,9 +16,10 @@ _CHECK_S: Final = 0.05
 
 
 async def await_open_transactions(connection: Connection) -> None:
-    """Wait until every transaction that has written by now has ended.
+    """Wait for all current write transactions to end.
 
-    A commit that waits for a synchronous standby is in the WAL, but in no snapshot.
+    This is needed because a commit that waits for a synchronous standby is already in
+    the WAL, but not yet visible to snapshots.
     """
     ((ours,),) = await connection.rows("SELECT pg_current_xact_id()::text::int8")
     deadline = time.monotonic() + WAIT_LIMIT_S

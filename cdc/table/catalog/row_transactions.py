@@ -4,6 +4,8 @@
 snapshot's xmax, so its full id is the highest number up to xmax that ends in those
 bits. For a row frozen over four billion transactions ago the result is too high, so the
 row may be selected again, but is never omitted.
+
+A gap is a range of xids whose rows may never have been published.
 """
 
 from __future__ import annotations
@@ -36,7 +38,8 @@ _IS_IN_BY_TXID: Final = """(
 CASE WHEN {txid} BETWEEN 2 AND {xid}
      THEN {txid} >= {first} AND {txid} < {end} OR {written} ELSE {without_txid} END)"""
 
-# Above the horizon, the position may not know the rows' savepoints and updates yet.
+# Only rows below the horizon are tested for a distant xmin: for newer ones, the
+# position may not have recorded their savepoints and updates yet.
 _IS_COPIED: Final = """((
 xmin <> txid::xid AND {xid} >= {since} AND {xid} < {end}
 AND (txid = '0' OR {txid} > {xid}

@@ -53,7 +53,7 @@ class SourceConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SourceInfo:
-    """The state of the source when a session started.
+    """The state of the source when the relay connected.
 
     Attributes:
         slot: the slot's row in ``pg_replication_slots``.

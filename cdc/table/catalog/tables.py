@@ -303,7 +303,7 @@ async def read_tables(
 async def read_candidates(
     connection: Connection, tables: Iterable[Table]
 ) -> list[TableName]:
-    """Return all table names, to suggest one for a missing table; else nothing."""
+    """Return all table names if a table is missing, to suggest one; else none."""
     if all(table.oid is not None for table in tables):
         return []
     return await read_table_names(connection)

@@ -55,7 +55,8 @@ class Zones(NamedTuple):
     """The time zones that a column's values may be in.
 
     Attributes:
-        possible: all of them; empty for a column with a time zone.
+        possible: every zone that cannot be ruled out; empty for a column with a time
+            zone.
         likely: UTC, and the defaults of the server, the database and its roles.
         ambiguity: says that the zone is unknown and how to set it; empty if known.
 

@@ -1,7 +1,7 @@
 """Warns when the outbox has too many relations for the server's lock table.
 
 A poll, a resnapshot and ``cdc init`` each lock all outbox tables in one transaction,
-with their partitions and indexes. When the table is full, any session's next lock
+with their partitions and indexes. When the lock table is full, any session's next lock
 fails with "out of shared memory", including the application's.
 """
 

@@ -1,4 +1,4 @@
-"""The plan that ``cdc init`` shows, executes and prints, and the catalog it is for."""
+"""The plan that ``cdc init`` shows and executes, and the catalog state behind it."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ class Plan(NamedTuple):
         """Raise RequirementMissing if this plan runs a statement that was not approved.
 
         A plan is read again before it runs, because the database can change while the
-        user decides. It may have become shorter, but nothing else.
+        user decides. The new plan may omit statements, but must not add any.
         """
         if approved is not None and (added := self.pending - approved.pending):
             statements = " ".join(" ".join(sorted(added)).split())
@@ -107,7 +107,7 @@ async def execute(connection: Connection, steps: Iterable[Step]) -> list[str]:
 class Catalog:
     """What exists in the database, and what the connected role may do there.
 
-    A function that is given None instead plans for an empty database.
+    Planning functions accept None in place of a Catalog, to plan for an empty database.
     """
 
     connection: Connection

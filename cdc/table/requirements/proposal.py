@@ -36,7 +36,8 @@ class _Rule(NamedTuple):
     """With several matches the role stays unmapped, and the user is not asked."""
 
 
-# In order of confidence. The first rule of a role that matches a free column decides.
+# In order of confidence. For each role, the first rule that matches an unassigned
+# column decides.
 _RULES: Final = (
     _Rule("id", "(event|message|msg|outbox)?(id|uuid|guid|ulid)"),
     _Rule("payload", "(event|message|json)?(payload|data|body|content)(json)?"),
@@ -92,7 +93,7 @@ _RULES: Final = (
 
 
 def normalized_name(name: str) -> str:
-    """Return a name without case and separators: ``eventId`` is ``event_id``."""
+    """Drop case and separators, so that ``eventId`` and ``event_id`` compare equal."""
     return "".join(letter for letter in name.casefold() if letter.isalnum())
 
 

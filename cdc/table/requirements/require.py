@@ -1,4 +1,4 @@
-"""Enforces the requirements without which a session could miss rows.
+"""Enforces the requirements without which the relay could miss rows.
 
 These are the checks of ``cdc check``, but the first failure raises an error.
 """

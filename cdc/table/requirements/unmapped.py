@@ -1,4 +1,4 @@
-"""Names each column that no record carries, and the setting that would publish it."""
+"""Lists the columns that are not published, and the settings that would add them."""
 
 from __future__ import annotations
 

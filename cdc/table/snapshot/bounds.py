@@ -66,12 +66,12 @@ class Bounds:
 
     Attributes:
         horizon: only rows written by this transaction or a later one; a 64-bit id.
-        since: only rows from this time or event on. The caller must convert an LSN to
-            a horizon.
+        since: only rows from this time or event on. The caller must convert an LSN to a
+            ``horizon``.
         until: only rows up to and including this time or event.
         key: only rows with this key, in Postgres' text format.
-        gaps: only rows whose inserting transaction is in a gap, keyed by the oid of
-            their table or partition.
+        gaps: only rows whose inserting transaction is in one of these gaps (xid ranges
+            that may be unpublished), keyed by the oid of their table or partition.
         position: rows that this relay has not polled count as being in a gap.
         skipped: ids of rows that count as being in a gap.
         ids: only rows with these ids; an empty string stands for NULL.

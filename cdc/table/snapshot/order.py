@@ -22,8 +22,9 @@ _STATEMENT: Final = sql.SQL("cmin::text::int8")  # cid itself has no order
 _PLACE: Final = (sql.SQL("tableoid"), sql.SQL("ctid"))
 _TXID: Final = sql.SQL("NULLIF(txid, '0')")  # rows from before the column have 0
 # A restored row keeps its txid, but this server's commit timestamp for that id is that
-# of an unrelated transaction. Such a txid may predate the table or follow the row. It
-# also committed at another time than the row's xmin, which otherwise takes an UPDATE.
+# of an unrelated transaction. Such a txid is recognized by being older than the table
+# or newer than the row's xmin, or by having committed at a different time than the xmin
+# although the table was never updated.
 _COMMITTED: Final = sql.SQL("""
 CASE WHEN pg_catalog.bool_and(
               {txid}::text::int8 BETWEEN {created_by} AND {xid}
@@ -84,7 +85,7 @@ class Traits(NamedTuple):
 
 
 async def read_traits(connection: Connection, table: Table) -> Traits:
-    """Inspect a table."""
+    """Read which columns and statistics can be used to order a table's rows."""
     ((readable, serials, was_updated, created_by),) = await connection.rows(
         _TRAITS, {"oid": table.oid}
     )
@@ -135,8 +136,9 @@ def publishing_order(
     if id_column is not None:
         keys.append(_time_in_id(id_column, is_whole=traits.was_updated))
     if time_column is not None:
-        # Rows of the same microsecond are of one transaction, whose savepoints have ids
-        # of their own. A coarser time says no such thing.
+        # Rows with the same microsecond belong to one transaction, whose savepoints
+        # have their own xids, so order them by statement. A coarser timestamp does not
+        # show that.
         keys.append(
             sql.SQL(
                 "{0}, CASE WHEN pg_catalog.date_trunc('milliseconds', {0}) <> {0}"
@@ -147,19 +149,19 @@ def publishing_order(
 
 
 def bounding_order(*, tracks_commits: bool) -> list[sql.Composable]:
-    """Return the keys by which an event bounds a range, across tables.
+    """Return the sort keys for comparing rows with an event given as a bound.
 
     The last two only distinguish rows within one table.
     """
     if not tracks_commits:
         return [ROW_XID, _STATEMENT, *_PLACE]
-    # Too old to be remembered, or frozen: before all that is remembered.
+    # A row whose commit time is no longer kept sorts before all the others.
     committed = sql.SQL("COALESCE({}, '-infinity')").format(COMMIT_TIME)
     return [committed, _STATEMENT, ROW_XID, *_PLACE]
 
 
 def _time_in_id(column: str, *, is_whole: bool) -> sql.Composable:
-    """Return the time in UUIDs of version 7, if all ids are such.
+    """Return a sort key from the timestamp in the ids, if all are UUIDv7.
 
     Only some generators count up within a millisecond, so the remaining digits are used
     only where updates may have destroyed the order of statements.

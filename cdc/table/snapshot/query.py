@@ -229,7 +229,7 @@ def rows_query(
 def ages_query(
     table: OutboxTable, selection: Selection, *, horizon: int, limit_ms: int
 ) -> sql.Composed:
-    """Return the query that counts rows below a horizon written after ``limit_ms``.
+    """Return a query counting rows below xid ``horizon`` written after ``limit_ms``.
 
     A second count gives the rows whose time is unknown. That includes values without a
     time zone, which may be off by up to a day.
@@ -314,7 +314,7 @@ def in_a_gap(
     gaps: Mapping[int, tuple[Gap, ...]],
     position: Position | None = None,
 ) -> sql.Composed:
-    """Return the condition for rows in gaps, which are given by partition oid.
+    """Return the condition for rows in the xid ranges ``gaps``, by partition oid.
 
     With the relay's position, it includes the rows that polling did not select.
     """
@@ -334,7 +334,10 @@ def in_a_gap(
 
 
 def _of_ids(table: OutboxTable, ids: Collection[str]) -> sql.Composable:
-    """Compare in the column's own type where possible, so that its index is used."""
+    """Return the condition for rows with these ids.
+
+    It compares in the column's own type where possible, so that its index is used.
+    """
     if not ids or table.id_column is None:
         return sql.SQL("false")
     kind, values = table.types[table.id_column], [one for one in ids if "\0" not in one]

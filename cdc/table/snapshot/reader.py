@@ -160,7 +160,10 @@ class Snapshot:
         horizon: int,
         limit_ms: int,
     ) -> tuple[int, int]:
-        """Count rows below a horizon: those written after a time, and those undated."""
+        """Count the rows below xid ``horizon`` that are too new, and the undated ones.
+
+        A row is too new if it was written after ``limit_ms``.
+        """
         younger = undated = 0
         selection = await self.select(config, mapping, Bounds())
         for table in selection.tables:

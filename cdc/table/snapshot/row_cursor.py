@@ -29,8 +29,11 @@ PIECE_BYTES: Final = 1 << 20
 _CURSOR: Final = b"walferry_rows"
 _FETCH_ROWS: Final = 500
 _FETCHES: Final = 64
-"""Sent as one query, so that the server produces rows while earlier ones are processed.
-One large FETCH would be materialized first, and share one statement timeout."""
+"""How many FETCH statements are sent as one query.
+
+The server then produces rows while earlier ones are processed. One large FETCH would be
+materialized first, and would have a single statement timeout.
+"""
 
 _MAX_FETCH_ROWS: Final = 10_000
 _READS_PER_WAKEUP: Final = 3

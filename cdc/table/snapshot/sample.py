@@ -32,8 +32,9 @@ class SampledRow:
 
     Attributes:
         xid: the full id of the transaction that wrote it.
-        values: by column, truncated.
-        event: with a truncated value and without the relay's ``cdc.*`` headers.
+        values: the truncated values, by column.
+        event: the event, with a truncated value and without the relay's ``cdc.*``
+            headers.
         value_bytes: the true size of that value.
 
     """
@@ -53,7 +54,7 @@ async def read_sample(
     rows: int,
     limit_s: float,
 ) -> list[SampledRow]:
-    """Return rows, newest first; any rows if sorting takes longer than ``limit_s``."""
+    """Return rows, newest first, or arbitrary rows if sorting exceeds ``limit_s``."""
     mapper = mapping.bind(table.relation, table.name)
     names = [column.name for column in table.relation.columns]
     select = sql.SQL("SELECT {}, {} FROM {} {} WHERE {}").format(
@@ -63,7 +64,8 @@ async def read_sample(
         sql.Identifier(table.name.schema, table.name.name),
         sql.SQL(table.row_filter or "true"),
     )
-    # An UPDATE, such as that of a poller, gives an old row a new transaction id.
+    # Prefer the time column: an UPDATE, such as by another outbox poller, gives an old
+    # row a new transaction id.
     by_time = (
         [sql.Identifier(table.time_column) + sql.SQL(" DESC NULLS LAST")]
         if table.time_column

@@ -2,6 +2,8 @@
 
 The outbox may be far larger than the selection. The summary therefore answers all that
 needs a full scan, and tells later queries where in the table the selected rows begin.
+
+A survey summarizes only the selected rows. A census also summarizes all other rows.
 """
 
 from __future__ import annotations
@@ -97,7 +99,7 @@ class TableSummary:
 
     @property
     def left_out(self) -> LeftOut:
-        """The rows outside the bounds, except those that the row filter excludes."""
+        """The rows that pass the row filter, but are outside the requested bounds."""
         groups = [
             one for one in self.groups if one.is_published and not one.is_in_bounds
         ]
