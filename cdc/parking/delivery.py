@@ -2,7 +2,8 @@
 
 An event is therefore parked durably and in stream order, before any later one is sent.
 
-A session is one attempt of the relay to connect and publish. Most rejections end it.
+A session is one attempt of the relay to connect and publish. A rejection ends the
+session, unless the sink hands the event to :mod:`cdc.parking.live`.
 """
 
 from __future__ import annotations
