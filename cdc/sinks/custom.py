@@ -1,4 +1,4 @@
-"""Custom sinks, named ``module:factory``."""
+"""Loads a user's own sink, named ``module:factory``, and adds the missing defaults."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def _loading(name: str) -> Iterator[None]:
 
 
 class _Forwarded:
-    """A member of the wrapped sink, or the default if it has none."""
+    """Forwards an attribute to the user's sink, or falls back to ``Sink``'s default."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -82,11 +82,11 @@ class _Forwarded:
 
 
 def _is_method_hook(sink: object, name: str) -> bool:
-    """Distinguish a hook from an unrelated method that has the same name."""
+    """Return whether a method overrides a ``Sink`` method, or only shares its name."""
     default = getattr(Sink, name)
     if not (callable(default) and callable(method := getattr(sink, name, None))):
         return False
-    # The other names are too specific for a coincidence.
+    # Only these two names are generic enough to be shared by accident.
     if name in ("make", "has") and not isinstance(sink, Sink):
         try:
             signature(method).bind(*[*signature(default).parameters][1:])
@@ -99,13 +99,13 @@ def _is_method_hook(sink: object, name: str) -> bool:
 class OwnSink(Sink):
     """Adapts a user's sink, which need not be a subclass of :class:`Sink`.
 
+    Raises SettingsError when the factory fails or does not return a sink.
+
     Args:
         name: ``module:factory``.
         source: the database for positions and parked events, unless the sink stores
             them itself.
-        schemas: of the outbox tables.
-
-    Raises SettingsError when the factory fails or does not return a sink.
+        schemas: the schemas of the outbox tables.
 
     """
 
@@ -161,7 +161,7 @@ class OwnSink(Sink):
         return [*found, *await self.positions.check()]
 
     def setup_sql(self, role: str) -> list[str]:
-        """Return the SQL for our tables, then the sink's own."""
+        """Return the SQL for walferry's state tables, then the custom sink's SQL."""
         own = self.wrapped.setup_sql(role) if isinstance(self.wrapped, Sink) else []
         return [*setup_sql_of(self, role), *own]
 

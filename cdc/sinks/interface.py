@@ -1,12 +1,17 @@
 """The interfaces of a sink and of its stores for positions and parked events.
 
-The relay enters a sink once per session and passes it batches. When ``publish()``
-returns, the batch is *accepted*, in call order. When the returned delivery completes,
-the batch is *durable*.
+The relay uses a sink as an async context manager and passes it batches. A *session*
+lasts from entering the sink until leaving it; after a failure the relay starts a new
+one. When ``publish()`` returns, the batch is *accepted*, in call order. When the
+returned delivery completes, the batch is *durable*.
 
 A sink never drops an event, never reorders events with the same topic and key, and
 never waits without a time limit. The one exception: it may wait with backoff for a
 topic that does not exist yet, and must report that in ``troubles``.
+
+The relay's *position* is its checkpoint: the point up to which all events are
+delivered. A *parked* event is one that the destination rejected and that is stored for
+a later retry. The relay's *window* is its limit on unacknowledged events.
 """
 
 from __future__ import annotations
@@ -78,14 +83,14 @@ class PartialDelivery(asyncio.Future[None]):
 class RejectionHandler(Protocol):
     """Lets a sink reject single events without ending the session.
 
-    The relay parks or skips the events that it takes over. Their batch is complete
-    only after :meth:`flush`.
+    The sink hands such events to this handler, and the relay parks or skips them. Their
+    batch is complete only after :meth:`flush`.
     """
 
     def accepts(self, event: Event) -> bool:
-        """Return whether :meth:`reject` is allowed.
+        """Return whether the sink may call :meth:`reject` for this event.
 
-        If it is not, the sink raises RecordRefused.
+        If not, the sink must raise RecordRefused instead.
         """
         ...
 
@@ -94,7 +99,7 @@ class RejectionHandler(Protocol):
         ...
 
     def withhold(self, event: Event) -> bool:
-        """Take over an event if an earlier one with its key is parked.
+        """Take over an event and return True if an earlier one of its key is parked.
 
         Call it for each new event, and for a rejected event's queued successors.
         """
@@ -129,8 +134,10 @@ class Naming(NamedTuple):
     Attributes:
         template: filled in from the row; the result is the event's ``topic``.
         rule: returns what is wrong with a name, or None.
-        no_finished: why a prebuilt AMQP message cannot be published; empty if it can.
-        prefix: the template of a second name, which precedes the first in the topic.
+        no_finished: why this sink cannot publish a prebuilt AMQP message, such as a
+            Celery task; empty if it can.
+        prefix: the template of a second name that is prepended to the topic, such as a
+            RabbitMQ exchange.
 
     """
 
@@ -165,12 +172,14 @@ class Sink(ABC):
             in the source database.
         parking: stores parked events, with the same default.
         published_ids: lets recovery omit events that the sink already holds.
-        record_reader: for audit and trace. None means "unknown", never "missing".
+        record_reader: reads records back for ``cdc audit`` and ``cdc trace``. Without
+            one, the sink's contents are unknown, so no event is reported as missing.
         naming_rule: a static method that returns what is wrong with a topic, or None.
         max_event_bytes: a payload larger than this is rejected, which ``cdc check``
             reports in advance. None if there is no known limit.
-        orders_across_topics: batches must arrive whole. By default they are split by
-            topic while there are troubles, so that a waiting topic delays no other.
+        orders_across_topics: the sink preserves order across topics, so it must be
+            given whole batches. Otherwise the relay splits batches by topic while
+            ``troubles`` is not empty, so that a waiting topic delays no other.
         has_queues: whether it implements ``make_queue`` and ``check_queue``, for
             ``--queue``.
         taken: acknowledged events by topic, for the status page.
@@ -180,9 +189,12 @@ class Sink(ABC):
             published to them, with the Unix time of the discovery in milliseconds.
         before_send: set by the relay. A sink that buffers events calls it right before
             it sends them. It raises StreamLost if another relay may have taken over.
-        is_leader: set before the sink is entered if this relay holds the lock, and so
-            may fence earlier runs. Reset it when the sink is left.
-        history: set with ``is_leader``. Positions are unique within one history.
+        is_leader: set before the sink is entered if this relay is the active instance,
+            which holds the lock and so may fence earlier runs. The sink must reset it
+            on exit.
+        history: set with ``is_leader``. An opaque name for the period within which
+            event positions are unique. It changes whenever positions could be reused,
+            for example after a restore or a failover.
         rejection_handler: set by the relay while it streams, if it can park or skip.
         preferred_batch_bytes: the size at which a streamed batch is full, if the
             default is too coarse. The position advances a batch at a time.
@@ -237,7 +249,7 @@ class Sink(ABC):
 
     @property
     def troubles(self) -> Sequence[str]:
-        """One line for each thing that the sink is waiting for, such as a topic."""
+        """Why delivery is delayed: one line for each cause, such as a missing topic."""
         return ()
 
     @property
@@ -277,7 +289,7 @@ class Sink(ABC):
         return []
 
     async def make(self) -> list[str]:
-        """Create the destination for ``cdc init``; return what was created."""
+        """Create the destination for ``cdc init``; return a line per created object."""
         return []
 
     def setup_sql(self, role: str) -> list[str]:
@@ -319,9 +331,10 @@ class Taken(NamedTuple):
 class StoredPosition(NamedTuple):
     """One relay's entry in a position store.
 
-    ``term`` increases each time the relay starts. The highest term wins, so a late
-    write by a stale relay is harmless. ``document`` is the position as JSON, a few
-    kilobytes at most, and is opaque to the store.
+    ``term`` is a fencing token, like a leader epoch: it increases each time the relay
+    starts. The highest term wins, so a late write by a stale relay is harmless.
+    ``document`` is the position as JSON, a few kilobytes at most, and is opaque to the
+    store.
     """
 
     name: str
@@ -336,10 +349,11 @@ class WriteInterval:
     Attributes:
         events_s: the minimum time between writes while events flow.
         idle_s: the minimum time between writes while the outbox is idle.
-        idle_bytes: the minimum amount of unrelated WAL between idle writes.
+        idle_bytes: while the outbox is idle, the WAL that other tables must generate
+            before the position is written again.
         heartbeat_s: an idle relay rewrites its position this often, so that commands on
-            other servers can tell that it is alive; 0 for never. For stores that
-            several servers can reach.
+            other servers can tell that it is alive; 0 for never. Only useful for stores
+            that several servers can reach.
 
     """
 
@@ -361,7 +375,10 @@ class PositionStore(Connectable, Protocol):
     pace: WriteInterval
 
     async def read(self, name: str) -> StoredPosition | None:
-        """Return the last write of the highest term, or None if there is none."""
+        """Return the latest position of a relay's latest run (highest ``term``).
+
+        Returns None if the relay has stored no position.
+        """
         ...
 
     async def newest_published(self) -> str:
@@ -372,7 +389,7 @@ class PositionStore(Connectable, Protocol):
         return ""
 
     async def write(self, kept: StoredPosition) -> None:
-        """Store a position durably, and clear older terms of the same name."""
+        """Store a position durably, and delete those of the relay's earlier runs."""
         ...
 
     async def remove_position(self, name: str) -> None:
@@ -392,7 +409,7 @@ class PositionStore(Connectable, Protocol):
 
 
 class ParkingPlace(Connectable, Protocol):
-    """A log of events that could not be delivered, shared by relays and commands.
+    """Stores parked (undeliverable) events in a log shared by relays and commands.
 
     The latest document for a key wins, and None is a tombstone. Every call has a time
     limit and raises SinkUnavailable, SinkUncertain or SinkDenied on failure.
@@ -454,6 +471,9 @@ class PublishedIdReader(Connectable, Protocol):
     async def event_positions(
         self, topic: str, *, since_ms: int
     ) -> AsyncIterator[list[tuple[str, str]]]:
-        """Yield ``cdc.position`` and id of the same records; empty where unknown."""
+        """Like :meth:`ids`, but yield (``cdc.position``, id) pairs.
+
+        The position is empty if it is unknown.
+        """
         async for ids in self.ids(topic, since_ms=since_ms):
             yield [("", event_id) for event_id in ids]

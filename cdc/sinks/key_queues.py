@@ -30,7 +30,8 @@ class KeyQueue(Generic[BatchT]):
 
     Attributes:
         failures: failed attempts to send the first event.
-        own_failures: those that happened while other keys were succeeding.
+        own_failures: the failed attempts during which other keys were succeeding, which
+            suggests that the event is at fault.
         was_rejected: whether the last failure was a rejection.
         deliveries_seen: the sender's count of deliveries at the last failure.
 
@@ -71,7 +72,7 @@ class KeyQueues(Generic[BatchT]):
         return bool(self._fresh)
 
     def add(self, key: Hashable | None, event: Event, batch: BatchT) -> None:
-        """Queue an event; one without a key is ordered with no other."""
+        """Queue an event. An event without a key gets a queue of its own."""
         number = next(self._numbers)
         key = number if key is None else key
         queue = self._queues.get(key)
@@ -88,7 +89,7 @@ class KeyQueues(Generic[BatchT]):
         return heapq.heappop(ready)[1] if ready else None
 
     def fail(self, queue: KeyQueue[BatchT]) -> None:
-        """Count a failed attempt; the key stays out until :meth:`retry`."""
+        """Count a failed attempt. :meth:`take` skips the key until :meth:`retry`."""
         if not queue.failures:
             self.flowing -= len(queue.events)
         queue.failures += 1

@@ -1,4 +1,4 @@
-"""The descriptor through which a built-in sink plugs into the rest of the relay."""
+"""How a built-in sink describes its settings and naming rules to the relay."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ class OutboxNaming(NamedTuple):
 class SinkKind(Generic[GroupT]):
     """What the relay knows about a built-in sink before it creates one.
 
-    Every command loads all descriptors, so their modules must not import a broker
-    client: it may not be installed.
+    Every command imports the ``kind`` module of every sink, so those modules must not
+    import a broker's client library, which may not be installed.
 
     Attributes:
         group: the name of its settings group; ``kafka`` gives ``CDC_KAFKA__...``.
@@ -40,7 +40,7 @@ class SinkKind(Generic[GroupT]):
         table_defaults: settings that ``cdc init --table`` proposes for any table.
         topic_without_type: the template that it proposes for a table without a type
             column, if the default template needs one.
-        sentences: console sentences for the sink's log events.
+        sentences: the console message template for each of the sink's log events.
 
     """
 

@@ -76,9 +76,11 @@ class Cleanup(NamedTuple):
     Attributes:
         partitions: in the order of their numbers.
         partition_of: maps a partition key and a partition count to a partition.
-        expiry_limit_ms: the topic's settings keep every record that is newer.
+        expiry_limit_ms: the topic's retention settings cannot have removed a record
+            with a later timestamp than this.
         may_compact: a record may be removed once its key has a later one.
-        tombstone_limit_ms: compaction keeps every tombstone that is newer.
+        tombstone_limit_ms: compaction cannot have removed a tombstone with a later
+            timestamp than this.
 
     """
 
@@ -112,7 +114,7 @@ class RecordReader(ABC):
         not, and another producer's open transaction hides nothing.
 
         Args:
-            topic: one that does not exist yields nothing.
+            topic: a topic that does not exist yields nothing.
             since_ms: Unix time; older records may be omitted.
             partition: read only this one; None reads all.
 
@@ -121,7 +123,7 @@ class RecordReader(ABC):
     async def scan(
         self, since_ms: Mapping[str, int]
     ) -> AsyncGenerator[tuple[str, list[Record]], None]:
-        """Yield the records of several topics, each from its own time."""
+        """Yield the records of several topics, each from its time in ``since_ms``."""
         for topic, since in since_ms.items():
             async with aclosing(self.records(topic, since_ms=since)) as chunks:
                 async for records in chunks:
@@ -144,7 +146,10 @@ class RecordReader(ABC):
         return Retained()
 
     async def cleanup(self, topic: str) -> Cleanup:
-        """Return :meth:`retained` by partition. Override it to be more precise."""
+        """Return what retention and compaction may have removed, by partition.
+
+        The default is derived from :meth:`retained`; override it to be more precise.
+        """
         kept = await self.retained(topic)
         return Cleanup(
             [PartitionStart(kept.floor_ms is not None, kept.floor_ms)],

@@ -21,5 +21,5 @@ BUILT_IN: Final = {name: f"cdc.sinks.{name}.sink" for name in _FOLDERS}
 
 @cache
 def sink_kinds() -> Mapping[str, SinkKind[Any]]:
-    """Return the descriptor of each built-in sink, by name."""
+    """Return the :class:`SinkKind` of each built-in sink, by name."""
     return {name: import_module(f"cdc.sinks.{name}.kind").KIND for name in _FOLDERS}

@@ -58,7 +58,7 @@ class Throttled(SinkUnavailable):
 
 @dataclass(slots=True, eq=False)
 class _Batch:
-    """The part of a published batch that is not settled yet."""
+    """The events of a published batch that are not yet delivered or rejected."""
 
     number: int
     delivery: PartialDelivery
@@ -67,7 +67,7 @@ class _Batch:
     has_progressed: bool = False
 
     def report_progress(self) -> None:
-        """Free the settled events' share of the relay's window."""
+        """Tell the relay what is left, so that it can read more events meanwhile."""
         if self.has_progressed and self.delivery.on_progress is not None:
             self.has_progressed = False
             self.delivery.on_progress(self.events, self.size_bytes)
@@ -105,7 +105,7 @@ class Sender(Sink):
             RecordRefused: the destination will never accept this event.
             SinkUncertain: this attempt failed, possibly because of the event.
             SinkUnavailable: it failed, and the event is not to blame.
-            Throttled: likewise, and all keys must wait.
+            Throttled: like SinkUnavailable, and all keys must wait.
             SinkDenied: the credentials were refused. This ends the session, as does
                 any other exception.
 
@@ -139,7 +139,7 @@ class Sender(Sink):
         return await self._session.publish(batch)
 
     def wind_down(self, limit_s: float) -> None:
-        """Finish the batches that have begun if time allows, and withdraw the rest."""
+        """Finish partly sent batches if time allows; fail the rest with Withdrawn."""
         if self._session is not None:
             self._session.wind_down(limit_s)
 
@@ -225,7 +225,8 @@ class _Session:
 
     def _withdraw_after(self, number: int) -> None:
         self._last_batch = number
-        # These are reported as unacknowledged: their outcome may be unknown.
+        # Batches with a failed attempt are not withdrawn. Their outcome may be unknown,
+        # so they are reported as unacknowledged.
         failing = {queue.events[0].batch for queue in self._queues if queue.failures}
         for batch in [*self._batches.values()]:
             if batch.number > number and batch not in failing:
@@ -271,7 +272,8 @@ class _Session:
     def _next(self) -> _Queue | None:
         if self._failure is not None or "pause" in self._timers:
             return None
-        # In an outage, untried events are the ones that can show that it is none.
+        # In a suspected outage, prefer untried events: if one succeeds, the failures
+        # were caused by individual events instead.
         while queue := self._queues.take(fresh_first=self._is_outage):
             if queue.events[0].batch.number <= self._last_batch:
                 return queue
@@ -288,7 +290,8 @@ class _Session:
             return
         self._in_flight -= 1
         if not self._in_flight and not self._queues.has_fresh:
-            # Nothing is left to compare the rejected events with.
+            # No other request remains that could reveal an outage, so treat the pending
+            # rejections as real.
             self._confirm_rejections(math.inf)
 
     async def _attempt(self, queue: _Queue) -> None:
@@ -376,7 +379,10 @@ class _Session:
                 self._back_off(suspect, refusal)
 
     def _require_handler(self, queue: _Queue, error: RecordRefused) -> RejectionHandler:
-        """End the session unless the relay may continue without the first event."""
+        """Return the rejection handler, if it accepts the key's first event.
+
+        Otherwise raises RecordRefused, which ends the session.
+        """
         event, handler = queue.events[0].event, self._sink.rejection_handler
         if handler is None or not handler.accepts(event):
             refusal = RecordRefused(_reason(event, error), hint=error.hint)
@@ -385,14 +391,17 @@ class _Session:
         return handler
 
     def _confirm_rejections(self, before: float) -> None:
-        """Reject the events that were refused before a later request succeeded."""
+        """Make final the rejections that happened before the time ``before``.
+
+        A later request has succeeded, so the destination is not rejecting everything.
+        """
         for queue, (at, error) in [*self._suspects.items()]:
             if at < before:
                 del self._suspects[queue]
                 self._reject(queue, error)
 
     def _reject(self, queue: _Queue, error: RecordRefused) -> None:
-        """Give the relay a key's first event, and the successors that it blocks."""
+        """Hand a key's first event to the relay, with the later events it blocks."""
         handler, event = self._require_handler(queue, error), queue.events[0].event
         handler.reject(event, _reason(event, error))
         successors = (one.event for one in islice(queue.events, 1, None))
@@ -401,7 +410,7 @@ class _Session:
         self._dispatch()
 
     async def _set_aside(self, events: Sequence[tuple[Event, _Batch]]) -> None:
-        """Settle rejected events once the relay has stored them."""
+        """Count rejected events as done, once the relay has stored them."""
         if self._sink.rejection_handler is not None:
             await self._sink.rejection_handler.flush()
             for event, batch in events:

@@ -29,7 +29,7 @@ _CERTIFICATE_ALERT: Final = re.compile(
 
 
 class Authorization:
-    """The header's value, from a setting or from a file that is rotated."""
+    """The Authorization header's value, from a setting or from a rotated file."""
 
     def __init__(self, settings: HttpSinkSettings) -> None:
         static = settings.authorization
@@ -38,7 +38,10 @@ class Authorization:
         self._read_at = -math.inf
 
     async def current(self) -> str:
-        """Return it, empty for none; raise SinkUnavailable for an unusable file."""
+        """Return the header's value, or an empty string if none is configured.
+
+        Raises SinkUnavailable if the token file is unusable.
+        """
         if self._file is not None and time.monotonic() - self._read_at > _REREAD_S:
             try:
                 async with asyncio.timeout(CONNECT_LIMIT_S):
@@ -76,7 +79,10 @@ def tls_context(settings: HttpSinkSettings) -> ssl.SSLContext:
 
 
 async def probe(endpoint: Endpoint, tls: ssl.SSLContext | None) -> None:
-    """Connect and disconnect: any request might have an effect at the receiver."""
+    """Test that the endpoint accepts connections.
+
+    No request is sent, because any request might have side effects at the receiver.
+    """
     try:
         async with asyncio.timeout(CONNECT_LIMIT_S):
             transport, _ = await asyncio.get_running_loop().create_connection(
@@ -92,7 +98,7 @@ def refused_certificate(
 ) -> SinkUnavailable | None:
     """Describe a TLS alert about the client certificate; None for any other error.
 
-    With TLS 1.3 it arrives after the handshake, in place of the first response.
+    With TLS 1.3 the alert arrives after the handshake, in place of the first response.
     """
     while exc is not None and not isinstance(exc, ssl.SSLError):
         exc = exc.__cause__

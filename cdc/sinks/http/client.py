@@ -1,7 +1,8 @@
-"""Sends requests over aiohttp's connection pool, and reads them with its parser.
+"""Sends HTTP requests using aiohttp's connection pool and response parser.
 
-``ClientSession`` is left out. What it adds (redirects, cookies, proxies, retries and
-decompression) must all be off here, and it would double the CPU time of a request.
+``ClientSession`` is not used. Its features (redirects, cookies, proxies, retries and
+decompression) would all have to be disabled, and it would double the CPU time of a
+request.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ class Client:
         self._loop = asyncio.get_running_loop()
         self._pool = aiohttp.TCPConnector(limit=0, ssl=tls or True)
         self._timeout = aiohttp.ClientTimeout(connect=connect_limit_s)
-        # It is never sent: it tells the pool where to connect.
+        # This request is never sent. It only tells the pool where to connect.
         self._origin = aiohttp.ClientRequest(
             method, URL(endpoint.origin, encoded=True), loop=self._loop
         )
@@ -98,7 +99,8 @@ class Client:
         try:
             return await self._exchange(connection, head, body)
         except _BROKEN as exc:
-            # Its text may quote the response, which may echo the payload.
+            # Omit the exception's text: it may quote the response, which may echo the
+            # payload.
             raise access.refused_certificate(endpoint, exc) or SinkUncertain(
                 f"{endpoint.origin} sent no valid response ({type(exc).__name__})",
                 hint="the receiver's log may have the cause",

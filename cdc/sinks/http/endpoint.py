@@ -24,9 +24,9 @@ class Endpoint:
     """A parsed URL.
 
     Attributes:
-        origin: scheme, host and port. Messages show no more, since the rest of a
-            webhook's URL is often its credential.
-        host: in ASCII.
+        origin: scheme, host and port. Error messages show only this part, because the
+            rest of a webhook's URL is often its credential.
+        host: the host name, IDNA-encoded.
         path: percent-encoded, with its placeholders.
         query: percent-encoded, with its question mark; empty for none.
 
@@ -48,7 +48,7 @@ class Endpoint:
 
 
 def parse_url(text: str) -> Endpoint:
-    """Parse the setting; the ValueError for a bad one does not quote it."""
+    """Parse the URL. A ValueError never quotes it, because it may be a secret."""
     try:
         parts = urlsplit(text.strip())
         host, port = (parts.hostname or "").encode("idna").decode(), parts.port

@@ -1,4 +1,4 @@
-"""The descriptor of the HTTP sink."""
+"""Describes the HTTP sink to the sink registry."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ MAX_HEADER_BYTES: Final = 7 << 10
 
 _PRINTABLE: Final = bytes(range(0x20, 0x7F))
 _UNESCAPED: Final = _PRINTABLE.translate(None, b' "%')
-"""What the HTTP binding of CloudEvents leaves as it is in a header's value."""
+"""The bytes that the CloudEvents HTTP binding does not escape in a header value."""
 
 # quote() is slow, and nearly all values have nothing to escape.
 _IS_PRINTABLE: Final = re.compile(b"[%s]*" % re.escape(_PRINTABLE)).fullmatch
@@ -29,7 +29,7 @@ _IS_UNESCAPED: Final = re.compile(b"[%s]*" % re.escape(_UNESCAPED)).fullmatch
 _IS_PLAIN_ID: Final = re.compile(r"[\w~-]*", re.ASCII).fullmatch
 
 _STANDARD: Final = frozenset({"traceparent", "tracestate", "baggage", "content-type"})
-"""These have a syntax of their own, in which spaces and % must stay."""
+"""These headers have their own syntax, so spaces and % in them must not be escaped."""
 
 
 def headers_of(
@@ -77,7 +77,7 @@ def signature_headers(
 
 
 def signing_keys(secrets: str) -> list[bytes]:
-    """Decode secrets that commas or spaces separate; raise ValueError if malformed."""
+    """Decode comma- or space-separated secrets; raise ValueError if malformed."""
     try:
         keys = [
             base64.b64decode(one + "=" * (-len(one) % 4), validate=True)
@@ -115,7 +115,10 @@ def _field_name(name: str) -> str:
 
 
 def _prefixed(name: str) -> str:
-    """Keep rows from setting Host, Authorization or any of our own headers."""
+    """Prefix a header name, so that rows cannot set Host, Authorization and so on.
+
+    The prefix also protects the headers that walferry itself sets.
+    """
     if name == "type" or name.startswith("cdc."):  # reserved, so never from a row
         return f"walferry-{name.removeprefix('cdc.')}"
     return name if name.lower().startswith("ce-") else f"walferry-header-{name}"

@@ -1,4 +1,7 @@
-"""What a response means for its event. Pure."""
+"""Decides from an HTTP response whether an event is delivered, retried or rejected.
+
+Does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ def error_of(
 ) -> CdcError | None:
     """Return the error to raise; None if the event is delivered.
 
-    It does not quote the body, which may echo the payload.
+    The error does not quote the response body, which may echo the payload.
     """
     if status in _SUCCESS:
         return None
@@ -50,7 +53,8 @@ def error_of(
         return throttled
     if status in _UNCERTAIN:
         return SinkUncertain(message, hint=_SEE_LOG)
-    # A wrong URL is no fault of the event: parking would take every one.
+    # A wrong URL is not the event's fault. Treating it as a rejection would park every
+    # event.
     return SinkUnavailable(message, hint=_remedy(status))
 
 

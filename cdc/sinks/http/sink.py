@@ -99,7 +99,10 @@ class HttpSink(Sender):
         return setup_sql_of(self, role)
 
     async def send(self, event: Event) -> None:
-        """Send an event, without its detected headers if they are in the way."""
+        """Send an event, dropping its optional headers if it is rejected with them.
+
+        The optional headers are those from an auto-detected headers column.
+        """
         headers = self._headers(event)
         try:
             if is_oversized(headers) and _without_detected(event):

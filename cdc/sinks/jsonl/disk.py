@@ -61,7 +61,7 @@ def copy_owner_and_mode(descriptor: int, events: Path) -> None:
     """Give a sidecar file the owner and the mode of the events file.
 
     A command run by another user, such as root, must not lock the relay out. If the
-    events file does not exist yet, its directory is the model.
+    events file does not exist yet, the owner and mode of its directory are used.
     """
     with contextlib.suppress(FileNotFoundError, PermissionError):
         if events.is_file():

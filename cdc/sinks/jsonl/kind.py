@@ -1,4 +1,4 @@
-"""The descriptor of the JSON lines sink."""
+"""Describes the JSON lines sink to the sink registry."""
 
 from __future__ import annotations
 

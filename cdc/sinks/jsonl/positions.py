@@ -1,9 +1,9 @@
 """Stores positions in a sidecar file next to the events file.
 
 The format is ``{"name": {"term": 1, "position": {...}}}``, with one entry per relay.
-The file is replaced atomically, so a crash leaves either the old or the new version. An
-unreadable file is an error, never "no position": a relay without a position would trust
-whatever slot it finds.
+``term`` increases each time that relay starts. The file is replaced atomically, so a
+crash leaves either the old or the new version. An unreadable file is an error, never
+"no position": a relay without a position would trust whatever slot it finds.
 """
 
 from __future__ import annotations
@@ -49,9 +49,10 @@ class SidecarPositions(DiskWork):
         path: the events file. Positions go to ``<path>.position``.
 
     Attributes:
-        pace: ten times a second while events flow, because events after the stored
-            position are duplicated after a crash. Each write costs two extra fsyncs.
-            Once a second while there is only unrelated WAL.
+        pace: the position is written ten times a second while events flow, because
+            events after the stored position are duplicated after a crash. Each write
+            costs two extra fsyncs. While only other tables generate WAL, it is written
+            once a second.
 
     """
 
@@ -63,7 +64,7 @@ class SidecarPositions(DiskWork):
         self._mutex = threading.Lock()
 
     async def read(self, name: str) -> StoredPosition | None:
-        """Return the last write of the highest term, or None if there is none.
+        """Return a relay's stored position, or None if there is none.
 
         Raises:
             OperatorNeeded: the file exists but does not contain positions.
@@ -88,7 +89,7 @@ class SidecarPositions(DiskWork):
         )
 
     async def write(self, kept: StoredPosition) -> None:
-        """Store a position durably, unless a later term has written one.
+        """Store a position durably, unless a later run of the relay has stored one.
 
         Raises the same errors as :meth:`read`.
         """
@@ -149,7 +150,7 @@ class SidecarPositions(DiskWork):
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
-        """Exclude other threads, and commands that write alongside the relay."""
+        """Lock the file against other threads, and against ``cdc`` commands."""
         with self._mutex:
             while True:
                 with ExitStack() as stack:

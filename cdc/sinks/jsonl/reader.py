@@ -35,7 +35,7 @@ class JsonlReadBack(RecordReader):
     async def records(
         self, topic: str, *, since_ms: int = 0, partition: int | None = None
     ) -> AsyncGenerator[list[Record], None]:
-        """Yield a topic's records; a damaged line is not a record."""
+        """Yield a topic's records, skipping damaged lines."""
         del partition
         async with aclosing(self.scan({topic: since_ms})) as chunks:
             async for _, records in chunks:
@@ -69,8 +69,8 @@ class JsonlReadBack(RecordReader):
 
     async def _events(self) -> AsyncGenerator[list[tuple[int, dict[str, Any]]], None]:
         """Yield the events with their line numbers."""
-        # Opening a pipe or a terminal would wait for a writer. A directory is a
-        # mistake, which opening it reports.
+        # Opening a pipe or a terminal would wait for a writer, so skip those. A
+        # directory is a configuration error, so let open() report it.
         if not self._path.is_file() and not self._path.is_dir():
             return
         try:
@@ -131,5 +131,6 @@ def _record(event: dict[str, Any], number: int) -> Record | None:
 
 def _bytes(stored: object) -> bytes | None:
     value = from_json(stored)
-    # An edited line may hold any JSON here; it then differs from its row.
+    # A hand-edited line may hold any JSON here. Serialize it, so that the audit reports
+    # the record as different from its row.
     return value if stored is None or isinstance(value, bytes) else orjson.dumps(stored)

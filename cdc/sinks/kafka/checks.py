@@ -138,8 +138,9 @@ async def _rejects_fenced_producer(
 ) -> bool:
     """Return whether a partition rejects a producer that another one has fenced.
 
-    Never sends a batch whose epoch is above the partition's. After a transaction, that
-    fails an assertion in Redpanda, and behind a gateway we may not recognize Redpanda.
+    The check never sends a batch with a higher epoch than the partition has seen. After
+    a transaction, such a batch fails an assertion in Redpanda, and behind a gateway we
+    may not recognize Redpanda.
     """
     place = TopicPartition(topic, 0)
     older = Fence(producer, f"{transactional_id}~check")
@@ -267,7 +268,7 @@ def _check_configs(
 def _durability(
     topic: str, configs: Mapping[str, str], replicas: int, brokers: int
 ) -> Iterator[CheckResult]:
-    """Warn where Kafka may lose what it has acknowledged."""
+    """Warn about topic settings that let Kafka lose acknowledged records."""
     name = "kafka.durability"
     if configs.get(_UNCLEAN) == "true":
         yield warning(

@@ -19,7 +19,9 @@ if TYPE_CHECKING:
     from cdc.sinks.kafka.client.batches import KafkaDelivery
 
 _LISTED: Final = 20
-"""The list is built for every batch, so its length must not depend on the backlog."""
+"""The most topics to list as waiting. The list is built for every batch, so its length
+must not depend on the backlog.
+"""
 
 _FIRST_PAUSE_S: Final = 0.2
 _LONGEST_PAUSE_S: Final = 5.0
@@ -27,7 +29,7 @@ _LONGEST_PAUSE_S: Final = 5.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Held:
-    """The events of one batch for one topic.
+    """The events of one batch that wait for one topic to become usable.
 
     Attributes:
         released: resolves once they are submitted and the delivery tracks their record
@@ -41,7 +43,9 @@ class Held:
 
 
 class HeldTopics:
-    """One queue per waiting topic. The relay's window bounds their total size.
+    """One queue per waiting topic.
+
+    The relay's limit on unacknowledged events bounds the total size of the queues.
 
     Args:
         servers: the bootstrap servers, for messages.
@@ -103,7 +107,7 @@ class HeldTopics:
         self._waiting.clear()
 
     def lines(self, reasons: Mapping[str, str]) -> list[str]:
-        """Describe the waiting topics. A topic not in ``reasons`` does not exist."""
+        """Describe the waiting topics; any not in ``reasons`` is reported missing."""
         listed = itertools.islice(self._queues, _LISTED)
         lines = [self.line(topic, reasons) for topic in listed]
         if more := len(self) - len(lines):

@@ -35,15 +35,16 @@ _log = structlog.get_logger("cdc.sinks.kafka")
 
 
 class InFlight:
-    """The unacknowledged batches of one producer. The first failure ends it.
+    """The unacknowledged batches of one producer, which stops at the first failure.
 
     Args:
-        offsets: receives the end of each acknowledged batch; None without a fence.
+        offsets: is given the end offset of each acknowledged batch; None under
+            at-least-once delivery.
 
     Attributes:
         error: the first failure. Nothing may be submitted once it is set.
         on_failure: called with that error on every failure.
-        unsubmitted: events that wait for room in the producer's queues.
+        unsubmitted: the number of events that wait for room in the producer's queues.
 
     """
 
@@ -120,7 +121,7 @@ class InFlight:
         )
 
     def require_partitions(self, topic: Topic) -> None:
-        """Raise SinkUncertain if a batch is addressed to a partition that is gone.
+        """Raise SinkUncertain if a batch's partition no longer exists.
 
         Later events of its keys would go to another partition and overtake it.
         """
@@ -182,7 +183,10 @@ class InFlight:
         self._deadline_timer = loop.call_at(due, self._check_oldest)
 
     def _check_oldest(self) -> None:
-        """One timer serves all batches, because they are kept in deadline order."""
+        """Time out the oldest batch if it is overdue, or report a silent cluster.
+
+        One timer serves all batches, because they are kept in deadline order.
+        """
         self._deadline_timer = None
         oldest = next(iter(self._batches.values()), None)
         if oldest is None:

@@ -1,4 +1,4 @@
-"""The descriptor of the Kafka sink."""
+"""Describes the Kafka sink to the sink registry."""
 
 from __future__ import annotations
 

@@ -56,7 +56,7 @@ class KafkaReader(RecordReader):
     async def records(
         self, topic: str, *, since_ms: int = 0, partition: int | None = None
     ) -> AsyncGenerator[list[Record], None]:
-        """Yield records from the first one with that timestamp or a later one."""
+        """Yield records, starting at the first with a timestamp >= ``since_ms``."""
         client, first = self._client, since_ms if since_ms > 0 else BEGINNING
         for number in await client.partitions(topic):
             if partition not in (None, number):
@@ -83,7 +83,7 @@ class KafkaReader(RecordReader):
                 yield [_record(one, partition) for one in chunk]
 
     async def ids(self, topic: str, *, since_ms: int) -> AsyncIterator[list[str]]:
-        """Yield the ids of those records that have one."""
+        """Yield the event ids of a topic's records, skipping records without an id."""
         async for ids in super().ids(topic, since_ms=since_ms):
             yield list(filter(None, ids))
 
@@ -155,7 +155,7 @@ class KafkaReader(RecordReader):
         return partitions
 
     async def topics(self) -> list[str]:
-        """Return the topics that we may describe, except the relay's stores."""
+        """Return the topics that we may describe, except the relay's state topics."""
         settings = self._client.settings
         try:
             names = await self._client.connections.all_topics()

@@ -48,13 +48,15 @@ class LearnedLimits:
             before it is replaced with the time of publishing.
         denied: topics whose writes were denied. Their next events are tried with a
             separate producer.
-        stalled: topics that timed out while others made progress, with the reason. They
-            are isolated like denied ones; otherwise they would end every session.
+        stalled: topics that timed out while others made progress, with the reason. Like
+            denied topics, they get a separate producer; otherwise they would make the
+            main producer fail after every reconnect.
         unexplained: partitions that returned only UNKNOWN_SERVER_ERROR until the
-            timeout. A second time counts as a rejection.
-        unproven: partitions whose last response was AppendUnproven. A recreated topic
-            causes one; two in a row mean that the fence does not work.
-        fence_faults: the evidence for that.
+            timeout. If that happens again, the batch is treated as rejected.
+        unproven: partitions whose last batch failed with AppendUnproven. That happens
+            once when a topic is recreated; twice in a row means that producer fencing
+            does not work on this cluster.
+        fence_faults: the error messages which showed that fencing does not work.
 
     """
 
@@ -67,7 +69,7 @@ class LearnedLimits:
     fence_faults: list[str] = field(default_factory=list)
 
     def require_working_fence(self) -> None:
-        """Raise FenceUnsupported once responses have shown that it does not work."""
+        """Raise FenceUnsupported if responses have shown that fencing does not work."""
         if self.fence_faults:
             raise FenceUnsupported(
                 "this cluster keeps the sequence numbers of a fenced producer"
@@ -93,7 +95,7 @@ class LearnedLimits:
             )
 
     def batch_limit(self, topic: str, *limits: int) -> int:
-        """Return the lowest size limit of a batch; 0 means unknown."""
+        """Return the lowest of the learned and given size limits, ignoring zeros."""
         learnt = self.batch_limits.get(topic, 0)
         return min(limit for limit in (learnt, *limits) if limit)
 
@@ -154,9 +156,9 @@ class LearnedLimits:
         return too_large(batch, limit_text, limit_bytes, position)
 
     def _bad_timestamp(self, batch: RecordBatch, now_ms: int) -> CdcError:
-        # The response does not name the record. Half the smaller distance from now
-        # should cover the batch; if not, it is halved again until every record is
-        # covered.
+        # The response does not say which record is at fault. Allow only half the
+        # distance from now of the batch's nearer end, which should replace all of its
+        # timestamps. If the batch is rejected again, the limit is halved again.
         distance = min(
             abs(now_ms - time_ms) for time_ms in (batch.first_ms, batch.last_ms)
         )
@@ -208,8 +210,8 @@ def larger_records(
 ) -> str:
     """Return the remedy for a record that is too large.
 
-    It raises only the limits that the record exceeds: the relay's, the topic's, or
-    both.
+    The remedy increases only the limits that the record exceeds: the relay's, the
+    topic's, or both.
     """
     needed = -(-refusal.size_bytes // _MIB) * _MIB
     steps = []

@@ -26,7 +26,7 @@ class Sender:
     """Sends events to topics that are ready for them.
 
     Attributes:
-        once: None under at-least-once delivery.
+        once: prevents duplicates across restarts; None under at-least-once delivery.
         lock: hold it around :meth:`send`, so that calls do not interleave.
 
     """

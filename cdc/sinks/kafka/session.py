@@ -35,13 +35,15 @@ long. Kafka replaces a frozen one within 30 s. With one more attempt, this must 
 below ``CDC_STARTUP_TIMEOUT_S``, or the relay would exit first."""
 
 _INLINE_FENCE_LIMIT_S: Final = 1.0
-"""Fencing a new topic delays all others, so it then continues in the background."""
+"""Fencing a new topic delays all other topics, so after this long it continues in the
+background.
+"""
 
 _log = structlog.get_logger("cdc.sinks.kafka")
 
 
 class Session:
-    """Routes each topic's events to the sender, or queues them until it is ready."""
+    """Sends each topic's events, or queues them until their topic is ready."""
 
     def __init__(self, sender: Sender) -> None:
         self.sender = sender
@@ -61,7 +63,10 @@ class Session:
         required_topics: Sequence[str],
         positions: KafkaPositions | None,
     ) -> Session:
-        """Connect. Only the leader passes ``positions``, and fences earlier starts."""
+        """Connect, and fence the relay's earlier runs if ``positions`` is given.
+
+        Only the active instance of a relay passes ``positions``.
+        """
         producer = Producer(state.settings, state.client_id)
         producer.before_send = state.before_send
         await producer.start()
@@ -73,7 +78,8 @@ class Session:
             if positions is not None:
                 once = await _take_over(state, producer, topics, positions, watch)
                 if once is None:
-                    # With stale offsets, a later run would read back everything since.
+                    # Reset the offsets, or a later exactly-once run would read back
+                    # everything that was published since they were stored.
                     positions.offsets = PublishedOffsets()
                     positions.offsets.topic_ids = topic_ids
         except BaseException:
@@ -130,7 +136,7 @@ class Session:
             await self._prepare(by_topic)
         for name, events in by_topic.items():
             if sender.in_flight.error is not None:
-                # Events that were queued after the failure would never be failed.
+                # Stop here: events queued after the failure would wait forever.
                 raise sender.in_flight.error
             # Checked for each topic in turn, because sending may suspend.
             must_wait = name in waiting or sender.state.learned.needs_own_producer(name)
@@ -165,7 +171,7 @@ async def _take_over(
     positions: KafkaPositions,
     watch: TopicWatch,
 ) -> ExactlyOnce | None:
-    """Fence earlier starts. Return None if delivery is to be at-least-once."""
+    """Fence the relay's earlier runs. Return None to deliver at least once instead."""
     if state.settings.delivery != "exactly_once":
         return None
     once = ExactlyOnce(producer, positions, state.client_id)

@@ -1,4 +1,4 @@
-"""The Kafka sink as the relay sees it. Each time it is entered, it opens a session."""
+"""The Kafka sink. Each time it is entered, it connects and creates a new producer."""
 
 from __future__ import annotations
 
@@ -145,12 +145,12 @@ class KafkaSink(Sink):
         return [] if self._session is None else self._session.troubles()
 
     def has(self, event: Event) -> bool:
-        """Return whether the read-back has found this event."""
+        """Return whether this event was found in Kafka, written by an earlier run."""
         once = None if self._session is None else self._session.sender.once
         return once is not None and once.has(event)
 
     def remedy_for(self, error: CdcError) -> str:
-        """Name the Kafka settings to look at."""
+        """Return advice on which Kafka settings to check for an error."""
         match error:
             case SinkUnavailable():
                 return (
@@ -164,7 +164,7 @@ class KafkaSink(Sink):
         return ""
 
     async def check(self, constant_topics: Sequence[str]) -> list[CheckResult]:
-        """Check the cluster, the position store and the fence."""
+        """Check the cluster, the position store and support for producer fencing."""
         settings, client_id = self._settings, self._client_id
         found = await check_cluster(settings, client_id, constant_topics)
         if found[0].status is Status.FAILURE:
@@ -180,7 +180,7 @@ class KafkaSink(Sink):
     async def _check_replicas(
         self, constant_topics: Sequence[str]
     ) -> list[CheckResult]:
-        """Check the relay's own topics, and all that it has published to."""
+        """Check the replication factor of the relay's state and event topics."""
         settings, client_id = self._settings, self._client_id
         names = {settings.state_topic, settings.parked_topic}
         names |= {name for name in constant_topics if check_topic(name) is None}

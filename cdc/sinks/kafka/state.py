@@ -1,4 +1,4 @@
-"""What the Kafka sink remembers from one session to the next."""
+"""The state that the Kafka sink keeps across reconnects."""
 
 from __future__ import annotations
 
@@ -16,16 +16,18 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class SinkState:
-    """Lives as long as the sink, and is shared by the parts of each session.
+    """State that lives as long as the sink, and is shared by its components.
 
     Attributes:
         client_id: shown in the broker's logs and quotas; also the transactional id.
         before_send: raises if another relay may have taken over.
         learned: limits learned from rejections, so that a retry gets further.
         taken: acknowledged events by topic.
-        lost_topics: when each was found deleted or truncated, in Unix milliseconds.
+        lost_topics: when each topic was found to be deleted or truncated, in Unix
+            milliseconds.
         max_message_bytes: by topic; 0 if the topic's settings cannot be read.
-        is_silent: ``broker_silent`` was logged, and nothing was acknowledged since.
+        is_silent: ``broker_silent`` was logged, and no batch has been acknowledged
+            since then.
         unfenced_since: loop time of the first failed attempt to fence, if any.
 
     """

@@ -31,7 +31,7 @@ _log = structlog.get_logger("cdc.sinks.kafka")
 
 
 class TopicWatch:
-    """Compares topics with those that the relay has published to.
+    """Compares current topic ids with the ids that the relay has published to.
 
     Args:
         topic_ids: by name; updated in place. Empty ids come from brokers before 2.8.

@@ -1,7 +1,10 @@
 """Polls for topics that cannot be used yet, and then sends their events in order.
 
-A topic waits while it is missing, forbidden or not fenced. It also waits if it stalled
-and thereby ended a session. Other topics are not delayed.
+A topic waits while it is missing, forbidden or not fenced. It also waits if its batches
+timed out and made the producer fail. Other topics are not delayed.
+
+A topic that has made the producer fail first gets a *trial*: its next events are sent
+with a separate producer, whose failure affects no other topic.
 """
 
 from __future__ import annotations
@@ -30,7 +33,8 @@ FENCE_LIMIT_S: Final = 10.0
 
 TRIAL_LIMIT_S: Final = 3600.0
 """Delivery timeout of a trial. It is long because the broker deduplicates retries
-within one trial, but not those of the next."""
+within one trial, but not across trials.
+"""
 
 _TRIAL_WAIT_S: Final = 1.0
 """A topic that has recovered usually acknowledges within this time."""
@@ -95,7 +99,7 @@ class WaitingTopics:
         return ChainMap(learned.stalled, unfenced, sender.topics.reasons, denied)
 
     async def _poll(self) -> None:
-        """Look the topics up with backoff, which restarts when another one waits."""
+        """Poll the waiting topics with backoff, which resets when a topic is added."""
         sender, held = self._sender, self._held
         polled = 0
         pauses = pauses_s()
@@ -135,9 +139,10 @@ class WaitingTopics:
                 self._held.release(name, held)
 
     async def _has_recovered(self, name: str) -> bool:
-        """Start or check the trial of a topic that has ended a session.
+        """Return whether a topic that made the producer fail accepts events again.
 
-        Raises RecordRefused.
+        Starts a trial with a separate producer if none is running. Raises RecordRefused
+        if the broker rejects an event.
         """
         held = self._held.first(name)
         if held is None or self._sender.ready_topic(name) is None:
@@ -160,7 +165,7 @@ class WaitingTopics:
 
 
 async def _send_in_isolation(main: Sender, name: str, events: list[Event]) -> bool:
-    """Run a trial: send events with a separate producer, and return if they arrived.
+    """Send events with a separate producer, and return whether they arrived.
 
     A failure ends only that producer, so the events of other topics are not resent.
     """

@@ -56,8 +56,9 @@ class Broker:
     Attributes:
         where: its nodes, for messages.
         exchange: empty if each row names its own.
-        refuses_routes: a routing key has been denied. Each denial ends a connection
-            with all messages in flight, so routes are then checked before use.
+        refuses_routes: the broker has denied permission for a routing key. Each denial
+            ends the connection and fails all messages in flight, so from then on each
+            routing key is checked before use.
         losses: the queues and streams that have disappeared.
 
     """
@@ -76,7 +77,7 @@ class Broker:
         self.where = self._address.shown
 
     async def connect(self) -> Connection:
-        """Log in, trying the node of the previous connection first.
+        """Connect and log in, trying the node of the previous connection first.
 
         A node that is frozen then delays only one attempt.
         """
@@ -122,13 +123,15 @@ class Broker:
             raise self.refusal(exc) from exc
 
     async def obstacle(self, connection: Connection, exchange: str) -> str:
-        """Return why an exchange that rows name takes no messages; empty if it does.
+        """Return why an exchange named by a row is unusable; empty if it is usable.
 
-        Where routing keys are refused, it is asked for a route: see :class:`Routes`.
+        If ``refuses_routes`` is set, the ``exchange`` argument is a whole route
+        (exchange and routing key), and permission for that routing key is checked too.
         """
         if exchange.isascii():
             return await self._obstacle(connection, exchange)
-        # RabbitMQ 4 ends the whole connection when an error with such a name is long.
+        # Use a separate connection: RabbitMQ 4 closes the whole connection if a long
+        # error text contains a non-ASCII name.
         try:
             separate = await self.connect()
         except CdcError as exc:
@@ -194,7 +197,8 @@ class Broker:
     async def ensure_exchange(self) -> list[str]:
         """Create the exchange if it is missing; return what was created.
 
-        Exchanges that rows name are left to their consumers.
+        Exchanges whose names come from rows are not created; their consumers must
+        declare them.
         """
         connection = await self.connect()
         try:
@@ -224,7 +228,10 @@ class Broker:
         await connection.close_channel(channel)
 
     def refusal(self, exc: ChannelClosed, *, queue: str = "") -> CdcError:
-        """Translate a refusal. ``queue`` is empty if it concerns the exchange."""
+        """Translate the broker's reason for closing a channel into a relay error.
+
+        ``queue`` names the queue that was being accessed; empty for the exchange.
+        """
         text = f"RabbitMQ at {self.where}: {exc}"
         found = _EXCHANGE.search(str(exc))
         exchange = found[1] if found else self.exchange
@@ -259,8 +266,9 @@ class Broker:
         """Return the command that grants a dedicated user all it needs.
 
         Args:
-            queue: a queue that it must also create and bind.
-            is_for_any: it must publish to any exchange that a row names.
+            queue: a queue that the user must also be able to create and bind.
+            is_for_any: the user must be able to publish to any exchange that a row
+                names.
 
         """
         names = [re.escape(name) for name in (self.exchange, queue) if name]

@@ -1,12 +1,14 @@
-"""Orders the messages that cannot be sent yet. Pure.
+"""Orders the messages that cannot be sent yet. Does no I/O.
 
-Each message waits in two lines, one for its route and one for its aggregate, and is due
-when it is first in both. Lines are ordered by arrival, so the oldest message is always
-due.
+Each message waits in two lines: one for its *route* (exchange and routing key) and one
+for its *aggregate* (the entity that the event is about, such as one order). A message
+is due when it is first in both lines. Lines are ordered by arrival, so the oldest
+message is always due.
 
-An aggregate is stalled when its first message is for a route that the broker does not
-accept. Its later messages then leave their routes' lines, so that they delay no other
-aggregate. Each rejoins when it becomes the first of its aggregate.
+A route is *held* (paused) while the broker does not accept its messages, and an
+aggregate is *stalled* when its first message is for a held route. The later messages of
+a stalled aggregate leave their routes' lines, so that they delay no other aggregate.
+Each rejoins its route's line when it becomes the first message of its aggregate.
 """
 
 from __future__ import annotations
@@ -38,7 +40,8 @@ class Message:
         number: increases in the order of arrival.
         tag: the broker's delivery tag; 0 until it is sent.
         is_settled: the broker has responded.
-        is_recalled: a copy will be sent, so the response is ignored.
+        is_recalled: the message will be resent to restore order, so the broker's
+            response to this attempt is ignored.
 
     """
 
@@ -93,7 +96,7 @@ class Backlog:
         self._stall_if_held(message)
 
     def next(self, is_open: Callable[[str], bool]) -> Message | None:
-        """Return the oldest message that is due on an open route.
+        """Return the oldest due message whose route ``is_open`` accepts, if any.
 
         The rest of its aggregate keeps waiting until :meth:`remove`.
         """
@@ -112,7 +115,7 @@ class Backlog:
         return None
 
     def remove(self, message: Message) -> None:
-        """Let the successors of a message that :meth:`next` has returned proceed."""
+        """Remove a message that :meth:`next` returned, unblocking those after it."""
         del self.messages[message.number]
         self.counts[message.route] -= 1
         if not self.counts[message.route]:
@@ -138,7 +141,7 @@ class Backlog:
             heappush(self._candidates, (line[0], route))
 
     def stall(self, route: str) -> None:
-        """Stall the aggregates that wait for a route which has just been held."""
+        """Mark as stalled the aggregates that wait for a route that was just paused."""
         for number in self.by_route.get(route, ()):
             self._stall_if_held(self.messages[number])
 

@@ -29,7 +29,11 @@ _log = structlog.get_logger("cdc.sinks.rabbitmq")
 
 
 class BrokerSink(Sink):
-    """The base of both sinks. Their stores are external: reading empties a queue."""
+    """The base class of the exchange sink and the stream sink.
+
+    Positions and parked events are stored outside RabbitMQ, because reading a message
+    removes it from its queue.
+    """
 
     orders_across_topics = True
 
@@ -56,7 +60,10 @@ class BrokerSink(Sink):
         return self._scopes.of(topic, headers)
 
     def remedy_for(self, error: CdcError) -> str:
-        """Name the limits to raise; every other error is raised with its hint."""
+        """For RecordTooLarge, return advice to increase the size limits.
+
+        All other errors already carry a hint.
+        """
         return RAISE_LIMIT if isinstance(error, RecordTooLarge) else ""
 
     def setup_sql(self, role: str) -> list[str]:

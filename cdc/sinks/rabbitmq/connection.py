@@ -37,7 +37,7 @@ _ACK: Final = struct.pack(">HH", 60, 80)
 _ACKED: Final = struct.Struct(">QB")
 _DENIED, _NO_VHOST = 403, 530
 _VIOLATIONS: Final = (501, 502, 541)
-"""Frame, syntax and internal error."""
+"""The AMQP reply codes FRAME_ERROR, SYNTAX_ERROR and INTERNAL_ERROR."""
 _PROPERTIES: Final[dict[str, Any]] = {
     "product": "walferry",
     "capabilities": {
@@ -67,7 +67,10 @@ class ProtocolViolation(SinkUnavailable):
 
 
 def request(kind: Any, **arguments: Any) -> Any:
-    """Create a pamqp command without its check of names: RabbitMQ allows more."""
+    """Create a pamqp command, skipping name validation that RabbitMQ does not need.
+
+    pamqp rejects some names that RabbitMQ allows.
+    """
     return _unvalidated(kind)(**arguments)
 
 
@@ -131,13 +134,14 @@ class Connection(Link):
     async def ask(self, channel: int, command: Any) -> Any:
         """Send a command and return its answer.
 
-        Raises ChannelClosed when it is refused, and what ended the connection.
+        Raises ChannelClosed if the broker refuses the command. If the connection is
+        lost, raises the error that ended it.
         """
         self.send(channel, command)
         return await self.expect(channel, getattr(command, "valid_responses", ()))
 
     async def open_channel(self, channel: int = 0) -> int:
-        """Open a channel and return its number: a free one unless one is given."""
+        """Open the given channel, or else any free one, and return its number."""
         if not channel and self._free_channels:
             channel = self._free_channels.pop()
         elif not channel:
@@ -201,7 +205,11 @@ class Connection(Link):
                     self.on_frame(found)
 
     def _channel_closed(self, channel: int, found: commands.Channel.Close) -> None:
-        """Pass a refusal to its caller, unless that has stopped waiting."""
+        """Fail the request that is waiting on a closed channel with ChannelClosed.
+
+        If no request is waiting, a close of the publishing channel goes to
+        ``on_frame``.
+        """
         answer, _ = self.waiting(channel)
         if answer is not None:
             answer.set_exception(ChannelClosed(found.reply_code or 0, found.reply_text))

@@ -20,7 +20,7 @@ class BatchDelivery:
     """The messages of one batch that are not delivered yet.
 
     Attributes:
-        done: resolves with the last of them.
+        done: a future that completes when the last message is delivered.
 
     """
 

@@ -1,8 +1,9 @@
 """Finds the message for which the broker closed a channel or a connection.
 
 RabbitMQ does not say which one it was, and its rules vary with versions and plugins.
-But it validates a message in a transaction too, and a rollback enqueues nothing. No
-queue takes part, so a failing queue is never blamed on a message.
+However, it also validates messages that are published in a transaction, so the suspects
+are bisected in transactions that are rolled back. No queue is involved, so a failing
+queue is never blamed on a message.
 """
 
 from __future__ import annotations

@@ -2,8 +2,9 @@
 
 The publishing connection holds an exclusive queue, which the broker deletes only after
 it has processed everything from that connection. Since RabbitMQ 4.2, such a queue stays
-for as long as its node is down. So there are several names: a relay holds the first
-that it can get, and waits until every other one is free or on a node that is down.
+locked for as long as its node is down. Each relay therefore has several queue names. It
+holds the first one that it can declare, and waits until each of the others is either
+free or on a node that is down.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ def queue_of(relay: str) -> str:
 
 
 def queues_of(relay: str) -> list[str]:
-    """Return that name, followed by the spare ones."""
+    """Return the name of a relay's usual exclusive queue, then the spare names."""
     stem = first = queue_of(relay)
     if len(f"{stem}~0".encode()) > MAX_SHORT:
         stem = queue_of(hashlib.sha256(relay.encode()).hexdigest())
@@ -60,7 +61,11 @@ class Fence:
         self._relay = relay
 
     async def acquire(self, connection: Connection) -> None:
-        """Hold a queue on this connection, once no running node has an earlier one."""
+        """Wait until the relay's earlier connections are gone, and take the lock.
+
+        The lock is an exclusive queue. Queues on nodes that are down are not waited
+        for.
+        """
         is_held = False
         stranded: list[str] = []
         for name in queues_of(self._relay):
@@ -73,7 +78,8 @@ class Fence:
             if not is_declared:
                 stranded.append(name)
             elif is_held:
-                # One per connection, so that a node that fails strands only one.
+                # Keep only one queue per connection, so that a node failure blocks only
+                # one name.
                 delete = request(commands.Queue.Delete, queue=name)
                 await self._broker.request_on_own_channel(connection, delete)
             else:
@@ -88,7 +94,10 @@ class Fence:
             _log.warning("fence_node_down", queue=name)
 
     async def _declare(self, connection: Connection, name: str) -> bool:
-        """Wait until a queue is ours. Return False if it is on a node that is down."""
+        """Declare an exclusive queue, waiting while another connection holds it.
+
+        Returns False if the queue is on a node that is down.
+        """
         declare = request(commands.Queue.Declare, queue=name, exclusive=True)
         clock = asyncio.get_running_loop().time
         deadline, is_node_up = clock() + LOCK_LIMIT_S, None

@@ -1,4 +1,4 @@
-"""The descriptor of the RabbitMQ sink."""
+"""Describes the RabbitMQ sink to the sink registry."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _SENTENCES: Final = {
 
 
 def naming_of(settings: RabbitmqSettings) -> Naming:
-    """Return the routing key, prefixed with the exchange if rows name that too."""
+    """Return the routing key template, plus the exchange's if rows name exchanges."""
     if settings.own_exchange:
         return Naming(settings.routing_key, check_routing_key)
     return Naming(settings.routing_key, check_destination, prefix=settings.exchange)

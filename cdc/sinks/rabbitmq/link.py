@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from cdc.sinks.rabbitmq.address import Address
 
 LIMIT_S: Final = 10.0
-"""For connecting to a node, and for each answer."""
+"""The timeout for connecting to a node, and for each response."""
 
 HEARTBEAT_S: Final = 10
 """The broker drops a connection after two to three missed heartbeats. Only then can
@@ -94,7 +94,7 @@ class Link:
         self.on_change()
 
     async def until_lost(self) -> None:
-        """Raise what ends the connection, when it ends."""
+        """Wait until the connection ends, and raise the error that ended it."""
         raise await asyncio.shield(self._end)
 
     def gone(self, why: str) -> CdcError:
@@ -127,7 +127,10 @@ class Link:
             del self._answers[number]
 
     def waiting(self, number: int) -> tuple[asyncio.Future[Any] | None, Sequence[str]]:
-        """Return the future that awaits a number, and the responses it accepts."""
+        """Return the future and expected responses of a pending request, if any.
+
+        ``number`` is the request's channel or correlation id.
+        """
         answer, names = self._answers.get(number, _NO_WAITER)
         return (None, ()) if answer is None or answer.done() else (answer, names)
 
@@ -141,7 +144,7 @@ class Link:
             self.write(self.beat)
 
     async def _read(self) -> None:
-        """Read until the connection ends; three heartbeats without a byte end it."""
+        """Read frames until the connection ends or is silent for three heartbeats."""
         try:
             while True:
                 async with asyncio.timeout(3 * HEARTBEAT_S):
@@ -169,12 +172,12 @@ async def connect_by(
 ) -> Protocol:
     """Connect to the first node that answers, and log in.
 
-    Raises SinkUnavailable when none does, and SinkDenied.
+    Raises SinkUnavailable if no node answers, and SinkDenied if the login is refused.
 
     Args:
-        protocol: to be spoken.
-        address: of the nodes.
-        context: for TLS; None where the address has none.
+        protocol: the connection class, which implements AMQP or the stream protocol.
+        address: the nodes and the credentials.
+        context: the TLS context; None for a plain connection.
 
     """
     failure: CdcError | None = None

@@ -25,7 +25,7 @@ _log = structlog.get_logger("cdc.sinks.rabbitmq")
 
 
 class Losses:
-    """Outlives a sink's sessions.
+    """The queues and streams that have disappeared. Kept across reconnects.
 
     Attributes:
         found: when each loss was noticed, in Unix milliseconds, by its description.
@@ -50,7 +50,7 @@ class Losses:
             self.report(("" if is_queue else "the queue for ") + described(route))
 
     def report(self, what: str) -> None:
-        """Raise the alarm for a queue or stream."""
+        """Record and log that a queue or stream has disappeared."""
         loss = LostTopic(what, time.time_ns() // 1_000_000)
         self.found[what] = loss.at_ms
         if len(self.found) > _MAX_LOSSES:

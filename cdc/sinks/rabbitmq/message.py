@@ -1,7 +1,7 @@
 """Encodes an event as the frames of AMQP's ``basic.publish``. Pure.
 
-This runs for every event, and a library's encoder costs twenty times as much. If it was
-compiled, ``_frames.c`` encodes ordinary events.
+This runs for every event, and a library's encoder costs twenty times as much. The C
+extension ``_frames.c`` encodes ordinary events if it was built.
 """
 
 from __future__ import annotations
@@ -152,7 +152,8 @@ class MessageEncoder:
         """Return the route and the method frame for an event's topic."""
         own, topic = self._exchange, event.topic
         exchange, key = (own, topic) if own else parts_of(topic, own)
-        # The mapping has checked it, unless the event was parked under other settings.
+        # The routing key was checked when the event was built, but a parked event may
+        # have been built under other settings.
         if key and (wrong := check_routing_key(key)):
             raise RecordRefused(
                 f"event {event.event_id} has an invalid routing key: {wrong}",
@@ -253,7 +254,8 @@ class MessageEncoder:
     def _name(self, name: str, event: Event) -> bytes:
         """Return the encoded name and type tag of a text header."""
         if name == PREBUILT_HEADER:
-            # Never cached, so every prebuilt message gets here at no cost to others.
+            # This name is never cached, so every prebuilt message reaches this check
+            # and ordinary messages do not pay for it.
             raise _IsPrebuilt
         encoded = name.encode()
         if len(encoded) > MAX_SHORT:

@@ -40,7 +40,7 @@ MAX_LISTED_KEYS: Final = 20
 """Limits the routing keys listed as troubles; there may be one per customer."""
 
 TICK_S: Final = 0.1
-"""Interval for retrying held routes and checking the confirm timeout."""
+"""Interval for retrying paused routing keys and checking the confirm timeout."""
 
 _TOO_LARGE: Final = re.compile(r"message size (\d+) .*max size (\d+)")
 
@@ -95,7 +95,8 @@ class Publisher:
         self._exchange_polls: dict[str, asyncio.Task[None]] = {}
         # A connection has a limited number of channels.
         self._channel_lock = asyncio.Lock()
-        # Paused while the broker has a resource alarm.
+        # The clock for confirm timeouts. It stops while the broker has a resource
+        # alarm.
         self._clock_s = 0.0
         self._progress = asyncio.Event()
         self.suspects: list[Message] = []
@@ -122,9 +123,10 @@ class Publisher:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def room(self) -> None:
-        """Wait until more events are needed; raise the error that ends the publisher.
+        """Wait until the send queue has room; raise if the publisher has failed.
 
-        A message takes twice the memory that its event counts for in the window.
+        The queue is kept short because an encoded message takes twice the memory that
+        the relay's limit on unacknowledged events assumes.
         """
         while self.broken is None and self._routes.is_busy:
             self._progress.clear()
@@ -190,7 +192,10 @@ class Publisher:
         self._progress.set()
 
     def _refusals(self, events: Iterator[Event]) -> Iterator[RecordRefused]:
-        """Find all further rejections now, since each would cost a session."""
+        """Yield the errors of all remaining events that cannot be encoded.
+
+        Finding them one at a time would cost a reconnect for each.
+        """
         for event in events:
             try:
                 self._encode(event, None)
@@ -302,7 +307,7 @@ class Publisher:
             _log.info("broker_answers")
 
     def _log_route_changes(self) -> None:
-        """Log the routing keys that were held or have resumed."""
+        """Log the routing keys that were paused or have resumed."""
         for key in self._held - self._routes.held.keys():
             self._held.remove(key)
             _log.info("route_found", topic=key)
@@ -314,7 +319,7 @@ class Publisher:
                 _log.warning("route_held", topic=key, trouble=self._trouble(key))
 
     async def _poll_exchange(self, exchange: str) -> None:
-        """Poll an exchange that rows name, until it accepts messages."""
+        """Poll an exchange whose name comes from a row, until it accepts messages."""
         pause_s = FIRST_PAUSE_S
         while self.broken is None:
             async with self._channel_lock:
@@ -338,7 +343,7 @@ class Publisher:
             self._end(CdcError(f"messages cannot be sent again: {exc!r}"))
 
     async def _watch(self) -> None:
-        """Retry held routes, and enforce the confirm timeout."""
+        """Retry paused routing keys, and enforce the confirm timeout."""
         clock = asyncio.get_running_loop().time
         last = clock()
         while self.broken is None:

@@ -1,16 +1,21 @@
-"""Which messages may be sent now, and which are delivered. Pure.
+"""Decides which messages may be sent now, and which are delivered. Does no I/O.
 
-All messages of one routing key are a route. One channel keeps the order of what the
-broker accepts, so order depends on not sending past a message that may fail:
+A *route* is a routing key, with its exchange if rows name exchanges. An *aggregate* is
+the entity that an event is about, such as one order. A channel preserves the order of
+the messages that the broker accepts, so order is kept by not sending past a message
+that may fail:
 
-- A route's first message after a connect or an idle period is a probe. Its route and
-  its aggregate wait for the answer (:mod:`cdc.sinks.rabbitmq.backlog`).
-- A message that is returned or nacked holds its route, which is probed with backoff.
-  It is resent with its successors in flight, on its route and in their aggregates.
+- A route's first message after a connect or an idle period is a *probe*: it is sent
+  alone, and later messages of its route and its aggregate wait for the broker's
+  response (:mod:`cdc.sinks.rabbitmq.backlog`).
+- If a message is returned or nacked, its route is *held* (paused) and probed with
+  backoff. The message is resent, along with the later in-flight messages of its route
+  and of their aggregates.
 - After a nack every message is a probe for a while: a nearly full queue would accept
   some of many, and those would overtake the others.
 - An exchange that a row names is looked up first, because a message for a missing one
-  closes the channel. After a permission error for a routing key, so is every route.
+  closes the channel. After a permission error for a routing key, every route is looked
+  up first.
 """
 
 from __future__ import annotations
@@ -43,8 +48,9 @@ IDLE_S: Final = 1.0
 
 BEHIND: Final = 500
 BEHIND_IDLE_S: Final = 60.0
-"""With this many messages pending, routes are trusted for longer. A probe can drain the
-pipeline, so rare event types would slow down a catch-up."""
+"""Replaces ``IDLE_S`` while more than ``BEHIND`` messages are pending. Waiting for a
+probe can drain the pipeline, so rare event types would slow down a catch-up.
+"""
 
 FIRST_PAUSE_S: Final = 0.2
 LONGEST_PAUSE_S: Final = 5.0
@@ -56,11 +62,14 @@ _TAG_OF: Final = attrgetter("tag")
 @dataclass(slots=True)
 class _Route:
     sent: deque[Message] = field(default_factory=deque)
-    """Until they and their predecessors are settled."""
+    """The sent messages, each kept until it and all earlier ones have a response."""
     proven_at: float = -inf
-    """When a message last arrived; minus infinity while it needs a probe."""
+    """When a message was last confirmed; minus infinity if the route needs a probe."""
     failed_tag: int = 0
-    """The first that failed. The backoff starts when all in flight are settled."""
+    """The delivery tag of the first message that failed.
+
+    The backoff starts once all of the route's messages in flight have a response.
+    """
     retry_at: float = 0.0
     pause_s: float = FIRST_PAUSE_S
     serial_until: float = 0.0
@@ -74,10 +83,11 @@ class Routes:
 
     Attributes:
         sent: unconfirmed messages by delivery tag, oldest first.
-        held: routes that do not accept messages, with the reason.
+        held: the routes that are paused because they accept no messages, with the
+            reason.
         unknown: exchanges (or routes) that are still being looked up, with the routes
             that wait for them.
-        missing: those of them that do not exist.
+        missing: the exchanges (or routes) in ``unknown`` that do not exist.
 
     """
 
@@ -97,9 +107,10 @@ class Routes:
 
     @property
     def is_busy(self) -> bool:
-        """Whether enough messages are queued to replace all that are in flight.
+        """Whether the send queue is full.
 
-        Those that wait for a held route do not count: other routes have to flow.
+        Messages that wait for a paused route are not counted, so that they cannot block
+        other routes.
         """
         return len(self._queue) >= MAX_UNCONFIRMED
 
@@ -236,7 +247,7 @@ class Routes:
         return False
 
     def resume(self, now: float) -> None:
-        """Retry routes whose backoff is over, and have idle ones probed again."""
+        """Retry routes whose backoff is over, and mark idle routes as untested."""
         pending = len(self._queue) + len(self.sent)
         pending += 0 if self.held else len(self._backlog.messages)
         idle_s = BEHIND_IDLE_S if pending > BEHIND else IDLE_S
@@ -291,7 +302,10 @@ class Routes:
             self._backlog.stall(key)
 
     def _fail(self, message: Message, reason: str) -> None:
-        """Hold a message's route; queue it again with what may have overtaken it."""
+        """Pause a failed message's route, and queue the message to be resent.
+
+        Later messages in flight that may have overtaken it are resent too.
+        """
         route = self._routes[message.route]
         self._hold(message.route, reason)
         route.proven_at = -inf

@@ -1,9 +1,11 @@
-"""Which routing keys carry events of the same aggregates. Pure.
+"""Works out which routing keys carry events of the same aggregate. Does no I/O.
 
 ``order.placed`` and ``order.paid`` with the key 1 are about one order, and must stay in
-order. ``customer.created`` with that key is not, and must not wait for them. An event
-does not carry its aggregate type, so it is recovered from the routing key. Where that
-is ambiguous the scope is wider, which delays more events but never reorders any.
+order. ``customer.created`` with that key is about something else, and must not wait for
+them. An event's *scope* is the part of its routing key that all events of its aggregate
+share, here ``order``. An event does not carry its aggregate type, so it is recovered
+from the routing key. Where that is ambiguous the scope is wider, which delays more
+events but never reorders any.
 """
 
 from __future__ import annotations

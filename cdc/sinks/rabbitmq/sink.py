@@ -1,7 +1,8 @@
 """RabbitMQ: persistent, confirmed messages, in commit order for each aggregate.
 
 An unroutable event waits until a queue is bound, and so do later events of its
-aggregate; others flow. Any other failure breaks the sink until it is entered again.
+aggregate; other events continue. After any other failure, the sink is unusable until
+the relay reconnects it.
 """
 
 from __future__ import annotations
@@ -81,7 +82,8 @@ class RabbitmqSink(BrokerSink):
     Args:
         settings: the broker's address and limits.
         relay: the relay's name.
-        positions: the position store. RabbitMQ cannot be one: reading empties a queue.
+        positions: the position store. RabbitMQ cannot store the position, because
+            reading a message removes it from its queue.
         parking: the store for rejected events, if any.
 
     """
@@ -196,7 +198,11 @@ class RabbitmqSink(BrokerSink):
             )
 
     def _accepted_form(self, event: Event) -> Event:
-        """Apply the broker's rejections: first drop detected headers, then reject."""
+        """Return the form of an event to send, given the broker's earlier rejections.
+
+        After one rejection, the headers from an auto-detected column are dropped. If
+        the event has none, or is rejected again, this raises RecordRefused.
+        """
         reference = reference_of(event.headers)
         if reference in self._stripped:
             event = without_detected_headers(event) or event

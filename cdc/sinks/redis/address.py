@@ -31,13 +31,13 @@ class Address:
 
     @property
     def shown(self) -> str:
-        """How messages name the server."""
+        """The server's address as shown in messages, without credentials."""
         host = f"[{self.host}]" if ":" in self.host else self.host
         return f"Redis at {host}:{self.port}"
 
 
 def parse_url(url: str) -> Address:
-    """Parse the setting; the ValueError for a bad one does not quote it."""
+    """Parse the URL. A ValueError never quotes it, because it may hold a password."""
     found = _URL.fullmatch(url.strip())
     if found is None:
         scheme = url.partition("://")[0].lower()

@@ -1,4 +1,7 @@
-"""Waits until the appends so far are as durable as the server can make them."""
+"""The durability barrier: waits until earlier writes are fsynced and replicated.
+
+It waits for as much of that as the Redis server's configuration offers.
+"""
 
 from __future__ import annotations
 
@@ -18,17 +21,17 @@ if TYPE_CHECKING:
     from cdc.sinks.redis.settings import RedisSettings
 
 FSYNC_DELAY_S: Final = 2.0
-"""With ``appendfsync everysec``, a disk that keeps up has a write after this long."""
+"""With ``appendfsync everysec``, a write reaches a healthy disk within this time."""
 
 _STEP_MS: Final = 1000
 _TROUBLE_S: Final = 5.0
 
 
 class Barrier:
-    """Runs on its own connection, which it blocks for up to a second at a time.
+    """Waits for durability on its own connection, blocking it up to 1 s at a time.
 
     Attributes:
-        durability: as of the last call of :meth:`assess`.
+        durability: what is waited for, as of the last call of :meth:`assess`.
         trouble: what a slow wait is waiting for.
 
     """
@@ -44,7 +47,7 @@ class Barrier:
         self.trouble = ""
 
     async def probe(self) -> Server:
-        """Find out what the server offers; raise if the relay cannot use it."""
+        """Detect the server's durability features; raise if it is unusable."""
         server = await self._connection.server()
         server.require_usable()
         await self._read_appendfsync()
@@ -54,7 +57,7 @@ class Barrier:
         return server
 
     def assess(self, server: Server) -> Durability:
-        """Adapt to the server's current persistence and replicas."""
+        """Choose what to wait for, from the server's persistence and replicas."""
         disk = server.disk(appendfsync=self._appendfsync, has_waitaof=self._has_waitaof)
         self.durability = Durability(
             disk if self._settings.wait_for_aof else "",
@@ -66,7 +69,9 @@ class Barrier:
         """Return once all earlier writes are durable. Concurrent calls share a wait.
 
         Args:
-            touch: writes on the connection, and raises if the appends are gone.
+            touch: makes a write on the barrier's connection, because ``WAIT`` only
+                covers writes up to that connection's last one. Raises if Redis has lost
+                the appended events.
 
         """
         needed = self._started + 1

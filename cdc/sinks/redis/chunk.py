@@ -1,4 +1,4 @@
-"""Encodes a batch as the argument of the script that appends it."""
+"""Encodes a batch of events as the argument of the Lua script that appends them."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ class Chunk:
 
     Attributes:
         events: the event of each command; a task may have several commands.
-        refusal: why the event after the last one is rejected, if any is.
+        refusal: the error for the rejected event that ends the chunk; None if no event
+            is rejected.
 
     """
 

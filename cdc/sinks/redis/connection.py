@@ -1,4 +1,4 @@
-"""One connection to Redis, with time limits and the relay's errors."""
+"""One connection to Redis, with timeouts, that raises walferry's error types."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An event as a stream entry, and back. Pure.
+"""Converts between events and Redis stream entries. Does no I/O.
 
 The fields are ``cdc.key``, ``cdc.payload`` and then the headers, in order. Rows cannot
 set a header that begins with ``cdc.``, so no name collides. Redis has no null: a null
@@ -25,7 +25,7 @@ _SEQUENCES: Final = 1_000_000
 
 
 class EntryId(int):
-    """An entry's id as an increasing number, which prints as Redis writes it."""
+    """A stream entry id as a sortable integer, printed in Redis' ``ms-seq`` form."""
 
     __slots__ = ()
 

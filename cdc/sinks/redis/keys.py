@@ -13,9 +13,10 @@ class Keys(NamedTuple):
     """One relay's keys.
 
     Attributes:
-        streams: a set of the streams that it has appended to.
+        streams: a set of the streams that the relay has appended to.
         tasks: a set of the topics whose rows were tasks.
-        barrier: written before each wait for durability; it expires.
+        barrier: a key with an expiry that is written before each ``WAIT`` or
+            ``WAITAOF``, so that they cover all earlier writes.
 
     """
 
@@ -29,7 +30,7 @@ def keys_of(relay: str) -> Keys:
 
 
 def state_key(relay: str, state_id: str) -> str:
-    """Return the hash with a relay's progress.
+    """Return the key of the hash that holds a relay's progress.
 
     Relays of different Postgres servers may have the same name, hence the id.
     """

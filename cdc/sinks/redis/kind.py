@@ -1,4 +1,4 @@
-"""The descriptor of the Redis sink."""
+"""Describes the Redis sink to the sink registry."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Stores the position in Postgres, once Redis has made its events durable."""
+"""Stores the position in Postgres, once Redis has made its events durable.
+
+The position is stored with a *receipt*, which records how many appends Redis has
+acknowledged. Comparing it with Redis' own count reveals lost writes.
+"""
 
 from __future__ import annotations
 
@@ -34,8 +38,9 @@ class RedisPositions(TablePositions):
     """Adds the receipt to the relay's position, so that one write stores both.
 
     Attributes:
-        receipt: the stored one.
-        make_durable: set while a leader appends; returns the receipt to store.
+        receipt: the receipt that was last read or stored.
+        make_durable: set while this relay is the active instance. Waits until the
+            appends are durable, and returns the receipt to store.
         losses: when each topic was found to have lost events, in Unix milliseconds.
 
     """
@@ -69,12 +74,15 @@ class RedisPositions(TablePositions):
         return stored
 
     async def write(self, kept: StoredPosition) -> None:
-        """Wait for the durability barrier, and then store the position."""
+        """Wait until the appended events are durable, and then store the position."""
         async with self._turn:
             await (self._store if kept.name == self._relay else super().write)(kept)
 
     async def store_losses(self) -> None:
-        """Store new losses now: an idle relay writes no position, and may crash."""
+        """Store newly detected losses immediately.
+
+        An idle relay writes no position, so a crash would otherwise erase them.
+        """
         async with self._turn:
             if self._last is not None and self.losses != self._stored_losses:
                 await self._store(self._last)
@@ -83,13 +91,14 @@ class RedisPositions(TablePositions):
         receipt = await self.make_durable() if self.make_durable else self.receipt
         document, losses = kept.document, dict(self.losses)
         if losses:
-            # The new receipt erases the evidence, so the alarm must not come later.
+            # The new receipt no longer shows that writes were lost, so record the loss
+            # in the same write.
             with suppress(ValueError):  # the relay reports an unreadable position
                 position = parse(document)
                 lost = lost_topics(position, losses, time.time() * 1000)
                 document = position.with_recovery(lost_topics=lost).document()
         members = {**json.loads(document), _MEMBER: asdict(receipt)}
-        self._last = None  # a write whose outcome is unknown must not be undone
+        self._last = None  # store_losses() must not undo a write of unknown outcome
         await super().write(kept._replace(document=json.dumps(members).encode()))
         self._last, self.receipt, self._stored_losses = kept, receipt, losses
 
@@ -99,7 +108,10 @@ class RedisPositions(TablePositions):
         return (position or b"").decode()
 
     async def remove_position(self, name: str) -> None:
-        """Remove the relay's keys too, first: only the position names its state."""
+        """Delete the relay's keys in Redis, and then its stored position.
+
+        The keys go first, because only the position records the state key's name.
+        """
         if name == self._relay:
             async with connect(self._settings) as connection:
                 await connection.ask("DEL", self._key, *keys_of(name))

@@ -73,7 +73,11 @@ class StreamReader(RecordReader):
         return Retained(floor_ms=EntryId.parse(first[0]).time_ms)
 
     async def cleanup(self, topic: str) -> Cleanup:
-        """Only trimming explains an absent entry; tasks leave their queue anyway."""
+        """Return what trimming may have removed from a stream.
+
+        For a topic of Celery tasks any event may be absent, because workers remove
+        tasks from their queue.
+        """
         ask, settings = self._connection.ask, self._settings
         if await ask("SISMEMBER", self._keys.tasks, topic):
             return Cleanup([PartitionStart(is_truncated=True, first_ms=None)])
@@ -82,7 +86,7 @@ class StreamReader(RecordReader):
         limit_ms = (int(seconds) + 1 - settings.keep_s) * 1000
         return Cleanup(
             [PartitionStart(floor_ms is not None, floor_ms)],
-            # Without the relay's trimming, the policy is someone else's.
+            # If the relay does not trim, someone else may, with an unknown policy.
             expiry_limit_ms=limit_ms if settings.trim else math.inf,
         )
 

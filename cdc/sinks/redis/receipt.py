@@ -1,6 +1,7 @@
-"""What Postgres remembers of the appends to Redis. Pure.
+"""The record, kept in Postgres, of the appends that Redis has acknowledged.
 
-A Redis that restarts empty looks like a new one, so the evidence has to be elsewhere.
+A Redis that restarts empty looks like a new one, so lost writes can only be detected
+with a record that is stored elsewhere. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class Receipt:
         return replace(self, serial=serial, topics=known)
 
     def lost_topics(self, serial: int) -> list[str]:
-        """Return the topics that lack events if Redis has appends up to ``serial``."""
+        """Return the topics that lost events if ``serial`` is Redis' last append."""
         return [topic for topic, last in self.topics.items() if last > serial]
 
     def rewound(self, serial: int) -> Receipt:

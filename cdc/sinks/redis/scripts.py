@@ -1,10 +1,12 @@
 """The Lua scripts. Each runs atomically, but is not rolled back after an error.
 
-A leader's state is a hash. ``owner`` is the token of the newest session. ``serial``
-counts the calls that have appended, and so reveals lost writes. ``position`` is that of
-the last appended event, within ``history``.
+The active relay keeps its state in a hash. ``owner`` is the token of the newest
+session. ``serial`` counts the calls that have appended, and so reveals lost writes.
+``position`` is the ``cdc.position`` of the last appended event, and ``history`` names
+the period within which such positions are unique (see ``Sink.history``).
 
-All may run on a full server, or the relay could not even trim its streams.
+All scripts are allowed to run when the server is out of memory; otherwise the relay
+could not even trim its streams.
 """
 
 from __future__ import annotations
@@ -15,7 +17,8 @@ CLAIM: Final = """#!lua flags=allow-oom
 redis.call('HSET', KEYS[1], 'owner', ARGV[1])
 return redis.call('HMGET', KEYS[1], 'serial', 'history', 'position')
 """
-"""Fences earlier sessions, and returns how far they got."""
+"""Takes ownership of the state, which fences earlier sessions; returns their progress.
+"""
 
 APPEND: Final = """#!lua flags=allow-oom
 local state, streams, tasks = KEYS[1], KEYS[2], KEYS[3]
@@ -79,7 +82,7 @@ end
 redis.call('SET', KEYS[2], '', 'PX', 60000)
 return 1
 """
-"""Verifies that the session's appends are there, and writes after them.
+"""Verifies that the session's appends still exist, and makes a write after them.
 
 ``WAIT`` and ``WAITAOF`` cover only what precedes the last write of their connection.
 """

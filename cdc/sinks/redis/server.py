@@ -9,7 +9,7 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 from cdc.errors import RequirementMissing, SinkUnavailable
 
 INFO: Final = ("INFO", "server", "memory", "persistence", "replication")
-"""Managed services forbid ``CONFIG``, but not this."""
+"""Managed services forbid ``CONFIG``, but allow ``INFO``."""
 
 _OLDEST_MAJOR: Final = 7
 """Earlier versions cannot run a script that frees memory on a full server."""
@@ -22,7 +22,7 @@ class Durability(NamedTuple):
 
     Attributes:
         disk: a confirmed fsync, a delay that normally covers one, or nothing.
-        replicas: how many must have the writes.
+        replicas: how many replicas must have the writes.
 
     """
 
@@ -36,7 +36,7 @@ class Durability(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Server:
-    """The fields of ``INFO``, and how messages name the server."""
+    """The parsed output of ``INFO``, and the server's address for messages."""
 
     where: str
     fields: dict[str, str]
@@ -48,7 +48,7 @@ class Server:
 
     @property
     def product(self) -> str:
-        """Its name and version."""
+        """The server's product name and version."""
         if version := self.fields.get("valkey_version"):
             return f"Valkey {version}"
         return f"Redis {self.fields.get('redis_version', '')}".strip()
@@ -94,7 +94,7 @@ class Server:
         )
 
     def disk(self, *, appendfsync: str, has_waitaof: bool) -> Disk:
-        """Choose the wait for the disk; ``appendfsync`` is empty if it is unknown."""
+        """Choose how to wait for an fsync; ``appendfsync`` is empty if unknown."""
         if not self.number("aof_enabled") or appendfsync == "no":
             return ""
         # With everysec, Valkey 9.1 answers WAITAOF before the fsync.

@@ -1,8 +1,9 @@
-"""Appends batches in order, from entering the sink to leaving it.
+"""Appends batches to Redis in order, for the lifetime of one connection.
 
-A leader first claims the relay's state in Redis. That fences earlier sessions, and
-tells it the position of their last event, up to which it omits what is resent. Each
-append stores its last position in the same script, so the two are never apart.
+The active relay first claims its state hash in Redis. That fences earlier sessions, and
+returns the position of the last event that they appended; redelivered events up to that
+position are skipped. The script that appends events also stores their last position, so
+the stored position always matches the streams.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ class Session:
 
     Attributes:
         receipt: includes the appends that are not durable yet.
-        durable: the receipt as of the last durability barrier.
+        durable: the receipt as of the last wait for durability.
         trouble: why appending is paused; empty if it is not.
 
     """
@@ -78,7 +79,8 @@ class Session:
         count, last_history, position = await self._connection.ask(
             "EVAL", scripts.CLAIM, 1, self._state, self._owner
         )
-        # In another history, the same position may belong to another event.
+        # After a restore or a failover, the same position may belong to another event,
+        # so only trust a position that was stored under the same history name.
         if last_history == history.encode():
             self._appended = position
         serial = int(count or 0)
@@ -92,7 +94,11 @@ class Session:
         return b"" < position_of(event.headers).encode() <= self._appended
 
     def is_streamed(self, batch: EventBatch) -> bool:
-        """Return whether a batch is resent until a position after it is stored."""
+        """Return whether a batch comes from the change stream, in position order.
+
+        Such a batch is redelivered after a failure until a later position is stored.
+        Replayed and parked events are not.
+        """
         has_position = position_of(batch.events[0].headers)
         return bool(self._owner and has_position and not batch.is_late)
 
@@ -104,14 +110,18 @@ class Session:
         )
         await chunk.fill(batch.events, self._appended if is_streamed else None)
         if chunk.refusal and not is_streamed:
-            # Nothing would keep the earlier events from being appended twice.
+            # Append nothing: this batch is not deduplicated, so a retry would append
+            # the earlier events twice.
             raise chunk.refusal
         return chunk
 
     async def append(
         self, chunk: Chunk, topics: Iterable[str], before_send: Callable[[], None]
     ) -> None:
-        """Append a chunk, waiting for memory if necessary; raise what stops it."""
+        """Append a chunk, waiting while Redis is short of memory.
+
+        Raises the error of the first event that fails or is rejected.
+        """
         serial, done, failure = self.receipt.serial, 0, b""
         if chunk.events:
             serial, done, failure, deleted = await self._run(chunk, before_send)
@@ -124,7 +134,7 @@ class Session:
             raise chunk.refusal
 
     async def make_durable(self) -> Receipt:
-        """Wait for the barrier; return the receipt that it covers."""
+        """Wait until the appends so far are durable; return their receipt."""
         receipt = self.receipt
         if not self._owner or receipt.serial > self.durable.serial:
             await self._barrier.wait(self._touch)
@@ -132,7 +142,7 @@ class Session:
         return receipt
 
     async def verify(self) -> None:
-        """Raise unless the relay's state is still there, and still this session's."""
+        """Raise if Redis has lost the relay's state, or another session owns it."""
         if self._owner:
             owner = await self._connection.ask("HGET", self._state, "owner")
             if owner != self._owner.encode():

@@ -1,9 +1,10 @@
 """The Redis sink.
 
-A streamed batch is acknowledged once it is appended, and the durability barrier comes
-before the position is stored. The barrier takes up to a second, and the relay would
-otherwise mistake that for a busy broker and delay its batches. Nothing resends replayed
-or parked events, so their batches wait for the barrier themselves.
+A batch from the change stream is acknowledged as soon as it is appended. The wait for
+fsync and replicas (the *durability barrier*) happens later, before the position is
+stored. That wait takes up to a second, which the relay would otherwise mistake for a
+busy broker, and so delay its batches. Replayed and parked events are not redelivered
+after a failure, so their batches are acknowledged only after the barrier.
 """
 
 from __future__ import annotations
@@ -74,7 +75,7 @@ def from_settings(
 class RedisSink(Sink):
     """Appends one batch at a time, and encodes the next one meanwhile."""
 
-    # One position covers all streams, so events must arrive in its order.
+    # One position covers all streams, so events must arrive in position order.
     orders_across_topics = True
     # A script blocks the server: for a few milliseconds at this size.
     preferred_batch_bytes = 256 << 10
@@ -120,7 +121,8 @@ class RedisSink(Sink):
             raise SinkUncertain("the sink is not connected")
         chunk = await session.encode(batch)
         if self._appending is not None:
-            # After a failure no batch may follow: its position would cover the gap.
+            # No batch may be appended after a failed one: its position would mark the
+            # failed events as delivered.
             await asyncio.shield(self._appending)
         appending = self._appending = self._spawn(self._append(session, batch, chunk))
         await asyncio.sleep(0)  # send it before the next batch is built
@@ -133,14 +135,14 @@ class RedisSink(Sink):
 
     @property
     def troubles(self) -> Sequence[str]:
-        """A pause for memory, and a slow durability barrier."""
+        """Why delivery is delayed: Redis is short of memory, or slow to persist."""
         if self._session is None:
             return ()
         return [one for one in (self._session.trouble, self._barrier.trouble) if one]
 
     @property
     def appends_once(self) -> bool:
-        """The position of the last appended event is stored with it."""
+        """Always true: Redis stores the last appended position with the events."""
         return True
 
     def has(self, event: Event) -> bool:
@@ -182,7 +184,7 @@ class RedisSink(Sink):
 
     def _reset(self) -> None:
         if self._session is not None and self.is_leader:
-            # Recovery stores its position after it has left the sink.
+            # Recovery stores its position after it has closed the sink.
             self._positions.receipt = self._session.durable
         self._session = self._appending = self._positions.make_durable = None
         self.is_leader, self.before_send, self.durability = False, None, ""

@@ -1,7 +1,8 @@
-"""A Celery task's row as the message that kombu's Redis transport writes. Pure.
+"""Converts a Celery task row to the message format of kombu's Redis transport.
 
 The row is a prebuilt AMQP message. A service whose broker is Redis adds a ``redis``
-object to it, with the transport options that decide the keys.
+object to it, with the transport options that determine the Redis keys. This module does
+no I/O.
 """
 
 from __future__ import annotations
@@ -40,7 +41,8 @@ class Transport(BaseModel):
     """The ``redis`` object; the defaults are kombu's.
 
     Attributes:
-        bindings: routing key, pattern and queue of what the sender would have declared.
+        bindings: the (routing key, pattern, queue) bindings that the sending service
+            would have declared.
         channel: set for a monitoring event, which is published instead of queued.
 
     """
@@ -67,9 +69,9 @@ class Task:
     """A decoded task row. Raises ValueError, which says what is wrong with the row.
 
     Args:
-        event: has the header of a prebuilt message.
-        database: the one that the relay writes to.
-        prefix: of the keys, for a row that was written for another broker.
+        event: an event with the header of a prebuilt message.
+        database: the number of the Redis database that the relay writes to.
+        prefix: the key prefix to use if the row was written for another broker.
 
     """
 
@@ -98,14 +100,17 @@ class Task:
 
     @property
     def bindings_key(self) -> str:
-        """The set that binds queues to its exchange; empty if it needs none."""
+        """The key of the set of bindings of the task's exchange; empty if unneeded."""
         exchange, transport = self._header.exchange, self._transport
         if not exchange or transport.channel:
             return ""
         return f"{transport.prefix}_kombu.binding.{exchange}"
 
     def commands(self, bindings: Iterable[bytes]) -> list[Command]:
-        """Return what delivers the task, given the members of :attr:`bindings_key`."""
+        """Return the Redis commands that deliver the task.
+
+        ``bindings`` are the members of the set at :attr:`bindings_key`.
+        """
         header, transport = self._header, self._transport
         if transport.channel:
             return [["PUBLISH", transport.prefix + transport.channel, self._message]]

@@ -1,4 +1,4 @@
-"""Finds a relay's newest parked event: a failover may have lost its transaction."""
+"""Finds a relay's newest parked event, to check whether a failover lost its commit."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 async def newest_parked(place: ParkingPlace, relay: str) -> str:
-    """Return the event's position; empty if there is none or access is denied."""
+    """Return the newest parked event's position; empty if none or access is denied."""
     parked: set[EventPosition] = set()
     with suppress(SinkDenied):
         async with place:

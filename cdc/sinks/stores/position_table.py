@@ -31,9 +31,9 @@ class TablePositions(SourceTable, PositionStore):
     """A position store in the source database; see :class:`SourceTable`.
 
     Attributes:
-        pace: every three seconds while events flow. An idle relay waits for 16 MiB of
-            WAL (one segment), so that the few hundred bytes of one write never trigger
-            the next.
+        pace: the position is written every three seconds while events flow. An idle
+            relay waits for 16 MiB of WAL (one segment), so that the few hundred bytes
+            of one write never trigger the next.
 
     """
 
@@ -52,7 +52,7 @@ CREATE TABLE IF NOT EXISTS {} (
     pace = WriteInterval(events_s=3.0, idle_s=3.0, idle_bytes=_IDLE_BYTES)
 
     async def read(self, name: str) -> StoredPosition | None:
-        """Return the last write of the highest term, or None if there is none."""
+        """Return a relay's stored position, or None if there is none."""
         # Relays with different privileges may have tables in different schemas.
         await self._locate("name = %s", name)
         for term, position in await self._ask(_READ, name):
@@ -60,7 +60,7 @@ CREATE TABLE IF NOT EXISTS {} (
         return None
 
     async def write(self, kept: StoredPosition) -> None:
-        """Store a position durably, unless a later term has written one.
+        """Store a position durably, unless a later run of the relay has stored one.
 
         Recreates the table if it was dropped since the last write.
         """
@@ -76,7 +76,10 @@ CREATE TABLE IF NOT EXISTS {} (
         self._has_written = True
 
     async def remove_position(self, name: str) -> None:
-        """Delete a relay's row. Unlike the relay itself, this needs DELETE."""
+        """Delete a relay's row.
+
+        This needs the DELETE privilege, which a running relay does not need.
+        """
         await self._locate("name = %s", name)
         try:
             await self._ask("DELETE FROM {} WHERE name = %s", name)

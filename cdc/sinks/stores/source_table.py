@@ -1,9 +1,10 @@
 """The base class of the tables that hold a sink's state in the source database.
 
 ``cdc init`` creates the tables, and the relay connects on first use. Their contents are
-lost with the database, and restoring a backup rolls them back. Once entered, a table
-therefore writes only to the postmaster that answered first. After a restart or
-failover, the position could otherwise advance past events whose parking was lost.
+lost with the database, and restoring a backup rolls them back. Within one ``async
+with`` block, a store therefore writes only to the postmaster that answered its first
+query. After a restart or failover, the position could otherwise advance past parked
+events that the server has lost.
 """
 
 from __future__ import annotations
@@ -186,7 +187,7 @@ class SourceTable:
         return [f"table {self._place} created"]
 
     async def place(self) -> Place:
-        """Look for the table; :meth:`setup_sql` then refers to the one found."""
+        """Find the table's schema, which :meth:`setup_sql` then uses."""
         try:
             found = await self._find()
             self._exists = bool(found)
@@ -210,7 +211,10 @@ class SourceTable:
         raise NotImplementedError
 
     async def _locate(self, condition: str = "true", *given: object) -> None:
-        """Choose the schema; if several have the table, prefer matching rows."""
+        """Choose the schema that holds the table.
+
+        If several schemas have one, prefer a table with rows that match ``condition``.
+        """
         if len(self._schemas) == 1 or (self._is_located and not given):
             return
         found = await self._query(_SCHEMAS, self._schemas, self.name)
@@ -218,7 +222,8 @@ class SourceTable:
             name for name, exists, usable in found if exists and usable
         )
         if len(tables) > 1:
-            # All relays share the first schema, so its rows are the weakest hint.
+            # Try the first schema last: all relays share it, so its rows are the least
+            # likely to be this relay's.
             for schema in sorted(tables, key=self._schemas[0].__eq__):
                 if await self._query(
                     _HAS_ROWS.format(condition), *given, schema=schema
@@ -279,7 +284,10 @@ class SourceTable:
         return await self._query(query, *given)
 
     async def _change(self, changes: str, *given: object) -> None:
-        """Run WITH queries that write only if ``server.is_same``; else raise."""
+        """Run data-modifying CTEs; raise if the server was restarted or replaced.
+
+        The CTEs must write only if ``server.is_same`` is true.
+        """
         if self._started_us is None:
             await self._query("SELECT")
         ((is_same,),) = await self._ask(_guarded(changes), self._started_us, *given)

@@ -114,7 +114,7 @@ class RecordBatch(Records):
         return reference_of(headers) if headers else ""
 
     def positions(self, indexes: Collection[int]) -> list[str]:
-        """Return the reference of each of these records."""
+        """Return the :func:`reference_of` of the records at these indexes."""
         records = enumerate(MemoryRecords(bytes(self.data)).next_batch() or ())
         return [
             reference_of(record.headers)
@@ -131,15 +131,16 @@ class RecordBatch(Records):
 
 
 class KafkaDelivery:
-    """Completes when all of its record batches are acknowledged.
+    """An awaitable that completes when all its record batches are acknowledged.
 
     It needs no timeout of its own. The sink fails an overdue batch whether or not it is
-    awaited, and waiting for a topic is reported as a trouble, not as a failure.
+    awaited, and waiting for a topic is reported as a delay, not as a failure.
 
     Attributes:
         held: one future for each group of events that waits for its topic; completed
             when the group is sent.
-        sent: the outcomes of the record batches, including those of released events.
+        sent: the outcomes of the record batches, including those of events that first
+            had to wait for their topic.
 
     """
 
@@ -213,7 +214,11 @@ def pack(
 
 
 def _accepted(event: Event, batch: RecordBatch, topic: Topic, max_bytes: int) -> Event:
-    """Return the event that starts a batch, or reject it before it is copied."""
+    """Validate the first event of a batch, before its payload is copied.
+
+    Returns the event, without its auto-detected headers if it only fits without them.
+    Raises RecordRefused if it is too large or names a missing partition.
+    """
     if batch.partition >= topic.partitions:
         raise PartitionMissing(
             f"event {event.event_id} names partition {batch.partition}, but topic"

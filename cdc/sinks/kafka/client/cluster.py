@@ -77,7 +77,7 @@ _SMALLEST_FETCH_BYTES: Final = 16 << 10
 _WAIT_MS: Final = 500
 _PAUSE_S: Final = 0.2
 _WITH_REPLICA: Final = 11
-"""The version from which a fetched partition names a preferred replica."""
+"""The first Fetch response version that has the preferred read replica field."""
 
 
 class KafkaClient:
@@ -113,7 +113,7 @@ class KafkaClient:
         await self.discard()
 
     async def start(self) -> None:
-        """Connect; the error names the server that is at fault."""
+        """Connect to the cluster; on failure, raise an error that names the server."""
         install_log_filter()
         try:
             self._prepare()
@@ -173,7 +173,10 @@ class KafkaClient:
             ) from exc
 
     def _advertised_address_hint(self) -> str:
-        """Point to the advertised addresses if none of them is a bootstrap server."""
+        """Return a hint for when no broker answers.
+
+        It lists the advertised addresses if none of them is a bootstrap server.
+        """
         given = {one.strip() for one in self.settings.bootstrap_servers.split(",")}
         brokers = self.connections.cluster.brokers()
         told = {f"{broker.host}:{broker.port}" for broker in brokers}
@@ -194,9 +197,10 @@ class KafkaClient:
             ) from exc
 
     async def known_brokers(self, topics: Collection[str] = ()) -> list[int]:
-        """Return the live brokers, and those with replicas of these or internal topics.
+        """Return the ids of the live brokers, and of any known to be down.
 
-        Metadata lists a broker that is down only as a replica.
+        Metadata mentions a broker that is down only in replica lists, so this reads
+        those of the given topics, the state topic and Kafka's internal topics.
         """
         names = [*_INTERNAL_TOPICS, self.settings.state_topic, *topics]
         answer = await self.ask(
@@ -223,9 +227,10 @@ class KafkaClient:
     ) -> dict[str, KafkaError]:
         """Create topics; return the controller's response for each, even NoError.
 
-        With ``replicas=0`` they get three, or as many as there are brokers. Only the
-        controller knows all brokers, so this asks for three and steps down. Under
-        ZooKeeper it counts only live ones, hence the lower bound.
+        With ``replicas=0`` the replication factor is three, or the number of brokers if
+        that is lower. Only the controller knows all brokers, so this asks for three
+        replicas and retries with fewer. Under ZooKeeper the controller counts only live
+        brokers, so the factor is never lowered below the number of known brokers.
         """
         fewest = replicas or self.wanted_replicas(await self.known_brokers())
         answers: dict[str, KafkaError] = {}
@@ -271,9 +276,10 @@ class KafkaClient:
         }
 
     async def _controller(self) -> int:
-        """Return the controller or, if that is silent, a broker that answers.
+        """Return the controller's id or, if it does not respond, another broker's.
 
-        With KRaft the metadata names a random broker, and any forwards the request.
+        With KRaft the metadata names a random broker, and any broker forwards the
+        request to the controller.
         """
         connections = self.connections
         await connections.describe([])
@@ -351,7 +357,8 @@ class KafkaClient:
     ) -> AsyncGenerator[list[Any], None]:
         """Yield records up to the high watermark, even past an open transaction.
 
-        Past it, transactional records are skipped, because they may yet be aborted.
+        Past the last stable offset, transactional records are skipped, because they may
+        yet be aborted.
         """
         stable = await self.offset(topic, partition, END, isolation=READ_COMMITTED)
         end = await self.high_watermark(topic, partition)
@@ -369,7 +376,7 @@ class KafkaClient:
         end: int,
         producer_ids: Collection[int] | None = None,
     ) -> AsyncGenerator[list[Any], None]:
-        """Yield records that are in no transaction, optionally of some producers."""
+        """Yield non-transactional records, optionally only those of some producers."""
         while start < end:
             fetch = partial(self._fetch, topic, partition, start, READ_UNCOMMITTED)
             batches: list[Batch]
@@ -396,7 +403,7 @@ class KafkaClient:
 
         Each list is one fetch response: a mebibyte, or one record batch. Progress is
         tracked by the next offset, so markers, aborted records and compacted gaps
-        before the end do not stall it.
+        before the end do not stall the read.
         """
         while start < end:
             fetch = partial(self._fetch, topic, partition, start, READ_COMMITTED)
@@ -423,7 +430,11 @@ class KafkaClient:
     async def _fetch(
         self, topic: str, partition: int, position: int, isolation: int
     ) -> tuple[list[Any], int]:
-        """Return committed records, or uncommitted batches, and the next offset."""
+        """Fetch once; return the data and the next offset.
+
+        The data is a list of records under READ_COMMITTED, and of record batches under
+        READ_UNCOMMITTED.
+        """
         answer = await self._fetched(
             topic, partition, position, isolation, wait_ms=_WAIT_MS
         )
@@ -470,8 +481,9 @@ class KafkaClient:
     ) -> Any:
         """Fetch from one broker within its quota; the caller sets a time limit.
 
-        A broker withholds a response that exceeds the quota. One that is larger than
-        the whole quota window would be withheld every time, so the next is smaller.
+        A broker withholds a response that exceeds the quota. A response larger than the
+        whole quota window would be withheld every time, so each retry asks for fewer
+        bytes.
         """
         while True:
             request = FetchRequest(wait_ms, 1, self._fetch_bytes, isolation, topics)

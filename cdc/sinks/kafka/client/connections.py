@@ -64,7 +64,7 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
 
     Attributes:
         cluster_id: empty where the brokers report none.
-        responsive: id of the broker that last answered a request meant for any.
+        responsive: the id of the broker that last answered :meth:`send_to_any`.
         login_throttle: set while a broker rejects logins as too frequent.
 
     """
@@ -204,7 +204,8 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
     ) -> Any:
         """Refresh the metadata of some topics, and return the response.
 
-        Those that exist are kept current from now on. None is ever auto-created.
+        The topics that exist are included in later background refreshes. Missing topics
+        are never auto-created.
         """
         request = MetadataRequest(list(topics), allow_auto_topic_creation=False)
         response = await self.send_to_any(lambda _: request, limit_s=limit_s)
@@ -246,7 +247,7 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
     async def wait_out_throttle(
         self, node_id: int, group: int = ConnectionGroup.DEFAULT
     ) -> None:
-        """Wait for as long as the last response on a connection demanded (KIP-219)."""
+        """Wait for the throttle time in the connection's last response (KIP-219)."""
         until, key = self._throttled_until, (node_id, group)
         while key in until:
             left_s = until[key] - self._loop.time()
@@ -258,7 +259,10 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
     async def ready(
         self, node_id: int, *, group: int = ConnectionGroup.DEFAULT
     ) -> bool:
-        """Connect to a broker; after True, :meth:`send` writes without suspending."""
+        """Connect to a broker, and return whether that succeeded.
+
+        Once this has returned True, :meth:`send` writes without suspending.
+        """
         key = node_id, group
         if key in self._throttled_until:
             await self.wait_out_throttle(node_id, group)
@@ -269,7 +273,8 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
             self._connecting[key] = connecting = asyncio.create_task(
                 self._get_conn(node_id, group=group), name="connect"
             )
-        # Outlives an impatient caller, so that a slow handshake completes in the end.
+        # The task keeps running if the caller times out, so that a slow handshake
+        # eventually completes.
         await asyncio.wait([connecting])
         if connecting.cancelled() or connecting.result() is None:
             return False
@@ -290,7 +295,7 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
         return is_connected and key not in self._throttled_until
 
     def produce(self, node_id: int, topics: Topics) -> asyncio.Future[Any]:
-        """Write record batches to a broker that was just found ready.
+        """Send record batches to a broker that was just checked to be ready.
 
         The caller must pass the response to :meth:`note_throttle`.
         """
@@ -300,7 +305,7 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
     def note_throttle(
         self, response: Any, node_id: int, group: int = ConnectionGroup.DEFAULT
     ) -> Any:
-        """Record the pause that a response demands, and return the response."""
+        """Record a response's throttle time, and return the response."""
         if throttle_ms := getattr(response, "throttle_time_ms", 0):
             # Capped, so that no wait is unbounded. The broker enforces the rest.
             wait_s = min(throttle_ms, _LONGEST_THROTTLE_MS) / 1000
@@ -311,9 +316,10 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
 async def _first_success(
     attempts: Iterable[Callable[[], Coroutine[Any, Any, Result]]],
 ) -> Result:
-    """Start each attempt once the previous one fails or is slow; return one result.
+    """Return the result of the first attempt that succeeds.
 
-    If all fail, raise the first denial, or else the first error.
+    Each attempt starts when the previous one fails or is slow. If all fail, raise the
+    first SinkDenied, or else the first error.
     """
     waiting = list(attempts)
     running: set[asyncio.Task[Result]] = set()

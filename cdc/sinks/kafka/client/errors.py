@@ -67,7 +67,9 @@ _ACCESS_REMEDIES: Final = {
 }
 
 THROTTLED: Final = frozenset({44, 89})
-"""Event Hubs throttles with POLICY_VIOLATION, which Kafka never returns to Produce."""
+"""Error codes that mean throttling. Azure Event Hubs uses POLICY_VIOLATION (44), which
+Kafka never returns for a Produce request.
+"""
 
 
 _UNAVAILABLE: Final = (
@@ -111,7 +113,10 @@ class TlsFailure(SinkDenied):
 
 
 def is_login_throttled(exc: BaseException) -> bool:
-    """Recognize MSK's limit on IAM logins, which has the code of a wrong password."""
+    """Return whether an error comes from Amazon MSK's rate limit on IAM logins.
+
+    It has the same error code as a wrong password, so only its text identifies it.
+    """
     return (
         isinstance(exc, kafka_errors.SaslAuthenticationFailed)
         and "too many connects" in str(exc).lower()

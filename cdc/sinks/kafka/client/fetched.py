@@ -20,7 +20,10 @@ _CONTROL: Final = 0x20
 
 
 class Batch(NamedTuple):
-    """A record batch in the log. Compaction lowers its count and keeps its offsets."""
+    """A record batch in the log.
+
+    Compaction lowers the batch's record count, but does not change its offset range.
+    """
 
     next_offset: int
     record_count: int
@@ -47,7 +50,8 @@ class Batch(NamedTuple):
 def unaborted_records(data: bytes, start: int) -> tuple[list[Any], int] | None:
     """Return the records and next offset of a fetch without aborted transactions.
 
-    This spares a ConsumerRecord per record. None leaves anything unusual to aiokafka.
+    This fast path avoids creating a ConsumerRecord per record. It returns None for
+    unusual data, which the caller then passes to aiokafka.
     """
     batches, records, following = MemoryRecords(data), [], start
     while (batch := batches.next_batch()) is not None:
@@ -60,7 +64,7 @@ def unaborted_records(data: bytes, start: int) -> tuple[list[Any], int] | None:
 
 
 def batches_in(data: bytes) -> Iterator[Batch]:
-    """Yield the complete record batches; the last one may be cut off."""
+    """Yield the complete record batches, ignoring a truncated one at the end."""
     at = 0
     while at + _HEADER.size <= len(data):
         header = _HEADER.unpack_from(data, at)

@@ -1,8 +1,9 @@
 """Sends a Produce request, versions 3 to 8, on one of aiokafka's connections.
 
-The library's generic encoder copies every record batch eight times, and with its
-decoder dominates the cost of a small request. This relies on the same private parts of
-the connection as ``AIOKafkaConnection.send``; the dependency is pinned accordingly.
+The library's generic encoder copies every record batch eight times, and together with
+the decoder it dominates the cost of a small request. This relies on the same private
+parts of the connection as ``AIOKafkaConnection.send``; the dependency is pinned
+accordingly.
 """
 
 from __future__ import annotations

@@ -49,8 +49,9 @@ _FRAMING_BYTES: Final = 64
 """Upper bound for the fixed fields around each batch of a request."""
 
 _HEADROOM_BYTES: Final = 4096
-"""For a request's header. Also keeps the default limit below that of Event Hubs, which
-closes the connection above 1,046,528 bytes."""
+"""Space reserved for a request's header. It also keeps default-sized requests below the
+limit of Azure Event Hubs, which closes the connection above 1,046,528 bytes.
+"""
 
 _ACKNOWLEDGED: Final = (NoError.errno, kafka_errors.DuplicateSequenceNumber.errno)
 _OUT_OF_SEQUENCE: Final = kafka_errors.OutOfOrderSequenceNumber.errno
@@ -67,7 +68,8 @@ class Producer(KafkaClient):
         before_send: called right before a request is written. If it raises, the
             request's batches fail unsent.
         error_messages: by partition, why its batch is being retried.
-        log_ends: by fenced partition, the lowest offset that a new append can have.
+        log_ends: the last known log end offset of each partition where earlier
+            producers were fenced. A new append cannot have a lower offset.
 
     """
 
@@ -112,7 +114,10 @@ class Producer(KafkaClient):
         self.producer_id, self.epoch = producer_id, epoch
 
     def continue_as(self, other: Producer) -> None:
-        """Share a producer's id and sequence numbers, for topics it does not use."""
+        """Share another producer's id and sequence numbers.
+
+        The two producers must not send to the same topic at the same time.
+        """
         self.take_identity(other.producer_id, other.epoch)
         self._next_sequence = other._next_sequence
         self.log_ends = other.log_ends
@@ -240,10 +245,11 @@ class Producer(KafkaClient):
             asyncio.get_running_loop().call_soon(self.dispatch)
 
     def dispatch(self) -> None:
-        """Give each idle broker the first batch of each of its partitions.
+        """Send each idle broker the first queued batch of each partition it leads.
 
-        Those that exceed ``max_request_bytes`` are first in line for the next request.
-        This follows :meth:`submit` by itself; calling it only saves the wait.
+        Batches that would make a request exceed ``max_request_bytes`` go first in the
+        next request. :meth:`submit` schedules this for the next loop iteration; calling
+        it directly only avoids that delay.
         """
         self._is_dispatch_due = False
         if self.is_stopped or not self._queues:

@@ -58,11 +58,12 @@ class Topic:
     """A topic that exists. Settings that cannot be read are 0 or empty.
 
     Attributes:
-        partitions: their number, including those without a leader.
+        partitions: the number of partitions, including those without a leader.
         limit_bytes: ``max.message.bytes``.
-        age_limit_ms: the greatest age of a record's timestamp: half of the shorter of
-            topic retention and producer expiration. Both count from that timestamp, and
-            an expired producer's retries are appended twice.
+        age_limit_ms: the oldest that a record's timestamp may be: half of the topic's
+            retention or of the broker's producer id expiration, whichever is shorter.
+            Both periods count from the record's timestamp, and a broker cannot
+            deduplicate the retries of an expired producer.
         topic_id: changes when the topic is recreated; empty before Kafka 2.8.
         min_in_sync: ``min.insync.replicas``.
         compression: ``compression.type``.
@@ -142,7 +143,8 @@ class TopicDirectory:
         deadline = clock() + _REQUIRE_LIMIT_S
         missing = list(names)
         while missing:
-            # Only a response proves that a topic is missing, so none is cut short.
+            # Only a response proves that a topic is missing, so a lookup is never
+            # cancelled at the deadline.
             is_last = clock() > deadline
             await self.look_up(missing)
             missing = [name for name in names if self.known(name) is None]
@@ -171,7 +173,7 @@ class TopicDirectory:
         return [self._topics[name] for name in usable if name in self._topics]
 
     async def find(self, names: Collection[str]) -> None:
-        """Look topics up; they count as missing while no broker answers.
+        """Look up topics, treating them as missing while no broker answers.
 
         Raises IllegalTopic. Raises SinkUnavailable only after ``delivery_timeout_s``:
         the brokers may have moved, and a new session starts from the bootstrap servers.
@@ -213,7 +215,8 @@ class TopicDirectory:
     async def _described(self, names: Collection[str]) -> dict[str, bool]:
         """Return whether each topic is writable, omitting those known to be missing.
 
-        A reason can be displayed at any time, so it stays until it is replaced.
+        ``reasons`` can be displayed at any time, so an old entry is kept until there is
+        a new one to replace it.
         """
         answer = await self._client.ask(lambda _: TopicsRequest(names))
         found = {}
@@ -232,7 +235,10 @@ class TopicDirectory:
         return found
 
     def _judge(self, name: str, error: Any, topic: tuple[Any, ...]) -> bool | None:
-        """Record why a topic is unusable. Return if it is usable; None if missing."""
+        """Return whether a topic is usable, or None if it is missing.
+
+        Also records in ``reasons`` why it cannot be used.
+        """
         if error is InvalidTopicError:
             raise IllegalTopic(name, "reported by the broker")
         had_reason = name in self.reasons
@@ -309,7 +315,7 @@ class TopicDirectory:
     async def _configs(
         self, resources_at: Callable[[int], list[Any]], *, is_retry: bool = False
     ) -> dict[str, dict[str, str]]:
-        """Describe resources; not every Kafka-compatible service can."""
+        """Send DescribeConfigs; return nothing if the service does not support it."""
         try:
             answer = await self._client.ask(
                 lambda node_id: DescribeConfigsRequest(resources_at(node_id))
@@ -321,7 +327,8 @@ class TopicDirectory:
                 return {}
             if not isinstance(exc.__cause__, KafkaConnectionError):
                 raise
-            # Some advertise the request, and close the connection when they get it.
+            # Some Kafka-compatible services advertise DescribeConfigs, but close the
+            # connection when they receive it.
             await self._client.track([])
             return {} if is_retry else await self._configs(resources_at, is_retry=True)
         return {

@@ -1,9 +1,10 @@
 """Fences earlier producers of this relay, partition by partition.
 
-Each start takes the next epoch of one producer id. It then begins a transaction on all
-of the relay's partitions and aborts it empty, which leaves a marker in each. After the
-marker, the broker rejects every older epoch (error 47), even in a request that was
-delayed. Events themselves are never sent in a transaction.
+Each time the relay starts, it gets the next epoch of its producer id. It then begins a
+transaction on all of the relay's partitions and aborts it empty, which leaves a
+transaction marker in each partition. After the marker, the broker rejects every older
+epoch (error 47), even in a request that was delayed. Events themselves are never sent
+in a transaction.
 """
 
 from __future__ import annotations
@@ -73,7 +74,7 @@ class Fence:
         self._lock = asyncio.Lock()
 
     async def take_over(self) -> None:
-        """Get the next epoch, so that older ones can begin no transaction."""
+        """Bump the producer epoch, so that older epochs cannot begin a transaction."""
         self._require_support()
         request = InitProducerIdRequest(self.transactional_id, _TRANSACTION_LIMIT_MS)
         answer = await self._ask(request, lambda answer: [answer.error_code])
@@ -90,7 +91,7 @@ class Fence:
             await self._ask(request, lambda answer: [answer.error_code])
 
     def _require_support(self) -> None:
-        """Raise FenceUnsupported, before any request, where the fence does harm.
+        """Raise FenceUnsupported, before any request, if fencing would lose events.
 
         Redpanda keeps a producer's sequence numbers when a transaction raises its epoch
         (``cluster/producer_state.cc``), so it drops the next batches as duplicates.
@@ -105,10 +106,11 @@ class Fence:
         """Ask the coordinator to write a marker to each partition.
 
         Markers are written asynchronously, and a partition without a leader may be
-        skipped, so only the read-back proves the fence.
+        skipped, so a partition is only known to be fenced once its marker has been read
+        back.
 
         Returns the topics that were skipped because we may not write to them. Raises
-        ``InvalidProducerEpoch`` if a later start has taken over.
+        ``InvalidProducerEpoch`` if a later run of the relay has taken over.
         """
         who = self.transactional_id, self.producer_id, self.epoch
         denied: set[str] = set()

@@ -1,4 +1,8 @@
-"""The events that a read-back has found, and which ones remain to be sent."""
+"""Remembers which events are already in Kafka, so that they are not sent again.
+
+They are found by the *read-back*: at startup the relay reads the records that its
+earlier runs wrote after the stored offsets.
+"""
 
 from __future__ import annotations
 
@@ -30,8 +34,8 @@ class PublishedEvents:
     Each event costs a four-byte checksum, so a million events take 4 MB. The commit
     time distinguishes transactions that have the same position before and after a
     restore. The checksum covers the event id, which detects indexes that shifted
-    because the set of published tables changed. Unless the id is a UUID, it also covers
-    key and value, since each table may have a row with id 1.
+    because the set of published tables changed. Unless the id is a UUID, the checksum
+    also covers key and value, since each table may have a row with id 1.
 
     Attributes:
         last: the latest transaction found, as a prefix of ``cdc.position``.
@@ -80,7 +84,11 @@ class PublishedEvents:
             self._newest[stream] = dict(record.headers)["cdc.position"] or b""
 
     def add_late(self, events: Iterable[Event]) -> None:
-        """Note parked events: a successor in the log does not prove their delivery."""
+        """Record parked events that are now being delivered out of order.
+
+        Finding a later event of the same key in the log does not prove that they were
+        delivered.
+        """
         if self and self.incomplete:
             self._late.update(position_of(event.headers) for event in events)
 
@@ -88,8 +96,8 @@ class PublishedEvents:
         """Return whether to send an event. Call it once per event, in order.
 
         A key must not end up with a stale value. An event that compaction has replaced
-        is therefore not resent, and resending one that may have expired also resends
-        its successors.
+        is therefore not resent, and if an event that may have expired is resent, the
+        later events of its key are resent too.
         """
         if (
             event.topic not in self.incomplete
@@ -162,6 +170,6 @@ def _place(event: Published) -> tuple[bytes, int, int]:
 
 
 def _stream_of(topic: str, partition: int, key: bytes) -> bytes:
-    """Identify a key of a partition in constant space."""
+    """Return a fixed-size hash of a topic, partition and key."""
     whole = b"%b %d %b" % (topic.encode(), partition, key)
     return hashlib.blake2b(whole, digest_size=16).digest()

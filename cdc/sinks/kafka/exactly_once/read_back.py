@@ -1,7 +1,9 @@
-"""Reads what earlier producers of this relay wrote, up to the fence's marker.
+"""Reads the records that earlier runs of this relay wrote to Kafka.
 
-Reaching the marker proves both halves of exactly-once delivery: all that they wrote
-before it has been read, and the broker rejects all that they send later.
+Each partition is read up to the transaction marker that fenced the earlier producers
+(see ``fence``). Reaching the marker proves both halves of exactly-once delivery:
+everything those producers wrote has been read, and the broker rejects anything they
+send later.
 """
 
 from __future__ import annotations
@@ -79,7 +81,8 @@ class ReadBack:
         """Read until every marker is found, or for at most ``limit_s``.
 
         ``unread`` has the next offset of each partition. It is updated in place, and
-        finished partitions are removed. Raises Superseded at a later start's marker.
+        finished partitions are removed. Raises Superseded on finding a marker from a
+        later run of the relay.
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limit_s):

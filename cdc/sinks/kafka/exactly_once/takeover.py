@@ -45,8 +45,9 @@ TAKE_OVER_LIMIT_S: Final = 15.0
 """Allows for a transaction coordinator that is moving to another broker."""
 
 _TOUCHES: Final = 2
-"""Markers to write within half of a broker's producer expiration, so that one may be
-missed."""
+"""How many markers to write within half of a broker's producer id expiration. With two,
+the producer id survives if one is missed.
+"""
 
 _OPEN_TRANSACTION_RETRY_S: Final = 10.0
 """Retry this soon if a transaction may have been left open. After a minute the broker
@@ -72,8 +73,8 @@ class ExactlyOnce:
         positions: has read the relay's position, and stores the offsets with it.
 
     Attributes:
-        offsets: where the next start begins its read-back.
-        reasons: by topic, why it is not covered yet.
+        offsets: where the relay's next run will start reading back.
+        reasons: by topic, why it is not yet fenced and read back.
         unreadable: topics that cannot be read back, and so are at-least-once.
         on_truncated: called with the topics that have lost acknowledged records.
 
@@ -217,8 +218,8 @@ class ExactlyOnce:
     def _obstacle(self, place: TopicPartition) -> str:
         """Return why a partition cannot accept a marker now; empty if it can.
 
-        A transaction that waited for it would block every other topic, and every later
-        start of this relay.
+        A transaction stuck on that partition would block the fencing of every other
+        topic, and every later run of this relay.
         """
         known = self._producer.connections.partitions(place.topic).get(place.partition)
         if known is None:
@@ -236,10 +237,11 @@ class ExactlyOnce:
     async def _starts(
         self, topics: Collection[Topic], wanted: Mapping[str, int]
     ) -> dict[TopicPartition, int]:
-        """Return the read-back offset of each partition that is not covered.
+        """Return where to start reading each partition that is not yet read back.
 
-        A partition's offset is stored before its first event is sent. One without a
-        stored offset therefore has no event of this relay, and starts at its end.
+        A partition's offset is stored before its first event is sent. A partition
+        without a stored offset therefore holds no event from this relay, and is read
+        from its current end.
         """
         ids = {topic.name: topic.topic_id for topic in topics if topic.name in wanted}
         # A recreated topic may have fewer partitions.
@@ -334,7 +336,7 @@ class ExactlyOnce:
             self._published.add_late(batch.events)
 
     def unsent(self, topic: Topic, events: Sequence[Event]) -> Sequence[Event]:
-        """Return the events that no earlier start has delivered."""
+        """Return the events that no earlier run of the relay has delivered."""
         published = self._published
         if published and self.offsets.position > published.last:
             published.clear()  # the position has passed all that was read back

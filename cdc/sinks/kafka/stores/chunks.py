@@ -56,8 +56,9 @@ def owner_of(key: bytes) -> bytes:
 def manifest_in(value: bytes | None) -> Manifest | None:
     """Parse a record's value as a manifest; return None if it is not one.
 
-    A manifest of an unknown version also gives None. Only the relay that owns it then
-    stops, at a document of unknown version; other relays that share the topic continue.
+    A manifest of an unknown version also gives None. The record is then treated as a
+    document of unknown version, which stops only the relay that owns it. Other relays
+    that share the topic continue.
     """
     if value is None or not value.startswith(_MANIFEST):
         return None

@@ -29,8 +29,9 @@ if TYPE_CHECKING:
 PARTITION: Final = 0
 CONFIGS: Final = {
     CLEANUP: "compact",
-    # Each start reads the whole topic, so compact it early. Kafka never cleans the
-    # active segment, and by default tolerates a topic that is half stale.
+    # The relay reads the whole topic at startup, so have it compacted early. Kafka
+    # never cleans the active segment, and by default tolerates a topic that is half
+    # stale.
     "segment.bytes": str(16 * 1024 * 1024),
     "segment.ms": str(60 * 60 * 1000),
     "min.cleanable.dirty.ratio": "0.1",
@@ -120,7 +121,7 @@ class CompactedTopic:
     async def check(self) -> list[CheckResult]:
         """Check on separate connections that the topic is writable and compacted.
 
-        Writes only :data:`PROBE`.
+        The only record written is a harmless tombstone, :data:`PROBE`.
         """
         try:
             async with producer_for_checks(self._settings, self._client_id) as producer:

@@ -47,8 +47,9 @@ class KafkaParking(CompactedTopic):
     Args:
         settings: the cluster's settings. The timeouts for events apply here too.
         client_id: shown in the broker's logs and quotas.
-        sibling: another store whose open connection can check whether the topic exists.
-            If it does not, reading needs no connection of its own.
+        sibling: another store whose open connection is used to check whether the
+            parking topic exists. If the topic is missing, reading opens no new
+            connection.
 
     """
 

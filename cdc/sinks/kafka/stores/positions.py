@@ -2,8 +2,10 @@
 
 The topic has one partition, which any number of relays can share. A record's key is
 ``{name}#{term}``, with the term padded to ten digits, and its value is the position
-document. The highest term wins. A relay that was replaced without noticing writes under
-a lower term, so its records have no effect, however late they arrive.
+document. The *term* is a number that increases each time the relay starts, like a
+leader epoch, and the position with the highest term wins. A relay that was replaced
+without noticing writes under a lower term, so its records have no effect, however late
+they arrive.
 
 The offsets from which the next run reads back (``published_offsets``) are stored in the
 same topic, under the relay's name followed by a NUL.
@@ -58,10 +60,10 @@ class KafkaPositions(CompactedTopic):
         client_id: shown in the broker's logs and quotas.
 
     Attributes:
-        pace: ten times a second while events flow, because events after the stored
-            position are resent after a crash, and a 500-byte record is cheap. Once a
-            second while there is only unrelated WAL, when a write merely frees disk
-            space.
+        pace: the position is written ten times a second while events flow, because
+            events after the stored position are resent after a crash, and a 500-byte
+            record is cheap. While only other tables generate WAL, a write merely lets
+            Postgres free disk space, so it happens once a second.
         offsets: loaded by :meth:`read`, and written along with later positions.
 
     """
@@ -82,7 +84,7 @@ class KafkaPositions(CompactedTopic):
         self.offsets = PublishedOffsets()
 
     async def read(self, name: str) -> StoredPosition | None:
-        """Return the last write of the highest term, or None if there is none.
+        """Return the latest position of a relay's latest run; None if there is none.
 
         Raises RequirementMissing if the topic does not exist.
         """
@@ -99,7 +101,8 @@ class KafkaPositions(CompactedTopic):
     async def newest_published(self) -> str:
         """Return the greatest ``cdc.position`` past the stored offsets; empty for none.
 
-        Call it after :meth:`read`. Parked events count; unreadable topics do not.
+        Call it after :meth:`read`. Parked events are included, and topics that we may
+        not read are skipped.
         """
         parking = KafkaParking(self._settings, self._client_id, self)
         newest = await newest_parked(parking, self._latest[0])
@@ -122,7 +125,7 @@ class KafkaPositions(CompactedTopic):
         return newest
 
     async def write(self, kept: StoredPosition) -> None:
-        """Store a position durably, and write tombstones for the older terms.
+        """Store a position durably, and delete those of the relay's earlier runs.
 
         Raises RequirementMissing if the topic does not exist.
         """
@@ -132,7 +135,8 @@ class KafkaPositions(CompactedTopic):
                 await self._read(producer, kept.name)
             self._latest = kept[:2]
             known = self._keys[kept.name]
-            # The new position comes first in the batch, so that there always is one.
+            # Put the new position before the tombstones, so that the topic always holds
+            # a position.
             position = _key(kept.name, kept.term), kept.document
             records = [position, *self._due_offsets(kept)]
             older = sorted(key for key, term in known.items() if term < kept.term)
@@ -143,7 +147,7 @@ class KafkaPositions(CompactedTopic):
                 del known[key]
 
     async def remove_position(self, name: str) -> None:
-        """Write tombstones for a relay's positions and offsets, oldest term first."""
+        """Write tombstones for a relay's positions and offsets, earliest run first."""
         async with self._lock:
             producer = await self._ready()
             await self._read(producer, name)
@@ -158,7 +162,8 @@ class KafkaPositions(CompactedTopic):
             return []
         self.offsets.stored(transaction_of(*end_of(kept.document)).encode())
         now = time.monotonic()
-        # Stale offsets are harmless. A stale topic id would hide a loss, or repeat it.
+        # Stale offsets are harmless. A stale topic id would hide the loss of a topic,
+        # or report it twice.
         topic_ids = self.offsets.topic_ids
         is_same = (kept.term, topic_ids) == (self._offsets_term, self._stored_topic_ids)
         if is_same and now < self._offsets_due_at:
@@ -170,7 +175,7 @@ class KafkaPositions(CompactedTopic):
         return [(_key(kept.name, kept.term, _OFFSETS), document)]
 
     async def write_offsets(self, offsets: PublishedOffsets) -> None:
-        """Replace the offsets, and store them at once under the latest term."""
+        """Replace the read-back offsets, and write them to the topic immediately."""
         self.offsets = offsets
         async with self._lock:
             producer = await self._ready()

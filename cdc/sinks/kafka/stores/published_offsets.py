@@ -1,7 +1,9 @@
-"""The offset in each partition at which the next start begins its read-back.
+"""The offset in each partition from which the relay's next run reads back.
 
-All of the relay's records before it are acknowledged, and precede the stored position.
-Offsets are stored less often than the position; stale ones only lengthen the read-back.
+At startup the relay reads its own recent records, to avoid sending them again. All of
+its records before these offsets are acknowledged and precede the stored position, so
+they need not be read. Offsets are stored less often than the position; stale offsets
+only make the next run read more.
 """
 
 from __future__ import annotations
@@ -46,9 +48,10 @@ class PublishedOffsets:
     Attributes:
         topics: the stored offsets, by topic.
         producer_ids: the ids that have published, oldest first.
-        topic_ids: of the topics that were published to, under either guarantee.
+        topic_ids: the Kafka topic id of each topic that was published to, under
+            exactly-once or at-least-once delivery.
         sent: the latest transaction with an event that was sent or read back.
-        position: all transactions before it are stored.
+        position: the stored position; all transactions before it are delivered.
 
     """
 
@@ -99,11 +102,12 @@ class PublishedOffsets:
         self._acknowledged[topic][partition] = next_offset
 
     def stored(self, position: bytes) -> None:
-        """Advance the offsets, now that all transactions before a position are stored.
+        """Advance the read-back offsets, now that ``position`` is being stored.
 
-        A sample of offsets is used only once the position has passed everything that
-        was sent or read back when it was taken. After partitions are added, an event
-        that is still to be redelivered can precede acknowledged ones.
+        The acknowledged offsets are sampled, and a sample is used only once the
+        position has passed every event that had been sent or read back when the sample
+        was taken. The delay is needed because, after partitions are added, an event
+        that may still be redelivered can lie before acknowledged ones.
         """
         self.position = position
         if position > self.sent:
@@ -142,7 +146,8 @@ def transaction_of(headers: Iterable[tuple[str, bytes | None]]) -> bytes:
 def parse(document: bytes | None) -> PublishedOffsets:
     """Parse a stored record. An unreadable one counts as empty.
 
-    Raises OperatorNeeded for another format version. Early releases wrote none.
+    Raises OperatorNeeded for another format version. Early releases wrote no version
+    field.
     """
     if document is None:
         return PublishedOffsets()

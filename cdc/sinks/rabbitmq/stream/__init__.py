@@ -1,4 +1,4 @@
-"""Publishes over RabbitMQ's stream protocol, whose broker drops duplicates.
+"""Publishes to a RabbitMQ stream, where the broker discards duplicates.
 
 Start at ``sink``.
 """

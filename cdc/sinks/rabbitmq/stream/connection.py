@@ -1,4 +1,4 @@
-"""A connection to RabbitMQ by its stream protocol."""
+"""A connection to RabbitMQ that uses the stream protocol."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ _RESPONSE_HEADER: Final = struct.Struct(">IH")
 _TUNE: Final = struct.Struct(">II")
 _SHORT: Final = struct.Struct(">H")
 _UNSOLICITED: Final = 0
-"""The number under which unsolicited frames are awaited."""
+"""The correlation id used to wait for a frame that is not a response to a request."""
 
 
 class Refused(Exception):
     """The broker refused a request.
 
     Attributes:
-        code: why.
+        code: the response's status code.
 
     """
 

@@ -4,8 +4,10 @@ The broker remembers each publisher's last publishing id, and discards messages 
 is not higher. An event's id is derived from its position, so a resent event has the
 same one.
 
-A publisher's name depends on the Postgres history and start, and on the outbox tables.
-Positions can recur after a restore or a promotion, or with another table.
+A publisher's name is derived from the Postgres server's identity, timeline and start
+time, and from the outbox tables. If any of these changes, deduplication must start
+afresh: the same position can belong to a different event after a restore or a
+promotion, or with another table.
 """
 
 from __future__ import annotations
@@ -122,7 +124,7 @@ class StreamSink(BrokerSink):
         self.is_leader = False
 
     async def publish(self, batch: EventBatch) -> Awaitable[None]:
-        """Accept a batch; the relay's window bounds what may wait here."""
+        """Send a batch. Only the relay limits how many events are unconfirmed."""
         if self._broken is not None:
             raise self._broken
         delivery, refused = BatchDelivery(), None
@@ -155,7 +157,7 @@ class StreamSink(BrokerSink):
 
     @property
     def appends_once(self) -> bool:
-        """The broker discards duplicates."""
+        """Always true, because the broker discards duplicates."""
         return True
 
     @property
@@ -190,7 +192,10 @@ class StreamSink(BrokerSink):
         return [f"stream {self._stream} created"]
 
     async def _exists(self, connection: StreamConnection) -> bool:
-        """Look for the stream: creating it fails if it exists with other arguments."""
+        """Return whether the stream exists.
+
+        Simply creating it would fail if it exists with other arguments.
+        """
         try:
             await self._declare(connection, 0, "")
         except RequirementMissing:
@@ -229,14 +234,20 @@ class StreamSink(BrokerSink):
             raise
 
     async def _open_stream(self) -> None:
-        """Declare the unnamed publisher, and report confirmed events that are gone."""
+        """Declare a publisher with an empty name, and check for lost events.
+
+        A loss is reported if the stream lacks events that the broker confirmed on an
+        earlier connection.
+        """
         try:
             await self._publisher("")
         except RequirementMissing:
             if self._confirmed:
                 self._report_loss()
             raise
-        with suppress(Refused):  # the query needs the read permission, unlike the relay
+        with suppress(
+            Refused
+        ):  # The query needs the read permission, which the relay may not have.
             for name in filter(None, self._confirmed):
                 query = text(name) + text(self._stream)
                 last = await self._connection.ask(Command.QUERY_SEQUENCE, query)
@@ -251,8 +262,9 @@ class StreamSink(BrokerSink):
     async def _number(self, event: Event, *, is_late: bool) -> tuple[int, int]:
         """Return an event's publisher and publishing id.
 
-        Late events and those without a position cannot be deduplicated by id, so they
-        use an unnamed publisher, whose ids the broker does not compare.
+        Events that are sent out of order, such as parked ones, and events without a
+        position cannot be deduplicated by id. They use a publisher with an empty name,
+        for which the broker does not deduplicate.
         """
         found = None
         if self.is_leader and not is_late:
@@ -330,7 +342,8 @@ class StreamSink(BrokerSink):
 
     def _send(self, runs: Sequence[tuple[int, list[tuple[int, bytes]]]]) -> None:
         if self._broken is not None:
-            # It broke while a publisher was being declared, before these were pending.
+            # The connection failed while a publisher was being declared, before these
+            # messages were pending, so their delivery has not been failed yet.
             self._fail(self._broken)
             return
         if not runs:
