@@ -3,6 +3,9 @@
 Each class declares its handling (``retryable``, ``exit_code``), a short ``kind`` for
 metrics and logs, and the operator's next step (``hint``). A message is one line that
 says what is wrong and where, and never contains a payload or a secret.
+
+A *session* is one attempt to connect and stream. After an error that is retryable, the
+supervisor starts a new session.
 """
 
 from __future__ import annotations
@@ -58,6 +61,9 @@ class Disposition(enum.Enum):
 
 class CdcError(Exception):
     """Something the relay cannot go on with.
+
+    The base class of the relay's errors. An error that is raised without a message uses
+    the first line of its class's docstring.
 
     Attributes:
         section: the anchor in docs/runbook.md that elaborates on the hint.
@@ -122,7 +128,10 @@ class PollMismatch(OperatorNeeded):
 
 
 class FirstStart(CdcError):
-    """There is no slot yet; it is to be made with a snapshot of the rows there are."""
+    """There is no slot yet; it is to be made with a snapshot of the rows there are.
+
+    It tells the supervisor to create the slot and publish the existing rows.
+    """
 
     kind = "first_start"
     section = "something-that-the-relay-needs-is-missing"

@@ -30,7 +30,7 @@ _LATENCY_BUCKETS_S = (
 
 
 class Halt(NamedTuple):
-    """Why a relay is not reading its source, and since when on the monotonic clock."""
+    """Why a relay is not reading its source, and the monotonic time it stopped."""
 
     state: State
     since_s: float
@@ -41,7 +41,8 @@ class RelayMetrics:
 
     Attributes:
         registry: the registry that the HTTP endpoint serves.
-        window: the streaming session's in-flight window; None between sessions.
+        window: tracks the unacknowledged batches; None while the relay is not
+            streaming.
         halt: set from a failure until the relay streams or stands by again.
         oldest_unread_at_s: the commit time of the first event that waits in the slot.
 
@@ -202,7 +203,7 @@ class RelayMetrics:
         self._outage.set(lasted_ms / _MS)
 
     def show_deleted_rows(self, loss: DeletedRows | None) -> None:
-        """Show the rows that polling has lost recently; None for none."""
+        """Report the rows that were deleted before a poll saw them; None clears it."""
         self.deleted_rows = loss
         self._deleted_rows.set(loss.rows if loss else 0)
 
@@ -219,8 +220,8 @@ class RelayMetrics:
     def oldest_unacked_s(self) -> float:
         """Return the age of the oldest unacknowledged commit in seconds, 0 if none.
 
-        It keeps counting between two sessions, when the source's watch also reports
-        the events that the relay has not read.
+        The age keeps growing while the relay is disconnected. It then also covers the
+        events that the relay has not read yet, which the source's monitor reports.
         """
         since_s = self._left_since_s
         if since_s is None and self.window and self.window.oldest:
@@ -232,7 +233,7 @@ class RelayMetrics:
         return max(ages_s)
 
     def detach_window(self) -> None:
-        """Drop an ended session's window, but remember its oldest unacked commit."""
+        """Stop tracking a closed stream's batches, but keep the oldest commit time."""
         if self._left_since_s is None and self.window and self.window.oldest:
             self._left_since_s = self.window.oldest.committed_at_s
         self.window = None
@@ -240,12 +241,13 @@ class RelayMetrics:
     def oldest_unacknowledged_s(self) -> float:
         """Return how long ago the oldest unacknowledged batch was sent; 0 if none.
 
-        The commit's age would not do, because every commit is old during a catch-up.
+        This is used instead of the commit's age to detect a stalled sink, because every
+        commit is old during a catch-up.
         """
         oldest = self.window and self.window.oldest
         return time.monotonic() - oldest.sent_at if oldest else 0.0
 
     def window_full_s(self) -> float:
-        """Return how long the window has been full; 0 while there is room."""
+        """Return how long backpressure has paused reading; 0 if it is not paused."""
         since = self.window and self.window.full_since
         return time.monotonic() - since if since else 0.0

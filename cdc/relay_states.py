@@ -29,7 +29,7 @@ class State(enum.StrEnum):
     POSITION_MISMATCH = "position_mismatch"
     """The slot or server contradicts the stored position; an operator must decide."""
     PARKED = "parked"
-    """An operator has to decide about something else."""
+    """The relay is paused for another reason that needs an operator's decision."""
     STOPPED = "stopped"
 
 

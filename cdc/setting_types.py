@@ -193,7 +193,7 @@ def _with_unit(parse: Callable[[str], float], wanted: str) -> BeforeValidator:
 
 
 def parse_age(text: str) -> float:
-    """Return the seconds for which rows are kept; raise ValueError if ambiguous."""
+    """Parse a retention period as seconds; raise ValueError if it is ambiguous."""
     return parse_seconds(_no_months(text))
 
 
@@ -219,7 +219,7 @@ def _joined(value: Any) -> Any:
 
 
 def _choice(value: Any, choices: Iterable[str]) -> Any:
-    """Return the choice that a value spells in any case, else the value itself."""
+    """Return the choice that matches a value, ignoring case, or else the value."""
     text = {True: "on", False: "off"}[value] if isinstance(value, bool) else str(value)
     spellings = {one.lower().replace("-", "_"): one for one in choices}
     return spellings.get(text.strip().lower().replace("-", "_"), value)

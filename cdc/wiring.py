@@ -102,7 +102,7 @@ def relay_of(settings: Settings) -> RelayConfig:
 
 
 def _column_settings(settings: Settings, mapping: EventMapping) -> dict[str, str]:
-    """Return, by required column, the setting that names it."""
+    """Return the setting that names each required column, by column name."""
     # The aggregate type comes last: it is only required if a template uses it.
     roles = sorted(
         type(settings.outbox.columns).model_fields, key="aggregate_type".__eq__

@@ -1,8 +1,8 @@
 """Raises and clears alarms from successive readings, with hysteresis.
 
-Each change is reported once. A failed reading raises an alarm of its own, and existing
-alarms stay active until a reading shows that they are resolved. ``notify`` sends the
-changes.
+A *reading* is one query of a server's slots. Each change of an alarm is reported once.
+A failed reading raises an alarm of its own, and existing alarms stay active until a
+reading shows that they are resolved. ``notify`` sends the changes.
 """
 
 from __future__ import annotations
@@ -32,7 +32,9 @@ if TYPE_CHECKING:
     from slots.state import Reading, Slot
 
 READING_FAILED: Final = Threshold(0.0, 5 * MINUTE_S)
-"""One failure may be a restart or a dropped connection; five minutes is an outage."""
+"""How long readings may fail before a warning and a critical alarm. One failure may be
+a restart or a dropped connection; five minutes is an outage.
+"""
 
 _ONE_OFF_ALARM_S: Final = 1 * HOUR_S
 """How long the alarm for a one-off event, such as a dropped slot, stays active."""
@@ -154,7 +156,7 @@ class Alarms:
     def report(
         self, name: str, findings: Collection[Finding], now: datetime
     ) -> tuple[Change, ...]:
-        """Replace the findings of a consumer without a slot; return the changes."""
+        """Set the findings of a consumer that has no slot; return the alarm changes."""
         return self._update({(name, one.kind): (one, None) for one in findings}, now)
 
     def _update(

@@ -37,7 +37,9 @@ _HEAD_LIMIT_BYTES: Final = 8 << 10
 _HEAD_LIMIT_S: Final = 5.0
 _WRITE_LIMIT_S: Final = 10.0
 _CONNECTION_LIMIT: Final = 128
-"""Beyond this the oldest connection is closed, so idle ones cannot block a probe."""
+"""Beyond this many connections the oldest is closed, so that idle connections cannot
+block a health check.
+"""
 
 _PORT_LIMIT: Final = 1 << 16
 _REQUEST: Final = re.compile(rb"(\S+) ([^\s?]*)(?:\?\S*)? HTTP/1\.\S*\r\n")

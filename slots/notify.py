@@ -31,7 +31,9 @@ if TYPE_CHECKING:
     from slots.alarms import Change
 
 QUEUE_LIMIT: Final = 100
-"""Further changes are dropped and counted, because the webhook is evidently down."""
+"""The most alarm changes to queue. Further ones are dropped and counted, because the
+webhook is evidently down.
+"""
 
 RETRY_DELAYS_S: Final = (1.0, 5.0, 15.0)
 TIMEOUT_S: Final = 5.0

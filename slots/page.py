@@ -165,7 +165,7 @@ class Page:
 def slots_page(
     view: View | None, limits: Limits, names: Collection[str], server: str
 ) -> Page:
-    """Return a watch's page: how many slots need attention, then each slot."""
+    """Return the status page: how many slots need attention, then each slot."""
     sections = slot_sections(view, limits, names)
     alarms = () if view is None else view.alarms
     level = max((one.level for one in alarms), default=Level.OK)
@@ -214,7 +214,7 @@ def slot_sections(
 
 
 def advice_of(alarms: Iterable[Alarm]) -> list[Advice]:
-    """Return advice in the alarms' order, merging those with one slot and remedy."""
+    """Return advice for the alarms in order, merged if slot and remedy are equal."""
     alike: dict[tuple[str, str], list[Alarm]] = {}
     for alarm in alarms:
         alike.setdefault((alarm.slot_name, alarm.remedy), []).append(alarm)

@@ -23,8 +23,8 @@ _STDOUT: Final = 1
 _STREAMS: Final = (("stdin", "r"), ("stdout", "w"), ("stderr", "w"))
 
 # Each of our processes serves its own metrics. An application that shares its
-# environment with us may set this, which would put prometheus_client in multiprocess
-# mode.
+# environment with us may set this variable, which would put prometheus_client in
+# multiprocess mode.
 os.environ.pop("PROMETHEUS_MULTIPROC_DIR", None)
 
 

@@ -1,6 +1,7 @@
-"""Reads ``cdc.toml`` and ``.env`` as editors and shells save them, for both commands.
+"""Reads ``cdc.toml`` and ``.env`` for the ``cdc`` and ``slots`` commands.
 
-Messages never quote a value, which may be a secret.
+It accepts the encodings and line endings that editors and shells produce. Messages
+never quote a value, which may be a secret.
 """
 
 from __future__ import annotations
@@ -123,7 +124,8 @@ def key_name(key: str) -> str:
 def read_toml(path: Path, leaves: Collection[str] = ()) -> dict[str, Any]:
     """Return the values of a TOML file by variable name; an absent file has none.
 
-    A table that ``leaves`` names is one value, and its keys keep their case.
+    A table whose variable name is in ``leaves`` is returned as one value, and its keys
+    keep their case.
     """
     text = "" if _is_absent(path) else read_text(path)
     try:

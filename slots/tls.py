@@ -18,7 +18,10 @@ _WRONG_HOST: Final = (62, 64)
 
 
 class UnusableFile(ValueError):
-    """A certificate or key cannot be loaded. Starts with the setting's name."""
+    """A certificate or key cannot be loaded.
+
+    The message starts with the name of the setting.
+    """
 
 
 def client_context(

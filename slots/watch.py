@@ -1,6 +1,7 @@
 """Polls a server's slots, updates their metrics, and sends alarm changes.
 
-``cdc run`` runs a watch as a background task, but a watch does not depend on a relay.
+``cdc run`` runs a ``Watch`` as a background task, and ``slots watch`` runs one without
+a relay.
 """
 
 from __future__ import annotations
@@ -101,7 +102,7 @@ class Watch:
             await self.close()
 
     async def take_baseline(self, sample_s: float, *, is_continuous: bool) -> None:
-        """Read once and wait, so that the first poll can already see movement."""
+        """Read once and wait, so that the first poll can already measure rates."""
         self._history = History(is_continuous=is_continuous)
         with suppress(SlotError):  # the poll reports it
             self._history.observe(await self._read())
@@ -137,7 +138,7 @@ class Watch:
         return self.latest
 
     async def stand_down(self) -> None:
-        """Hand over to another watch: clear alarms and metrics without notifying."""
+        """Silently clear alarms and metrics, because another process takes over."""
         await self.close()
         self._alarms, self._history = self._new_alarms(), History()
         self.latest = None

@@ -25,8 +25,9 @@ if TYPE_CHECKING:
 _LIMITS: Final = {"lock_timeout": "5s", "statement_timeout": "60s"}
 _OPTIONS: Final = " ".join(f"-c {name}={value}" for name, value in _LIMITS.items())
 _CONNECT_S: Final = 10
-# PgBouncer's error for the limits above. SET is no substitute, because it would stay in
-# effect on a server connection that other clients share.
+# PgBouncer's error when it is given the timeouts above as startup options. SET is no
+# substitute, because it would stay in effect on a server connection that other clients
+# share.
 _TAKES_NO_LIMITS: Final = "unsupported startup parameter"
 
 

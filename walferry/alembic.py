@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from alembic.autogenerate.api import AutogenContext
 
 _UNMAPPED: Final = ["txid", "seq"]
-# Releases without priorities run hooks in the order of registration.
+# Alembic releases without hook priorities run hooks in registration order.
 _LAST: Final[dict[str, Any]] = (
     {"priority": util.DispatchPriority.LAST}
     if hasattr(util, "DispatchPriority")

@@ -27,7 +27,10 @@ def is_entered_by_thread_pool() -> bool:
 
 
 def is_called_by(modules: tuple[str, ...], *, unless_inside: object) -> bool:
-    """Return whether one of the modules is on the stack, nearer than the function."""
+    """Return whether code from one of ``modules`` is on the call stack.
+
+    The search stops at the function ``unless_inside``, so its callers do not count.
+    """
     boundary = getattr(unless_inside, "__code__", None)
     for module, code in _stack():
         if module.startswith(modules):

@@ -174,7 +174,10 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
         return {_address(self.app.connection_for_write(url)) for url in urls}
 
     def _own_broker(self, task: str, broker: Any) -> tuple[str, str | None]:
-        """Return the broker's kind, and the virtual host that a relay must have."""
+        """Return the broker's type, and the virtual host to record in the row.
+
+        Raises UsageError unless the task is addressed to the app's own broker.
+        """
         driver, *_, virtual_host = address = _address(broker)
         if address not in self._brokers:
             raise UsageError(
@@ -182,7 +185,8 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
                 " only to the app's own broker. To send it directly, outside the"
                 " transaction, pass outbox=False"
             )
-        # A relay for RabbitMQ, of any version, rejects a task for another virtual host.
+        # Every version of the RabbitMQ sink rejects a task for another virtual host, so
+        # a made-up one keeps it from publishing Redis tasks.
         return driver, {"amqp": virtual_host, "redis": "(Redis)"}.get(driver)
 
     def _ends_running_task(self, task_id: str, body: Any) -> bool:
@@ -218,7 +222,7 @@ class _OutboxProducer(Producer):  # type: ignore[misc]
     """A producer that builds messages as usual but declares nothing."""
 
     def maybe_declare(self, entity: object, *_more: object, **_options: object) -> None:
-        """Only note the entity: there is no broker here, and workers declare queues."""
+        """Record the entity without declaring it; workers declare their queues."""
         self.channel.declared.append(entity)
 
 

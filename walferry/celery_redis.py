@@ -1,7 +1,7 @@
 """Describes where kombu's Redis transport would put a message. Does no I/O.
 
 The relay cannot know the service's transport options, and a wrong key would fill a list
-that no worker reads. So each task's row carries them.
+that no worker reads. So each task's row carries those options.
 """
 
 from __future__ import annotations

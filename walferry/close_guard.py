@@ -1,13 +1,15 @@
-"""Keeps ``close()`` from silently discarding tasks and events.
+"""Keeps ``close()`` from silently discarding uncommitted tasks and events.
 
-After a commit, the next query begins a new transaction, and reading ``order.id`` is
-such a query. A task that is sent next joins a transaction that nobody will commit.
-Sending cannot fail and neither can the end of ``tasks_in()``, because the caller may
-still commit or roll back. The loss is only certain when the connection is closed, and
-no driver has an event for that, so a guard replaces ``close`` on the instance.
+After a commit, the next query begins a new transaction, and even reading ``order.id``
+from an ORM object can be such a query. A task that is sent next joins a transaction
+that nobody will commit. Neither sending the task nor leaving ``tasks_in()`` may raise,
+because the caller could still commit or roll back. The loss is only certain when the
+connection is closed. No driver has a hook for that, so a guard replaces ``close`` on
+the connection object.
 
-The guard raises and never commits. A task that follows a commit looks exactly like one
-that precedes a write which the caller then abandons, and that one must not be sent.
+The guard raises, and never commits. It cannot tell a forgotten commit from a task that
+was sent before a write which the caller then abandoned, and such a task must not be
+delivered.
 """
 
 from __future__ import annotations
@@ -67,7 +69,8 @@ class _Guard:
         # A reference cycle would keep a dropped session's connection out of the pool.
         self._connection = weakref.ref(connection)
         self.tables: set[str] = set()
-        # An id, because the exception's traceback refers to the connection.
+        # Only the exception's id is kept, because its traceback refers to the
+        # connection.
         self.handled_error_id: int | None = None
         self.is_installed = "close" not in getattr(connection, "__dict__", ["close"])
         if self.is_installed:
@@ -130,7 +133,7 @@ def watch_row(connection: Any, table: str) -> None:
 
 
 def unwatch(connection: Any) -> None:
-    """Allow the rows written so far to be discarded, as a test's are."""
+    """Allow the rows written so far to be discarded, as they are after a test."""
     if hasattr(connection, "commit") and (guard := _guards.get(_unwrapped(connection))):
         guard.tables.clear()
 
@@ -169,7 +172,10 @@ def watch_request() -> Iterator[None]:
 
 
 def _leave_psycopg2_scope(connection: Any, guard: _Guard) -> None:
-    """Fall back to a later check or a warning: a C type's methods are read-only."""
+    """Check again after the request, or else warn, if outbox rows are uncommitted.
+
+    A psycopg2 connection is a C type, so its ``close`` method cannot be replaced.
+    """
     is_at_risk = complete(connection, guard.would_lose_rows(connection))
     guard.tables.clear()
     if not is_at_risk:
@@ -249,7 +255,7 @@ def _unflushed(connection: Any) -> set[str]:
     return {"outbox" if isinstance(one, PendingRow) else "other" for one in changed}
 
 
-# Importing SQLAlchemy is slow, so a service that has not done so yet is watched from
-# its first session with a guard.
+# Importing SQLAlchemy is slow. If the service has not imported it yet, commits are only
+# tracked from the first session that gets a guard.
 if hasattr(sys.modules.get("sqlalchemy.orm"), "Session"):
     _watch_commits()

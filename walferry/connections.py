@@ -53,7 +53,7 @@ def run(connection: Any, steps: Steps[T], *, autocommit: bool | None = False) ->
         connection: a supported connection or SQLAlchemy session.
         steps: a generator that yields queries and receives their rows.
         autocommit: whether to allow running outside a transaction. None forbids it like
-            False, but the error does not suggest the option.
+            False, but the error message then does not suggest ``autocommit=True``.
 
     Raises:
         NoTransaction: a transaction is required and none is open.

@@ -35,7 +35,7 @@ SELECT (jsonb_populate_record(CAST(NULL AS {table}), jsonb_build_object('payload
         ELSE to_jsonb(CAST(CAST(given AS jsonb) AS text))
     END))).payload
 FROM (VALUES (CAST($5 AS text))) AS parameter (given))"""
-# That function sets the other columns to NULL, which a domain may forbid.
+# jsonb_populate_record() sets the other columns to NULL, which a domain may forbid.
 _HAS_DOMAINS: Final = """
 SELECT bool_or(t.typtype = 'd')
 FROM pg_catalog.pg_attribute JOIN pg_catalog.pg_type AS t ON t.oid = atttypid

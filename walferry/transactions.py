@@ -22,7 +22,10 @@ T = TypeVar("T")
 
 
 class _Library(NamedTuple):
-    """How to begin a transaction. Pools have no ``is_open``, and yield a connection."""
+    """How to begin a transaction in one database library.
+
+    For a pool, ``is_open`` is None and ``begin`` yields a connection.
+    """
 
     begin: Callable[[Any], Any]
     is_open: Callable[[Any], bool] | None = None
@@ -75,7 +78,7 @@ def complete(database: Any, work: Coroutine[Any, Any, T]) -> Any:
 
 
 async def committed(database: Any, steps: Steps[T]) -> T:
-    """Run queries in the caller's open transaction, or else in one that commits.
+    """Run queries in the caller's transaction if one is open, else in a new one.
 
     Leaving an implicit transaction open would turn the caller's later transactions into
     savepoints, which would never be committed.

@@ -67,8 +67,9 @@ LEFT JOIN pg_class AS s ON s.oid = drawn.relid
 LEFT JOIN pg_namespace AS sn ON sn.oid = s.relnamespace
 WHERE c.oid = {_OID} AND c.relkind IN ('r', 'p')
 """  # noqa: S608 - constants only
-# Leaves first: the index of a partitioned table then only attaches theirs. Columns are
-# compared by number because pg_get_indexdef() waits for a lock on the table.
+# Leaf partitions first, so that the partitioned table's index only has to attach their
+# indexes. Columns are compared by number because pg_get_indexdef() waits for a lock on
+# the table.
 _UNINDEXED: Final = f"""
 WITH RECURSIVE tree (relid, depth) AS (
     SELECT {_OID}, 0
@@ -132,9 +133,10 @@ def upgrade_statements(connection: Any, tables: Sequence[str] = (TABLE,)) -> Any
 def planned_statements(
     connection: Any, tables: Sequence[str], new: Sequence[str]
 ) -> Any:
-    """Like :func:`upgrade_statements`, for the time after ``new`` have been created.
+    """Like :func:`upgrade_statements`, assuming that the tables in ``new`` exist.
 
-    Those are names with a schema, and will be default outbox tables.
+    ``new`` holds the schema-qualified names of tables that are about to be created with
+    the default outbox definition.
     """
     return run(connection, _plan(tables, {*map(quoted, new)}), autocommit=True)
 
@@ -147,7 +149,7 @@ def offline_statements(table: str) -> list[str]:
 
 
 def new_table_statement(schema: str | None, name: str) -> str:
-    """Return the statement that completes a table which an ORM has just created."""
+    """Return the ALTER TABLE that adds ``txid`` and ``seq`` to a new ORM table."""
     parts = (part.replace('"', '""') for part in (schema, name) if part)
     table = ".".join(f'"{part}"' for part in parts)
     return (
@@ -183,7 +185,7 @@ def _plan(tables: Sequence[str], new: Collection[str] = ()) -> Steps[list[str]]:
 def _changes(layouts: Sequence[_Layout]) -> Iterator[str]:
     shared = _shared_sequence(layouts)
     if shared and any(layout.sequence != shared for layout in layouts):
-        # No writer may draw a number while the sequences are compared.
+        # No writer may call nextval() while the sequences are compared.
         yield f"LOCK TABLE {', '.join(layout.table for layout in layouts)}"
         yield f"CREATE SEQUENCE IF NOT EXISTS {shared}"
         yield f"GRANT USAGE ON SEQUENCE {shared} TO PUBLIC"
@@ -207,7 +209,7 @@ def _shared_sequence(layouts: Sequence[_Layout]) -> str | None:
 
 
 def _reject_foreign_columns(layout: _Layout, shared: str | None) -> None:
-    """Never change how a column of the application is filled."""
+    """Raise UsageError if the application has its own ``txid`` or ``seq`` column."""
     keeps_sequence = layout.sequence is not None and shared in {None, layout.sequence}
     if layout.txid_type not in {None, "xid8"}:
         column, kind = "txid", layout.txid_type

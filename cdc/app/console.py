@@ -1,7 +1,7 @@
 """Renders the log for a terminal: one sentence per event, with its remedy below.
 
-Pure. An event without a sentence template is rendered from its name and fields. Secrets
-are masked by an earlier processor.
+This module does no I/O. An event without a sentence template is rendered from its name
+and fields. Secrets are masked by an earlier processor.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ STATES: Final[Mapping[str, str]] = {
     "draining": "",
     "stopped": "",
 }
-"""Sentences for the event ``state``; one that is empty is not shown."""
+"""The message for each relay state in a ``state`` log event; empty to hide it."""
 
 _RETRY_SENTENCE: Final = "{reason}; retrying in {retry_in_s}"
 
@@ -97,7 +97,9 @@ SENTENCES: Final[Mapping[str, str]] = {
     "webhook_too_slow": "The webhook at {host} is too slow: an alarm was dropped",
     "webhook_failed": "An alarm could not be sent to {host}: {reason}",
 }
-"""Templates by event name. An event that lacks a field is rendered without one."""
+"""Message templates by log event name. An event that lacks one of its template's fields
+is rendered from its name and fields instead.
+"""
 
 _EXPECTED_AT_FIRST_START: Final = {"position_store_made", "parking_place_made"}
 """Warnings that are expected at a first start, and so are not highlighted."""
@@ -123,7 +125,7 @@ _ERROR_LEVELS: Final = {"error", "critical"}
 
 
 def is_shown(event: object) -> bool:
-    """Tell whether an event is worth a line on a terminal."""
+    """Return whether a log event should be shown on a terminal."""
     if not isinstance(event, dict) or event.get("event") != "state":
         return True
     return STATES.get(str(event.get("state"))) != ""
@@ -212,7 +214,7 @@ def _is_complete(template: str, event: Mapping[str, Any]) -> bool:
 
 
 def is_first_start(event: Mapping[str, Any]) -> bool:
-    """Tell whether a relay has ended because `cdc init` has yet to be run."""
+    """Return whether a log event reports an exit because `cdc init` was never run."""
     # With a stored position, a missing slot has a different exit code.
     facts = [event.get(name) for name in ("event", "kind", "exit_code")]
     return facts == ["giving_up", "SlotMissing", 3]

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuditRequest:
-    """The options of ``cdc audit``; ``state`` makes it incremental."""
+    """The options of ``cdc audit``. With a ``state`` file, the audit is incremental."""
 
     since: Since | None = None
     state: Path | None = None
@@ -45,7 +45,7 @@ class AuditRequest:
 
 
 def probe_of(settings: Settings) -> SourceProbe:
-    """Return the probe for the configured source."""
+    """Return the object that reads the configured source's position and lag."""
     return source_of(settings).probe()
 
 
@@ -56,7 +56,7 @@ async def relay_status(settings: Settings, limit_s: float) -> RelayStatus:
 
 
 async def trace_events(settings: Settings, request: TraceRequest) -> Trace:
-    """Return a finished trace, with the relay's problems if they may explain it."""
+    """Trace events; if any is undelivered, also report the relay's problems."""
     trace = Trace(relay_of(settings), request)
     await trace.run(sink_of(settings), probe_of(settings))
     if trace.has_undelivered and not trace.problems:
@@ -69,7 +69,7 @@ async def audit_outbox(
     request: AuditRequest,
     on_progress: Callable[[str, int, int], None] = lambda *_: None,
 ) -> Report:
-    """Run an audit. The incremental state advances only if it has no findings."""
+    """Run an audit; update the incremental state file only if it has no findings."""
     config, sink = relay_of(settings), sink_of(settings)
     reader = sink.record_reader
     if reader is None:

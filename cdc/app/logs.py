@@ -43,7 +43,7 @@ def set_up_logs(settings: Settings, *, name: str, only_errors: bool = False) -> 
         structlog.contextvars.merge_contextvars,
         structlog.stdlib.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
-        # The plain formatter: others show local variables, and those hold secrets.
+        # Use the plain formatter: others show local variables, which may hold secrets.
         structlog.processors.format_exc_info,
     ]
     final: Any = (
@@ -85,7 +85,7 @@ def set_up_logs(settings: Settings, *, name: str, only_errors: bool = False) -> 
 
 
 class _SecretMask:
-    """Masks secrets in every text of a log event, nested ones too."""
+    """Masks secrets in every string of a log event, including nested values."""
 
     def __init__(self, secrets: list[str]) -> None:
         self._secrets = secrets

@@ -25,7 +25,8 @@ async def prune_once(
     """Delete acknowledged rows older than ``keep_s``; return a result per table.
 
     Raises RequirementMissing if no row is known to be acknowledged, and OperatorNeeded
-    if the server's WAL history may differ from the position's.
+    if the stored position may not apply to this server, for example after a restore or
+    a failover.
     """
     config, sink = relay_of(settings), sink_of(settings)
     try:

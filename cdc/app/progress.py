@@ -88,7 +88,7 @@ class Progress:
 
 
 class Sample(NamedTuple):
-    """What was published in two seconds."""
+    """The throughput and latency of one two-second sampling interval."""
 
     at_s: float
     rate: float

@@ -172,7 +172,10 @@ class Service:
             return code
 
     async def _record_late_stop(self) -> None:
-        """Record the stop if no session has, unless a second signal forces the exit."""
+        """Store why the relay stopped, if its last streaming session has not.
+
+        Skipped if a second signal has forced an immediate exit.
+        """
         self._note_open_term()
         if self._open_term is None or len(self._stop_signals) > 1:
             return
@@ -248,7 +251,8 @@ class Service:
         """Poll the source unless this is a standby; return False during startup."""
         match self.supervisor.state:
             case State.STARTING:
-                # This may become a standby, and only the leader sends alarms.
+                # This process may yet become a standby, and only the leader sends
+                # alarms.
                 return False
             case State.STANDBY:
                 await watch.stand_down()
@@ -257,13 +261,16 @@ class Service:
         return True
 
     def _source_must_exist(self) -> bool:
-        """Tell whether the source must exist: a first snapshot has yet to create it."""
+        """Return whether a missing slot or other source object is an alarm by now.
+
+        It is not during startup, or while a first snapshot has yet to create it.
+        """
         if self._config.first_snapshot:
             return self._has_streamed() or self.supervisor.state in OPERATOR
         return self.supervisor.has_begun
 
     async def _watch(self, stack: AsyncExitStack) -> SourceWatch:
-        """Create the watch over the source; alarms go to log, metrics and webhook."""
+        """Create the source's monitor, with alarms to the log, metrics and webhook."""
         alarms = self._settings.alarms
         sinks: list[AlarmSink] = [AlarmLog()]
         if alarms.notify is not None:
@@ -297,7 +304,8 @@ class Service:
         """Assess the relay from what this process knows, without a query."""
         state, metrics, watch = self.supervisor.state, self._metrics, self._source_watch
         if state is State.STANDBY:
-            # Whatever it remembers from its own time as the leader is out of date.
+            # Whatever this process remembers from its time as the leader is out of
+            # date.
             return assess(Evidence(state=state))
         position = self._session.trusted_position if self._session else None
         now_ms = time.time_ns() // _NS_PER_MS
@@ -366,7 +374,10 @@ class Service:
         return self._sink.appends_once
 
     def screen(self) -> list[str]:
-        """Return the report on a mismatch that needs an operator; empty without one."""
+        """Return the operator's report on a source that mismatches the position.
+
+        The result is empty if the relay has not stopped for such a mismatch.
+        """
         failure = self.supervisor.failure
         if not isinstance(failure, SourceMismatch):
             return []

@@ -79,7 +79,8 @@ def relay_page(  # noqa: PLR0913 - an argument a part
     Args:
         status: the response of /status.
         health: decides the page's level, and which alarms it shows.
-        mismatch: the mismatch that needs an operator, if any.
+        mismatch: the mismatch between the source and the stored position that needs an
+            operator, if any.
         samples: the recent samples, each with its age.
         taken: the events published to each topic.
         view: the source monitor's latest sample.
@@ -160,7 +161,7 @@ def _relay_advice(
 
 def _events(status: Mapping[str, Any], samples: list[tuple[float, Sample]]) -> Section:
     oldest_s, reads = status["oldest_unacked_s"], status["state"] in _READING_STATES
-    # What has not been read has no age yet.
+    # Unless the relay is streaming, older events may exist that it has not read.
     oldest = (
         show_precise_seconds(oldest_s)
         if oldest_s >= 1

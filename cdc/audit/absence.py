@@ -1,4 +1,4 @@
-"""Whether retention or compaction can explain why an event has no record."""
+"""Decides whether retention or compaction can explain an event missing from a sink."""
 
 from __future__ import annotations
 
@@ -16,14 +16,16 @@ if TYPE_CHECKING:
     from cdc.sinks.reader import Cleanup, PartitionStart
 
 CLOCK_MARGIN_MS: Final = 2000
-"""How far a row's time may be ahead of its record's timestamp without evidence."""
+"""The clock skew that is always allowed between a row's time and its record's
+timestamp.
+"""
 
 
 class Absent(NamedTuple):
-    """An event without a record.
+    """An outbox event for which the sink has no record.
 
     Attributes:
-        time_ms: it was not committed earlier; 0 if that is unknown.
+        time_ms: a lower bound on its commit time; 0 if unknown.
         column_ms: the value of its timestamp column, if one is mapped.
 
     """
@@ -35,7 +37,7 @@ class Absent(NamedTuple):
 
 
 class LastOfKey(NamedTuple):
-    """A key's last record in a partition; only streamed records have an ``xid``."""
+    """A key's last record in a partition. ``xid`` is None for a replayed record."""
 
     xid: int | None
     time_ms: int
@@ -46,8 +48,10 @@ class Retention:
     """What the sink may have removed from one topic.
 
     Attributes:
-        has_column_times: record timestamps come from a column, so they need not rise.
-        skew_ms: the most that a row's time was seen to be ahead of its record's.
+        has_column_times: record timestamps come from a column, so they may not increase
+            with the offset.
+        skew_ms: the largest amount by which a row's time was ahead of its record's
+            timestamp.
 
     """
 
@@ -56,7 +60,7 @@ class Retention:
     skew_ms: int = 0
 
     def may_have_expired(self, event: Absent) -> bool:
-        """Return whether retention can have reached the event in its partition."""
+        """Return whether retention may have deleted the event from its partition."""
         time_ms = self._earliest_timestamp(event)
         return time_ms <= self.cleanup.expiry_limit_ms and any(
             start.is_truncated and not self._precedes(start, time_ms)
@@ -89,12 +93,14 @@ class Retention:
         if event.partition_key is None or len(starts) <= 1:
             return starts
         own = self.cleanup.partition_of(event.partition_key, len(starts))
-        # Without an older event, the key's partition may have been added since.
+        # If the key's partition has no older event, it may have been added after this
+        # event was written.
         is_certain = 0 <= own < len(starts) and self._precedes(starts[own], time_ms)
         return [starts[own]] if is_certain else starts
 
     def _may_follow(self, last: LastOfKey, event: Absent) -> bool:
-        # Neither transaction ids nor clocks give the commit order; both must agree.
+        # Neither transaction ids nor clocks give the commit order, so the record counts
+        # as earlier only if both say so.
         has_times = event.time_ms > 0 and not self.has_column_times
         if last.xid is None:
             return not has_times or last.time_ms >= self._earliest_timestamp(event)
@@ -104,10 +110,11 @@ class Retention:
 
 
 class Timeline:
-    """Dates a row without a time by its transaction id.
+    """Estimates the commit time of a row without a timestamp from its xid.
 
-    Each mark is a transaction id and a time before which neither that transaction nor
-    a later one had committed. ``newest`` is a full id at or above all others.
+    Each mark is a transaction id and a time before which neither that transaction nor a
+    later one had committed. ``newest`` is a 64-bit transaction id at or above all
+    others, used to resolve wraparound.
     """
 
     def __init__(self, marks: Iterable[tuple[int, int]], newest: int) -> None:

@@ -18,7 +18,9 @@ RECENT_MS: Final = 3_600_000
 """Rows are recent if they were written within this time before the newest one."""
 
 IDLE_MS: Final = 25 * 3_600_000
-"""An outbox without a row for this long has no recent rows. Audits often run daily."""
+"""Rows older than this are never recent. It is just over a day, because audits often
+run daily.
+"""
 
 OVERDUE_MS: Final = 300_000
 
@@ -36,7 +38,7 @@ _CHECK_SETTINGS: Final = "audit with the relay's settings, before rows are updat
 
 
 def recent_since_ms(newest_ms: int | None, now_ms: int) -> int:
-    """Return the time from which rows are recent, given that of the newest row."""
+    """Return the time from which rows count as recent, given the newest row's time."""
     return max((newest_ms or 0) - RECENT_MS, now_ms - IDLE_MS)
 
 

@@ -1,4 +1,4 @@
-"""The audit's rules: what the records with a row's id prove about that row."""
+"""The audit's rules for judging an outbox row by the sink records with its id."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _UUID: Final = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}", re.IGN
 
 
 class Verdict(enum.StrEnum):
-    """What the audit says about a row; these are its JSON fields and metric labels."""
+    """The audit's result for one row. The values are JSON fields and metric labels."""
 
     VERIFIED = "verified"
     MISSING = "missing"
@@ -53,10 +53,12 @@ class Row(NamedTuple):
         content: hash of topic, id, key, value and type.
         headers: hash of its other headers, or NO_HEADERS.
         stream: hash of topic and key; None without a key.
-        xid: 32 bits, of the transaction that last wrote the row.
-        time_ms: None if the table does not tell.
-        if_absent: its verdict without a record, by what the relay has recorded.
-        may_be_updated: it has no time, and ``xid`` may be that of an update.
+        xid: the 32-bit id of the transaction that last wrote the row.
+        time_ms: a lower bound on its commit time; None if the table has no such time.
+        if_absent: its verdict if the sink has no record of it, based on the relay's
+            stored position and parked events.
+        may_be_updated: the row has no insert time, and ``xid`` may be that of an
+            UPDATE.
         column_ms: the value of its timestamp column, if one is mapped.
 
     """
@@ -77,7 +79,7 @@ class Row(NamedTuple):
 
 
 class Copy(NamedTuple):
-    """A record in the sink, hashed like a row; a replayed one has no ``position``."""
+    """A sink record, reduced to hashes like a row. ``position`` is None if replayed."""
 
     id_hash: int
     content: int
@@ -97,12 +99,13 @@ def judge(
     explain: Callable[[Row], Verdict],
     own_since: str = "",
 ) -> tuple[Verdict, Sequence[Copy]]:
-    """Return a row's verdict, apart from order, and the records that it rests on.
+    """Return a row's verdict, ignoring order, and the records that support it.
 
-    ``rows`` and ``copies`` are all those with its id. Unless that is a UUID, they may
-    belong to another table or relay. Before the position ``own_since`` they may be from
-    another history, too: a lossy failover reissues transaction ids along with numbers.
-    ``explain`` judges a row that the relay has published but that has no record.
+    ``rows`` and ``copies`` are all the outbox rows and sink records with this row's id.
+    Unless the id is a UUID, they may belong to another table or relay. A record with a
+    position before ``own_since`` may also belong to a row that was lost in a failover,
+    after which both transaction ids and serial ids are reused. ``explain`` judges a row
+    that the relay has published but that has no record.
     """
     if len(copies) == 1 and copies[0][:3] == row[:3]:
         return Verdict.VERIFIED, copies
@@ -131,7 +134,10 @@ def judge(
 
 
 def first_copy(row: Row, copies: Sequence[Copy]) -> Copy | None:
-    """Return the record that places a row in its key's order, if that is certain."""
+    """Return the first streamed record of a row; None if that is ambiguous.
+
+    This record determines the row's place in the order of its key.
+    """
     streamed = [one for one in copies if one.position and one.content == row.content]
     if len({(one.position, one.partition) for one in streamed}) != 1:
         return None
@@ -141,9 +147,10 @@ def first_copy(row: Row, copies: Sequence[Copy]) -> Copy | None:
 def overtaken(
     firsts: Iterable[tuple[Row, Copy, str]],
 ) -> Iterator[tuple[Row, Copy, str]]:
-    """Yield the first copies that follow a later event of their key.
+    """Yield the events that were first delivered after a later event of their key.
 
-    They come sorted by key, partition and offset, each with its row and verdict.
+    ``firsts`` holds each event's row, first record and verdict, sorted by key,
+    partition and offset.
     """
     stream, highest = None, ""
     for row, copy, verdict in firsts:

@@ -1,4 +1,8 @@
-"""The audit's local files: incremental state, metrics, and long lists of ids."""
+"""The audit's local files: incremental state, metrics, and long lists of ids.
+
+An incremental audit stores the relay's *horizon*: the transaction id below which every
+event has been published. The next audit starts there.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ _INLINE_IDS: Final = 100
 
 
 def audited_horizon(path: Path, position: Position) -> int | None:
-    """Return where the last incremental audit ended; None means audit everything."""
+    """Return the xid at which the last incremental audit ended; None to audit all."""
     hint = "name another file with --state, or delete it to audit all rows again"
     try:
         state = json.loads(path.read_bytes())
@@ -98,7 +102,7 @@ def replay_command(ids: Iterator[str], table: str | None) -> str | None:
 
 
 def _write_ids(ids: Iterator[str]) -> tuple[Path, list[str]]:
-    """Write one id per line; also return the ids that a line cannot hold."""
+    """Write one id per line to a file; return it and the ids unfit for a line."""
     unfit, digest = [], hashlib.sha256()
     with tempfile.NamedTemporaryFile(prefix="walferry-missing-", delete=False) as file:
         for event_id in ids:

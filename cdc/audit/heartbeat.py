@@ -68,7 +68,7 @@ _log = structlog.get_logger("cdc.audit")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Heartbeat:
-    """What one relay process reported ``age_s`` ago; the names are those of /status."""
+    """What a relay process reported ``age_s`` ago, with the field names of /status."""
 
     host: str
     pid: int
@@ -117,8 +117,9 @@ async def read_heartbeats(
     connection: Connection, config: RelayConfig
 ) -> list[Heartbeat]:
     """Return the latest heartbeat of each process of this relay."""
-    # A pooler passes sessions on: a heartbeat may be visible only briefly, or outlive
-    # its process. The transaction keeps our own queries from overwriting one.
+    # A pooler shares server sessions among clients, so a heartbeat may be visible only
+    # briefly, or outlive its process. Our transaction pins one session, so that our own
+    # queries do not overwrite a heartbeat.
     is_pooled = config.target.may_be_pooled
     began_at = time.monotonic()
     deadline = began_at + is_pooled * (INTERVAL_S + 4 * _CHANGE_S)
@@ -167,7 +168,8 @@ def _query(prefix: str, status: Mapping[str, Any], secrets: Sequence[str]) -> by
     """Build the query. JSON has no line breaks, so nothing can leave the comment."""
     facts = {name: status[name] for name in _FIELDS}
     reason, remedy = (redacted(facts[name], secrets) for name in ("reason", "remedy"))
-    # Half a command is worse than none.
+    # If the query is too long, shorten the reason. Drop the remedy rather than truncate
+    # it, because a partial command is worse than none.
     for texts in (
         {"reason": reason, "remedy": remedy},
         {"reason": reason[:200], "remedy": remedy},

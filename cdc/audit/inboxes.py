@@ -1,4 +1,4 @@
-"""What the inboxes in a consumer's database know about an event."""
+"""Looks up an event in the inbox tables of a consumer's database."""
 
 from __future__ import annotations
 
@@ -53,7 +53,10 @@ SELECT CASE WHEN {is_parked} THEN 4 ELSE 2 END, consumer,
 
 @dataclass(frozen=True, slots=True)
 class ConsumerState:
-    """``state`` is applied, parked, failed (to be retried) or not_recorded."""
+    """What one consumer has done with an event.
+
+    ``state`` is applied, parked, failed (to be retried) or not_recorded.
+    """
 
     database: str
     consumer: str

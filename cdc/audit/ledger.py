@@ -1,7 +1,8 @@
 """Hashes of rows and records in a temporary SQLite file, so that memory is bounded.
 
-Both sides are appended unindexed. One sort then eliminates the ids that simply match.
-The hash is Python's own: 64 bits, and valid within one process.
+Outbox rows and sink records are appended without an index. A single sort then
+eliminates the ids that have exactly one row and one matching record. The hash is
+Python's built-in 64-bit hash, which is only stable within one process.
 """
 
 from __future__ import annotations
@@ -69,11 +70,11 @@ _copy: Final = partial(tuple.__new__, Copy)
 
 
 class Ledger:
-    """Both sides of one audit.
+    """The outbox rows and the sink records of one audit.
 
     Attributes:
-        topics: the number of each topic that a row maps to.
-        oldest_ms: by topic, the time of its oldest row; 0 if one has none.
+        topics: a number for each topic that a row maps to.
+        oldest_ms: by topic, the time of its oldest row; 0 if any row has no time.
 
     """
 
@@ -222,11 +223,11 @@ class Ledger:
             yield list(group), found
 
     def skews_ms(self) -> dict[int, int]:
-        """Return by topic the most that a row's time is ahead of its record's."""
+        """Return, by topic, how far at most a row's time is ahead of its record's."""
         return dict(self._database.execute(_SKEWS))
 
     def may_be_reordered(self, stream: int | None) -> bool:
-        """Tell whether the order of a key has to be examined."""
+        """Return whether the records of a key may be out of order."""
         return stream is not None and self._suspects[stream % _FILTER_SIZE] > 0
 
     def add_first(self, row: Row, copy: Copy, verdict: str) -> None:
@@ -234,7 +235,7 @@ class Ledger:
         self._insert("firsts", [(*row, *copy, verdict)])
 
     def firsts(self) -> Iterator[tuple[Row, Copy, str]]:
-        """Yield the first records by key, partition and offset."""
+        """Yield each event's first record, sorted by key, partition and offset."""
         query = "SELECT * FROM firsts ORDER BY stream, copy_partition, copy_offset"
         for one in self._database.execute(query):
             yield _row(one[:_ROW_WIDTH]), _copy(one[_ROW_WIDTH:-1]), one[-1]
@@ -255,7 +256,7 @@ class Ledger:
 
 @contextmanager
 def open_ledger() -> Iterator[Ledger]:
-    """Open an empty ledger. Its file has no name, so not even a kill leaves it."""
+    """Open an empty ledger in an unlinked file, which even SIGKILL cannot leak."""
     try:
         with closing(sqlite3.connect("")) as database:
             database.execute("PRAGMA journal_mode = OFF")

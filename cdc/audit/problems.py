@@ -1,4 +1,4 @@
-"""Turns a server's failure into part of the answer, so that the rest is still shown."""
+"""Reports an unreachable server as a problem, so that a command shows the rest."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ __all__ = ["Problem", "losses_of", "reporting"]
 
 
 def losses_of(position: Position) -> list[Problem]:
-    """Return the losses that a position records."""
+    """Return the event losses that are recorded in the relay's stored position."""
     losses = known_losses(position, time.time() * 1000)
     return [Problem(one.text, one.remedy) for one in losses]
 

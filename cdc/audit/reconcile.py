@@ -1,8 +1,9 @@
 """One audit: reconciles the outbox tables with what the sink holds.
 
 The order of the reads makes it safe alongside a running relay: the position, then the
-parked events, the rows, the records, and last the sink's retention. An event that moves
-meanwhile moves to something that is read later.
+parked events, the rows, the records, and last the sink's retention. An event that the
+relay advances during the audit always moves to a place that is read later, so it is not
+missed.
 """
 
 from __future__ import annotations
@@ -45,7 +46,9 @@ if TYPE_CHECKING:
 _PROGRESS_IDS: Final = 10_000
 _LISTED_COPIES: Final = 10
 _READ_MARGIN_MS: Final = 60_000
-"""For row times from a clock that is ahead of Postgres'."""
+"""Start reading this much earlier, in case row times come from a clock that is ahead of
+Postgres'.
+"""
 
 _INCREMENTAL_MARGIN_MS: Final = 200
 _LONG_TRANSACTION_MS: Final = 3_600_000
@@ -53,7 +56,7 @@ _LONG_TRANSACTION_MS: Final = 3_600_000
 
 
 class Reconciliation:
-    """Fills in a report.
+    """Compares rows with records, and fills in a report.
 
     ``limit`` is the number of findings listed per kind. ``on_progress`` gets the name
     of a step, how much of it is done, and its estimated size.
@@ -96,8 +99,9 @@ class Reconciliation:
         starts = self._starts(outcomes, bounds)
         await self._read_records(reader, starts)
         await self._compare()
-        # A row's time may be ahead of its record's. So a finding stands only once its
-        # whole topic is read, allowing for the clock skew that its records show.
+        # A row's time may be ahead of its record's timestamp, so the read may have
+        # started too late. Confirm each finding by reading its whole topic, allowing
+        # for the clock skew that its records show.
         suspects = [self._topics[one] for one in self._suspect_topics]
         if suspects:
             partial = {topic: 0 for topic in suspects if starts[topic]}
@@ -198,7 +202,7 @@ class Reconciliation:
         self._on_progress("comparing", self._report.rows, self._report.rows)
 
     def _explain(self, row: Row) -> Verdict:
-        """Judge a row that the relay has published, as if it had no record."""
+        """Return the verdict that a published row gets if the sink has no record."""
         retention = self._retention[row.topic]
         event = Absent(
             row.xid, self._earliest_ms(row), row.partition_key, row.column_ms

@@ -55,7 +55,7 @@ class Report:
 
     Attributes:
         scope: which rows were audited, in words.
-        tolerated: the faults that the guarantee in force permits, and why.
+        tolerated: the faults that the relay's delivery guarantee permits, and why.
         blind_spots: why the rows that were not checked may hide a loss.
         losses: what the relay knows to be lost, whether or not the rows remain.
         replay: the commands that publish exactly the missing events.
@@ -82,7 +82,10 @@ class Report:
 
     @property
     def result(self) -> str:
-        """``clean`` only if every row is in the sink, and no loss is known."""
+        """The overall result: ``findings``, ``incomplete`` or ``clean``.
+
+        It is ``clean`` only if every row is in the sink, and no loss is known.
+        """
         if self.violations:
             return "findings"
         is_incomplete = self.losses or self._total((*UNCHECKED, *WITHHELD))

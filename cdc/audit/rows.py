@@ -1,4 +1,8 @@
-"""Outbox rows as the events that they should have become, in bounded memory."""
+"""Reads outbox rows and maps them to their expected events, in bounded memory.
+
+A *gap* is a range of transactions whose events the relay may not have streamed, for
+example because the table was not in the publication at the time.
+"""
 
 from __future__ import annotations
 
@@ -56,15 +60,16 @@ SELECT x::text::int8 FROM pg_catalog.pg_snapshot_xip(pg_catalog.pg_current_snaps
 
 
 class TableRow(NamedTuple):
-    """One row.
+    """One outbox row, with what the audit needs to judge it.
 
     Attributes:
         event: None if the row cannot be mapped.
-        xid: the full id of the transaction that last wrote it.
-        time_ms: it was not committed earlier, as far as the table tells.
+        xid: the 64-bit id of the transaction that last wrote the row.
+        time_ms: a lower bound on its commit time; None if unknown.
         if_absent: its verdict if the sink has no record of it.
-        may_be_updated: nothing dates its insert, and ``xid`` may be that of an update.
-        is_unselected: polling has passed it without selecting it.
+        may_be_updated: the time of its INSERT is unknown, and ``xid`` may be that of an
+            UPDATE.
+        is_unselected: the polling source has moved past the row without selecting it.
 
     """
 
@@ -108,7 +113,8 @@ class RowReader:
         ((self._has_updates, self._alterations),) = await connection.rows(
             _CHANGES, {"table": oids[0]}
         )
-        # An update moves the commit time along with xmin, but neither of these columns.
+        # An UPDATE changes a row's xmin and commit timestamp, but not its time column
+        # or its txid and seq columns.
         self._records_inserts = bool(table.time_column or table.traits.is_sequenced)
         if position is not None:
             still_open = {xid for (xid,) in await connection.rows(_OPEN_TRANSACTIONS)}
@@ -154,7 +160,10 @@ class RowReader:
         return tuple.__new__(TableRow, fields)  # half the cost of the constructor
 
     def _time_ms(self, table: OutboxTable) -> sql.Composed:
-        """Return the earliest of a row's times: an update moves its commit time."""
+        """Return SQL for the earlier of a row's commit timestamp and time column.
+
+        The commit timestamp alone is not enough, because an UPDATE changes it.
+        """
         times: list[sql.Composable] = [sql.SQL("'infinity'::timestamptz")]
         if self._selection.tracks_commits:
             times.append(COMMIT_TIME)
@@ -173,7 +182,11 @@ class RowReader:
 def _gap_conditions(
     table: OutboxTable, gaps: Mapping[int, tuple[Gap, ...]], position: Position | None
 ) -> tuple[sql.Composable, sql.Composable]:
-    """Return SQL for rows in a gap: allowing for updates, and by transaction alone."""
+    """Return two SQL conditions for a row being in a gap.
+
+    The first also matches rows of the gap that were updated later. The second goes by
+    transaction id alone.
+    """
     if position is None:
         return sql.SQL("false"), sql.SQL("false")
     dated = {
@@ -188,10 +201,10 @@ def _gap_conditions(
 
 
 def _dated(gap: Gap, column: str | None, position: Position) -> Gap:
-    """Give a closed gap the time of its end, unless its rows supplied a usable one.
+    """Give a closed gap an end time, unless its own rows supplied a usable one.
 
-    Without a time, every later row could be an updated row of the gap. Retention has to
-    assume that; an audit that did so would never report a loss again.
+    Without an end time, any later row could be a row of the gap that was updated.
+    Pruning has to assume that, but an audit that did would never report a loss again.
     """
     samples, latest = position.coverage.samples, gap.latest
     if column is None or gap.end == NO_END or latest == UNCHANGED or not samples:

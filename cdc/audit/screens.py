@@ -133,7 +133,8 @@ def _lag(status: RelayStatus) -> Iterator[str]:
         yield f"{show_bytes(lag.wal_bytes)} of WAL"
     if lag.events is not None:
         yield counted(lag.events, "event")
-    # A relay that retries is not the leader, but knows what waits for it.
+    # A relay that is retrying is not the leader, but knows the age of its oldest
+    # unacknowledged event.
     processes = [status.leader] if status.leader else status.processes or []
     if age_s := lag.age_s or max((p.oldest_unacked_s for p in processes), default=0):
         yield f"oldest unacknowledged event {show_seconds(age_s)}"

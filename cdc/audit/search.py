@@ -1,8 +1,8 @@
 """Bounded searches of a sink for the records of a few events.
 
 A broker's time index only gives a lower bound. After a catch-up it points to the
-relay's fence marker, which is newer than the whole backlog that follows it. So the
-start of a search is found by bisecting offsets.
+transaction marker that the relay writes at startup, whose timestamp is newer than the
+whole backlog that follows it. So the start of a search is found by bisecting offsets.
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ _LOOKAHEAD: Final = 1000
 """Records read after a hit, to find duplicates and neighbouring events."""
 
 _SAMPLE: Final = 25
-"""Records that vote at each step: a retried or replayed event is out of place."""
+"""How many records are compared at each bisection step. The majority decides, because a
+retried or replayed event is out of order.
+"""
 
 
 class Start(NamedTuple):
@@ -62,7 +64,7 @@ class Search:
     other partitions together.
 
     Attributes:
-        records_read: all that were fetched, also for bisection.
+        records_read: the number of records fetched, including those for bisection.
 
     """
 
@@ -93,7 +95,8 @@ class Search:
         likely, others = [], []
         for topic in () if is_found() else topics:
             numbers = await self._reader.partitions(topic, partition_key)
-            # The key points to another partition once partitions have been added.
+            # Try the key's partition first, then the others: adding partitions changes
+            # where a key maps to.
             split = 0 if partition_key is None else 1
             likely += [(topic, number) for number in numbers[:split]]
             others += [(topic, number) for number in numbers[split:]]

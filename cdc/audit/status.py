@@ -1,4 +1,4 @@
-"""A relay's health, from Postgres and the sink; either may be unreachable."""
+"""Reads a relay's health from Postgres and the sink, even if one is unreachable."""
 
 from __future__ import annotations
 
@@ -60,7 +60,11 @@ class RelayStatus:
 
     @property
     def leader(self) -> Heartbeat | None:
-        """The leading process. A frozen predecessor may still claim to stream."""
+        """The heartbeat of the process that is publishing, if any.
+
+        The newest is used, because a frozen predecessor may still claim to be
+        streaming.
+        """
         claims = [one for one in self.processes or () if one.state in _LEADING]
         newest = min(claims, key=lambda one: one.age_s, default=None)
         return newest if self.holder else None
@@ -89,7 +93,7 @@ class RelayStatus:
 
     @property
     def delivery(self) -> str:
-        """The guarantee of the current session, or of the last one."""
+        """The relay's delivery guarantee, now or when it last ran."""
         if self.leader:
             return self.leader.delivery
         if self.position is None or self.position.appends_once is None:
@@ -98,7 +102,7 @@ class RelayStatus:
 
     @property
     def current_stop(self) -> LastStop | None:
-        """The recorded stop, unless a later session has begun."""
+        """The recorded reason for the last stop; None if the relay has run since."""
         position = self.position
         stop = position.last_stop if position else None
         return stop if stop and position and stop.term == position.term else None
@@ -107,7 +111,7 @@ class RelayStatus:
 async def read_status(
     config: RelayConfig, sink: Sink, probe: SourceProbe, limits: Limits, limit_s: float
 ) -> RelayStatus:
-    """Gather the status. A server that fails or exceeds ``limit_s`` is a problem."""
+    """Gather the status, listing a server that fails or times out as a problem."""
     status = RelayStatus(config.name)
     errors: list[Problem] = []
     alarms: Sequence[Finding] = ()

@@ -48,7 +48,9 @@ if TYPE_CHECKING:
 
 NOT_FOUND: Final = "not_found"
 _MARGINS_MS: Final = (1, 10_000)
-"""A record is normally not older than its row; the second search allows for skew."""
+"""How long before a row's time to start searching. A record is normally not older than
+its row; the second margin allows for clock skew.
+"""
 
 _TIME_ORDERED: Final = 7
 _UUID_TIME_SHIFT: Final = 80
@@ -59,8 +61,9 @@ class TraceRequest:
     """Which events to trace: one id, or the ``last`` events of a key.
 
     Attributes:
-        since_ms: where to search the sink; None derives it from the row or the id.
-        topic_prefix: of the topics to search for an event without a row.
+        since_ms: the time from which to search the sink; None derives it from the row
+            or the id.
+        topic_prefix: the prefix of the topics to search if the event has no row.
 
     """
 
@@ -76,7 +79,7 @@ class TraceRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Location:
-    """Where a record is, and for each consumer group whether it has passed it."""
+    """A record's place in the sink, and which consumer groups have read past it."""
 
     topic: str
     partition: int
@@ -108,7 +111,7 @@ class TracedEvent:
 
 
 class Trace:
-    """One trace.
+    """One run of ``cdc trace``, and its results.
 
     Attributes:
         events: the result, oldest first.
@@ -139,7 +142,7 @@ class Trace:
 
     @property
     def has_outcomes(self) -> bool:
-        """Whether the relay's own records could be read."""
+        """Whether the relay's stored position and parked events could be read."""
         return self._outcomes.position is not None
 
     @property
@@ -149,11 +152,14 @@ class Trace:
 
     @property
     def has_undelivered(self) -> bool:
-        """Whether an event is pending or lost, which the relay's health may explain."""
+        """Whether any traced event is pending or missing.
+
+        If so, the relay's health is checked too, because it may show why.
+        """
         return any(one.state in (Outcome.PENDING, NOT_FOUND) for one in self.events)
 
     async def run(self, sink: Sink, probe: SourceProbe) -> None:
-        """Query the relay's records, the tables, the sink and the inboxes."""
+        """Query the relay's stored state, the outbox, the sink and the inboxes."""
         problems, limit_s = self.problems, self.request.limit_s
         async with reporting("the sink", problems, limit_s), remedies_of(sink):
             position = await probe.position(sink.positions)
@@ -261,7 +267,7 @@ class Trace:
         self.records_read = search.records_read
 
     async def _search_pruned(self, search: Search, reader: RecordReader) -> None:
-        """Add the events that only the sink still has, before the others."""
+        """Prepend the events that are in the sink but no longer in the outbox."""
         request = self.request
         topics = sorted({one.topic for one in self.events if one.topic}) or [
             one for one in await reader.topics() if one.startswith(request.topic_prefix)

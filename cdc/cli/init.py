@@ -189,7 +189,7 @@ def _save(
     upgrade: bool,
     yes: bool,
 ) -> Plan:
-    """Have the plan confirmed, save any new settings, and return the plan."""
+    """Ask the user to confirm the plan, save any new settings, and return the plan."""
     from cdc.settings.writing import add_to_file, as_toml
     from cdc.setup.plan import read_plan
     from cdc.wiring import sink_of, target_of
@@ -309,7 +309,8 @@ def _preview(settings: Settings) -> None:
     for result in results:
         if result.status is not Status.OK:
             print_finding(result)
-    # Saved settings are never overwritten, and a slot would start to retain WAL.
+    # Stop before anything is saved: init never overwrites saved settings, and a new
+    # slot would start to retain WAL.
     if checks.rows and all(row.problem for row in checks.rows):
         setting = setting_at_fault(checks.rows[0].problem, settings)
         raise RequirementMissing(

@@ -28,7 +28,9 @@ DryRun: TypeAlias = Annotated[
 ]
 
 _CYCLE_THRESHOLDS: Final = (20_000, 20, 50)
-"""Collect about every 3,000 rows; Python's default of 700 allows fewer than 100."""
+"""Garbage collector thresholds: a collection about every 3,000 rows. With Python's
+default of 700, it would run after fewer than 100.
+"""
 
 
 def print_warning(text: str) -> None:

@@ -1,7 +1,7 @@
 """Starts, stops, kills and restarts a local Postgres server.
 
-Every version runs ``postgres`` directly in the foreground. ``pg_ctl`` would detach the
-process from us.
+``postgres`` is run directly in the foreground, because ``pg_ctl`` would detach it from
+this process.
 """
 
 from __future__ import annotations

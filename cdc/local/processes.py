@@ -66,7 +66,7 @@ class Program:
         self._process.send_signal(number)
 
     def wait_ready(self, is_ready: Callable[[], bool], deadline_s: float) -> None:
-        """Wait until it is ready; raise if it exits or the deadline passes first."""
+        """Wait until the server is ready; raise if it exits or times out first."""
         deadline = time.monotonic() + deadline_s
         while not is_ready():
             if not self.is_running():
@@ -76,7 +76,7 @@ class Program:
             time.sleep(_POLL_S)
 
     def wait_end(self, deadline_s: float) -> None:
-        """Wait until it exits; raise if the deadline passes first."""
+        """Wait until the process exits; raise if the deadline passes first."""
         try:
             self._process.wait(deadline_s)
         except subprocess.TimeoutExpired as exc:

@@ -21,7 +21,7 @@ _DEADLINE_S = 60.0
 
 
 class LocalRedis:
-    """A server on loopback, without a password, whose data lives as long as this does.
+    """A passwordless Redis on loopback whose data lives as long as this object.
 
     Args:
         settings: entries for redis.conf. By default there are no snapshots, and there

@@ -1,4 +1,8 @@
-"""Which columns of an outbox table a configuration uses, and in which role."""
+"""The configured mapping from outbox columns to the parts of an event.
+
+A *role* is the part that a column supplies, such as the id, key or payload. A *layout*
+is a table's list of columns, with their order and types.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,8 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
 AUTO: Final = ("auto",)
-"""As the headers role: use a JSON column named ``headers`` if the table has one."""
+"""A value for ``Columns.headers``: use a JSON column named ``headers`` if there is one.
+"""
 
 _HEADERS: Final = Column("headers", ColumnType.JSON)
 
@@ -76,22 +81,22 @@ class ColumnMapping:
 
     @property
     def schema_route(self) -> Template:
-        """The placeholder in the envelope's schema; empty if it has none."""
+        """The aggregate type placeholder, if the envelope's schema name uses it."""
         is_used = self.envelope and ROUTE in self.encoding.value_schema
         return Template.parse(ROUTE if is_used else "")
 
     @property
     def detects_headers(self) -> bool:
-        """Whether the headers column is optional, and never makes a row invalid."""
+        """Whether the headers column is auto-detected, so cannot invalidate a row."""
         return self.columns.headers == AUTO
 
     @property
     def optional_placeholders(self) -> tuple[str, ...]:
-        """Names in templates that fall back to the name of the table."""
+        """Placeholders that fall back to the table's name if the column is missing."""
         return () if self.columns.aggregate_type else ("aggregatetype",)
 
     def required_columns(self) -> tuple[tuple[str, ...], ...]:
-        """Return groups of names; a table fits when it has one of each group."""
+        """Return groups of column names; a table needs one column from each group."""
         roles = self.columns
         groups = (
             *(roles.id, roles.key, roles.type, roles.payload, self.headers_column(())),
@@ -128,7 +133,8 @@ class ColumnMapping:
     def candidates(self, template: Template, name: str) -> tuple[str, ...]:
         """Return the columns that a placeholder may refer to, first match first.
 
-        A role's default name also stands for the column that is mapped to the role.
+        A default column name, such as ``{aggregateid}``, also refers to whichever
+        column is configured in its place.
         """
         if template is self.topic and self.topic_role:
             return self.topic_role

@@ -114,7 +114,10 @@ def _escape(match: re.Match[bytes]) -> bytes:
 
 
 def _expanded(value: bytes, *, keeps_nulls: bool) -> bytes:
-    """Follow ``table.expand.json.payload``; what has no schema stays a string."""
+    """Embed a JSON object as ``table.expand.json.payload`` does.
+
+    A payload for which Debezium could infer no schema stays a string.
+    """
     if not value.startswith(b"{"):
         return string(value)
     try:

@@ -29,8 +29,8 @@ class Event(NamedTuple):
 
     ``partition_key`` selects the partition. It is the key, the value of a mapped
     partition key column, or an explicit partition number. ``size_bytes`` is an upper
-    bound on the record's size, used for the in-flight window and the broker's size
-    limits.
+    bound on the record's size, used for the relay's limit on unacknowledged data and
+    the broker's size limits.
     """
 
     event_id: str
@@ -44,7 +44,10 @@ class Event(NamedTuple):
 
 
 class ColumnTime(int):
-    """A ``timestamp_ms`` from a timestamp column: kept however late it is published."""
+    """A ``timestamp_ms`` from a timestamp column.
+
+    Unlike a commit time, it is not replaced when the event is published much later.
+    """
 
     __slots__ = ()
 
@@ -99,7 +102,7 @@ class EventBatch:
 
     Attributes:
         events: in commit order, then statement order. A sink never gets an empty list.
-        size_bytes: the batch's share of the in-flight window.
+        size_bytes: what the batch counts toward the limit on unacknowledged data.
         end_lsn: the end of the last transaction that ends in this batch; None if its
             only transaction continues in the next batch.
         position: every event committed before this LSN is in this batch or an earlier
@@ -131,7 +134,7 @@ class EventBatch:
 
 
 def batch_of(events: list[Event]) -> EventBatch:
-    """Build a batch without a position; the events must be all rejected, or none."""
+    """Build a batch without a position. Either all events are rejected, or none is."""
     size_bytes = sum([event.size_bytes for event in events])
     has_refused = bool(events) and not events[0].topic
     return EventBatch(events=events, size_bytes=size_bytes, has_refused=has_refused)

@@ -1,4 +1,7 @@
-"""Converts rows of one table layout to events, with their transaction's headers."""
+"""Converts rows of one table layout to events, with their transaction's headers.
+
+A *layout* is a table's list of columns, with their order and types.
+"""
 
 from __future__ import annotations
 
@@ -169,8 +172,9 @@ class RowMapper:
     def replayed(self, values: Sequence[Value], *, run_id: str, now_ms: int) -> Event:
         """Build the event for a row that was read from the table.
 
-        Its id, type and headers are the same as from the WAL. Its WAL position is
-        unknown, so ``cdc.replay`` replaces the position and transaction headers.
+        The event has the same id, type and headers as if it came from the WAL. The
+        row's WAL position is unknown, so ``cdc.replay`` replaces the position and
+        transaction headers.
 
         Args:
             values: in layout order, in the text format of the WAL stream.
@@ -226,7 +230,8 @@ class RowMapper:
             # len() fails for a NULL or unsent value.
             size = self._length(event_id, key, type_name, value)
         if partition is None:
-            # NULL must not scatter the events of one key over all partitions.
+            # A NULL partition key falls back to the record key, so that the events of
+            # one key stay in one partition.
             partition = key if chosen is None else sent(chosen)
         headers: list[tuple[str, bytes | None]] = [("id", event_id)]
         if self._has_type:

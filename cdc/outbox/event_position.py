@@ -26,7 +26,7 @@ class EventPosition(NamedTuple):
     Attributes:
         epoch: increases whenever ``number`` may start over.
         number: identifies the transaction; its commit LSN with a replication slot.
-        ordinal: of the event within the transaction, from 0.
+        ordinal: the event's index within its transaction, from 0.
 
     """
 
@@ -53,7 +53,7 @@ def transaction_prefix(epoch: int, number: int) -> bytes:
 
 
 def transaction_of(epoch: int, number: int) -> str:
-    """Return what a transaction's positions share; it sorts just before them."""
+    """Return the prefix of a transaction's positions, which sorts just before them."""
     return transaction_prefix(epoch, number)[:-1].decode()
 
 

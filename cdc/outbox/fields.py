@@ -1,4 +1,4 @@
-"""Resolves a mapping against one table layout: where each part of an event comes from.
+"""Finds which of a table's columns supplies each part of an event.
 
 The Python mapper and the compiled core both work from the result, so a new conversion
 needs no C code.
@@ -86,7 +86,7 @@ class HeaderTemplate(NamedTuple):
 
 
 class Binder:
-    """Finds a mapping's columns in one layout; raises ColumnMissing."""
+    """Finds a mapping's columns in one table; raises ColumnMissing if one is absent."""
 
     def __init__(
         self, mapping: ColumnMapping, columns: Sequence[Column], table: TableName
@@ -142,7 +142,10 @@ class Binder:
         )
 
     def _member(self, name: str, template: Template) -> Member:
-        """Bind a member: a lone column keeps its type, any other template is text."""
+        """Build one field of the envelope from its template.
+
+        A template that is a single column keeps that column's type; any other is text.
+        """
         header = self._header(name, template)
         match header.parts:
             case (Field(at, _, convert),) if convert is times.epoch_microseconds:

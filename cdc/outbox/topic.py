@@ -21,7 +21,9 @@ NameRule: TypeAlias = "Callable[[str], str | None]"
 """Returns what is wrong with a name, or None if it is legal."""
 
 DEFAULT_TOPIC: Final = "outbox.event.{aggregatetype}"
-"""In this template, the mapped aggregate type overrides a column ``aggregatetype``."""
+"""In this template, the configured aggregate type column takes precedence over a column
+that is literally named ``aggregatetype``.
+"""
 
 MAX_TOPIC_LENGTH: Final = 249
 _CHARACTERS: Final = re.compile(r"[a-zA-Z0-9._-]+")
@@ -121,23 +123,23 @@ class Template:
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """The distinct columns that it references, in order."""
+        """The distinct columns that the template references, in order."""
         names = [name for _, name in self.parts if name and name not in TABLE_FIELDS]
         return tuple(dict.fromkeys(names))
 
     @property
     def separators(self) -> int:
-        """Deprecated: the number of slashes in its literal text."""
+        """Deprecated: the number of slashes in the template, outside placeholders."""
         return Template.parse(self.text).literals.count(SEPARATOR)
 
     @property
     def is_constant(self) -> bool:
-        """Whether it has no placeholders."""
+        """Whether the template has no placeholders."""
         return all(name is None for _, name in self.parts)
 
     @property
     def literals(self) -> str:
-        """Its text without the placeholders."""
+        """The template's text without the placeholders."""
         return "".join(literal for literal, _ in self.parts)
 
 
@@ -152,7 +154,7 @@ class RowTemplate:
     """A topic template bound to one table layout.
 
     Args:
-        template: with the table's name already substituted.
+        template: the topic template, with the table's name already substituted.
         place: returns a column's index in the row.
         no_finished: why the sink rejects prebuilt messages; empty if it accepts them.
 

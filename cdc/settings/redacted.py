@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from cdc.settings.models import Settings
 
 _SHORTEST_SECRET: Final = 4
-"""Masking shorter ones would also mask ordinary words."""
+"""Shorter secrets are not masked, because that would also mask ordinary words."""
 
 
 def effective(settings: Settings) -> dict[str, Any]:

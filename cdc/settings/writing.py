@@ -26,14 +26,16 @@ if TYPE_CHECKING:
     from cdc.settings.loading import RawSettings
 
 _ADDRESSES: Final = {DSN, *(one.address_setting for one in sink_kinds().values())}
-"""A connector may reach the same servers under other names."""
+"""The settings that hold server addresses. An import never conflicts with them, because
+a Debezium connector may reach the same servers under other names.
+"""
 
 
 def additions(proposed: Mapping[str, Any], given: RawSettings) -> dict[str, Any]:
     """Return the proposed settings that the TOML file lacks, without secrets.
 
-    An address that is set already wins. Raises SettingsError if any other proposed
-    setting has a different value anywhere.
+    A server address that is already set is kept. Raises SettingsError if any other
+    proposed setting has a different value anywhere.
     """
     wanted = {
         name: value

@@ -70,7 +70,8 @@ async def _check_rows(
     except SlotError as exc:
         return [warning("outbox.sample", f"no rows were checked: {exc}", "try again")]
     topics = rows.pending_topics()[:_MAX_TOPICS]
-    # The contract promises a custom sink that only constant topics are checked.
+    # Custom sinks are documented to receive only constant topics in check(), so pass
+    # the sampled topics only to built-in sinks.
     if (
         with_topics
         and topics
@@ -84,7 +85,7 @@ async def _check_rows(
 async def _check_last_stop(
     position: Position, sink: Sink, policy: str
 ) -> list[CheckResult]:
-    """Report a stop at an event, which the next start would repeat."""
+    """Report if the relay stopped at an event, and would stop there again."""
     # No policy parks or skips a row that lacks a mapped column.
     kinds = {ColumnMissing.kind, *(_REJECTIONS if policy == "stop" else ())}
     stop = position.last_stop
@@ -103,7 +104,7 @@ async def _check_last_stop(
 
 
 async def _to_be_parked(sink: Sink, relay: str) -> list[str]:
-    """Return the positions that an operator has named in ``cdc parked park``."""
+    """Return the positions of the events that ``cdc parked park`` has named."""
     try:
         async with ParkingStore(sink, relay, detailed=0) as store:
             requests = store.log.requests.values()

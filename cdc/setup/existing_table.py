@@ -119,8 +119,9 @@ def settings_for(
     kept = {role: current[name] for role, name in names.items() if name in given}
     roles = _roles(table, names, kept, ask)
     values = {role: _value(role, column) for role, column in roles.items() if column}
-    # A column named headers is detected by default, and then never stops the relay.
-    # A table that is mapped already must not gain headers when init is run again.
+    # Do not propose a column named headers: it is auto-detected by default, and an
+    # invalid value in an auto-detected column never stops the relay. Also, a table that
+    # is already mapped must not gain headers when init is run again.
     if roles.get("headers") == "headers" or kept.keys() >= set(_CORE_ROLES):
         values.pop("headers", None)
     if sink is not None and sink.topic_without_type and not roles.get("type"):
@@ -149,9 +150,9 @@ def settings_for(
 def _extra_columns(
     current: Mapping[str, Any], given: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Return the user's settings that publish columns for which nothing is proposed."""
+    """Return the user's settings for columns that init never proposes, to keep them."""
     names = ["CDC_OUTBOX__COLUMNS__PARTITION", "CDC_OUTBOX__COLUMNS__TIMESTAMP"]
-    # A header with constant text can hold a secret.
+    # Keep headers only if all are column references: constant text may be a secret.
     if all(re.fullmatch(r"\{[^{}]+\}", one) for one in current[_HEADERS].values()):
         names.append(_HEADERS)
     return {name: current[name] for name in names if name in given and current[name]}

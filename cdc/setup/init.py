@@ -40,8 +40,9 @@ async def create_missing_objects(
     elif sink.parking is not None and (
         config.on_refused == "skip" or isinstance(sink.parking, TableParking)
     ):
-        # The relay runs without it, but records skips there. After a stop,
-        # `cdc parked park` needs it, and the relay's role may not create tables.
+        # Best effort: the relay can run without a parking store, but records skipped
+        # events there. After a stop, `cdc parked park` needs the store, and the relay's
+        # role may lack the privilege to create tables.
         with suppress(CdcError, SlotError):
             done += await sink.parking.make()
     return done + await setup_of(settings).init(positions, approved)

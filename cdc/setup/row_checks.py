@@ -153,8 +153,9 @@ class RowChecks:
     def _is_ahead(self, row: SampledRow) -> bool:
         """Return whether a bad row is still ahead of the relay and will stop it.
 
-        Getting past a bad row takes a restart, and every start records a transaction
-        sample, so a row newer than all samples has not been passed.
+        Getting past a bad row takes a restart, and every start records the current xmax
+        in the position. So the relay has not passed a row whose xid is at or above
+        every recorded xmax.
         """
         position = self._position
         if position is None:

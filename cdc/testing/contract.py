@@ -158,7 +158,7 @@ class SinkContract:
     async def test_outage_acknowledges_nothing_and_loses_nothing(
         self, deployment: Deployment, destination: Destination
     ) -> None:
-        """Check that the relay survives an outage, and that a kill in one is safe."""
+        """Check that no event is lost in an outage, even if the relay is killed."""
         outbox = _Outbox(deployment, destination)
         async with deployment.start("run") as relay:
             status = await relay.shows(state="streaming")

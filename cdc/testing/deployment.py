@@ -44,15 +44,15 @@ class Command:
 
     @property
     def output(self) -> str:
-        """Everything that it has printed."""
+        """Everything that the process has printed."""
         return self._log.read_text("utf-8", "replace")
 
     async def exit_code(self) -> int:
-        """Wait until it exits."""
+        """Wait until the process exits, and return its exit code."""
         return await asyncio.wait_for(self.process.wait(), LIMIT_S)
 
     async def get(self, path: str) -> tuple[int, str]:
-        """Return the status code and the body of one of its HTTP routes."""
+        """Return the status code and the body of one of the relay's HTTP routes."""
         port = await until(self._port, "the relay listens")
         return await asyncio.to_thread(_get, port, path)
 
@@ -73,7 +73,7 @@ class Command:
         )
 
     async def shows(self, **expected: object) -> dict[str, Any]:
-        """Wait for fields of /status, and until /readyz, page and metrics agree."""
+        """Wait until /status has these fields, and /readyz, page and metrics agree."""
 
         async def consistent() -> dict[str, Any]:
             status = await self.document("/status")

@@ -184,7 +184,10 @@ class MemorySink(Sink):
 
 
 class _MemoryReader(RecordReader):
-    """Separate from the sink, because leaving the sink cancels its deliveries."""
+    """Reads a MemorySink's events.
+
+    It is a separate object because closing the sink cancels the sink's deliveries.
+    """
 
     def __init__(self, sink: MemorySink) -> None:
         self._sink = sink
@@ -231,11 +234,11 @@ class MemoryPositions(PositionStore):
         return
 
     async def read(self, name: str) -> StoredPosition | None:
-        """Return the latest position written by the highest term."""
+        """Return the latest position of a relay's latest run."""
         return self.kept.get(name)
 
     async def write(self, kept: StoredPosition) -> None:
-        """Store a position, unless a higher term has already written one."""
+        """Store a position, unless a later run of the relay has stored one."""
         if self.failing is not None:
             raise self.failing
         self.written.append(kept)

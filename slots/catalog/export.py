@@ -113,7 +113,8 @@ async def _create(replication: Connection, query: sql.Composed) -> Exported:
 
 async def _blockers(connection: Connection, began_at: float) -> str:
     """Describe the transactions that predate the wait, or whose age is hidden."""
-    # Measure before querying the ages, so that a borderline transaction is listed.
+    # Measure the wait before querying the transactions' ages, so that a borderline
+    # transaction is listed.
     waited_s = time.monotonic() - began_at
     async with connection.within(_ANSWER_LIMIT_S):
         reading = await read(connection)

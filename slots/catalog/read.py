@@ -27,8 +27,9 @@ BLOCKER_LIMIT: Final = 10
 
 _UNKNOWN: Final = WalDirectory()
 
-# A running relay sends heartbeats even while it does not stream. Every role sees the
-# session's name, but a DSN may override that.
+# Finds the heartbeat session of a slot's relay, which exists even while the relay is
+# not streaming. Every role can see its application_name, but a DSN may override that
+# name, so the query text is matched too.
 _RELAY_PID: Final = f"""(
 SELECT pg_catalog.min(pid) FROM pg_catalog.pg_stat_activity
  WHERE datid = s.datoid

@@ -1,6 +1,7 @@
 """Reads the modification times of WAL segments and the free space on their disk.
 
-They allow an immediate forecast that would otherwise take an hour of monitoring.
+These allow an immediate forecast of WAL growth, which would otherwise take an hour of
+monitoring.
 """
 
 from __future__ import annotations

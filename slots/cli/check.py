@@ -198,7 +198,7 @@ _SET_UP: Final = (
 async def _failover(
     target: Target, standbys: Sequence[str], names: Sequence[str], *, limit_s: float
 ) -> tuple[list[_Found], str]:
-    """Return what would fail in a switchover, and the message for when nothing would.
+    """Return what would fail in a switchover, and the message to print if nothing.
 
     ``target`` is the primary. The standbys use its password file or command.
     """

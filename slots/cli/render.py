@@ -48,7 +48,7 @@ SCHEMA_VERSION: Final = 1
 _COLOURS: Final = {Level.OK: "green", Level.WARNING: "yellow", Level.CRITICAL: "red"}
 _WIDE: Final = 120
 _PIPE_WIDTH: Final = 200
-"""A pipe has no width; this one is large enough to avoid truncation."""
+"""The width used for a pipe, which has none; large enough to avoid truncation."""
 
 _BARS: Final = "▁▂▃▄▅▆▇█"
 _LONGEST_PLOT: Final = 60

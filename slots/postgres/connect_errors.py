@@ -1,8 +1,8 @@
 """Classifies connection failures by the server's SQLSTATE or by libpq's message.
 
 libpq's own messages are in English and have no code. A server's messages may be in any
-language, so its SQLSTATE is checked before a text match may stop the relay. A failure
-that neither identifies is treated as retryable.
+language, so its SQLSTATE takes precedence over a text match that would stop the relay.
+A failure that is recognized by neither is treated as retryable.
 """
 
 from __future__ import annotations
@@ -109,7 +109,8 @@ _MAX_CACHED: Final = 100
 _known: dict[str, list[str]] = {}
 """Cached SQLSTATEs by error message.
 
-This avoids connecting twice on every retry. psycopg also leaks memory per trace.
+This avoids connecting twice on every retry. It also limits the memory that psycopg
+leaks with each protocol trace.
 """
 
 

@@ -46,7 +46,8 @@ PINNED_SETTINGS: Final = {
     "default_transaction_read_only": "off",
     # Compiling a catalog query for many tables takes far longer than running it.
     "jit": "off",
-    # Turned off for single queries; a pooled connection needs a value to return to.
+    # Some queries turn this off temporarily, and a pooled connection needs a known
+    # value to restore.
     "enable_seqscan": "on",
 }
 """Session settings that override role and database defaults.

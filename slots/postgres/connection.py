@@ -38,10 +38,10 @@ SCAN_LIMIT_S: Final = 3600.0
 """For scans of a whole table or of a slot's WAL, which return nothing until done."""
 
 LOCK_LIMIT_S: Final = 0.5
-"""Well below the default ``deadlock_timeout`` of 1 s.
+"""The default ``lock_timeout``, well below the default ``deadlock_timeout`` of 1 s.
 
-We yield to a migration before its deadlock check runs, and no session queues behind us
-for long.
+Our query then gives way to a migration before the migration's deadlock check runs, and
+no session queues behind us for long.
 """
 
 _MARGIN_S: Final = 5.0

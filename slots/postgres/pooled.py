@@ -50,7 +50,7 @@ class PooledConnection(Connection):
         """Change settings for this and later transactions; return the old values."""
         before = {name: self._settings.get(name, "") for name in settings}
         self._settings |= settings
-        # Not set_config(): a query would rule out SET TRANSACTION SNAPSHOT.
+        # Not set_config(): SET TRANSACTION SNAPSHOT must come before any query.
         self._set_local = b"".join(
             sql.SQL("SET LOCAL {} = {};")
             .format(sql.Identifier(name), value)
@@ -70,7 +70,7 @@ class PooledConnection(Connection):
 
     @asynccontextmanager
     async def within(self, limit_s: float | None) -> AsyncIterator[None]:
-        """Also name the pooler as a suspect when the server does not respond."""
+        """Apply a timeout; if the server does not respond, also hint at the pooler."""
         try:
             async with super().within(limit_s):
                 yield

@@ -1,8 +1,9 @@
 """The model of replication slots and their diagnosis, without any I/O.
 
-Start reading at ``slot.py``, which defines a reading. ``trend`` derives rates from
-successive readings, ``alarm_rules`` compares them with the thresholds in ``limits``,
-and ``causes`` explains why WAL is retained.
+Start reading at ``slot.py``, which defines a *reading*: the state of all of a server's
+slots at one instant. ``trend`` derives rates from successive readings, ``alarm_rules``
+compares them with the thresholds in ``limits``, and ``causes`` explains why WAL is
+retained.
 """
 
 from slots.state.alarm_rules import (

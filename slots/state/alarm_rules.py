@@ -32,9 +32,9 @@ if TYPE_CHECKING:
 class Kind(enum.StrEnum):
     """The kinds of problem, which also name metric labels and runbook sections.
 
-    A measured kind has the name of its threshold. Only ``slots check --failover``
-    reports ``failover``. A relay reports ``consumer``, ``outage`` and ``parked`` about
-    itself.
+    A kind that is raised by a threshold has the same name as that threshold. Only
+    ``slots check --failover`` reports ``failover``. A relay reports ``consumer``,
+    ``outage`` and ``parked`` about itself.
     """
 
     LOST = "lost"
@@ -64,7 +64,7 @@ class Kind(enum.StrEnum):
 
     @property
     def alert(self) -> str:
-        """The name of its Prometheus alerting rule and of its runbook section."""
+        """The name of this kind's Prometheus alerting rule and runbook section."""
         is_of_server = self in {
             Kind.SLOT_COUNT,
             Kind.NO_WAL_LIMIT,
@@ -126,7 +126,7 @@ class Diagnosis:
 
     @property
     def retained_bytes(self) -> int | None:
-        """The WAL retained for the slot: lag plus transaction gap."""
+        """The WAL retained for the slot: ``lag_bytes`` plus ``gap_bytes``."""
         return self.reading.retained_bytes(self.slot)
 
     @property
@@ -141,7 +141,7 @@ class Diagnosis:
 
     @property
     def time_to_loss_s(self) -> float | None:
-        """The forecast time until the budget is exhausted, if there is one."""
+        """The forecast time until the slot reaches its WAL limit; None if unknown."""
         return time_to_loss_s(self.budget, self.trend)
 
 
@@ -261,7 +261,8 @@ def loss(slot: Slot) -> tuple[str, str]:
 def inactivity(slot: Slot, trend: Trend) -> tuple[str, str]:
     """Return how long a slot has been inactive, if known, and the remedy.
 
-    Postgres 17 and later report the time. On older servers only a running watch knows.
+    Postgres 17 and later report the time. On older servers it is known only if the slot
+    is being monitored.
     """
     if slot.inactive_since is not None:
         since = f"since {show_moment(slot.inactive_since)}"

@@ -137,7 +137,10 @@ def describe_consumer(slot: Slot) -> str:
 
 
 def standby_problem(reading: Reading, name: str) -> str | None:
-    """Return why a slot in synchronized_standby_slots blocks failover slots."""
+    """Return why a standby's slot blocks failover slots; None if it does not.
+
+    ``name`` is a slot that is listed in synchronized_standby_slots.
+    """
     standby = reading.slot(name)
     if standby is None:
         return "does not exist"

@@ -212,7 +212,8 @@ class Limits:
         budget: the used fraction of the WAL that the slot may retain.
         time_to_loss: seconds until the budget is exhausted at the current rate.
         transaction_gap: bytes of WAL retained for open write transactions.
-        transaction_age: age in seconds of the oldest of them, if it blocks a slot.
+        transaction_age: age in seconds of the oldest open write transaction, if it
+            holds back a slot.
         inactive: seconds without a consumer.
         no_progress: seconds in which a lagging consumer has confirmed nothing.
         xmin_age: age in transactions of the slot's xmin or catalog_xmin.
@@ -250,7 +251,7 @@ class Limits:
         return limits
 
     def of_kind(self, kind: str) -> Threshold:
-        """Return the threshold for a measured kind of finding."""
+        """Return the threshold for a kind of finding, which has the same name."""
         threshold: Threshold = getattr(self, kind)
         return threshold
 

@@ -1,4 +1,4 @@
-"""The records that make up a reading: slots, server settings and open transactions."""
+"""The state of a server's slots, settings and open transactions at one instant."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ if TYPE_CHECKING:
 LOGICAL: Final = "logical"
 
 RELAY_SESSION: Final = "walferry status of "
-"""Followed by the slot name: the application name of a relay's heartbeat session."""
+"""The application name of a relay's heartbeat session is this prefix plus the slot
+name.
+"""
 
 _RELAY: Final = "walferry"
 _OURS: Final = "walferry slots"
@@ -97,12 +99,12 @@ class Slot:
 
     @property
     def is_logical(self) -> bool:
-        """Whether it is a logical slot rather than a physical one."""
+        """Whether the slot is logical rather than physical."""
         return self.slot_type == LOGICAL
 
     @property
     def is_lost(self) -> bool:
-        """Whether it has been invalidated and can never stream again."""
+        """Whether the slot has been invalidated and can never stream again."""
         return (
             self.wal_status is WalStatus.LOST
             or self.invalidation_reason is not None
@@ -111,7 +113,7 @@ class Slot:
 
     @property
     def is_being_created(self) -> bool:
-        """Whether its creation is still waiting for older write transactions.
+        """Whether the slot's creation is still waiting for older write transactions.
 
         Such a slot has no confirmed position yet, but already retains WAL.
         """
@@ -179,7 +181,7 @@ class Server:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Blocker:
-    """An open write transaction, whose start no slot's restart_lsn can pass.
+    """An open write transaction, which holds back every slot's restart_lsn.
 
     Attributes:
         xid: its transaction id.
@@ -238,7 +240,7 @@ class Reading:
         return next((slot for slot in self.slots if slot.name == name), None)
 
     def retained_bytes(self, slot: Slot) -> int | None:
-        """Return the WAL retained for a slot: lag plus transaction gap."""
+        """Return the WAL retained for a slot, from restart_lsn to the WAL's end."""
         if slot.is_lost:  # after idle_timeout it still shows a restart_lsn
             return None
         return _distance(self.server.wal_position, slot.restart_lsn)

@@ -1,7 +1,8 @@
 """Tracks slots over the last hour and forecasts when their WAL budget runs out.
 
-All times come from the server's clock. If the clock or the WAL position moves
-backwards, as after a failover or a restore, the history starts over.
+A slot's *budget* is the WAL that it may retain, under max_slot_wal_keep_size or the
+disk's size. All times come from the server's clock. If the clock or the WAL position
+moves backwards, as after a failover or a restore, the history starts over.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 
 WINDOWS_S: Final = (5 * MINUTE_S, HOUR_S)
 _SPACING_S: Final = 10.0
-"""Closer samples are thinned out, so that an hour needs only 360 of them."""
+"""The spacing to which samples are thinned out, so that an hour needs only 360."""
 
 _DETAILED: Final = 60
 """How many recent samples are kept for plots, regardless of their spacing."""
@@ -36,7 +37,9 @@ writer logs every 15 s.
 """
 
 _STEP_S: Final = 30.0
-"""The longest time between two such steps, including the consumer's confirmation."""
+"""The longest time between two WAL releases of an active slot, including the consumer's
+confirmation.
+"""
 
 DISK: Final = "the disk's free space"
 """The budget's source if no limit is set and the server runs on this machine."""
@@ -72,14 +75,16 @@ class Trend:
     Attributes:
         growth_bytes_s: the growth of retained WAL over 5 minutes or an hour, whichever
             is faster; negative if it shrinks.
-        is_still: whether the consumer is confirming nothing, so that the slot grows at
-            the WAL's rate, which allows a forecast.
+        is_still: whether the consumer is absent or confirms nothing, so that the slot
+            grows as fast as WAL is written. A forecast is then possible at once.
         is_settled: whether the forecast is reliable enough for an alarm.
         inactive_s: how long the slot has had no consumer.
         stuck_s: how long the consumer has been lagging without confirming anything.
-        may_be_stuck_longer: whether it was already stuck at the first reading, and the
-            role lacks the privilege to see since when.
-        still_s: how long the position has been unchanged, lagging or not.
+        may_be_stuck_longer: whether ``stuck_s`` is only a lower bound. The consumer was
+            already stuck at the first reading, and the role lacks the privilege to see
+            when the stall began.
+        still_s: how long the confirmed position has been unchanged, whether or not the
+            consumer is lagging.
 
     """
 
@@ -116,9 +121,9 @@ class _SlotHistory:
 class History:
     """The last hour of readings, in bounded memory at any polling interval.
 
-    If the server does not report when a slot became inactive, a continuous history
-    counts from the first reading that showed it inactive. Otherwise the time is
-    unknown.
+    Before Postgres 17 the server does not report when a slot became inactive. With
+    ``is_continuous``, the time is then counted from the first reading that showed the
+    slot inactive; without it, the time is unknown.
     """
 
     def __init__(self, *, is_continuous: bool = True) -> None:
@@ -181,7 +186,7 @@ class History:
         )
 
     def samples(self, name: str) -> tuple[Sample, ...]:
-        """Return a slot's samples, oldest first; unthinned while there are few."""
+        """Return a slot's samples, oldest first; they are thinned out only if many."""
         past = self._past.get(name)
         if past is None:
             return ()
@@ -274,7 +279,7 @@ def is_replaced(before: Slot, now: Slot, *, has_restarted: bool) -> bool:
 
 
 def _stuck_since(reading: Reading, slot: Slot) -> datetime:
-    """Estimate from one reading since when a lagging consumer has been stuck.
+    """Estimate from a single reading when a lagging consumer got stuck.
 
     This is when its oldest unconfirmed WAL segment was completed, or when it connected
     if that is later.

@@ -64,7 +64,7 @@ class CreateTables(_OnPostgres):
 
 
 class UpgradeOutbox(_OnPostgres):
-    """Adds ``txid`` and ``seq``. They are optional, so an obstacle only warns."""
+    """Adds ``txid`` and ``seq``, or only warns if it cannot: they are optional."""
 
     def statements(self, connection: Any) -> list[str]:
         """Return the statements that the outbox table still needs."""

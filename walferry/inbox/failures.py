@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 _ERROR_LENGTH: Final = 2000
 
 _AWAITS_REDELIVERY: Final = ("walferry.awaits_redelivery", "true")
-"""The last stored header of a message that failed and was not acknowledged.
+"""A marker, appended to the stored headers of a message that failed and was not
+acknowledged, so that the broker will redeliver it.
 
 Version 0.1.0 could acknowledge a message without setting ``is_parked``, so rows without
 this header count as parked. Unlike a column, a header needs no migration.
@@ -65,8 +66,8 @@ SELECT event_id FROM {taken}
 WHERE consumer = $1 AND event_id = $2 AND taken_at = pg_catalog.now()
 """
 # Returns the first parked message of each key, then the rows of the given events. The
-# former is locked, to wait for a retry in progress. Applied events are ignored: a
-# consumer can park an event that another consumer has just applied.
+# parked messages are locked, to wait for a retry in progress. Applied events are
+# ignored: a consumer can park an event that another consumer has just applied.
 _BLOCKING_EVENTS: Final = f"""
 WITH heads AS MATERIALIZED (
     SELECT given.key, number FROM unnest(CAST($3 AS text[])) AS given (key), LATERAL (
@@ -85,7 +86,8 @@ WHERE consumer = $1 AND event_id = ANY (CAST($2 AS text[]))
 _MESSAGE: Final = (
     "event_id, attempts, error, ordered_by, topic, key, value, CAST(headers AS text)"
 )
-# Keys take turns, least recently failed first, so that no key hides the others.
+# List the keys round-robin, least recently failed first, so that one key with many
+# messages cannot use up the limit.
 _LIST: Final = f"""
 SELECT {_MESSAGE} FROM {{failed}} WHERE consumer = $1 AND event_id IN (
     SELECT event_id FROM {{failed}} WHERE consumer = $1 AND {IS_LISTED}

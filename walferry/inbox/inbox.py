@@ -144,8 +144,8 @@ class Inbox:
     def retry_parked(self, database: Any, handler: Handler[Any]) -> Any:
         """Try every parked message once, in order; return how many were applied.
 
-        One that fails again stays parked, with the later ones of its key. Consumers can
-        keep running. The arguments are those of :meth:`process`.
+        A message that fails again stays parked, and so do the later messages with its
+        key. Consumers can keep running. The arguments are those of :meth:`process`.
         """
         return complete(database, self._processor(database, handler).retry_parked())
 
@@ -161,9 +161,9 @@ class Inbox:
         """Store the event's id, and return whether the event is new.
 
         Call it first in the transaction that applies the event, so that both commit or
-        neither does. Commit after False too, because the call may have parked the
-        message behind an earlier one. If another consumer has the same event in an open
-        transaction, the call waits for that transaction to end.
+        neither does. Commit even if it returns False, because the call may have parked
+        the message behind an earlier one. If another consumer has the same event in an
+        open transaction, the call waits for that transaction to end.
 
         Raises:
             NoTransaction: no transaction is open.
@@ -248,8 +248,9 @@ class Inbox:
     def failed(self, connection: Any, message: Any, error: object) -> Any:
         """Record a failure; return True to acknowledge the message, False to retry it.
 
-        Call it after rolling back the failed transaction. It commits the count, unless
-        the caller has opened another transaction. Transient errors are not counted.
+        Call it after rolling back the failed transaction. It commits the failure count,
+        unless the caller has opened another transaction. Transient errors are not
+        counted.
         """
         return run_committed(connection, self._failed(message, error))
 

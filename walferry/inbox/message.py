@@ -145,7 +145,7 @@ def _kafka(where: tuple[str, int, int], key: Any, value: Any, headers: Any) -> M
 
 
 def _content(value: Any) -> bytes | None:
-    """Return what a deserializer has produced as bytes, or None if that loses data."""
+    """Convert a deserialized value back to bytes; None if that would lose data."""
     if value is None or isinstance(value, (bytes, bytearray, memoryview, str, UUID)):
         return _bytes(value)
     try:
@@ -219,7 +219,7 @@ def _aggregate_scope(routing_key: str, event_type: Any) -> str:
 
 
 def ordering_keys(message: Message) -> set[str]:
-    """Return the ``ordered_by`` of the parked messages that this one must follow."""
+    """Return the ordering keys under which a parked message would block ``message``."""
     if message.ordered_by is None:
         return set()
     if message.header("cdc.key") is None:

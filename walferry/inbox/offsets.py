@@ -77,14 +77,20 @@ class _Offered:
         self._transaction = ""
 
     def add(self, offset: int) -> int:
-        """Return the offset that must be stored before this one, or -1."""
+        """Record an offset; return the previous one, which must be stored first.
+
+        Returns -1 if there is no previous offset.
+        """
         index = bisect_left(self._offsets, offset)
         if self._offsets[index : index + 1] != [offset]:
             self._offsets.insert(index, offset)
         return self._offsets[index - 1] if index else -1
 
     def stored(self, offset: int, transaction: str) -> None:
-        """Forget earlier offsets once another transaction has found them committed."""
+        """Forget the offsets before ``offset``, once they are known to be committed.
+
+        That is the case when ``offset`` is stored by a new transaction.
+        """
         if transaction != self._transaction:
             del self._offsets[: bisect_left(self._offsets, offset)]
             self._transaction = transaction
@@ -218,7 +224,7 @@ class OffsetInbox:
         return _is_repeat(message, rows, epoch, own_id, previous)
 
     def _place(self, message: Message) -> tuple[tuple[str, int], int]:
-        """Return the partition and offset, or raise if they cannot deduplicate it."""
+        """Return a record's partition and offset; raise if they cannot identify it."""
         if message.partition is None or message.offset is None:
             raise UsageError(
                 "OffsetInbox accepts only Kafka records: a RabbitMQ message"

@@ -28,9 +28,10 @@ Outcome = Literal["applied", "duplicate", "parked"]
 _MIN_BACKOFF_S: Final = 0.05
 _MAX_BACKOFF_S: Final = 10.0
 
-# COMMIT evaluates a holdable cursor, and this one's cast fails. While it is open, a
-# handler's commit therefore rolls back instead of storing the id with half of the
-# effect. Closing it succeeds only in the same transaction, and only if that is intact.
+# Guards against a handler that commits. COMMIT evaluates a WITH HOLD cursor, and this
+# cursor's cast always fails. While it is open, a commit therefore rolls back instead of
+# storing the id with half of the handler's changes. CLOSE succeeds only in the same
+# transaction, and only if that transaction has not failed.
 _COMMIT_REFUSED: Final = "walferry: an inbox handler must not commit"
 _FORBID_COMMIT: Final = f"""
 DECLARE walferry_handler NO SCROLL CURSOR WITH HOLD FOR
@@ -87,7 +88,8 @@ class Processor:
         self._require_no_transaction()
         blocked: set[tuple[str, str]] = set()
         total = 0
-        # A running consumer parks more messages until their key has been drained.
+        # Repeat, because a running consumer keeps parking new messages until all parked
+        # messages of their key are applied.
         while applied := await self._retry_pass(blocked):
             total += applied
         return total
@@ -138,7 +140,7 @@ class Processor:
             await committed(self.database, _execute("SELECT 1"))
 
     async def _attempt(self, arrival: Arrival) -> Outcome | None:
-        """Return None if the message failed and has attempts left.
+        """Try a message once; return None if it failed and has attempts left.
 
         Transient errors are raised without being counted.
         """

@@ -10,7 +10,9 @@ from walferry.outbox import quoted
 SCHEMA: Final = "public"
 FORCE_DURABLE_COMMIT: Final = """CASE WHEN current_setting('synchronous_commit') = 'off'
     THEN set_config('synchronous_commit', 'on', true) END"""
-"""A RETURNING expression for a durable commit, since the broker is acked next."""
+"""A RETURNING expression that turns synchronous_commit on for the transaction, because
+the message is acknowledged to the broker right after the commit.
+"""
 
 
 class Tables(NamedTuple):

@@ -34,8 +34,8 @@ _BUSY: Final = (
 def causes(error: object) -> Iterator[BaseException]:
     """Yield an error and those that it wraps, outermost first.
 
-    Wrapping needs no ``from``. An error that an outer caller happened to be handling is
-    not included.
+    An error that is raised inside an ``except`` block counts as wrapping, even without
+    ``from``. An error that an outer caller happened to be handling is not included.
     """
     seen, frames = set(), set[object]()
     while isinstance(error, BaseException) and id(error) not in seen:
@@ -101,7 +101,10 @@ def _library(error: BaseException) -> str:
 
 
 def _passed_through_asyncpg(error: BaseException) -> bool:
-    """Tell asyncpg's built-in exceptions from those of the handler's other calls."""
+    """Return whether asyncpg raised an error, rather than other code in the handler.
+
+    asyncpg raises built-in exception types, so only the traceback shows this.
+    """
     return any(
         frame.f_globals.get("__name__", "").startswith("asyncpg.")
         for frame, _ in walk_tb(error.__traceback__)

@@ -111,7 +111,7 @@ def _set_schema(report: Report, side: str, schemas: set[str]) -> None:
 
 
 def _envelope_schema(report: Report, router: Router, table: Table) -> str:
-    """Return the schema of a table's envelope; empty if a member's is unknown."""
+    """Return the schema of a table's envelope; empty if any field's is unknown."""
     version = router.prefix + SCHEMA_VERSION
     if report.get(version):
         report.reject(version, "walferry does not put a version into the schema")

@@ -60,7 +60,7 @@ def is_class(value: str, java_class: str) -> bool:
 def translate_converters(
     report: Report, worker: dict[str, str], answers: dict[str, str | None]
 ) -> dict[str, str]:
-    """Translate the converter of each side; one error names all unknown ones."""
+    """Translate the key and value converters; one error lists all unknown ones."""
     kinds, unknown = {}, []
     for side, answer in answers.items():
         try:
@@ -121,7 +121,10 @@ def _kind_of(name: str) -> str:
 
 
 def _inherit(report: Report, option: str, worker: dict[str, str]) -> str:
-    """Return the option in force. A converter's properties come from its own file."""
+    """Return the name of the converter option that applies: connector's or worker's.
+
+    A converter's properties are taken from the same file as the converter itself.
+    """
     if option in report.options:
         return option
     for ignored in report.undecided(f"{option}."):

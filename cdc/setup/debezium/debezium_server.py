@@ -27,7 +27,7 @@ _PREFIXES: Final = {
 
 
 def server_report(given: dict[str, str]) -> Report:
-    """Begin the report of a server; its lines keep the names that the file uses."""
+    """Start the report for a Debezium Server, keeping its option names for display."""
     report = Report({})
     for name, value in given.items():
         prefix = next((one for one in _PREFIXES if name.startswith(one)), None)

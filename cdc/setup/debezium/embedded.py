@@ -90,7 +90,7 @@ def _expand(text: str, variables: dict[str, str], quote: str = "") -> str:
         if match["escaped"]:
             return match["escaped"].strip("\n")
         name = match["braced"] or match["bare"] or "command"
-        # A default may contain quotes, or a secret.
+        # Keep only the variable's name: its default may contain quotes, or a secret.
         return variables.get(name, SHELL % re.split(r"\W", name)[0])
 
     return re.sub(rf"\\(?P<escaped>[$`\\\n{quote}])|{_EXPANSION}", replace, text)

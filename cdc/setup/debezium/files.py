@@ -108,14 +108,14 @@ def _parse(text: str) -> list[Any]:
 
 
 def _quote_templates(text: str) -> str:
-    """YAML would take a value that starts with ``{{`` for a mapping."""
+    """Quote values that start with ``{{``, which YAML would parse as mappings."""
     return re.sub(
         r"(?m)(?<=: )\{\{[^\r\n]*", lambda match: json.dumps(match[0].strip()), text
     )
 
 
 def _mappings(document: Any) -> Iterator[dict[str, Any]]:
-    """Yield every mapping, also those of a properties file inside a ConfigMap."""
+    """Yield every mapping, including a properties file inside a ConfigMap."""
     pending = [document]
     for _ in range(_MAX_NODES):
         if not pending:

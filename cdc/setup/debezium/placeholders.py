@@ -9,7 +9,9 @@ PLACEHOLDER: Final = re.compile(
     r"\$\{[^{}]*\}|\{\{[^{}]*\}\}|\$\([^()]*\)|\$[A-Z][A-Z0-9_]+\b|^<[^<>]+>$"
 )
 SHELL: Final = "${shell:%s}"
-"""Stands for a variable that the shell expands, even one that Debezium would know."""
+"""Marks a variable that the shell would expand, even if Debezium has a placeholder of
+the same name.
+"""
 
 
 def unresolved(value: str) -> str:
@@ -17,7 +19,8 @@ def unresolved(value: str) -> str:
     found = PLACEHOLDER.search(value)
     if found is None:
         return ""
-    # A default or a command line may contain a secret.
+    # Show only the placeholder's name: a default or a command line may contain a
+    # secret.
     name = re.sub(r"(?s):[-=].*(?=\})|(?<=\$\().*(?=\))", "", found[0], count=1)
     name = re.sub(r"^\$\{shell:(.*)\}", r"${\1} (which the shell expands)", name)
     return f"replace the unresolved placeholder {name} with its value"

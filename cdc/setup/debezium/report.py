@@ -1,4 +1,4 @@
-"""Collects settings, and a verdict for every option."""
+"""Collects the translated settings, and what became of each Debezium option."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Report:
     """A translation in progress. Verdicts show settings, never an option's value.
 
     Attributes:
-        options: by the names that Kafka Connect uses.
+        options: the connector's options, by the names that Kafka Connect uses.
         spellings: the names in the file, where they differ.
         settings: the result so far.
 
@@ -62,7 +62,10 @@ class Report:
         self._errors: dict[str, str] = {}
 
     def get(self, option: str, default: str = "") -> str:
-        """Return the value of an option that the records depend on."""
+        """Return the value of an option that affects the published records.
+
+        An option with an unresolved placeholder is rejected, and the default returned.
+        """
         value = self.options.get(option, default)
         if reason := unresolved(value):
             self.reject(option, reason)
@@ -70,7 +73,7 @@ class Report:
         return value
 
     def flag(self, option: str, *, default: bool = False) -> bool:
-        """Return a boolean option that the records depend on."""
+        """Like :meth:`get`, for a boolean option."""
         values = ("true", "false") if default else ("false", "true")
         return self.choice(option, *values) == "true"
 

@@ -206,7 +206,7 @@ def translate_placements(
     """Translate additional fields, given the columns that exist if they are known."""
     option = router.prefix + PLACEMENT
     is_strict = _requires_placed_columns(report, router)
-    # Debezium sends only the headers that are placed.
+    # Debezium sends only the headers listed in table.fields.additional.placement.
     settings: dict[str, Value] = {
         "CDC_OUTBOX__COLUMNS__TYPE": "",
         "CDC_OUTBOX__COLUMNS__HEADERS": "",

@@ -32,7 +32,9 @@ _HARMLESS: Final = {
     "key.serializer": ".*(ByteArray|String)Serializer",
     "value.serializer": ".*(ByteArray|String)Serializer",
 }
-"""With any other value, these change records or their partitions."""
+"""The harmless values of producer options that could otherwise change records or their
+partitions.
+"""
 
 
 def translate_database(report: Report) -> None:
@@ -56,7 +58,7 @@ def _quoted(value: str) -> str:
 
 
 def translate_slot(report: Report) -> None:
-    """Take over the connector's slot and publication, if we can decode them."""
+    """Reuse the connector's slot and publication, if we support its output plugin."""
     plugin = report.get("plugin.name", "decoderbufs").lower().partition("_")[0]
     report.omit("publication.name", "only pgoutput uses it")
     report.omit("slot.drop.on.stop", "walferry never drops its slot")

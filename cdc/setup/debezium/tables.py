@@ -57,7 +57,7 @@ class Table(NamedTuple):
 def select_tables(
     report: Report, router: Router, tables: Sequence[Table] | None
 ) -> list[Table]:
-    """Return the outbox tables. Without the catalog there are none yet."""
+    """Return the outbox tables; an empty list if the catalog is not read yet."""
     for option in (*_FILTERS, router.prefix + "predicate", router.prefix + "negate"):
         report.omit(option, "CDC_OUTBOX__TABLES lists the tables that it selects")
     return [] if tables is None else _outboxes(report, router, tables)

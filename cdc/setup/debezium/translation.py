@@ -199,7 +199,7 @@ def translate(
 
 
 def _outbox_connector(found: list[dict[str, str]]) -> Report:
-    """Begin the report of the file's one Postgres outbox connector."""
+    """Start the report for the file's only Postgres outbox connector."""
     reports = [
         server_report(one) if SERVER_CLASS in one else Report(one) for one in found
     ]
