@@ -89,7 +89,7 @@ class Scene:
 
     async def start(self, **settings: str) -> RelayProcess:
         """Start another relay, without waiting for it."""
-        relay = self.stage.relay(**(self._settings | settings))
+        relay = self.stage.process(**(self._settings | settings))
         return await self._relays.enter_async_context(relay)
 
     def holding(self, step: str) -> AbstractContextManager[Held]:

@@ -7,46 +7,36 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from slots.lsn import Lsn
-from tests.relays.process import RelayProcess, environment
+from tests.relays.harness import Relay
 from tests.waiting import eventually
 
 if TYPE_CHECKING:
     from tests.servers.kafka import Topics
-    from tests.servers.postgres import Source
 
 RECOVERY_S = 10.0
 """The relay must be streaming again this soon after a server is back."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Stage:
+@dataclass(kw_only=True)
+class Stage(Relay):
     """A source with an outbox, a Kafka, and a topic of six partitions."""
 
-    source: Source
     kafka: str
     topics: Topics
     topic: str
 
-    def relay(self, **settings: str) -> RelayProcess:
-        """Return a relay that has not been started."""
-        defaults = {
+    def sink_settings(self) -> dict[str, str]:
+        return {
             "CDC_KAFKA__BOOTSTRAP_SERVERS": self.kafka,
             "CDC_OUTBOX__TOPIC": self.topic,
             "CDC_OUTBOX__COLUMNS__HEADERS": "headers",
             "CDC_BACKOFF__MAX_S": "2",
         }
-        return RelayProcess(environment(self.source, **(defaults | settings)))
 
     async def wal_end(self) -> Lsn:
         """Return the server's current WAL position."""
         end = await self.source.value("SELECT pg_current_wal_lsn()::text")
         return Lsn.parse(end)
-
-    async def confirmed(self) -> Lsn:
-        """Return the slot's confirmed LSN."""
-        row = await self.source.slot_row()
-        assert row is not None
-        return Lsn.parse(row["confirmed_flush_lsn"])
 
     async def caught_up(self, deadline_s: float = RECOVERY_S) -> float:
         """Wait until the slot has confirmed everything committed so far.
@@ -56,10 +46,10 @@ class Stage:
         began = time.monotonic()
         end = await self.wal_end()
 
-        async def is_told() -> bool:
-            return await self.confirmed() >= end
+        async def is_confirmed() -> bool:
+            return await self.slot_at() >= end
 
-        await eventually(is_told, deadline_s, what="all that is committed arrives")
+        await eventually(is_confirmed, deadline_s, what="all that is committed arrives")
         return time.monotonic() - began
 
     async def set(self) -> None:

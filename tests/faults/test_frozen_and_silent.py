@@ -34,7 +34,7 @@ async def is_free(stage: Stage) -> bool:
 async def test_no_event_is_lost_when_the_relay_is_frozen(impatient: Stage) -> None:
     """The freeze lasts longer than ``wal_sender_timeout``."""
     load = Load(impatient.source.dsn)
-    async with impatient.relay() as relay:
+    async with impatient.process() as relay:
         async with load.running():
             await relay.streaming()
             await load.grown_by(400)
@@ -53,9 +53,9 @@ async def test_frozen_relay_publishes_nothing_after_a_takeover(
     """Its buffered events now belong to its successor, and it becomes a standby."""
     load = Load(impatient.source.dsn)
     behind_proxy = replace(impatient, kafka=kafka_proxy.address)
-    async with behind_proxy.relay() as frozen:
+    async with behind_proxy.process() as frozen:
         await frozen.streaming()
-        async with impatient.relay() as second:
+        async with impatient.process() as second:
             async with load.running():
                 await second.standing_by()
                 await load.grown_by(400)
@@ -83,16 +83,16 @@ async def test_only_one_relay_publishes_at_a_time(
     """E03: a rolling update, then a crash of the new relay."""
     load = Load(impatient.source.dsn)
     async with load.running(), AsyncExitStack() as relays:
-        first = await relays.enter_async_context(impatient.relay())
+        first = await relays.enter_async_context(impatient.process())
         await first.streaming()
-        second = await relays.enter_async_context(impatient.relay())
+        second = await relays.enter_async_context(impatient.process())
         await second.standing_by()
         await load.grown_by(400)
         assert await second.metric("walferry_leader") == 0
         assert await second.metric("walferry_events_published_total") == 0
         assert await first.stop() == 0
         await second.streaming(10.0)
-        third = await relays.enter_async_context(impatient.relay())
+        third = await relays.enter_async_context(impatient.process())
         await third.standing_by()
         await load.grown_by(400)
         await second.kill()
@@ -100,7 +100,7 @@ async def test_only_one_relay_publishes_at_a_time(
         await load.grown_by(400)
         await impatient.caught_up()
         assert await third.stop() == 0
-    async with impatient.relay() as last:
+    async with impatient.process() as last:
         await last.streaming()
         found = await outcome(load, impatient.topics, impatient.topic)
         assert await last.stop() == 0
@@ -114,7 +114,7 @@ async def test_relay_reconnects_after_a_broker_blackhole(
     """The connection is neither reset nor closed, and nothing is answered."""
     stage = replace(shared_stage, kafka=kafka_proxy.address)
     load = Load(stage.source.dsn)
-    async with stage.relay(
+    async with stage.process(
         CDC_KAFKA__REQUEST_TIMEOUT_S="2", CDC_KAFKA__DELIVERY_TIMEOUT_S="3"
     ) as relay:
         async with load.running():
@@ -126,9 +126,9 @@ async def test_relay_reconnects_after_a_broker_blackhole(
                 return (await relay.get("/readyz"))[0] == 503
 
             await eventually(is_not_ready, 15.0, what="the silence is noticed")
-            before = await stage.confirmed()
+            before = await stage.slot_at()
             await load.grown_by(400)
-            assert await stage.confirmed() == before
+            assert await stage.slot_at() == before
             kafka_proxy.resume()
             await stage.caught_up(20.0)
         await outcome(load, stage.topics, stage.topic)
@@ -171,7 +171,7 @@ async def test_relay_reconnects_after_a_server_blackhole(
     between = await proxy(*shared_stage.source.host_and_port)
     load = Load(shared_stage.source.dsn)
     dsn = shared_stage.source.dsn_through(between)
-    async with shared_stage.relay(CDC_POSTGRES__DSN=dsn) as relay:
+    async with shared_stage.process(CDC_POSTGRES__DSN=dsn) as relay:
         async with load.running():
             await relay.streaming()
             await load.grown_by(400)

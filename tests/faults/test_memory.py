@@ -30,7 +30,7 @@ def peak_bytes(pid: int) -> int:
 
 async def carried_in_one_transaction(stage: Stage, count: int) -> int:
     """Relay one transaction of 300-byte events, and return the peak memory."""
-    async with stage.relay() as relay:
+    async with stage.process() as relay:
         await relay.streaming()
         await stage.source.execute(
             "INSERT INTO outbox (aggregatetype, aggregateid, type, payload)"

@@ -41,14 +41,14 @@ async def killed_relays(stage: Stage, rounds: int, *, repeats: int = 2000) -> No
     chance = random.Random(SEED)  # noqa: S311 - moments, not secrets
     load = Load(stage.source.dsn)
     async with AsyncExitStack() as relays:
-        relay = await relays.enter_async_context(stage.relay())
+        relay = await relays.enter_async_context(stage.process())
         async with load.running():
             for number in range(rounds):
                 if number % 3:
                     await relay.streaming()
                 await load.grown_by(chance.randint(50, 900))
                 await relay.kill()
-                relay = await relays.enter_async_context(stage.relay())
+                relay = await relays.enter_async_context(stage.process())
             await relay.streaming()
             await load.grown_by(400)
         found = await outcome(load, stage.topics, stage.topic)
@@ -64,7 +64,7 @@ async def through(
     """Inject a fault repeatedly under load; the same relay survives every round."""
     load = Load(stage.source.dsn)
     pauses = []
-    async with stage.relay() as relay:
+    async with stage.process() as relay:
         async with load.running():
             for _ in range(rounds):
                 await relay.streaming()

@@ -56,11 +56,11 @@ async def killed(stage: Stage, rounds: int) -> None:
     await stage.source.execute("ALTER TABLE outbox ALTER payload TYPE json")
     load = LargeNowAndThen(stage.source.dsn)
     async with AsyncExitStack() as relays:
-        relay = await relays.enter_async_context(stage.relay(**PARK))
+        relay = await relays.enter_async_context(stage.process(**PARK))
 
         async def replace_relay() -> RelayProcess:
             await relay.kill()
-            return await relays.enter_async_context(stage.relay(**PARK))
+            return await relays.enter_async_context(stage.process(**PARK))
 
         for number in range(rounds):
             await stage.topics.configure(stage.topic, max_message_bytes=LIMIT_BYTES)

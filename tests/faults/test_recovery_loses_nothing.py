@@ -166,7 +166,7 @@ async def lost_and_found(stage: Stage, rounds: int, writers: int) -> None:
     expected: set[str] = set()
     async with load.running():
         for number in range(rounds):
-            async with stage.relay(CDC_STATUS_INTERVAL_S="1") as relay:
+            async with stage.process(CDC_STATUS_INTERVAL_S="1") as relay:
                 await relay.streaming()
                 await load.grown_by(writers * 4)
                 assert await relay.stop() == 0
@@ -186,11 +186,11 @@ async def lost_and_found(stage: Stage, rounds: int, writers: int) -> None:
             code, out, err = await again
             assert code == 0, err
             _log.info("round %d: %s", number, " ".join(out.split()))
-        async with stage.relay() as relay:
+        async with stage.process() as relay:
             await relay.streaming()
             await load.grown_by(writers)
             assert await relay.stop() == 0
-    async with stage.relay() as relay:
+    async with stage.process() as relay:
         await relay.streaming()
         found = await everything(stage, load.committed | expected)
         assert await relay.stop() == 0

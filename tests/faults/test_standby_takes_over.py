@@ -57,9 +57,9 @@ async def test_standby_takes_over_when_the_leader_stops_dies_or_freezes(
 ) -> None:
     load = Load(impatient.source.dsn)
     async with AsyncExitStack() as relays:
-        leader = await relays.enter_async_context(impatient.relay())
+        leader = await relays.enter_async_context(impatient.process())
         await leader.streaming()
-        standby = await relays.enter_async_context(impatient.relay())
+        standby = await relays.enter_async_context(impatient.process())
         await standby.standing_by()
         async with load.running():
             await load.grown_by(400)
@@ -86,9 +86,9 @@ async def test_standby_takes_over_when_the_leader_is_cut_off(
     between = await proxy(*impatient.source.host_and_port)
     load = Load(impatient.source.dsn)
     dsn = impatient.source.dsn_through(between)
-    async with impatient.relay(CDC_POSTGRES__DSN=dsn) as leader:
+    async with impatient.process(CDC_POSTGRES__DSN=dsn) as leader:
         await leader.streaming()
-        async with impatient.relay() as standby:
+        async with impatient.process() as standby:
             await standby.standing_by()
             async with load.running():
                 await load.grown_by(400)
@@ -113,10 +113,10 @@ async def test_rolling_update_always_leaves_a_leader(
     async with AsyncExitStack() as relays, load.running():
         old, new = [], []
         for ready in (RelayProcess.streaming, RelayProcess.standing_by):
-            old.append(await relays.enter_async_context(shared_stage.relay()))
+            old.append(await relays.enter_async_context(shared_stage.process()))
             await ready(old[-1])
         for before in old:
-            new.append(await relays.enter_async_context(shared_stage.relay()))
+            new.append(await relays.enter_async_context(shared_stage.process()))
             await new[-1].standing_by()
             assert await before.stop() == 0
             await load.grown_by(200)
@@ -124,7 +124,7 @@ async def test_rolling_update_always_leaves_a_leader(
         await one_leads(*new)
         for relay in new:
             assert await relay.stop() == 0
-    async with shared_stage.relay() as last:
+    async with shared_stage.process() as last:
         await last.streaming()
         found = await outcome(load, shared_stage.topics, shared_stage.topic)
         assert await last.stop() == 0
@@ -144,10 +144,10 @@ async def test_standby_survives_a_long_server_outage(
     load = Load(source.dsn)
     async with AsyncExitStack() as relays:
         async with load.running():
-            leader = await relays.enter_async_context(stage.relay())
+            leader = await relays.enter_async_context(stage.process())
             await leader.streaming()
             standby = await relays.enter_async_context(
-                stage.relay(CDC_STARTUP_TIMEOUT_S="1")
+                stage.process(CDC_STARTUP_TIMEOUT_S="1")
             )
             await standby.standing_by()
             await load.grown_by(400)

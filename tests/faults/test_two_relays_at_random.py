@@ -44,7 +44,7 @@ class Pair:
         self.took_s: dict[str, list[float]] = {fault.name: [] for fault in FAULTS}
 
     async def start(self) -> None:
-        relay = self._stage.relay()
+        relay = self._stage.process()
         await relay.start()
         self.relays.append(relay)
 

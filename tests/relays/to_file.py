@@ -3,66 +3,42 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 from cdc.position import parse
-from slots.lsn import Lsn
-from tests.relays.process import RelayProcess, cdc, environment
-from tests.servers.postgres import Source
+from tests.relays.harness import OPERATOR, Relay
 from tests.waiting import eventually
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from cdc.local import LocalPostgres
     from cdc.position import Position
 
-OPERATOR = 4
 
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FileRelay:
+@dataclass(kw_only=True)
+class FileRelay(Relay):
     """A relay from a test's database to a file.
 
     Attributes:
-        source: a database with an outbox.
         path: the events file; the position is stored next to it.
         name: the relay's name, which is the same on every server.
 
     """
 
-    source: Source
     path: Path
     name: str = "shop"
 
-    def settings(self, **changes: str) -> dict[str, str]:
-        """Return the environment of its commands."""
-        own = {
+    def sink_settings(self) -> dict[str, str]:
+        return {
             "CDC_NAME": self.name,
             "CDC_SINK": "jsonl",
             "CDC_JSONL__PATH": str(self.path),
             "CDC_STATUS_INTERVAL_S": "1",
             "CDC_BACKOFF__MAX_S": "1",
         }
-        return environment(self.source, **(own | changes))
-
-    def process(self, *, with_http: bool = True, **changes: str) -> RelayProcess:
-        """Return a ``cdc run`` process that has not been started."""
-        return RelayProcess(self.settings(**changes), with_http=with_http)
-
-    async def cdc(self, *arguments: str, **changes: str) -> tuple[int, str, str]:
-        """Run another command; return exit code, stdout and stderr."""
-        return await cdc(*arguments, settings=self.settings(**changes))
-
-    def on(self, server: LocalPostgres) -> FileRelay:
-        """Return the same relay, database and slot on another server."""
-        there = Source(server, self.source.version, self.source.plugin)
-        there.database, there.slot = self.source.database, self.source.slot
-        there.dsn = server.dsn(there.database)
-        return replace(self, source=there)
 
     def events(self) -> list[dict[str, Any]]:
         """Return the events in the file, ignoring an incomplete last line."""
@@ -74,6 +50,14 @@ class FileRelay:
     def ids(self) -> list[str]:
         """Return the ids of the events in the file, in order."""
         return [event["id"] for event in self.events()]
+
+    def headers(self, name: str) -> list[str | None]:
+        """Return one header of each event in the file."""
+        return [dict(event["headers"]).get(name) for event in self.events()]
+
+    def positions_increase(self) -> bool:
+        positions = self.headers("cdc.position")
+        return positions == sorted(set(positions))
 
     async def has(self, *ids: str, deadline_s: float = 20.0) -> None:
         """Wait until these events are in the file."""
@@ -93,15 +77,9 @@ class FileRelay:
         entry = json.loads(self.sidecar.read_text("utf-8"))[self.name]
         return parse(json.dumps(entry["position"]).encode())
 
-    async def slot_at(self) -> Lsn:
-        """Return the slot's confirmed position."""
-        row = await self.source.slot_row()
-        assert row is not None
-        return Lsn.parse(row["confirmed_flush_lsn"])
-
     async def run_once(self, count: int = 3, **changes: str) -> list[str]:
         """Start a relay, let it publish some new events, and stop it gracefully."""
-        async with RelayProcess(self.settings(**changes)) as relay:
+        async with self.process(**changes) as relay:
             await relay.streaming()
             ids = [await self.source.insert_event() for _ in range(count)]
             await self.has(*ids)

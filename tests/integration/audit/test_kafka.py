@@ -1,5 +1,7 @@
 """Audit and trace against Kafka, alongside a running relay."""
 
+from dataclasses import dataclass
+
 import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from aiokafka.admin import RecordsToDelete
@@ -17,40 +19,42 @@ from tests.integration.audit.stage import (
     passed,
     run_as_printed,
 )
-from tests.relays.process import RelayProcess, cdc, environment
+from tests.relays.harness import Relay
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.postgres, pytest.mark.kafka]
 
 
-class KafkaRelay:
-    def __init__(self, source, servers, prefix):
-        self.source, self.servers = source, servers
-        self.state_topic = f"{prefix}-positions"
-        self.settings = environment(
-            source,
-            CDC_NAME=prefix,
-            CDC_KAFKA__BOOTSTRAP_SERVERS=servers,
-            CDC_KAFKA__STATE_TOPIC=self.state_topic,
-            CDC_OUTBOX__TOPIC=prefix + ".{aggregatetype}",
-            CDC_STATUS_INTERVAL_S="0.2",
-        )
+@dataclass(kw_only=True)
+class KafkaRelay(Relay):
+    servers: str
+    prefix: str
 
-    async def cdc(self, *arguments, **changes):
-        return await cdc(*arguments, settings=self.settings | changes)
+    @property
+    def state_topic(self):
+        return f"{self.prefix}-positions"
+
+    def sink_settings(self):
+        return {
+            "CDC_NAME": self.prefix,
+            "CDC_KAFKA__BOOTSTRAP_SERVERS": self.servers,
+            "CDC_KAFKA__STATE_TOPIC": self.state_topic,
+            "CDC_OUTBOX__TOPIC": self.prefix + ".{aggregatetype}",
+            "CDC_STATUS_INTERVAL_S": "0.2",
+        }
 
     async def caught_up(self):
         settings = KafkaSettings(
             bootstrap_servers=self.servers, state_topic=self.state_topic
         )
         async with KafkaPositions(settings) as store:
-            name = self.settings["CDC_NAME"]
-            await passed(self.source, lambda: stored_position(store, name))
+            await passed(self.source, lambda: stored_position(store, self.prefix))
 
 
 @pytest.fixture
 async def stopped(source_of, kafka, topic, topics):
-    shop = KafkaRelay(await source_of("18", "pgoutput"), kafka.bootstrap_servers, topic)
+    source = await source_of("18", "pgoutput")
+    shop = KafkaRelay(source=source, servers=kafka.bootstrap_servers, prefix=topic)
     await topics.create(f"{topic}.order")
     await run_as_printed(shop, "cdc init --yes")
     return shop
@@ -58,7 +62,7 @@ async def stopped(source_of, kafka, topic, topics):
 
 @pytest.fixture
 async def shop(stopped):
-    async with RelayProcess(stopped.settings) as relay:
+    async with stopped.process() as relay:
         await relay.streaming()
         yield stopped
 
@@ -132,7 +136,7 @@ async def test_trace_finds_an_event_deep_in_a_backlog_with_or_without_a_time(
     stopped, topic, topics
 ):
     ids = [(await insert(stopped.source, 500))[0] for _ in range(20)]
-    async with RelayProcess(stopped.settings):
+    async with stopped.process():
         records = await topics.read(f"{topic}.order", 10_000)
 
     for column in ("created_at", "absent"):
@@ -169,14 +173,14 @@ async def test_trace_reads_a_bounded_range_and_names_consumer_groups(
 
 
 async def test_printed_remedy_restores_a_recreated_topic(stopped, topic, topics):
-    async with RelayProcess(stopped.settings) as relay:
+    async with stopped.process() as relay:
         await relay.streaming()
         ids = await insert(stopped.source, 3)
         await stopped.caught_up()
         await relay.stop()
     await topics.create_again(f"{topic}.order")
 
-    async with RelayProcess(stopped.settings) as relay:
+    async with stopped.process() as relay:
         line = await relay.logged(event="topic_lost")
         assert "cdc audit" in line["remedy"]
         report = await ask(stopped, "audit", code=FINDINGS)

@@ -6,25 +6,21 @@ from dataclasses import dataclass
 import pytest
 
 from tests.integration.recovery.test_outcomes import RANDOM, TABLE
-from tests.relays.process import RelayProcess, cdc, environment
+from tests.relays.harness import Relay
 from tests.relays.to_file import accepted_gap
-from tests.servers.postgres import Source, connect
+from tests.servers.postgres import connect
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.postgres, pytest.mark.kafka]
 
 
-@dataclass
-class Shop:
-    source: Source
+@dataclass(kw_only=True)
+class Shop(Relay):
     topics: object
     topic: str
-    settings: dict[str, str]
 
     async def run(self, command, code=0):
-        found, out, err = await cdc(*shlex.split(command), settings=self.settings)
-        assert found == code, out + err
-        return out + err
+        return await self.output(*shlex.split(command), code=code)
 
     async def insert(self, key):
         return await self.source.insert_event(self.topic, key)
@@ -33,7 +29,7 @@ class Shop:
         """Publish events, and move the horizon past them."""
         ids = [await self.insert(key) for key in keys]
         for _ in range(2):
-            async with RelayProcess(self.settings) as relay:
+            async with self.process() as relay:
                 await relay.streaming()
                 await self.has(await self.insert("last"))
                 assert await relay.stop() == 0
@@ -77,14 +73,13 @@ async def shop(source_of, kafka, topics, topic):
     source = await source_of("18")
     await source.create_outbox(TABLE.format(RANDOM))
     await topics.create(topic, partitions=1, configs={"cleanup.policy": "compact"})
-    settings = environment(
-        source,
-        CDC_KAFKA__BOOTSTRAP_SERVERS=kafka.bootstrap_servers,
-        CDC_KAFKA__PARKED_TOPIC=f"{topic}.parked",
-        CDC_OUTBOX__TOPIC="{aggregatetype}",
-        CDC_ON_REFUSED="skip",
-    )
-    shop = Shop(source, topics, topic, settings)
+    settings = {
+        "CDC_KAFKA__BOOTSTRAP_SERVERS": kafka.bootstrap_servers,
+        "CDC_KAFKA__PARKED_TOPIC": f"{topic}.parked",
+        "CDC_OUTBOX__TOPIC": "{aggregatetype}",
+        "CDC_ON_REFUSED": "skip",
+    }
+    shop = Shop(source=source, topics=topics, topic=topic, overrides=settings)
     await shop.stream()
     return shop
 
@@ -144,7 +139,7 @@ async def test_gap_does_not_overwrite_what_was_streamed_before_a_switch(shop):
     (newest,) = await shop.stream("k")
     await shop.prune(newest)
     await shop.run("switch polling --yes")
-    shop.settings["CDC_SOURCE"] = "polling"
+    shop.overrides["CDC_SOURCE"] = "polling"
 
     await shop.run("replay --unproven --yes")
 
@@ -179,15 +174,15 @@ async def test_resnapshot_does_not_resend_an_updated_row_that_was_compacted(shop
 
 @pytest.mark.parametrize("source", ["polling", "slot without seq"])
 async def test_lost_parking_store_does_not_overwrite_unconfirmed_events(shop, source):
-    shop.settings |= {"CDC_ON_REFUSED": "park", "CDC_KAFKA__CREATE_TOPICS": "false"}
+    shop.overrides |= {"CDC_ON_REFUSED": "park", "CDC_KAFKA__CREATE_TOPICS": "false"}
     if source == "polling":
         await shop.run("switch polling --yes")
-        shop.settings["CDC_SOURCE"] = "polling"
+        shop.overrides["CDC_SOURCE"] = "polling"
     else:
         await shop.source.execute("ALTER TABLE outbox DROP txid, DROP seq")
     await shop.source.insert_event("no topic", "parked")
     (old,) = await shop.stream("k")
-    async with RelayProcess(shop.settings) as relay:
+    async with shop.process() as relay:
         await relay.streaming()
         await shop.source.insert_event(
             f"{shop.topic}.missing"
@@ -195,7 +190,7 @@ async def test_lost_parking_store_does_not_overwrite_unconfirmed_events(shop, so
         newest = await shop.insert("k")
         await shop.has(await shop.insert("last"))
     await shop.lose_record_of(old)
-    shop.settings["CDC_KAFKA__PARKED_TOPIC"] += ".new"
+    shop.overrides["CDC_KAFKA__PARKED_TOPIC"] += ".new"
 
     await shop.run("replay --unproven --yes")
 
@@ -203,8 +198,8 @@ async def test_lost_parking_store_does_not_overwrite_unconfirmed_events(shop, so
 
 
 async def test_unconfirmed_event_does_not_hide_a_row_outside_the_publication(shop):
-    shop.settings["CDC_KAFKA__CREATE_TOPICS"] = "false"
-    async with RelayProcess(shop.settings) as relay:
+    shop.overrides["CDC_KAFKA__CREATE_TOPICS"] = "false"
+    async with shop.process() as relay:
         await relay.streaming()
         await shop.source.insert_event(
             f"{shop.topic}.missing"

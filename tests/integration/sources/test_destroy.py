@@ -5,9 +5,10 @@ from dataclasses import replace
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from tests.integration.sources.polling.relays import PollingRelay
-from tests.integration.sources.test_identity import BILLING, SlotRelay, insert, relay_of
-from tests.relays.to_file import OPERATOR
+from tests.integration.sources.polling.relays import polling_relay
+from tests.integration.sources.test_identity import BILLING, insert, relay_of
+from tests.relays.harness import OPERATOR
+from tests.relays.to_file import FileRelay
 from tests.released.capture import CUSTOM_SINK
 
 pytestmark = pytest.mark.postgres
@@ -29,7 +30,7 @@ def position_file(relay):
     return relay.path.with_name(relay.path.name + ".position")
 
 
-@pytest.mark.parametrize("kind", [SlotRelay, PollingRelay])
+@pytest.mark.parametrize("kind", [FileRelay, polling_relay])
 async def test_relay_is_removed_once_it_is_stopped_and_drained(relay_of, kind):
     relay = await relay_of(kind)
     async with relay.process() as running:
@@ -57,7 +58,7 @@ async def test_relay_is_removed_once_it_is_stopped_and_drained(relay_of, kind):
 
 
 async def test_parked_events_need_force(relay_of):
-    relay = await relay_of(SlotRelay)
+    relay = await relay_of(FileRelay)
     await relay.source.execute(
         "INSERT INTO outbox (aggregatetype, aggregateid, type) VALUES ('a b', '2', 'T')"
     )
@@ -73,7 +74,7 @@ async def test_parked_events_need_force(relay_of):
 
 
 async def test_other_relays_keep_their_slot_and_a_shared_publication(relay_of):
-    first = await relay_of(SlotRelay)
+    first = await relay_of(FileRelay)
     await first.run_once(1)
     second = replace(first, path=first.path.with_name("second"))
     own_slot = {"CDC_SLOT__NAME": f"{first.source.slot}_2"}
@@ -96,7 +97,7 @@ async def test_other_relays_keep_their_slot_and_a_shared_publication(relay_of):
 
 @pytest.mark.kafka
 async def test_kafka_position_is_removed_after_the_database(relay_of, kafka, topic):
-    relay = await relay_of(PollingRelay)
+    relay = await relay_of(polling_relay)
     settings = {
         "CDC_NAME": "gone",
         "CDC_SINK": "kafka",
@@ -116,7 +117,7 @@ async def test_kafka_position_is_removed_after_the_database(relay_of, kafka, top
 async def test_position_table_loses_only_this_relays_row(
     relay_of, tmp_path, monkeypatch
 ):
-    relay = await relay_of(PollingRelay)
+    relay = await relay_of(polling_relay)
     (tmp_path / "custom.py").write_text(CUSTOM_SINK)
     monkeypatch.chdir(tmp_path)
     for name in ("one", "two"):

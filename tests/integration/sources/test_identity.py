@@ -6,8 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from tests.integration.sources.polling.relays import PollingRelay
-from tests.relays.to_file import OPERATOR, accepted_gap
+from tests.integration.sources.polling.relays import polling_relay
+from tests.relays.harness import OPERATOR
+from tests.relays.to_file import FileRelay, accepted_gap
 
 pytestmark = pytest.mark.postgres
 
@@ -16,11 +17,6 @@ REPLACE = (
     "ALTER TABLE outbox RENAME TO outbox_old;"
     " CREATE TABLE outbox (LIKE outbox_old INCLUDING ALL)"
 )
-
-
-class SlotRelay(PollingRelay):
-    def settings(self, **changes):
-        return super().settings(**{"CDC_SOURCE": "slot", **changes})
 
 
 @pytest.fixture
@@ -45,7 +41,7 @@ async def insert(relay, table="outbox"):
     )
 
 
-@pytest.mark.parametrize("kind", [SlotRelay, PollingRelay])
+@pytest.mark.parametrize("kind", [FileRelay, polling_relay])
 async def test_second_service_is_refused_and_gets_its_own_names(relay_of, kind):
     first = await relay_of(kind)
     async with first.process() as running:
@@ -68,7 +64,7 @@ async def test_second_service_is_refused_and_gets_its_own_names(relay_of, kind):
 
 
 async def test_second_service_with_its_own_store_leaves_a_stopped_relays_slot(relay_of):
-    first = await relay_of(SlotRelay)
+    first = await relay_of(FileRelay)
     await first.run_once(1)
     waiting = await insert(first)
     second = replace(first, path=first.path.with_name("billing"))
@@ -81,7 +77,7 @@ async def test_second_service_with_its_own_store_leaves_a_stopped_relays_slot(re
 
 
 async def test_relay_moves_to_another_table_by_listing_both(relay_of):
-    relay = await relay_of(SlotRelay)
+    relay = await relay_of(FileRelay)
     ids = [*await relay.run_once(1), await insert(relay)]
 
     _, _, err = await relay.cdc("init", **BILLING)
@@ -96,7 +92,7 @@ async def test_relay_moves_to_another_table_by_listing_both(relay_of):
 
 
 async def test_replaced_table_keeps_the_events_in_the_slot(relay_of):
-    relay = await relay_of(SlotRelay)
+    relay = await relay_of(FileRelay)
     ids = [*await relay.run_once(1), await insert(relay)]
     await relay.source.execute(REPLACE)
     ids.append(await insert(relay))
@@ -112,7 +108,7 @@ async def test_replaced_table_keeps_the_events_in_the_slot(relay_of):
 
 
 async def test_polling_stops_until_rows_of_a_replaced_table_are_copied(relay_of):
-    relay = await relay_of(PollingRelay)
+    relay = await relay_of(polling_relay)
     ids = [*await relay.run_once(1), await insert(relay)]
     await relay.source.execute(REPLACE)
 
@@ -125,7 +121,7 @@ async def test_polling_stops_until_rows_of_a_replaced_table_are_copied(relay_of)
 
 
 async def test_polling_recovers_rows_written_without_txid(relay_of):
-    relay = await relay_of(PollingRelay)
+    relay = await relay_of(polling_relay)
     ids = await relay.run_once(1)
     await relay.source.execute("ALTER TABLE outbox DROP txid, DROP seq")
     ids.append(await insert(relay))
@@ -138,7 +134,7 @@ async def test_polling_recovers_rows_written_without_txid(relay_of):
     assert relay.ids() == ids
 
 
-@pytest.mark.parametrize("kind", [SlotRelay, PollingRelay])
+@pytest.mark.parametrize("kind", [FileRelay, polling_relay])
 async def test_harmless_migrations_stop_nothing(relay_of, kind):
     relay = await relay_of(kind)
     ids = await relay.run_once(1)
@@ -156,7 +152,7 @@ async def test_harmless_migrations_stop_nothing(relay_of, kind):
 
 
 async def test_restored_column_is_recovered_by_the_printed_resnapshot(relay_of):
-    relay = await relay_of(SlotRelay)
+    relay = await relay_of(FileRelay)
     await relay.source.execute("ALTER TABLE outbox DROP type")
     missed = await relay.source.value(
         "INSERT INTO outbox (aggregatetype, aggregateid) VALUES ('order', '1')"
@@ -172,7 +168,7 @@ async def test_restored_column_is_recovered_by_the_printed_resnapshot(relay_of):
 
 
 async def test_switch_refuses_rows_with_the_txid_of_another_cluster(relay_of):
-    relay = await relay_of(SlotRelay)
+    relay = await relay_of(FileRelay)
     await relay.run_once(1)
     await relay.source.execute("UPDATE outbox SET txid = '4000000000'")
 
@@ -184,7 +180,7 @@ async def test_switch_refuses_rows_with_the_txid_of_another_cluster(relay_of):
 
 
 async def test_init_advances_a_slot_that_predates_the_publication(source_of, tmp_path):
-    relay = SlotRelay(source=await source_of("15"), path=tmp_path / "events")
+    relay = FileRelay(source=await source_of("15"), path=tmp_path / "events")
     await relay.source.execute("CREATE TABLE orders (id int)")
     await relay.source.value(
         "SELECT pg_create_logical_replication_slot(%s, 'pgoutput')::text",
@@ -201,7 +197,7 @@ async def test_automatic_resnapshot_needs_proof_after_a_restart(
     relay_of, private_postgres
 ):
     server = private_postgres("15")
-    relay = await relay_of(SlotRelay, server)
+    relay = await relay_of(FileRelay, server)
     await relay.run_once(1)
     # This is also what a backup from before that event looks like.
     await relay.source.execute("DELETE FROM outbox")
@@ -225,7 +221,7 @@ async def test_copy_cannot_take_the_position_of_a_running_relay(
         "CDC_SINK": "kafka",
         "CDC_KAFKA__BOOTSTRAP_SERVERS": kafka.bootstrap_servers,
     }
-    production = SlotRelay(source=await source_of("15"), path=tmp_path / "events")
+    production = FileRelay(source=await source_of("15"), path=tmp_path / "events")
     copy = replace(production, source=await source_of("15"))
     await copy.succeeds("init", **to_kafka)
     await production.succeeds("init", **to_kafka)

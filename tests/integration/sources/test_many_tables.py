@@ -22,7 +22,7 @@ from cdc.table.catalog.tables import read_tables
 from cdc.table.requirements.upgrade import pending_upgrade
 from slots.lsn import ZERO
 from slots.postgres import Target, connect
-from tests.integration.sources.polling.relays import PollingRelay
+from tests.integration.sources.polling.relays import polling_relay
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
@@ -113,7 +113,7 @@ async def test_catalog_queries_read_few_rows_per_table(source_of, version):
 
 async def test_polling_looks_for_a_transaction_only_in_its_tables(source_of, tmp_path):
     source, tables = await source_of("18"), tenants(70)
-    relay = PollingRelay(source=source, path=tmp_path / "events")
+    relay = polling_relay(source=source, path=tmp_path / "events")
     listed = {"CDC_OUTBOX__TABLES": ",".join(map(str, tables))}
     await source.execute("".join(f"CREATE SCHEMA {one.schema};" for one in tables))
     await relay.succeeds("init", "--yes", **listed)
@@ -150,7 +150,7 @@ async def test_init_and_check_warn_of_a_small_lock_table(
     small = {"max_connections": "20", "max_prepared_transactions": "0"}
     server = private_postgres(settings=small | {"max_locks_per_transaction": "10"})
     source, tables = await source_of("18", server=server), tenants(51)
-    relay = PollingRelay(source=source, path=tmp_path / "events")
+    relay = polling_relay(source=source, path=tmp_path / "events")
     listed = {"CDC_OUTBOX__TABLES": ",".join(map(str, tables))}
     await source.execute("".join(f"CREATE SCHEMA {one.schema};" for one in tables))
 

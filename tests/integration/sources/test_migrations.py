@@ -4,9 +4,10 @@ import re
 
 import pytest
 
-from tests.integration.sources.polling.relays import PollingRelay
-from tests.integration.sources.test_identity import REPLACE, SlotRelay, insert
-from tests.relays.to_file import OPERATOR, accepted_gap
+from tests.integration.sources.polling.relays import polling_relay
+from tests.integration.sources.test_identity import REPLACE, insert
+from tests.relays.harness import OPERATOR
+from tests.relays.to_file import FileRelay, accepted_gap
 
 pytestmark = pytest.mark.postgres
 
@@ -44,7 +45,7 @@ async def recover_replaced_table(relay):
 
 
 async def test_switch_is_refused_while_the_application_deletes_its_rows(relay_of):
-    relay = await relay_of(SlotRelay)
+    relay = await relay_of(FileRelay)
     ids = [*await relay.run_once(1), await insert_and_delete(relay)]
 
     code, out, err = await relay.cdc("switch", "polling", "--yes")
@@ -57,7 +58,7 @@ async def test_switch_is_refused_while_the_application_deletes_its_rows(relay_of
 
 
 async def test_running_wal2json_relay_does_not_republish_copied_rows(relay_of):
-    relay = await relay_of(SlotRelay, "wal2json")
+    relay = await relay_of(FileRelay, "wal2json")
     async with relay.process(with_http=False) as running:
         ids = [await insert(relay)]
         await relay.has(*ids)
@@ -72,7 +73,7 @@ async def test_running_wal2json_relay_does_not_republish_copied_rows(relay_of):
 
 
 async def test_wal2json_stream_outlives_the_connection_that_checks_its_tables(relay_of):
-    relay = await relay_of(SlotRelay, "wal2json")
+    relay = await relay_of(FileRelay, "wal2json")
     async with relay.process() as running:
         await running.streaming()
         walsender = (await relay.source.slot_row())["active_pid"]
@@ -90,7 +91,7 @@ async def test_wal2json_stream_outlives_the_connection_that_checks_its_tables(re
 async def test_wal2json_publishes_waiting_events_once_if_they_are_copied(
     relay_of, before
 ):
-    relay = await relay_of(SlotRelay, "wal2json", before)
+    relay = await relay_of(FileRelay, "wal2json", before)
     ids = await relay.run_once(1)
     ids += [await insert(relay), await insert_and_delete(relay)]
     await relay.source.execute(REPLACE)
@@ -114,7 +115,7 @@ async def test_wal2json_publishes_waiting_events_once_if_they_are_copied(
     ids=["restarted", "replaced"],
 )
 async def test_polling_keeps_the_order_across_a_new_sequence(relay_of, change):
-    relay = await relay_of(PollingRelay)
+    relay = await relay_of(polling_relay)
     ids = [*await relay.run_once(2), await insert(relay)]
     await relay.source.execute(change)
     ids.append(await insert(relay))
@@ -123,7 +124,7 @@ async def test_polling_keeps_the_order_across_a_new_sequence(relay_of, change):
 
 
 async def test_first_polling_init_refuses_rows_with_a_future_txid(relay_of):
-    relay = await relay_of(PollingRelay)
+    relay = await relay_of(polling_relay)
     await relay.succeeds("destroy", "--yes")
     await insert(relay)
     await relay.source.execute("UPDATE outbox SET txid = '4000000000'")
@@ -136,7 +137,7 @@ async def test_first_polling_init_refuses_rows_with_a_future_txid(relay_of):
 
 
 async def test_dropped_polled_table_is_recorded_as_a_possible_loss(relay_of):
-    relay = await relay_of(PollingRelay)
+    relay = await relay_of(polling_relay)
     ids = await relay.run_once(1)
     await insert(relay)
     await relay.source.execute(f"{REPLACE}; DROP TABLE outbox_old")

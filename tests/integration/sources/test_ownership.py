@@ -5,14 +5,14 @@ from dataclasses import replace
 
 import pytest
 
-from tests.integration.sources.polling.relays import PollingRelay
+from tests.integration.sources.polling.relays import polling_relay
 from tests.integration.sources.test_identity import (
     BILLING,
-    SlotRelay,
     insert,
     settings_in,
 )
-from tests.relays.to_file import OPERATOR
+from tests.relays.harness import OPERATOR
+from tests.relays.to_file import FileRelay
 from tests.servers.postgres import OUTBOX
 from tests.waiting import eventually
 
@@ -23,7 +23,7 @@ CREATE_BILLING = "CREATE TABLE billing (LIKE outbox INCLUDING ALL)"
 
 @pytest.fixture
 def relay_of(source_of, tmp_path):
-    async def make(kind=SlotRelay, plugin="pgoutput"):
+    async def make(kind=FileRelay, plugin="pgoutput"):
         relay = kind(source=await source_of("15", plugin), path=tmp_path / "events")
         await relay.succeeds("init")
         return relay
@@ -74,7 +74,7 @@ async def test_unread_slot_is_taken_despite_a_similar_table(source_of, tmp_path)
     source = await source_of("15", "wal2json")
     await source.execute(f"{OUTBOX}; {CREATE_BILLING}")
     await source.create_slot()
-    relay = SlotRelay(source=source, path=tmp_path / "events")
+    relay = FileRelay(source=source, path=tmp_path / "events")
     await insert(relay, "billing")
 
     assert [await insert(relay), *await relay.run_once(1)] == relay.ids()
@@ -82,7 +82,7 @@ async def test_unread_slot_is_taken_despite_a_similar_table(source_of, tmp_path)
 
 @pytest.mark.parametrize(
     ("kind", "plugin"),
-    [(SlotRelay, "pgoutput"), (SlotRelay, "wal2json"), (PollingRelay, "pgoutput")],
+    [(FileRelay, "pgoutput"), (FileRelay, "wal2json"), (polling_relay, "pgoutput")],
 )
 async def test_drained_relay_moves_to_another_table(relay_of, kind, plugin):
     relay = await relay_of(kind, plugin)
@@ -92,18 +92,18 @@ async def test_drained_relay_moves_to_another_table(relay_of, kind, plugin):
     async with relay.process(with_http=False, **BILLING) as running:
         ids.append(await insert(relay, "billing"))
         await relay.has(*ids)
-        if kind is SlotRelay:
+        if kind is FileRelay:
             # This is what a second service sees when the first one writes again.
             ids.append(await insert(relay))
             assert await running.exited(30) == OPERATOR
 
-    if kind is SlotRelay:
+    if kind is FileRelay:
         code, out, err = await relay.cdc("destroy", "--yes", **BILLING)
         assert code == OPERATOR, out + err
         assert [*ids, *await relay.run_once(1)] == relay.ids()
 
 
-@pytest.mark.parametrize("kind", [SlotRelay, PollingRelay])
+@pytest.mark.parametrize("kind", [FileRelay, polling_relay])
 async def test_waiting_events_of_the_old_table_are_skipped_by_adopt(relay_of, kind):
     relay = await relay_of(kind)
     ids = await relay.run_once(1)

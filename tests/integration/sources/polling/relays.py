@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shlex
 from contextlib import asynccontextmanager
 
 from tests.relays.to_file import FileRelay
@@ -21,38 +20,12 @@ SELECT aggregatetype, 'copy', type, txid FROM outbox LIMIT 1 RETURNING id::text
 """
 
 
-class PollingRelay(FileRelay):
-    def settings(self, **changes):
-        return super().settings(**{"CDC_SOURCE": "polling", **changes})
-
-    async def succeeds(self, *arguments, **changes):
-        code, out, err = await self.cdc(*arguments, **changes)
-        assert code == 0, out + err
-        return out
-
-    async def stops(self, code=4, **changes):
-        """Start the relay, which must stop by itself; return reason and remedy."""
-        async with self.process(with_http=False, **changes) as relay:
-            assert await relay.exited(30) == code, relay.stderr
-        (line,) = [one for one in relay.log if one.get("event") == "giving_up"]
-        return line["reason"], line["remedy"]
-
-    async def follow(self, remedy, **changes):
-        """Run the command at the end of a remedy."""
-        return await self.succeeds(
-            *shlex.split(remedy.rpartition("cdc ")[2]), **changes
-        )
-
-    def headers(self, name):
-        return [dict(event["headers"]).get(name) for event in self.events()]
-
-    def positions_increase(self):
-        positions = self.headers("cdc.position")
-        return positions == sorted(set(positions))
+def polling_relay(**fields):
+    return FileRelay(**fields, overrides={"CDC_SOURCE": "polling"})
 
 
 async def initialized(source, folder, **changes):
-    relay = PollingRelay(source=source, path=folder / "events.jsonl")
+    relay = polling_relay(source=source, path=folder / "events.jsonl")
     await relay.succeeds("init", **changes)
     return relay
 

@@ -6,7 +6,7 @@ import signal
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from tests.integration.sources.polling.relays import PollingRelay, initialized, insert
+from tests.integration.sources.polling.relays import initialized, insert, polling_relay
 from tests.relays.to_file import FileRelay
 from tests.servers.pgbouncer import pgbouncer
 from tests.servers.postgres import OUTBOX, connect
@@ -112,7 +112,7 @@ async def test_ordinary_role_delivers_exactly_once_through_pgbouncer(
     source = await source_of("15", server=server)
     await source.execute("CREATE ROLE relay LOGIN")
     await topics.create(topic, partitions=1)
-    relay = PollingRelay(source=source, path=tmp_path, name=topic)
+    relay = polling_relay(source=source, path=tmp_path, name=topic)
     async with pgbouncer(make_conninfo(source.dsn, user="relay")) as dsn:
         pooled = {
             "CDC_POSTGRES__DSN": dsn,

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.integration.sources.polling.relays import COPY, PollingRelay, insert
+from tests.integration.sources.polling.relays import COPY, insert, polling_relay
 from tests.servers.postgres import connect
 from tests.waiting import eventually
 
@@ -75,7 +75,7 @@ async def test_deleted_rows_raise_an_alarm_but_rollbacks_and_retention_do_not(re
 @pytest.mark.parametrize("other_source", ["polling", "slot"])
 async def test_prune_waits_for_a_stopped_relay(relay, tmp_path, other_source):
     source = relay.source
-    other = PollingRelay(source=source, path=tmp_path / "other.jsonl", name="other")
+    other = polling_relay(source=source, path=tmp_path / "other.jsonl", name="other")
     its = {"CDC_SOURCE": other_source, "CDC_SLOT__PUBLICATION": source.slot}
     await other.succeeds("init", **its)
     ids = await relay.run_once(2)

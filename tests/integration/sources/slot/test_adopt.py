@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 from slots.lsn import Lsn
+from tests.relays.harness import OPERATOR
 from tests.relays.process import program
-from tests.relays.to_file import OPERATOR, FileRelay, accepted_gap
+from tests.relays.to_file import FileRelay, accepted_gap
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from slots.lsn import Lsn
-from tests.relays.to_file import OPERATOR, FileRelay
+from tests.relays.harness import OPERATOR
+from tests.relays.to_file import FileRelay
 from tests.servers.postgres_copies import base_backup, cold_copy
 from tests.waiting import eventually
 

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from tests.relays.to_file import OPERATOR, FileRelay
+from tests.relays.harness import OPERATOR
+from tests.relays.to_file import FileRelay
 from tests.waiting import eventually
 
 if TYPE_CHECKING:
