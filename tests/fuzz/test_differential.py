@@ -196,7 +196,7 @@ def drained_in_python(received, room):
     return python_drain(pgconn, frames, room), frames
 
 
-def test_copy_data_is_drained_alike():
+def test_c_and_python_read_copy_data_identically():
     for seed in SEEDS:
         inputs = Inputs(seed)
         tags = inputs.choices([b"w"] * 9 + [b"k"], k=5)

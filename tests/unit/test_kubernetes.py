@@ -51,7 +51,7 @@ def test_deployment_and_companion_resources_exist() -> None:
     assert kinds == {"ConfigMap", "Deployment", "Job", "PodDisruptionBudget"}
 
 
-def test_settings_and_pods_agree(settings: Settings) -> None:
+def test_settings_match_the_mounts_and_ports_of_the_pods(settings: Settings) -> None:
     for path in ("deployment.yaml", "command/job.yaml"):
         (container,) = pod(path)["containers"]
         mounts = {one["name"]: one["mountPath"] for one in container["volumeMounts"]}
@@ -61,7 +61,7 @@ def test_settings_and_pods_agree(settings: Settings) -> None:
     assert settings.http.listen == f"0.0.0.0:{relay['ports'][0]['containerPort']}"
 
 
-def test_relay_keeps_the_default_identity(settings: Settings) -> None:
+def test_relay_keeps_the_default_name_and_slot(settings: Settings) -> None:
     default = Settings()
 
     assert (settings.name, settings.slot) == (default.name, default.slot)
@@ -76,7 +76,7 @@ def test_pods_run_as_image_user() -> None:
         assert ours == (int(user), int(group))
 
 
-def test_selectors_match_pods_and_rollout_surges_first() -> None:
+def test_selectors_match_pods_and_rollout_starts_a_new_pod_first() -> None:
     deployment = manifest("deployment.yaml")
     spec, budget = deployment["spec"], manifest("disruption-budget.yaml")["spec"]
     labels = spec["template"]["metadata"]["labels"]

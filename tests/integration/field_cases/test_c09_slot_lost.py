@@ -221,7 +221,7 @@ async def test_c09_paused_relay_resumes_after_the_operator_acts(
     assert missed not in shop.ids()
 
 
-async def test_c09_a_first_start_without_a_slot_asks_for_one(
+async def test_c09_first_start_without_a_slot_suggests_cdc_init(
     source: Source, tmp_path: Path
 ) -> None:
     """It exits with code 3, and creates and stores nothing."""

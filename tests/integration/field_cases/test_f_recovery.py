@@ -287,7 +287,7 @@ async def test_paused_relay_resumes_after_the_resnapshot(
 
 
 @pytest.mark.kafka
-async def test_only_what_the_topics_lack_is_published(
+async def test_resnapshot_publishes_only_events_missing_from_the_topics(
     source: Source, kafka: Any, topics: Topics, topic: str
 ) -> None:
     """The read-back finds the events that a crash left beyond the position."""

@@ -83,7 +83,7 @@ def test_objects_match_the_kubernetes_schema(rendered):
         )
 
 
-def test_each_entry_has_its_own_identity(rendered, settings_of):
+def test_each_relay_gets_its_own_name_slot_and_publication(rendered, settings_of):
     for name, slot in ("orders-eu", "walferry_orders_eu"), ("2024", "walferry_2024"):
         (deployment,) = of_relay(rendered, "Deployment", name)
         for workload in deployment, destroy_job(rendered, name):
@@ -124,7 +124,7 @@ def test_only_init_and_destroy_get_the_owners_login(rendered, tmp_path):
         assert (tmp_path / found["CDC_POSTGRES__PASSWORD_FILE"]).read_text() == "p"
 
 
-def test_an_entry_overrides_shared_values_for_itself_only(rendered, settings_of):
+def test_per_relay_values_do_not_affect_other_relays(rendered, settings_of):
     (changed,) = of_relay(rendered, "Deployment", "2024")
     (other,) = of_relay(rendered, "Deployment", "orders-eu")
 
@@ -155,7 +155,7 @@ def test_packaged_chart_ships_the_alert_rules_and_every_dashboard(tmp_path):
     }, f"link each dashboard from {CHART / 'files'}"
 
 
-def test_links_that_were_checked_out_as_text_are_refused(tmp_path):
+def test_symlinks_checked_out_as_text_files_are_refused(tmp_path):
     chart = shutil.copytree(CHART, tmp_path / "chart")
     (chart / "files/grafana-slots.json").write_text("../../../grafana-slots.json")
 
@@ -198,7 +198,7 @@ DEFAULTS = dict.fromkeys(["CDC_NAME", "CDC_SLOT__NAME", "CDC_SLOT__PUBLICATION"]
         pair(CDC_NAME=None),
     ],
 )
-def test_entries_may_repeat_a_setting_that_does_not_collide(values):
+def test_relays_may_share_a_setting_that_does_not_collide(values):
     rendered = objects(render(values=MINIMAL | values))
 
     assert [one["kind"] for one in rendered].count("Deployment") == 2

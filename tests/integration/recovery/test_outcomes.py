@@ -62,7 +62,7 @@ def of_key(shop, key):
     return [event["id"] for event in shop.events() if event["key"] == key]
 
 
-async def test_skipped_rows_stay_until_they_are_replayed_or_discarded(shop):
+async def test_skipped_rows_are_not_pruned_until_replayed_or_discarded(shop):
     good, *skipped = await stream(shop, ("order", "k"), *[(BAD, "k")] * 3, **SKIP)
     await shop.source.execute(FIX)
     await shop.run_once(1)
@@ -81,7 +81,9 @@ async def test_skipped_rows_stay_until_they_are_replayed_or_discarded(shop):
 
 @pytest.mark.parametrize("columns", ["txid", "legacy"])
 @pytest.mark.parametrize("policy", [SKIP, PARK])
-async def test_row_without_an_id_stays_after_it_is_given_one(shop, columns, policy):
+async def test_row_rejected_for_a_null_id_is_not_pruned_after_it_gets_an_id(
+    shop, columns, policy
+):
     source = shop.source
     if columns == "legacy":
         await source.execute("ALTER TABLE outbox DROP txid, DROP seq")
@@ -213,7 +215,9 @@ async def test_loss_warning_without_seq_depends_on_statistics(shop, cleanup):
     )
 
 
-async def test_unproven_replay_leaves_the_backlog_to_the_stream(source, tmp_path):
+async def test_replay_of_unproven_rows_leaves_pending_events_to_the_relay(
+    source, tmp_path
+):
     await source.execute(TABLE.format(RANDOM))
     old = await source.insert_event(key="k")
     await source.create_outbox(

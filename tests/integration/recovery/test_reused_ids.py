@@ -98,7 +98,7 @@ async def restored(
 
 
 @pytest.mark.parametrize("kind", IDS)
-async def test_row_of_another_history_does_not_count_as_published(
+async def test_id_reused_after_a_restore_does_not_count_as_published(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
     tmp_path: Path,

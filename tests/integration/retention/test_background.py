@@ -52,7 +52,7 @@ async def pruning(
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def test_pruning_waits_for_a_horizon_and_survives_a_failure(
+async def test_pruning_waits_for_a_known_safe_xid_and_survives_a_failure(
     outbox: Source,
 ) -> None:
     """First there is no horizon, then the table is missing, then it is back."""

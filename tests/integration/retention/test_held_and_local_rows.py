@@ -33,7 +33,7 @@ LAYOUTS = {
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-async def test_held_rows_stay(source_of, layout):
+async def test_rows_of_parked_or_skipped_events_are_not_pruned(source_of, layout):
     source = await source_of("18")
     for statement in (TABLE.format("timestamptz") + LAYOUTS[layout]).split(";"):
         await source.execute(statement)

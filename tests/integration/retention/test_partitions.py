@@ -59,7 +59,7 @@ async def test_old_acknowledged_partition_is_dropped(
     assert await count(partitioned) == 0
 
 
-async def test_a_partition_with_one_unacknowledged_row_stays_with_it(
+async def test_partition_with_one_unacknowledged_row_is_not_dropped(
     partitioned: Source,
 ) -> None:
     position = await certain(partitioned)
@@ -71,7 +71,7 @@ async def test_a_partition_with_one_unacknowledged_row_stays_with_it(
     assert await exists(partitioned)
 
 
-async def test_partition_with_unproven_rows_is_kept(
+async def test_partition_with_rows_not_known_to_be_published_is_kept(
     partitioned: Source,
 ) -> None:
     before = await gap_until_now(partitioned, 0)
@@ -84,7 +84,7 @@ async def test_partition_with_unproven_rows_is_kept(
 
 
 @pytest.mark.parametrize("is_at_once", [False, True])
-async def test_rows_that_came_with_an_attached_partition_stay(
+async def test_existing_rows_of_an_attached_partition_are_kept(
     partitioned: Source, *, is_at_once: bool
 ) -> None:
     """They were written to a table that the relay did not read."""
@@ -114,7 +114,9 @@ async def test_rows_that_came_with_an_attached_partition_stay(
 
 
 @pytest.mark.parametrize("with_txid", [False, True])
-async def test_attached_rows_stay_after_an_update(partitioned, with_txid):
+async def test_rows_of_an_attached_partition_are_kept_after_an_update(
+    partitioned, with_txid
+):
     if with_txid:
         await partitioned.execute(
             "ALTER TABLE outbox ADD txid xid8 DEFAULT pg_current_xact_id()"
@@ -147,7 +149,7 @@ async def test_attached_rows_stay_after_an_update(partitioned, with_txid):
     assert await partitioned.value("SELECT aggregateid FROM moved") == "k"
 
 
-async def test_a_partition_of_young_rows_stays(partitioned: Source) -> None:
+async def test_partition_of_recent_rows_is_kept(partitioned: Source) -> None:
     done = await pruned(
         partitioned, await certain(partitioned), Retention(keep_s=100 * 365 * 86400.0)
     )

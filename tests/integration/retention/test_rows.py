@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from tests.servers.postgres import Source
 
 
-async def test_only_old_rows_below_the_horizon_are_deleted(
+async def test_only_old_acknowledged_rows_are_deleted(
     outbox: Source,
 ) -> None:
     """Many rows share one transaction and age; many others have distinct ages."""
@@ -72,7 +72,7 @@ async def test_unacknowledged_row_is_kept_whatever_its_age(
     assert done.oldest == await outbox.value("SELECT min(created_at) FROM outbox")
 
 
-async def test_unproven_row_is_kept_and_counted(
+async def test_row_not_known_to_be_published_is_kept_and_counted(
     outbox: Source,
 ) -> None:
     """It either predates the relay, or was skipped."""
@@ -95,7 +95,7 @@ async def test_unproven_row_is_kept_and_counted(
     assert any("cdc replay --unproven" in line for line in done.lines(dry_run=False))
 
 
-async def test_rows_after_a_gap_are_kept_without_a_time_column(
+async def test_rows_after_a_missed_xid_range_are_kept_without_a_time_column(
     outbox: Source,
 ) -> None:
     """Any of them may be an updated row of the gap."""
@@ -115,7 +115,7 @@ async def test_rows_after_a_gap_are_kept_without_a_time_column(
     assert (done.deleted, done.unproven) == (0, 12)
 
 
-async def test_uncovered_table_is_not_pruned(
+async def test_table_that_the_relay_has_not_tracked_is_not_pruned(
     outbox: Source,
 ) -> None:
     await outbox.execute(INSERT, "2 hours", 3)
@@ -157,7 +157,7 @@ async def test_times_outside_the_datetime_range_are_handled(outbox: Source) -> N
 
 
 @pytest.mark.parametrize("is_indexed", [True, False])
-async def test_name_may_look_like_a_driver_placeholder(
+async def test_names_containing_percent_placeholders_are_supported(
     plain: Source, *, is_indexed: bool
 ) -> None:
     name = TableName("100%s", "out%(box)s")
@@ -251,7 +251,7 @@ async def test_locked_rows_are_skipped_without_blocking(outbox: Source) -> None:
 
 
 @pytest.mark.parametrize("column", ["timestamp", "date"])
-async def test_an_age_may_be_a_timestamp_without_a_zone_or_a_date(
+async def test_age_column_may_be_a_date_or_a_timestamp_without_time_zone(
     outbox: Source, column: str
 ) -> None:
     """They are in the configured zone, whatever the role's own zone is."""
@@ -336,7 +336,7 @@ async def test_commit_timestamps_replace_the_age_column(
     )
 
 
-async def test_horizon_ahead_of_the_server_is_refused(
+async def test_stored_xid_horizon_ahead_of_the_server_is_refused(
     plain: Source,
 ) -> None:
     await plain.execute(INSERT, "2 hours", 3)

@@ -129,7 +129,9 @@ async def test_rows_from_before_the_relay_are_kept_until_replayed(
         "ALTER TABLE outbox ALTER COLUMN type TYPE varchar(99)",
     ],
 )
-async def test_rewritten_row_stays_unproven(shop: FileRelay, rewrite: str) -> None:
+async def test_unpublished_row_is_still_kept_after_it_is_rewritten(
+    shop: FileRelay, rewrite: str
+) -> None:
     """Its new xid makes it look as if it was written while the relay ran.
 
     Migrations cause this, as do pollers that mark rows. The remedy still finds it.
@@ -256,7 +258,7 @@ async def test_row_of_a_transaction_older_than_the_publication_is_kept(
         assert await relay.stop() == 0
 
 
-async def test_row_committed_during_the_remedy_is_kept_until_the_next(
+async def test_row_committed_during_a_replay_is_kept_until_the_next_replay(
     shop: FileRelay,
 ) -> None:
     """It is in neither the stream nor the remedy's snapshot."""
@@ -290,7 +292,7 @@ async def test_row_committed_during_the_remedy_is_kept_until_the_next(
         assert await relay.stop() == 0
 
 
-async def test_new_slot_covers_concurrent_writers(
+async def test_new_slot_misses_no_rows_of_concurrent_writers(
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
     """It was created after the publication, once all earlier transactions had ended."""
@@ -335,7 +337,7 @@ async def test_skipped_rows_are_kept_and_earlier_ones_pruned(
     await pruned_to(shop, {"given up": 5})
 
 
-async def test_resnapshot_releases_only_the_rows_that_it_scanned(
+async def test_resnapshot_makes_only_the_rows_that_it_scanned_prunable(
     shop: FileRelay,
 ) -> None:
     await insert(shop, "left out", 4)
@@ -355,7 +357,7 @@ async def test_resnapshot_releases_only_the_rows_that_it_scanned(
     await pruned_to(shop, {})
 
 
-async def test_position_of_an_older_release_proves_nothing(
+async def test_position_of_an_older_release_allows_no_pruning_until_a_replay(
     shop: FileRelay,
 ) -> None:
     """It does not record where each table's coverage began.

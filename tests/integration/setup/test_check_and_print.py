@@ -52,7 +52,7 @@ async def test_all_missing_columns_and_a_large_object_are_reported_at_once(proje
     assert "large object" in failures["outbox.types"]
 
 
-async def test_types_that_change_a_value_are_flagged(project):
+async def test_check_warns_of_column_types_that_alter_published_values(project):
     await project.sql(
         "CREATE TABLE outbox (id bytea, aggregatetype text, aggregateid char(9), type"
         " jsonb, payload text, headers text);"
@@ -198,7 +198,7 @@ async def test_upgrade_by_another_role_is_left_to_the_owner(project):
 
 
 @pytest.mark.usefixtures("plain_role")
-async def test_existing_table_is_set_up_through_a_dba(project):
+async def test_existing_table_is_set_up_by_a_dba_running_the_printed_sql(project):
     await project.sql(
         'CREATE SCHEMA "A%s"; CREATE TABLE "A%s".events (id serial, data json)'
     )

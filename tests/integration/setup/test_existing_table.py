@@ -161,7 +161,7 @@ async def test_constant_header_is_not_saved(project, tmp_path):
     assert "hunter2" not in (tmp_path / "cdc.toml").read_text()
 
 
-async def test_single_candidate_is_called_a_guess(project):
+async def test_only_candidate_for_the_id_column_is_reported_as_a_guess(project):
     await project.sql("CREATE TABLE events (token uuid, payload jsonb)")
 
     refusal = await project.cdc("init", "--table", "events", "--yes", code=2)
@@ -169,7 +169,7 @@ async def test_single_candidate_is_called_a_guess(project):
     assert "is only a guess: set CDC_OUTBOX__COLUMNS__ID=token" in refusal
 
 
-async def test_ambiguous_columns_are_asked_on_a_terminal(project):
+async def test_init_prompts_for_ambiguous_columns_on_a_terminal(project):
     await project.sql(TWO_IDS)
 
     async with Terminal("init", "--table", "events", settings=project.settings) as user:
@@ -222,7 +222,9 @@ async def test_slots_uses_the_settings_file_unless_libpq_variables_differ(
 
 
 @pytest.mark.parametrize(("column", "code"), [("topic", 3), ("routing_key", 2)])
-async def test_doubtful_topic_column_is_not_saved(project, tmp_path, column, code):
+async def test_init_saves_no_config_when_the_topic_column_is_ambiguous(
+    project, tmp_path, column, code
+):
     await project.sql(f"{SIMPLE}; ALTER TABLE events ADD {column} text")
     await project.sql("INSERT INTO events VALUES ('7', 'Placed', '1')")
     command = "init", "--table", "events", "--yes"

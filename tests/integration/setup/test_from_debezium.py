@@ -29,7 +29,9 @@ async def connector(project, tmp_path):
 
 
 @pytest.mark.usefixtures("connector")
-async def test_unknown_converter_is_asked_for_and_no_secret_is_saved(project, tmp_path):
+async def test_init_prompts_for_an_unknown_converter_and_saves_no_secret(
+    project, tmp_path
+):
     assert "--key-converter" in await project.cdc(*COMMAND, "--yes", code=2)
 
     async with Terminal(*COMMAND, settings=project.settings) as user:

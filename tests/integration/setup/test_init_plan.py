@@ -137,7 +137,7 @@ async def test_printed_sql_extends_an_existing_setup(project):
     assert await project.check("failure") == {}
 
 
-async def test_printed_sql_of_a_finished_setup_also_fits_an_empty_database(project):
+async def test_printed_sql_of_a_finished_setup_also_works_on_an_empty_database(project):
     await project.cdc("init")
     script = await project.cdc("init", "--print")
     await project.source.drop_slot()

@@ -120,7 +120,9 @@ async def test_parked_events_and_requests_are_intact(sink, settings, stored, pro
 
 
 @pytest.mark.parametrize("release", STORED)
-async def test_outbox_table_and_json_lines_are_continued(stored, project, tmp_path):
+async def test_relay_appends_to_a_released_outbox_table_and_json_lines_file(
+    stored, project, tmp_path
+):
     await project.cdc("init")
     with psycopg.connect(project.source.dsn) as connection:
         emit(connection, "order", "1", "Placed", ["café"])
@@ -151,7 +153,7 @@ async def test_inbox_tables_still_deduplicate(project):
 
 
 @pytest.mark.parametrize(("release", "sink"), [(one, "rabbitmq") for one in COMPLETE])
-async def test_task_row_is_still_a_message(settings):
+async def test_task_row_of_an_earlier_release_is_still_a_valid_message(settings):
     checks = RowChecks(settings)
     await checks.run()
 
@@ -214,7 +216,7 @@ async def test_audit_state_still_bounds_an_incremental_audit(polled, tmp_path):
 
 @pytest.mark.usefixtures("polled")
 @pytest.mark.parametrize("release", WITH_POLLING)
-async def test_poll_table_and_order_columns_are_continued(project, tmp_path):
+async def test_relay_reuses_a_released_poll_table_and_order_columns(project, tmp_path):
     project.settings |= {"CDC_NAME": "next", "CDC_JSONL__PATH": "next.jsonl"}
     query = "SELECT * FROM walferry_poll WHERE name = 'polled'"
     with psycopg.connect(project.source.dsn) as connection:

@@ -129,7 +129,7 @@ async def test_nothing_is_appended_after_the_slot_is_lost(place: TableParking) -
 
 
 @pytest.mark.parametrize("size", [2, 2_000_000])
-async def test_only_a_new_session_writes_to_a_restarted_server(
+async def test_open_store_refuses_writes_after_a_server_restart(
     size: int,
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],

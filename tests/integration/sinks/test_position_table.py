@@ -139,7 +139,7 @@ async def test_stale_relay_cannot_overwrite_the_position(
     assert same(await store.read("shop"), kept(51, term=5))
 
 
-async def test_concurrent_writes_end_with_the_highest_term(
+async def test_newest_leader_wins_among_concurrent_writes(
     database: Source, store: TablePositions
 ) -> None:
     stores = [store_of(database) for _ in range(8)]
@@ -187,7 +187,7 @@ async def test_write_overrides_default_transaction_read_only(
 
 
 @pytest.mark.usefixtures("store")
-async def test_write_blocked_by_another_succeeds(
+async def test_write_blocked_by_a_concurrent_write_succeeds(
     database: Source,
 ) -> None:
     """Under serializable isolation it would fail, and stop the relay."""
@@ -478,7 +478,7 @@ async def test_lost_connection_is_reopened_by_the_next_call(
             assert same(await store.read("shop"), kept(2))
 
 
-async def test_only_a_new_session_writes_to_a_restarted_server(
+async def test_open_store_refuses_writes_after_a_server_restart(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:

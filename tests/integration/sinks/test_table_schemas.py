@@ -63,7 +63,9 @@ async def run_printed_sql(source, role):
         ("CREATE SCHEMA AUTHORIZATION {}", "{}"),
     ],
 )
-async def test_tables_are_created_where_the_role_may(database, topic, setup, schema):
+async def test_tables_are_created_in_a_schema_where_the_role_has_privileges(
+    database, topic, setup, schema
+):
     await database.execute(setup.format(topic))
 
     created = await store(database, topic)
@@ -82,7 +84,9 @@ async def test_printed_sql_suffices_for_a_role_that_can_create_nothing(database,
     assert await stored(database, topic) == (STORED, PARKED)
 
 
-async def test_tables_in_public_stay_in_use_when_others_appear(database, topic):
+async def test_tables_in_public_stay_in_use_when_another_schema_gets_its_own(
+    database, topic
+):
     await database.execute(f"GRANT ALL ON SCHEMA public TO {topic}")
     await store(database, topic)
 

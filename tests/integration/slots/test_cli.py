@@ -151,7 +151,9 @@ async def test_check_prints_performance_data_with_thresholds(
     )
 
 
-async def test_check_is_unknown_when_it_cannot_measure(slots: Command) -> None:
+async def test_check_reports_unknown_when_the_server_is_unreachable(
+    slots: Command,
+) -> None:
     assert await slots(AWAY, "check") == 3
 
     assert slots.out.startswith("SLOTS UNKNOWN - 127.0.0.1:1/d as u: ")
@@ -159,7 +161,7 @@ async def test_check_is_unknown_when_it_cannot_measure(slots: Command) -> None:
     assert slots.err == ""
 
 
-async def test_check_is_unknown_on_timeout(stage: Stage, slots: Command) -> None:
+async def test_check_reports_unknown_on_timeout(stage: Stage, slots: Command) -> None:
     assert await slots(stage.target, "check", "-t", "0.001s") == 3
     assert "no answer within 0.001 s" in slots.out
 

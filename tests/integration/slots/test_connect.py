@@ -91,7 +91,7 @@ async def settings_of(wanted: Target, *, replication: bool) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("replication", [False, True])
-async def test_pinned_settings_override_role_defaults(
+async def test_required_session_settings_override_role_defaults(
     server: LocalPostgres, *, replication: bool
 ) -> None:
     found = await settings_of(
@@ -109,7 +109,7 @@ async def test_pinned_settings_override_role_defaults(
 
 
 @pytest.mark.parametrize("replication", [False, True])
-async def test_pinned_settings_override_libpq_variables(
+async def test_required_session_settings_override_libpq_variables(
     server: LocalPostgres, monkeypatch: pytest.MonkeyPatch, *, replication: bool
 ) -> None:
     """The server applies these variables after the DSN's options."""
@@ -122,7 +122,7 @@ async def test_pinned_settings_override_libpq_variables(
     assert found["DateStyle"].startswith("ISO")
 
 
-async def test_dsn_settings_apply_unless_pinned(
+async def test_dsn_options_apply_unless_they_conflict_with_required_settings(
     server: LocalPostgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     given = quote("-c work_mem=7MB -c statement_timeout=5")
@@ -349,7 +349,7 @@ async def test_missing_replication_privilege_prints_the_sql_to_grant_it(
     assert "rds_replication" in caught.value.hint
 
 
-async def test_server_message_is_not_mistaken_for_libpqs(
+async def test_server_error_is_not_mistaken_for_a_libpq_error(
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
     """A login trigger, an extension or a proxy can refuse with any message."""

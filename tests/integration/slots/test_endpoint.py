@@ -113,7 +113,9 @@ async def test_status_is_json_with_a_schema_version(served: Endpoint) -> None:
     assert json.loads(body) == {"schema_version": 1, "state": "streaming"}
 
 
-async def test_page_policy_allows_only_its_own_script(served: Endpoint) -> None:
+async def test_content_security_policy_allows_only_the_pages_own_script(
+    served: Endpoint,
+) -> None:
     code, headers, body = await get(served, "/")
 
     assert (code, headers["Content-Type"]) == (200, "text/html; charset=utf-8")

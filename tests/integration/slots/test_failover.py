@@ -132,7 +132,7 @@ async def test_standby_that_does_not_sync_is_critical(
     assert "sync_replication_slots = on" in slots.out
 
 
-async def test_swapped_primary_and_standby_is_unknown(
+async def test_check_fails_if_primary_and_standby_are_swapped(
     primary: Stage, standby: LocalPostgres, slots: Command
 ) -> None:
     target = Target(dsn=SecretStr(standby.dsn()))

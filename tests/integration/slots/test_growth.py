@@ -61,7 +61,7 @@ async def beside(work: Awaitable[None]) -> AsyncIterator[None]:
             await task
 
 
-async def test_consumer_without_heartbeat_gets_stuck_time_and_remedy(
+async def test_consumer_without_a_heartbeat_is_reported_as_stuck_with_a_remedy(
     stage: Stage, slots: Command
 ) -> None:
     """Only other tables are written to, so it has nothing to confirm."""
@@ -119,7 +119,7 @@ async def test_forecast_uses_disk_space_without_a_wal_limit(
     await eventually(is_told)
 
 
-async def test_remote_server_prompts_for_disk_size(
+async def test_remote_server_without_a_wal_limit_suggests_setting_the_disk_size(
     stage_of: Callable[..., Awaitable[Stage]],
     slots: Command,
     monkeypatch: pytest.MonkeyPatch,

@@ -202,13 +202,13 @@ async def test_task_after_manual_commit_joins_no_transaction(
         assert task_connection() is None
 
 
-def test_tasks_in_requires_exactly_one_connection() -> None:
+def test_tasks_in_scope_requires_exactly_one_connection() -> None:
     with pytest.raises(UsageError, match="using="), tasks_in():
         pass
 
 
 @pytest.mark.parametrize("library", ["psycopg", "SQLAlchemy session", "Django"])
-async def test_tasks_in_requires_an_open_transaction(
+async def test_tasks_in_scope_requires_an_open_transaction(
     database: Source, shop: Celery, library: str
 ) -> None:
     async with opened(library, database.dsn, begin=False) as connection:

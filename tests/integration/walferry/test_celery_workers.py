@@ -96,7 +96,7 @@ async def test_relayed_message_matches_celerys_own(
 
 
 @pytest.mark.faults
-async def test_no_task_is_lost_where_on_commit_loses_all(
+async def test_outbox_keeps_every_task_in_an_outage_where_on_commit_loses_all(
     database: Source,
     private_rabbitmq: Callable[..., LocalRabbitmq],
     tmp_path: Path,

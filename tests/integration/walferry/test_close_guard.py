@@ -64,7 +64,9 @@ async def post(dependency, endpoint):
         return await http.post("http://test/")
 
 
-async def test_endpoint_sends_after_its_commit(database, engine, task):
+async def test_task_sent_after_the_endpoints_commit_raises_instead_of_being_lost(
+    database, engine, task
+):
     def dependency():
         with Session(engine) as session, tasks_in(session):
             yield session
@@ -102,7 +104,7 @@ async def test_task_of_an_abandoned_write_is_never_stored(database, engine, task
     assert await database.value(STORED) == 0
 
 
-def test_rows_that_a_test_has_inspected_may_be_discarded(engine, task):
+def test_closing_does_not_raise_for_rows_that_a_test_has_inspected(engine, task):
     with Session(engine) as session, tasks_in(session):
         task(commit_order(session).id)
         assert len(emitted(session)) == 1
@@ -120,7 +122,7 @@ async def test_dramatiq_message_after_the_commit_raises(database, engine):
     ("ending", "stored"),
     [("close", 0), ("commit", 1), ("rollback", 0), ("raise", 0)],
 )
-async def test_session_ends_after_the_scope(
+async def test_session_closed_after_the_scope_stores_tasks_only_if_committed(
     database, engine, task, is_async, ending, stored
 ):
     async def work(session):
@@ -165,7 +167,7 @@ def test_without_a_scope_closing_the_session_raises(engine, task):
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize("is_flushed", [False, True])
 @pytest.mark.parametrize("kind", ["task", "event"])
-async def test_other_change_does_not_hide_a_loss_after_the_commit(
+async def test_unrelated_write_does_not_hide_a_task_lost_after_the_commit(
     database, engine, task, is_async, is_flushed, kind
 ):
     session = Session(engine)
@@ -186,7 +188,7 @@ async def test_other_change_does_not_hide_a_loss_after_the_commit(
     assert await database.value(STORED) == 0
 
 
-async def test_deliberate_rollbacks_stay_silent(database, engine, task):
+async def test_deliberate_rollback_raises_no_error(database, engine, task):
     with Session(engine) as session, tasks_in(session):
         session.execute(text("INSERT INTO orders DEFAULT VALUES"))
         task(1)
@@ -204,7 +206,9 @@ async def test_deliberate_rollbacks_stay_silent(database, engine, task):
     assert await database.value(STORED) == 0
 
 
-async def test_session_on_a_connection_leaves_the_commit_to_it(database, engine, task):
+async def test_session_bound_to_a_connection_relies_on_the_connections_commit(
+    database, engine, task
+):
     with engine.begin() as connection, Session(connection) as own, tasks_in(own):
         own.execute(text("SELECT 1"))
         task(1)

@@ -61,7 +61,9 @@ async def test_emit_requires_a_transaction_or_autocommit(
     assert await database.value("SELECT count(*) FROM outbox") == 1
 
 
-async def test_debezium_table_in_another_schema(database, library, monkeypatch) -> None:
+async def test_emit_works_with_a_debezium_table_in_another_schema(
+    database, library, monkeypatch
+) -> None:
     """Trace headers are omitted; explicit ones are rejected until the column exists."""
     await database.execute(
         "CREATE SCHEMA shop; CREATE TABLE shop.events (id uuid PRIMARY KEY,"

@@ -77,7 +77,9 @@ def ids(messages: list[Any]) -> list[str]:
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
-async def test_parked_key_is_retried_in_order(database: Source, library: str) -> None:
+async def test_parked_messages_of_a_key_are_retried_in_order(
+    database: Source, library: str
+) -> None:
     consumer = Consumer(database, library)
     assert not await consumer.fail(event("a"))
     assert await consumer.fail(event("a"))
@@ -132,7 +134,7 @@ async def test_failure_after_the_commit_parks_nothing(consumer: Consumer) -> Non
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
-async def test_failed_raises_before_the_rollback(
+async def test_recording_a_failure_before_the_rollback_raises(
     database: Source, library: str
 ) -> None:
     """A commit would then record the event as applied without its effect."""

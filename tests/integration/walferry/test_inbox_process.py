@@ -85,7 +85,9 @@ def fail(connection, message):
     return apply(connection, message, "missing")
 
 
-async def test_applies_deduplicates_parks_and_retries(database, any_db):
+async def test_process_applies_deduplicates_parks_and_retries_messages(
+    database, any_db
+):
     inbox = Inbox("billing", attempts=2)
     steps = [("a1", apply), ("a1", apply), ("a2", fail), ("a3", apply), ("b1", apply)]
 
@@ -117,7 +119,7 @@ def roll_back(connection, _message):
 
 
 @pytest.mark.parametrize("handler", [swallow_error, raise_rollback, roll_back])
-def test_handler_that_silently_loses_its_transaction_has_failed(db, handler):
+def test_handler_that_silently_loses_its_transaction_counts_as_failed(db, handler):
     assert INBOX.process(db, event("a"), handler) == "parked"
     assert INBOX.retry_parked(db, apply) == 1
 
@@ -145,7 +147,9 @@ def raising(sqlstate):
     return f"DO 'BEGIN RAISE SQLSTATE ''{sqlstate}''; END'"
 
 
-async def test_half_applied_event_is_never_applied_or_duplicate(database, any_db):
+async def test_half_applied_event_is_never_reported_as_applied_or_duplicate(
+    database, any_db
+):
     def process(name, *script):
         return result(INBOX.process(any_db, event(name), statements(any_db, script)))
 
@@ -184,7 +188,7 @@ def test_handler_that_commits_is_reported_and_rolled_back(any_db):
     assert INBOX.process(any_db, event("a"), apply) == "applied"
 
 
-async def test_transient_errors_use_no_attempts(database, any_db):
+async def test_transient_errors_do_not_count_as_attempts(database, any_db):
     handler = statements(any_db, [raising("55P03")], [raising("40P01")])
 
     outcome = await result(INBOX.process(any_db, event("a"), handler, retry_delay_s=0))
@@ -207,7 +211,9 @@ async def test_lost_connection_is_replaced(database, any_db):
 
 @pytest.mark.parametrize("any_db", ["psycopg", "psycopg2", "asyncpg"], indirect=True)
 @pytest.mark.parametrize("script", [TERMINATE, f"?{TERMINATE}"])
-async def test_lost_bare_connection_raises(database, any_db, db, script):
+async def test_lost_connection_raises_if_it_cannot_be_replaced(
+    database, any_db, db, script
+):
     with pytest.raises(Exception, match="connection"):
         await result(INBOX.process(any_db, event("a"), statements(any_db, [script])))
     assert INBOX.process(db, event("a"), apply) == "applied"
@@ -225,7 +231,7 @@ def test_table_lock_raises_at_the_time_limit_and_parks_nothing(database, db):
 
 
 @pytest.mark.parametrize("wrapping", ["implicit", "from None", "second query"])
-def test_wrapped_lock_timeout_uses_no_attempt(db, wrapping):
+def test_wrapped_lock_timeout_does_not_count_as_an_attempt(db, wrapping):
     scripts = [raising("55P03"), "SELECT"]
 
     def handler(connection, _message):
@@ -241,7 +247,7 @@ def test_wrapped_lock_timeout_uses_no_attempt(db, wrapping):
     assert INBOX.process(db, event("a"), handler, retry_delay_s=0) == "applied"
 
 
-def test_error_that_the_caller_is_handling_excuses_no_failure(db):
+def test_error_being_handled_by_the_caller_does_not_make_a_failure_transient(db):
     try:
         db.execute(raising("55P03"))
     except psycopg.Error:
@@ -327,7 +333,7 @@ def delivery(routing_key):
     )
 
 
-def test_rabbitmq_parks_by_aggregate_and_honors_old_rows(db):
+def test_rabbitmq_parks_by_aggregate_and_honors_rows_with_the_old_ordering_key(db):
     INBOX.process(db, delivery("order.Placed"), fail)
 
     assert INBOX.process(db, delivery("customer.Created"), apply) == "applied"
@@ -341,7 +347,7 @@ def test_rabbitmq_parks_by_aggregate_and_honors_old_rows(db):
     assert INBOX.retry_parked(db, apply) == 3
 
 
-def test_key_of_chooses_what_stays_in_order(db):
+def test_custom_key_function_decides_which_messages_stay_in_order(db):
     inbox = Inbox("billing", attempts=1, key_of=lambda one: one.header("id")[1])
     inbox.process(db, event("a1"), fail)
 

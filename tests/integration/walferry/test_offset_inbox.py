@@ -290,7 +290,9 @@ async def test_works_with_confluent_kafka(
 
 
 @pytest.mark.parametrize("overtaking", [4, 6])
-async def test_rolled_back_records_cannot_be_overtaken(database, overtaking) -> None:
+async def test_later_record_is_refused_until_rolled_back_records_are_retried(
+    database, overtaking
+) -> None:
     inbox = OffsetInbox("billing")
     with psycopg.connect(database.dsn) as connection:
         inbox.assign(connection, {FIRST: 0})

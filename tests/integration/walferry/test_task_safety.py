@@ -64,7 +64,9 @@ def test_guide_shows_the_fastapi_example():
     assert shown in (ROOT / "examples/fastapi/with_session.py").read_text("utf-8")
 
 
-async def test_def_dependency_without_the_middleware_fails_first(database):
+async def test_sync_dependency_without_the_middleware_fails_before_the_endpoint_runs(
+    database,
+):
     api = FastAPI()
 
     def transaction():
@@ -87,7 +89,7 @@ async def test_def_dependency_without_the_middleware_fails_first(database):
 
 
 @pytest.mark.parametrize("library", ["psycopg", "SQLAlchemy async session"])
-async def test_outbox_option_names_the_transaction(database, library):
+async def test_outbox_option_selects_the_transaction_for_a_task(database, library):
     with make_app(NO_BROKER, amqp=STRICT) as app:
         ship = app.tasks["shop.ship"]
         async with opened(library, database.dsn) as connection:

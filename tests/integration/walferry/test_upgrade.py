@@ -84,7 +84,7 @@ def test_new_table_needs_no_upgrade(db, role):
     assert db.execute(ORDER).fetchall() == [(True, 1)]
 
 
-def test_old_rows_get_zero_and_new_rows_are_numbered(db, role):
+def test_existing_rows_get_seq_zero_and_new_rows_are_numbered(db, role):
     db.execute(OLD.format("outbox"))
     insert_as(db, role, "outbox", "outbox")
 
@@ -107,7 +107,7 @@ def test_partitions_accept_direct_inserts_and_get_one_index(db, role):
     assert db.execute(indexes).fetchone() == (3,)
 
 
-def test_shared_sequence_continues_after_an_identity(db, role):
+def test_shared_sequence_continues_from_an_existing_identity_column(db, role):
     db.execute(f"{create_table()} CREATE SCHEMA {ODD}; {OLD.format(ODD + '.b')}")
     insert_as(db, role, "outbox", "outbox")
 
@@ -136,7 +136,7 @@ def test_interrupted_index_build_is_replaced(db, dsn):
 
 
 @pytest.mark.parametrize("column", ["txid text", "seq int", "seq bigint"])
-def test_column_of_the_application_is_rejected_with_a_remedy(db, column):
+def test_conflicting_application_column_is_rejected_with_a_remedy(db, column):
     db.execute(f"{OLD.format('outbox')}; ALTER TABLE outbox ADD {column}")
 
     with pytest.raises(UsageError, match="its own column") as raised:

@@ -20,7 +20,7 @@ def test_load_has_at_least_one_whole_transaction(
 
 
 @pytest.mark.parametrize("rows", [1, 5, 1_000, 130_000])
-def test_the_statements_loop_over_every_transaction_once(rows: int) -> None:
+def test_generated_statements_cover_every_transaction_once(rows: int) -> None:
     events = Events.about(130_000, rows)
 
     found = [
@@ -37,7 +37,7 @@ def test_the_statements_loop_over_every_transaction_once(rows: int) -> None:
     assert numbers == list(range(events.count // rows))
 
 
-def test_every_kind_has_a_topic() -> None:
+def test_every_aggregate_type_has_a_topic() -> None:
     assert Events(count=5, kinds=2).topics("p") == ["p.order0", "p.order1"]
 
 

@@ -38,7 +38,7 @@ def test_run_has_a_rate_and_a_cost_per_event() -> None:
     assert run.cpu_us == pytest.approx(10)
 
 
-def test_failed_run_excludes_its_pair() -> None:
+def test_failed_run_removes_its_pair_from_the_comparison() -> None:
     first, second, third = (a_run("a", seconds) for seconds in (1, 2, 3))
 
     assert both([first, None, third], [third, second, first]) == [
@@ -101,7 +101,7 @@ def way(*readings):
     return replace(a_run("jvm", points[-1].seconds), points=tuple(points))
 
 
-def test_warm_up_counts_for_neither_rate_nor_cpu():
+def test_warm_up_is_excluded_from_rate_and_cpu_time():
     run = warmed(way((0, 0), (9, 100), (10, 500), (10.5, 750), (11, 1000)), 0.5)
 
     assert (run.rate, run.cpu_us, run.drift) == (500, 1000, 1)

@@ -61,7 +61,9 @@ def test_failed_measurement_appears_in_every_output(
     assert stored(tmp_path)["failures"] == ["walbox: no Python"]
 
 
-def test_unavailable_contestant_is_listed_but_no_failure(tmp_path: Path) -> None:
+def test_unavailable_contestant_is_listed_but_does_not_count_as_a_failure(
+    tmp_path: Path,
+) -> None:
     report = Report(tmp_path, machine())
 
     report.left_out("walbox: needs Python 3.13")

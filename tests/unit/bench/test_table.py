@@ -51,7 +51,9 @@ def test_row_with_the_wrong_width_is_refused() -> None:
         (123_456, "123,456"),
     ],
 )
-def test_a_number_has_about_three_digits_or_is_whole(value: float, text: str) -> None:
+def test_number_is_rounded_to_three_digits_or_to_an_integer(
+    value: float, text: str
+) -> None:
     assert number(value) == text
 
 

@@ -83,7 +83,7 @@ def test_change_carries_time_and_previous_level() -> None:
     assert (change.was, change.at) == (Level.WARNING, at(7))
 
 
-def test_loss_is_raised_before_other_alarms_clear() -> None:
+def test_slot_loss_alarm_is_raised_before_other_alarms_clear() -> None:
     stand = Stand()
     stand.look(reading(behind(900 * MB)))
 
@@ -192,7 +192,7 @@ def test_named_slot_that_need_not_exist_yet_raises_no_alarm() -> None:
     assert told(gone) == [(RAISED, Kind.MISSING, Level.CRITICAL)]
 
 
-def test_named_slot_must_exist() -> None:
+def test_missing_requested_slot_raises_a_critical_alarm() -> None:
     stand = Stand(None, "a", "b")
 
     assert stand.look(reading(slot("a"))) == [(RAISED, Kind.MISSING, Level.CRITICAL)]
@@ -204,7 +204,7 @@ def test_named_slot_must_exist() -> None:
     assert "last seen at" in stand.alarms.up[0].text
 
 
-def test_unnamed_slots_are_not_watched() -> None:
+def test_only_the_requested_slots_are_watched() -> None:
     stand = Stand(None, "a")
 
     stand.look(reading(slot("a"), slot("b", wal_status=WalStatus.LOST)))
@@ -214,7 +214,9 @@ def test_unnamed_slots_are_not_watched() -> None:
 
 
 @given(st.lists(st.integers(min_value=0, max_value=7 * GB), max_size=30))
-def test_changes_add_up_to_the_active_alarms(lags: list[int]) -> None:
+def test_active_alarms_can_be_rebuilt_from_the_reported_changes(
+    lags: list[int],
+) -> None:
     """The changes alone are enough to know every active alarm and its level."""
     stand = Stand()
     known: dict[tuple[str, Kind], Level] = {}
@@ -246,7 +248,7 @@ def test_value_oscillating_at_threshold_raises_once(wobble: int) -> None:
     assert changes == [(RAISED, Kind.LAG, Level.WARNING)]
 
 
-def test_consumer_finding_is_an_alarm_while_reported() -> None:
+def test_problem_reported_by_the_consumer_is_an_alarm_until_it_stops() -> None:
     stand = Stand(Limits(no_wal_limit=False))
     finding = Finding(
         kind=Kind.CONSUMER, level=Level.CRITICAL, text="has stopped", remedy="decide"

@@ -132,7 +132,7 @@ def test_failed_reading_exports_no_stale_values() -> None:
     assert 'alarm="reading_failed"' in shown.text()
 
 
-def test_unnamed_slots_are_not_exported() -> None:
+def test_only_the_requested_slots_are_exported() -> None:
     shown = Shown("a")
 
     shown.look(reading(slot("a"), slot("b")))

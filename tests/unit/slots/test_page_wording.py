@@ -23,7 +23,9 @@ from slots.page import Advice, plain
         ("too large for topic order.PaymentError: 9 bytes", None),
     ],
 )
-def test_exception_names_are_hidden_and_names_of_users_are_not(message, shown):
+def test_exception_class_names_are_hidden_but_user_chosen_names_are_kept(
+    message, shown
+):
     assert plain(message) == (shown or message)
 
 

@@ -44,7 +44,7 @@ def test_binary_body_is_base64_encoded(body: bytes, payload: str) -> None:
     assert header(message)["mandatory"] is False
 
 
-def test_type_contains_only_topic_characters() -> None:
+def test_type_is_reduced_to_characters_valid_in_a_topic_name() -> None:
     row = message_row("t1", "shop: ship it!", Message("", "q", b"", {}))
     assert row.type == "shop__ship_it_"
 

@@ -31,7 +31,9 @@ def sink_for(url, **settings):
     return HttpSink(HttpSinkSettings(url=url, **settings))
 
 
-async def test_row_text_stays_text_and_each_secret_verifies(receiver, monkeypatch):
+async def test_row_values_cannot_inject_headers_and_each_secret_verifies_the_request(
+    receiver, monkeypatch
+):
     async with Receiver().listening() as proxy:
         monkeypatch.setenv("HTTP_PROXY", proxy.url)
         headers = [("host", b"x"), ("authorization", b"y"), ("a\r\nb", b"\xff\r\n %41")]
@@ -84,7 +86,9 @@ async def test_redirect_is_not_followed_and_no_cookie_is_kept(receiver, status):
     assert "s3cret" not in str(caught.value)
 
 
-async def test_retry_after_delays_the_retry_which_has_the_same_id(receiver):
+async def test_retry_after_header_delays_the_retry_and_the_idempotency_key_is_kept(
+    receiver,
+):
     times = []
 
     async def throttle(_seen):
@@ -101,7 +105,7 @@ async def test_retry_after_delays_the_retry_which_has_the_same_id(receiver):
 
 
 @pytest.mark.parametrize("header", [("big", b"x" * 9000), ("content-type", b"no")])
-async def test_detected_headers_are_dropped_but_configured_ones_reject(
+async def test_bad_header_is_dropped_if_autodetected_and_rejected_if_configured(
     receiver, header
 ):
     async def strict(seen):
@@ -117,7 +121,7 @@ async def test_detected_headers_are_dropped_but_configured_ones_reject(
     assert "walferry-position" in receiver.requests[-1].headers
 
 
-async def test_endless_body_is_cut_off_and_garbage_is_uncertain():
+async def test_endless_body_is_cut_off_and_invalid_response_is_an_unknown_outcome():
     replies = [b"HTTP/1.1 200 OK\r\n\r\n" + b"x" * 100_000, b"garbage\r\n\r\n"]
 
     async def reply(reader, writer):
@@ -181,7 +185,7 @@ async def test_connection_is_reused_after_each_kind_of_response():
         assert len(connections) == 3
 
 
-async def test_large_body_can_be_rejected_unread():
+async def test_receiver_may_reject_a_large_body_without_reading_it():
     too_large = b"HTTP/1.1 413 Too Large\r\ncontent-length: 0\r\n\r\n"
     async with scripted(too_large, NO_CONTENT) as (sink, _):
         with pytest.raises(RecordRefused, match="413"):
@@ -189,7 +193,7 @@ async def test_large_body_can_be_rejected_unread():
         await sink.send(event())
 
 
-async def test_late_response_is_not_taken_for_that_of_the_next_request(receiver):
+async def test_late_response_is_not_mistaken_for_that_of_the_next_request(receiver):
     is_abandoned = asyncio.Event()
 
     async def late(seen):
@@ -224,7 +228,7 @@ async def test_token_file_is_reread(receiver, tmp_path):
         await eventually(lambda: sends("Basic two"))
 
 
-async def test_private_ca_must_be_named(tmp_path):
+async def test_private_ca_is_trusted_only_if_configured(tmp_path):
     certificate = make_certificate(tmp_path)
     tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     tls.load_cert_chain(tmp_path / "server.crt", tmp_path / "server.key")

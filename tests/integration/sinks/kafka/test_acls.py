@@ -82,7 +82,7 @@ async def test_events_wait_for_the_write_acl_while_others_flow(
     assert values(await topics.read_to_end(free)) == [b"0", b"1", b"2", b"3"]
 
 
-async def test_revoked_acl_ends_only_one_session(
+async def test_revoked_acl_causes_only_one_reconnect(
     relay: KafkaSettings, principal: str, topics: Topics, topic: str
 ) -> None:
     free = await topics.create(f"{topic}.free")

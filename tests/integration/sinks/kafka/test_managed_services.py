@@ -104,7 +104,7 @@ async def hang_up_on_describe_configs(request):
 @pytest.mark.parametrize(
     "respond", [without(DESCRIBE_CONFIGS), hang_up_on_describe_configs]
 )
-async def test_exactly_once_without_describe_configs(gateway, topic, respond):
+async def test_exactly_once_works_without_describe_configs(gateway, topic, respond):
     gateway.respond = respond
     settings = await prepared(gateway.address, topic)
 
@@ -127,7 +127,7 @@ async def test_requests_stay_below_the_limit_of_event_hubs(gateway, topics, topi
     assert len(await topics.read_to_end(wide)) == len(events)
 
 
-async def test_silent_broker_delays_no_start(gateway, topic):
+async def test_unresponsive_broker_does_not_delay_startup(gateway, topic):
     """It is the first bootstrap server, has the lowest id and is named controller."""
 
     async def respond(request):

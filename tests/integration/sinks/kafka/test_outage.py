@@ -74,7 +74,7 @@ async def test_events_published_during_an_outage_arrive_once_in_order(
     assert values(await topics.read_to_end(topic)) == [b"0", b"1", b"2", b"3", b"4"]
 
 
-async def test_timeout_is_uncertain_and_ends_the_session(
+async def test_timeout_is_an_unknown_outcome_and_forces_a_reconnect(
     kafka_proxy: Proxy, topics: Topics, topic: str
 ) -> None:
     """The broker has the records, so resending them creates duplicates."""

@@ -54,7 +54,9 @@ async def test_event_is_found_in_its_partition_from_its_time(
     assert topic in await reader.topics()
 
 
-async def test_foreign_open_transaction_hides_no_id(kafka, reader, topics, topic):
+async def test_another_producers_open_transaction_hides_no_event_id(
+    kafka, reader, topics, topic
+):
     await topics.create(topic)
     before, after = event(topic, 1), event(topic, 2)
     await send(kafka, before)
@@ -67,7 +69,9 @@ async def test_foreign_open_transaction_hides_no_id(kafka, reader, topics, topic
         await other.abort_transaction()
 
 
-async def test_retention_floor_follows_deletions(kafka, reader, topics, topic):
+async def test_oldest_retained_time_advances_as_records_are_deleted(
+    kafka, reader, topics, topic
+):
     assert await reader.retained(topic) == Retained(exists=False)
     await topics.create(topic, configs={"cleanup.policy": "compact,delete"})
     began = now_ms()
@@ -98,7 +102,7 @@ async def test_group_offsets_name_only_committed_partitions(
     assert await reader.group_offsets(topic) == {topic: {1: 7}}
 
 
-async def test_newest_published_ignores_other_producers(kafka, topics, topic):
+async def test_newest_published_position_ignores_other_producers(kafka, topics, topic):
     await topics.create(topic, partitions=2)
     settings = await prepared(kafka.bootstrap_servers, topic)
     await publish(Relay(settings), event(topic, 1, key=b"c"), event(topic, 2, key=b"a"))

@@ -63,7 +63,7 @@ async def resend(sink: KafkaSink, given: list[Event], *, attempts: int) -> int:
     raise AssertionError(f"not through after {attempts} attempts")
 
 
-async def test_record_above_our_limit_is_rejected_and_stops_later_ones(
+async def test_record_above_max_request_bytes_is_rejected_and_stops_later_ones(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
     """D03: the error has id, size and limit, and earlier events are published."""
@@ -98,7 +98,7 @@ async def test_batches_before_a_rejection_are_still_acknowledged(
     assert len(await topics.read(topic, 5)) == 5
 
 
-async def test_record_above_the_topic_limit_is_rejected_with_it(
+async def test_record_above_the_topic_limit_is_rejected_and_the_error_gives_the_limit(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
     """D03: the broker rejects it. The batch before it arrives, and no later one."""
@@ -235,7 +235,7 @@ async def test_oversized_batch_is_resent_in_smaller_ones(
     assert sink._state.learned.batch_limits[topic] < limit
 
 
-async def test_splitting_ends_at_the_rejected_record(
+async def test_rejected_batch_is_split_until_the_bad_record_is_found(
     topics: Topics, topic: str, produce_proxy: KafkaProxy
 ) -> None:
     await topics.create(topic)
@@ -305,7 +305,7 @@ async def test_clock_skew_is_reported_instead_of_retried_forever(
         (87, RecordRefused),
     ],
 )
-async def test_error_names_its_topic_and_ends_the_session(
+async def test_error_names_its_topic_and_forces_a_reconnect(
     topics: Topics,
     topic: str,
     produce_proxy: KafkaProxy,
@@ -366,7 +366,7 @@ async def flow(sink: KafkaSink, topic: str, *, for_s: float) -> None:
         await (await sink.publish(batch(event(topic))))
 
 
-async def test_stalled_topic_ends_only_one_session(
+async def test_stalled_topic_causes_only_one_reconnect(
     topics: Topics, topic: str, produce_proxy: KafkaProxy
 ) -> None:
     """Each new session would resend what the other topics have accepted since."""

@@ -139,7 +139,7 @@ async def test_key_order_is_kept_across_full_batches(
 
 
 @pytest.mark.parametrize("codec", ["gzip", "lz4", "snappy", "zstd"])
-async def test_every_codec_arrives(
+async def test_events_arrive_with_every_compression_codec(
     kafka: Any, topics: Topics, topic: str, codec: Any
 ) -> None:
     await topics.create(topic)
@@ -180,7 +180,7 @@ async def _refreshed(sink: KafkaSink, topic: str, partitions: int) -> None:
     await eventually(grown, what="the client knows the new partitions")
 
 
-async def test_sink_can_be_entered_again(
+async def test_sink_can_be_reopened_after_closing(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic)

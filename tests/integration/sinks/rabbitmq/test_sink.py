@@ -208,7 +208,7 @@ async def test_broker_alarm_is_reported_and_pauses_the_timeout(
     assert await numbers(queues, topic, 3) == [1, 2, 3]
 
 
-async def test_deleted_exchange_ends_the_session(
+async def test_deleted_exchange_forces_a_reconnect(
     rabbitmq: LocalRabbitmq, queues: Queues, topic: str
 ) -> None:
     await queues.create(topic)
@@ -269,7 +269,7 @@ async def test_waiting_publish_fails_with_the_connection(
             await sink.publish(batch(1))
 
 
-async def test_connection_with_a_spare_queue_fences_its_successor(
+async def test_connection_holding_a_fallback_lock_queue_blocks_the_next_leader(
     rabbitmq, monkeypatch
 ):
     """The usual queue is free again once its node has returned."""

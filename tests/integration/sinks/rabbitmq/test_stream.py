@@ -139,7 +139,7 @@ async def test_missing_stream_is_reported_and_created(
 
 
 @pytest.mark.usefixtures("streams")
-async def test_deleted_stream_ends_the_session(
+async def test_deleted_stream_forces_a_reconnect(
     rabbitmq: LocalRabbitmq, topic: str
 ) -> None:
     async with stream_to(rabbitmq.stream_url, topic) as sink:
@@ -181,7 +181,7 @@ async def test_event_larger_than_a_frame_is_rejected_after_earlier_ones(
     assert numbers_of(await streams.read(topic, 1)) == [1]
 
 
-async def test_size_limit_reported_for_large_headers_holds_for_others(
+async def test_size_limit_learned_from_large_headers_is_valid_for_other_events(
     rabbitmq: LocalRabbitmq, streams: Streams, topic: str
 ) -> None:
     """The relay uses that limit to reject other events unsent, and may skip them."""
@@ -252,7 +252,7 @@ async def test_disk_alarm_is_reported_and_causes_no_duplicates(
 
 
 @pytest.mark.usefixtures("streams")
-async def test_delivery_fails_if_the_connection_ends_with_a_declaration(
+async def test_delivery_fails_if_the_connection_is_lost_while_declaring_a_publisher(
     rabbitmq: LocalRabbitmq, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In a cluster, the response may arrive with the news that the leader is gone."""

@@ -166,7 +166,7 @@ async def test_replica_identity_is_not_required(stage: Stage) -> None:
     assert await stage.unmet() == []
 
 
-async def test_partition_outside_wal_is_reported(stage: Stage) -> None:
+async def test_unlogged_partition_is_reported(stage: Stage) -> None:
     await stage.run(
         f"DROP TABLE outbox; {PARTITIONED}; {REMAKE_PUBLICATION};"
         "CREATE UNLOGGED TABLE outbox_b PARTITION OF outbox FOR VALUES IN ('b')"

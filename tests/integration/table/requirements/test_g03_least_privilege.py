@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.postgres
 
 
-async def test_login_only_role_is_told_missing_privilege(
+async def test_role_without_replication_is_told_which_privilege_it_lacks(
     role: MakeRole, stage: Stage
 ) -> None:
     """One line gives the privilege, the statement and the managed services' variant."""
@@ -53,7 +53,7 @@ async def test_login_and_replication_suffice(role: MakeRole, stage: Stage) -> No
         await still_covered(connection, stage.wanted(), facts)
 
 
-async def test_select_privilege_makes_no_difference(
+async def test_role_with_replication_and_select_meets_all_requirements(
     role: MakeRole, stage: Stage
 ) -> None:
     name = await role("REPLICATION")

@@ -86,7 +86,7 @@ async def test_missing_table_is_added_to_publication(stage: Stage) -> None:
     assert await stage.unmet(wanted) == []
 
 
-async def test_existing_publication_is_not_altered_to_fit(
+async def test_init_does_not_alter_an_unsuitable_publication(
     stage: Stage,
 ) -> None:
     await stage.run("ALTER PUBLICATION walferry SET (publish = 'update')")
@@ -119,7 +119,7 @@ async def test_table_published_by_partitions_is_not_added_again(
         ("CREATE TABLE odd (id uuid)", "has no column aggregateid"),
     ],
 )
-async def test_unfit_relation_is_not_published(
+async def test_unsuitable_relation_is_not_added_to_a_publication(
     stage: Stage, made: str, said: str
 ) -> None:
     await stage.run(made)

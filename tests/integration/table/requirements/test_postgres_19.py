@@ -77,7 +77,7 @@ async def test_server_shuts_down_promptly_despite_frozen_consumer(
         await line.close()
 
 
-async def test_remedy_republishes_excepted_outbox(
+async def test_remedy_restores_an_outbox_excluded_by_an_except_clause(
     source: Source,
 ) -> None:
     await source.execute("CREATE PUBLICATION walferry FOR ALL TABLES")

@@ -287,7 +287,7 @@ async def test_standby_fails_before_16_and_warns_from_16(
     assert state.timeline == 2
 
 
-async def test_unreachable_server_gives_one_result(stage: Stage) -> None:
+async def test_unreachable_server_gives_a_single_failure(stage: Stage) -> None:
     stage.dsn = make_conninfo(stage.source.dsn, port=1)
 
     findings = await stage.findings()

@@ -54,7 +54,7 @@ async def test_open_subtransaction_is_selected_after_commit(
     assert sorted(keys(events)) == ["inside", "meanwhile", "new"]
 
 
-async def test_horizon_is_inclusive(plain: Source) -> None:
+async def test_xid_lower_bound_is_inclusive(plain: Source) -> None:
     relay = relay_source(plain)
     await plain.insert_event("order", "below")
     await plain.insert_event("order", "at")
@@ -194,7 +194,7 @@ async def test_commit_time_needs_no_column(tracking: Source) -> None:
 
 
 @pytest.mark.parametrize("text", ["7f0c0000-0000-4000-8000-000000000000", "no uuid"])
-async def test_missing_event_is_reported_and_snapshot_survives(
+async def test_unknown_event_id_is_reported_and_the_snapshot_stays_usable(
     plain: Source, text: str
 ) -> None:
     relay = relay_source(plain)
@@ -208,7 +208,7 @@ async def test_missing_event_is_reported_and_snapshot_survives(
         assert keys(await events_of(snapshot, relay, Bounds())) == ["k"]
 
 
-async def test_event_bounds_other_tables_by_transaction(
+async def test_event_id_bound_applies_to_other_tables_by_transaction(
     plain: Source,
 ) -> None:
     await plain.execute("CREATE TABLE public.second (LIKE outbox INCLUDING ALL)")
@@ -229,7 +229,7 @@ async def test_event_bounds_other_tables_by_transaction(
     assert keys(events) == ["second-new", "here", "new"]
 
 
-async def test_event_bound_includes_its_statement_in_other_tables(
+async def test_event_id_bound_includes_rows_of_the_same_statement_in_other_tables(
     plain: Source,
 ) -> None:
     """Physical locations in different tables say nothing about the rows' order."""

@@ -87,7 +87,9 @@ async def test_concurrent_writes_are_neither_lost_nor_duplicated(
     assert len(ids) == len(set(ids))
 
 
-async def test_exported_snapshot_xmin_bounds_the_stream(source: Source) -> None:
+async def test_streamed_transactions_are_not_older_than_the_snapshot_xmin(
+    source: Source,
+) -> None:
     """Everything that the slot sends is at or above the snapshot's xmin."""
     await source.create_outbox()
     await source.drop_slot()

@@ -82,7 +82,7 @@ async def test_large_table_is_read_in_little_memory(plain: Source) -> None:
     assert memory_bytes("VmHWM") - before < 20 * MB
 
 
-async def test_large_rows_after_small_ones_come_singly(
+async def test_large_rows_after_small_ones_are_read_in_bounded_memory(
     plain: Source,
 ) -> None:
     """A piece's worth of small rows is followed by the same number of large ones."""
@@ -204,7 +204,7 @@ async def test_connection_loss_mid_read_raises(
             await read_all(connection)
 
 
-async def test_tls_buffer_is_drained(
+async def test_read_does_not_hang_on_data_buffered_by_tls(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
     tmp_path: Path,

@@ -44,7 +44,7 @@ async def write_interleaved(source: Source) -> None:
     await source.insert_event("order", "c1")
 
 
-async def test_commit_timestamps_order_before_statements(
+async def test_replay_sorts_by_commit_time_then_by_statement_order(
     tracking: Source,
 ) -> None:
     await write_interleaved(tracking)
@@ -81,7 +81,7 @@ async def test_commit_timestamp_of_a_txid_counts_only_in_its_own_table(
     assert keys(events) == order.split()
 
 
-async def test_without_commit_timestamps_creation_time_orders(
+async def test_replay_sorts_by_creation_time_without_commit_timestamps(
     plain: Source,
 ) -> None:
     await write_interleaved(plain)
@@ -91,7 +91,7 @@ async def test_without_commit_timestamps_creation_time_orders(
     assert keys(events) == ["a1", "a2", "a3", "b1", "b2", "c1"]
 
 
-async def test_rewritten_row_keeps_its_place(
+async def test_vacuum_full_does_not_change_the_replay_order(
     tracking: Source,
 ) -> None:
     """VACUUM FULL and FREEZE preserve each row's xmin."""
@@ -103,7 +103,9 @@ async def test_rewritten_row_keeps_its_place(
     assert keys(events) == ["b1", "b2", "a1", "a2", "a3", "c1"]
 
 
-async def test_since_event_includes_it_and_all_later_ones(tracking: Source) -> None:
+async def test_since_an_event_id_includes_that_event_and_all_later_ones(
+    tracking: Source,
+) -> None:
     await write_interleaved(tracking)
     relay = relay_source(tracking)
     ids = {

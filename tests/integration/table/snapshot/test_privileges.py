@@ -36,7 +36,7 @@ async def role(source: Source) -> AsyncIterator[str]:
     await source.execute(f'DROP ROLE "{name}"')
 
 
-async def test_unprivileged_role_gets_each_grant_in_turn(
+async def test_unprivileged_role_is_told_each_missing_grant_in_turn(
     plain: Source,
 ) -> None:
     await plain.execute('CREATE SCHEMA "my Schema"')

@@ -48,7 +48,7 @@ async def census_from(source, horizon):
         return census, keys(events), await tables_in_doubt(connection, census)
 
 
-async def test_census_separates_selected_rows_from_the_others(sequenced):
+async def test_table_scan_counts_selected_and_omitted_rows_separately(sequenced):
     await write(sequenced, "old", created_at="-infinity")
     await write(sequenced, "old", created_at="infinity")
     old = await write(sequenced, "old", 1000, "2020-01-02 03:04:05.5Z")
@@ -65,7 +65,7 @@ async def test_census_separates_selected_rows_from_the_others(sequenced):
     assert not summary.is_interleaved
 
 
-async def test_row_in_reused_space_is_selected(sequenced):
+async def test_row_inserted_into_vacuumed_space_is_included_in_the_snapshot(sequenced):
     await write(sequenced, "old", 1000)
     first = await write(sequenced, "first")
     await sequenced.execute("UPDATE outbox SET type = 'y' WHERE seq = 500")
@@ -89,7 +89,7 @@ async def test_empty_selection_has_no_rows(sequenced):
     assert survey[:2] == (0, snapshot.at_ms)
 
 
-async def test_any_hole_after_the_last_published_row_is_a_doubt(sequenced):
+async def test_sequence_gap_after_the_last_published_row_is_a_possible_loss(sequenced):
     for deleted, is_in_doubt in (
         ([], False),
         ([1, 2], False),

@@ -95,14 +95,14 @@ def test_fatal_error_links_to_the_runbook() -> None:
     assert "docs/x.md" not in shown("waiting", level="warning", **facts)
 
 
-def test_every_event_that_is_logged_has_a_sentence() -> None:
+def test_every_log_event_has_a_console_message() -> None:
     logged = {event for event, _, _ in calls()}
 
     assert len(logged) > 30
     assert logged - {"state"} == set(SENTENCES)
 
 
-def test_a_sentence_names_fields_that_its_event_has() -> None:
+def test_console_message_uses_only_fields_that_its_log_event_has() -> None:
     for event, fields, has_more in calls():
         named = {
             name
@@ -112,7 +112,7 @@ def test_a_sentence_names_fields_that_its_event_has() -> None:
         assert has_more or named <= fields | {"where"}, event
 
 
-def test_no_event_has_a_field_for_the_content_of_a_row() -> None:
+def test_no_log_event_has_a_field_for_row_content() -> None:
     assert {name for _, fields, _ in calls() for name in fields} <= FIELDS
 
 
@@ -167,7 +167,7 @@ def test_repeated_failure_is_abbreviated() -> None:
     assert "No route; retrying in 1.5 s\n" in other
 
 
-def test_a_first_start_before_init_is_no_alarm() -> None:
+def test_start_before_init_is_not_shown_as_an_error() -> None:
     facts: dict[str, Any] = {
         "level": "error",
         "kind": "SlotMissing",
@@ -187,7 +187,7 @@ def test_count_of_one_is_singular(events: int, said: str) -> None:
     assert f": {said}" in shown("no_answer", waits_s=9, events=events)
 
 
-def test_server_alarm_names_no_slot() -> None:
+def test_server_wide_alarm_is_shown_without_a_slot_name() -> None:
     facts: dict[str, Any] = {
         "alarm": "reading_failed",
         "detail": "slots cannot be read",

@@ -19,7 +19,7 @@ def test_age_of_an_unread_event_counts_until_the_relay_streams_again():
     assert metrics.oldest_unacked_s() == 0
 
 
-def test_age_is_that_of_the_backlog_when_polling():
+def test_oldest_event_age_comes_from_the_backlog_when_polling():
     metrics = RelayMetrics()
     metrics.state(State.RETRYING)
 

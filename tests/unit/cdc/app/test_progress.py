@@ -8,7 +8,7 @@ from cdc.app.progress import Progress, RecentProgress
 from cdc.metrics import RelayMetrics
 
 
-def test_events_rate_and_lag_are_those_since_the_last_line() -> None:
+def test_progress_line_covers_only_the_time_since_the_previous_line() -> None:
     metrics, clock = RelayMetrics(), iter([0.0, 10.0, 20.0, 30.0, 40.0])
     progress = Progress(metrics, clock=lambda: next(clock))
 
@@ -26,7 +26,7 @@ def test_events_rate_and_lag_are_those_since_the_last_line() -> None:
     assert total == {"events": 1005, "rate": 25, "lag_s": lag_s, "lasted_s": 40.0}
 
 
-def test_recent_samples_have_gaps_while_idle() -> None:
+def test_idle_period_has_zero_rate_and_no_latency() -> None:
     metrics, clock = RelayMetrics(), iter(range(0, 1000, 2))
     recent = RecentProgress(metrics, clock=lambda: float(next(clock)))
 

@@ -88,7 +88,7 @@ def test_full_window_is_reported_with_its_cause(
     assert status["window_full_s"] == pytest.approx(5, abs=4)
 
 
-def test_unacknowledged_age_keeps_growing_between_sessions(
+def test_age_of_oldest_unacknowledged_event_is_not_reset_by_a_reconnect(
     metrics: RelayMetrics,
 ) -> None:
     """An unavailable broker ends one session after another."""
@@ -104,7 +104,7 @@ def test_unacknowledged_age_keeps_growing_between_sessions(
     assert metrics.oldest_unacked_s() < HOUR_S
 
 
-def test_standby_forgets_the_events_it_left_to_the_leader(metrics):
+def test_oldest_event_age_is_reset_when_the_relay_becomes_a_standby(metrics):
     metrics.window = window(100, sent_s_ago=5, committed_s_ago=HOUR_S)
     metrics.detach_window()
 
@@ -124,7 +124,7 @@ def test_a_standby_is_ready_and_says_who_leads(metrics: RelayMetrics) -> None:
     )
 
 
-def test_without_a_session_nothing_is_in_flight(metrics: RelayMetrics) -> None:
+def test_in_flight_metrics_are_zero_while_disconnected(metrics: RelayMetrics) -> None:
     assert service(metrics).ready() == (True, "streaming")
     value = metrics.registry.get_sample_value
     for name in (

@@ -84,7 +84,7 @@ def test_streaming_relay_shows_no_advice() -> None:
 
 
 @pytest.mark.parametrize("state", State)
-def test_every_state_has_a_sentence_and_a_level(
+def test_every_state_has_a_summary_and_a_severity(
     state: State,
 ) -> None:
     shown = page(state=state.value, ready=state is State.STREAMING, reason=state.value)
@@ -139,7 +139,7 @@ def test_lost_slot_shows_each_recovery_choice_once() -> None:
     assert "may be missing" in advice.facts
 
 
-def test_an_alarm_of_the_slot_needs_attention_while_events_flow() -> None:
+def test_slot_alarm_is_shown_even_while_events_are_published() -> None:
     limits = Limits.of({"lag": ":1MB"})
     view = seen(reading(behind(30 * MB)), limits=limits)
 

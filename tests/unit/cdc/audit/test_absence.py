@@ -33,7 +33,9 @@ def cleanup(*starts, **limits):
         ),
     ],
 )
-def test_expiry_is_bounded_by_partition_and_settings(retention, event, expected):
+def test_event_may_have_expired_only_if_offsets_and_retention_allow_it(
+    retention, event, expected
+):
     assert retention.may_have_expired(event) is expected
 
 
@@ -49,14 +51,16 @@ def test_expiry_is_bounded_by_partition_and_settings(retention, event, expected)
         ([], 200_000, True),
     ],
 )
-def test_compaction_needs_a_successor(lasts, tombstone_limit_ms, expected):
+def test_compaction_explains_a_missing_event_only_if_its_key_has_a_later_record(
+    lasts, tombstone_limit_ms, expected
+):
     compacted = cleanup(may_compact=True, tombstone_limit_ms=tombstone_limit_ms)
 
     assert Retention(compacted).may_be_compacted(EVENT, lasts) is expected
     assert not Retention(cleanup()).may_be_compacted(EVENT, lasts)
 
 
-def test_timeline_dates_transactions_across_a_wraparound():
+def test_transaction_times_are_estimated_across_xid_wraparound():
     timeline = Timeline([(2**32 - 5, 1000), (10, 2000)], newest=2**32 + 100)
 
     times = [timeline.earliest_ms(xid) for xid in (2**32 - 6, 9, 10)]

@@ -40,7 +40,7 @@ def unexplained(_row):
         (SERIAL._replace(if_absent="parked"), [FOREIGN], "parked"),
     ],
 )
-def test_each_row_gets_the_expected_verdict(row, copies, verdict):
+def test_each_row_is_classified_by_its_records_in_the_sink(row, copies, verdict):
     assert judge(row, [row], copies, unexplained)[0] == verdict
 
 
@@ -48,7 +48,7 @@ def test_each_row_gets_the_expected_verdict(row, copies, verdict):
     ("row", "own_since", "verdict"),
     [(SERIAL, "B", "verified"), (SERIAL, "A", "different"), (ROW, "B", "different")],
 )
-def test_lost_event_with_a_reissued_id_and_transaction_is_another_event(
+def test_lost_event_is_not_mistaken_for_one_that_reuses_its_id_and_xid(
     row, own_since, verdict
 ):
     copies = [COPY._replace(content=11), COPY._replace(position="C")]
@@ -61,13 +61,13 @@ def test_record_of_another_table_with_the_same_id_hides_no_loss():
     assert judge(other, [SERIAL, other], [COPY], unexplained)[0] == "missing"
 
 
-def test_only_an_unambiguous_streamed_copy_has_a_place_in_the_order():
+def test_order_check_ignores_replayed_and_ambiguous_records():
     assert first_copy(ROW, [COPY._replace(offset=9), REPLAYED, COPY]) == COPY
     assert first_copy(ROW, [REPLAYED]) is None
     assert first_copy(SERIAL, [COPY, COPY._replace(position="B")]) is None
 
 
-def test_order_is_judged_per_key_and_partition():
+def test_order_is_checked_per_key_and_partition():
     stored = [(1, 0, "E"), (1, 0, "C"), (1, 0, "D"), (1, 1, "B"), (2, 1, "A")]
     firsts = [
         (ROW._replace(stream=key), COPY._replace(partition=number, position=at), "")

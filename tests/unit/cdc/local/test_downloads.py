@@ -91,7 +91,7 @@ def test_default_cache_is_outside_the_checkout(
     assert cache_folder() == tmp_path / ".cache" / "walferry"
 
 
-def test_roots_cache_is_accessible_to_the_server_account(
+def test_cache_is_under_var_cache_when_running_as_root(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.delenv("WALFERRY_CACHE")

@@ -5,7 +5,7 @@ from cdc.wal.changes import Begin, Column, Relation
 from slots.lsn import Lsn
 
 
-def test_binding_maps_like_row_mapper():
+def test_deprecated_binding_builds_the_same_event_as_row_mapper():
     columns = tuple(map(Column, ("id", "aggregateid", "type", "payload")))
     relation = Relation(oid=1, schema="app", name="outbox", columns=columns)
     old, new = (

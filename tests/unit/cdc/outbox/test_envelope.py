@@ -39,7 +39,7 @@ def value(members, row=ROW, **encoding):
     return streamed(mapper, values).value
 
 
-def test_lone_column_keeps_its_type():
+def test_field_that_is_a_single_column_keeps_the_column_type():
     members = {name: f"{{{name}}}" for name in ("type", "n", "raw", "at", "note")}
 
     found = value(
@@ -80,7 +80,7 @@ def test_schema_is_derived_or_named_after_the_route():
     assert json.loads(named)["schema"]["name"] == "shop.order.Value"
 
 
-def test_time_that_is_no_number_is_rejected():
+def test_infinite_timestamp_is_rejected_in_debezium_time_format():
     with pytest.raises(MappingError, match="infinity"):
         value({"at": "{at}"}, ROW | {"at": b"infinity"}, time_format="debezium")
 
@@ -91,7 +91,7 @@ def test_invalid_setting_is_rejected(text):
         validated({"CDC_RECORD__ENVELOPE": text})
 
 
-def test_members_are_required_columns():
+def test_columns_used_in_the_envelope_are_required():
     assert ("note",) in mapping({"x": "{note}"}).required_columns()
 
 

@@ -32,7 +32,7 @@ from cdc.outbox.headers_column import header_pairs
         ('\n{\t"a"\r:\n"x"\t,"b":[ ]}', [("a", b"x"), ("b", b"[ ]")]),
     ],
 )
-def test_members_keep_order_and_source_text(
+def test_headers_keep_their_order_and_json_text(
     column: str, pairs: list[tuple[str, bytes | None]]
 ) -> None:
     assert header_pairs(column.encode()) == pairs
@@ -139,7 +139,7 @@ NESTED = st.recursive(
 
 
 @given(st.lists(st.tuples(TEXTS, NESTED), max_size=5), BLANKS)
-def test_non_text_keeps_its_json_source(
+def test_non_string_header_value_keeps_its_json_text(
     members: list[tuple[str, str]], blank: str
 ) -> None:
     column = spaced([f"{json.dumps(n)}{blank}:{v}" for n, v in members], blank, "{}")

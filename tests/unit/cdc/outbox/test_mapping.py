@@ -198,7 +198,7 @@ def test_default_topic_follows_mapped_column() -> None:
     assert ("aggregatetype",) not in by_default.required_columns()
 
 
-def test_unused_roles_are_omitted() -> None:
+def test_unmapped_columns_are_neither_required_nor_published() -> None:
     bare = EventMapping(
         columns=Columns(aggregate_type=(), key=(), type=()),
         topic=Template.parse("constant"),

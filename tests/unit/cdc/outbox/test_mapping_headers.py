@@ -27,7 +27,7 @@ POSITIONS = st.tuples(
 
 
 @given(POSITIONS, POSITIONS)
-def test_positions_compare_as_text(
+def test_position_headers_sort_correctly_as_text(
     one: tuple[int, int, int], other: tuple[int, int, int]
 ) -> None:
     def text(position: tuple[int, int, int]) -> bytes:

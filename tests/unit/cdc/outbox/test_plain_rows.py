@@ -49,7 +49,7 @@ LATE_LSN = 2**64 - 200
 
 
 @compiled
-def test_core_is_compiled_if_compiler_exists() -> None:
+def test_c_extension_is_built_if_a_compiler_exists() -> None:
     compiler = os.environ.get("CC") or shutil.which("cc") or shutil.which("gcc")
     headers = Path(sysconfig.get_path("include"), "Python.h")
 
@@ -139,7 +139,7 @@ def test_mismatched_commit_falls_back_to_python(frame: bytes) -> None:
         messages.begin(commit_lsn=1, committed_at=0, xid=8)[:-1],
     ],
 )
-def test_only_begin_is_handled_outside_transaction(frame: bytes) -> None:
+def test_fast_path_handles_only_begin_outside_a_transaction(frame: bytes) -> None:
     run = take(plain_of(), iter([frame]), None, 0, ROOM)
 
     assert (run.frame, run.transaction, run.events) == (frame, None, [])
@@ -159,7 +159,7 @@ def test_non_utf8_id_is_decoded_as_in_python() -> None:
 
 
 @compiled
-def test_run_ends_with_row_that_fills_batch() -> None:
+def test_fast_path_stops_at_the_row_that_fills_the_batch() -> None:
     frames = iter([row()] * 3)
 
     run = take(plain_of(), frames, BEGUN, 0, 1)
@@ -209,7 +209,7 @@ def test_per_row_objects_are_freed() -> None:
 
 
 @compiled
-def test_row_without_partition_key_is_plain() -> None:
+def test_null_partition_key_falls_back_to_the_key_on_the_fast_path() -> None:
     columns = replace(PLAIN.columns, partition_key=("tenant",))
     binding = binding_of([*NAMES[:5], "tenant"], replace(PLAIN, columns=columns))
     frames = [row(*ROW, tenant) for tenant in ("t-7", None, "")]
@@ -264,7 +264,7 @@ def test_commit_time_format_matches_python(time_us: int) -> None:
 
 
 @compiled
-def test_transaction_with_origin_is_timed_when_read() -> None:
+def test_transaction_with_a_replication_origin_is_timestamped_when_read() -> None:
     begun = BEGUN._replace(read_at_us=5_000_999)
 
     run = take(plain_of(), iter([row(), *whole(1000)[-1:]]), begun, 0, ROOM)

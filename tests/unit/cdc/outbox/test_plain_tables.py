@@ -63,7 +63,7 @@ def test_known_tables_bypass_the_decoder_up_to_a_limit(plugin, count, is_compile
 
 
 @pytest.mark.parametrize("plugin", DECODERS)
-def test_table_that_is_no_longer_an_outbox_loses_its_plan(plugin):
+def test_fast_path_drops_a_table_that_is_no_longer_an_outbox(plugin):
     tables = Tables(plugin, 3)
     tables.topics_of_a_transaction()
 

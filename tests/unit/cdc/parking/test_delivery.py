@@ -173,7 +173,7 @@ async def test_nothing_is_confirmed_before_the_parked_event_is_durable() -> None
     assert shop.ids() == []
 
 
-async def test_rejected_event_is_parked_by_the_next_session() -> None:
+async def test_rejected_event_is_parked_after_the_reconnect() -> None:
     """So are its key's later events; a crash causes no duplicate."""
     refusal = RecordRefused("too large", event_position=at(1000))
     shop = Shop(faults=FaultScript(fail={0: refusal}))
@@ -254,7 +254,9 @@ async def test_retry_delivers_in_order_while_the_relay_runs() -> None:
     assert (shop.parked(), shop.log.began_ms) == ([], None)
 
 
-async def test_position_waits_for_retried_events() -> None:
+async def test_position_does_not_advance_until_retried_events_are_acknowledged() -> (
+    None
+):
     """Otherwise a restart would retry an event after its successors."""
     held = FaultScript(hold={1})
     shop = await parked_shop(event(1), event(2, "other"), faults=held)
@@ -361,7 +363,9 @@ async def test_interrupted_retry_causes_no_duplicate() -> None:
     assert shop.ids() == ["id-1", *IDS]
 
 
-async def test_event_parked_late_is_retried_before_its_successors() -> None:
+async def test_event_parked_after_later_events_of_its_key_is_retried_before_them() -> (
+    None
+):
     """The relay died before the rejection, with later events already parked."""
     shop = Shop(faults=FaultScript(hold={0}))
     early = transaction(1000, relation(), event(1), event(2))
@@ -399,7 +403,9 @@ class WriteOnly(MemorySink):
         yield []
 
 
-async def test_write_only_relay_retries_parked_events() -> None:
+async def test_relay_without_read_access_to_the_sink_still_retries_parked_events() -> (
+    None
+):
     """Without a read-back, an interrupted retry causes duplicates."""
     lost = FaultScript(lose_answer={1: SinkUncertain("no answer")})
     shop = await parked_shop(event(1), event(2, "other"), faults=lost)
@@ -521,7 +527,7 @@ async def test_parking_store_is_reread_after_a_promotion() -> None:
     assert shop.ids() == ["id-2", "id-1", "id-2"]
 
 
-async def test_events_rejected_together_end_only_one_session() -> None:
+async def test_events_rejected_together_cause_only_one_reconnect() -> None:
     """Each additional session would resend the preceding events."""
     first, second = (
         RecordRefused("no", event_position=at(1000, number)) for number in range(2)
@@ -538,7 +544,7 @@ async def test_events_rejected_together_end_only_one_session() -> None:
     assert shop.ids() == ["id-3"]
 
 
-async def test_size_limit_expires_while_idle(
+async def test_size_limit_learned_from_the_broker_expires_while_idle(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The topic's limit may have been raised since."""
@@ -637,7 +643,7 @@ async def test_stop_policy_parks_only_requested_events() -> None:
     assert (shop.parked(), shop.ids()) == (["id-1"], ["id-2"])
 
 
-async def test_redelivered_parked_event_keeps_its_place() -> None:
+async def test_redelivered_parked_event_is_not_stored_again() -> None:
     """Stored again, it would follow its successors after compaction."""
     shop = await parked_shop(event(1), event(2))
     records = list(shop.place.records)

@@ -194,7 +194,7 @@ def due(
     return "".join(log.due(left, parks_key=parks_key))
 
 
-def test_requested_event_is_due_with_its_whole_key() -> None:
+def test_retry_request_includes_all_parked_events_of_the_key() -> None:
     parked = {"a": "tk", "b": "tk+", "c": "tx", "d": "uk", "e": "tk"}
 
     assert due(["a"], parked) == "abe"
@@ -217,7 +217,7 @@ def test_event_that_stays_parked_blocks_its_successors() -> None:
     assert due(["a"], parked, "c") == "ab"
 
 
-def test_unblocked_event_is_due_without_a_request() -> None:
+def test_unblocked_event_is_retried_without_a_request() -> None:
     assert due([], {"b": "tk+", "c": "tk", "d": "tk+", "e": "u?"}) == "b"
 
 
@@ -254,7 +254,9 @@ def test_all_events_can_be_requested() -> None:
     ],
 )
 @pytest.mark.parametrize("name", [POSITION, "?1", "!", "x"])
-def test_foreign_records_are_ignored(name: str, document: bytes) -> None:
+def test_unrelated_records_in_the_parking_store_are_ignored(
+    name: str, document: bytes
+) -> None:
     """Anyone may write to a topic, and that must not prevent a start."""
     if (name, document) == ("!", b"1"):
         return

@@ -50,7 +50,7 @@ def told(refusals: Refusals, *events: Event) -> dict[int, str | None]:
 BEHIND = "an earlier event with its key is parked"
 
 
-def test_filter_is_idle_without_rejections() -> None:
+def test_no_filtering_is_needed_without_rejections() -> None:
     assert not Refusals().is_needed
     assert not Refusals("park", parked={}, refused={}).is_needed
 
@@ -99,7 +99,7 @@ def test_rejected_event_blocks_its_key_only_in_its_topic() -> None:
     assert told(refusals, event(5), event(6, "other")) == {5: BEHIND, 6: None}
 
 
-def test_rejection_blocks_events_that_precede_a_parked_one() -> None:
+def test_rejection_blocks_its_key_even_before_an_already_parked_event() -> None:
     """The later event was parked before a crash, and the stream has restarted."""
     later = {at(4): ParkedHead("outbox.event.order", b"k", is_behind=False)}
     refusals = Refusals("park", parked=later, refused={at(2): "too large"})
@@ -107,7 +107,7 @@ def test_rejection_blocks_events_that_precede_a_parked_one() -> None:
     assert told(refusals, event(2), event(3)) == {2: "too large", 3: BEHIND}
 
 
-def test_other_event_at_a_parked_position_is_delivered() -> None:
+def test_different_event_at_the_position_of_a_parked_one_is_delivered() -> None:
     """Adding an outbox table renumbers a transaction's events."""
     heads = {at(2): ParkedHead("outbox.event.order", b"k", is_behind=False)}
 
@@ -178,7 +178,7 @@ def test_size_limit_temporarily_withholds_large_events() -> None:
     assert told(refusals, event(4, "y")._replace(value=b"1234")) == {4: None}
 
 
-def test_unmappable_row_keeps_its_own_reason() -> None:
+def test_unmappable_row_is_reported_with_its_mapping_error() -> None:
     refusals = Refusals("park", limits={"outbox.event.order": 3})
     refused = bad_row(refusals, 1)
 

@@ -42,7 +42,7 @@ def rejected(number, *, is_skipped=False, **changes):
     return refused
 
 
-async def test_each_row_has_one_outcome():
+async def test_each_row_is_classified_by_its_delivery_outcome():
     sink = MemorySink()
     async with ParkingStore(sink, NAME) as store:
         await store.keep(
@@ -67,7 +67,7 @@ async def test_each_row_has_one_outcome():
     assert Outcomes(None, store.log).of("4", b"k", xid=4, is_in_gap=False) == "unknown"
 
 
-async def test_recovery_omits_a_numbered_row_only_for_its_own_entry():
+async def test_recovery_skips_a_row_with_a_numeric_id_only_if_that_row_is_parked():
     async with ParkingStore(MemorySink(), NAME) as store:
         await store.keep([rejected(1)])
     outcomes = Outcomes(stored_position(), store.log)
@@ -81,7 +81,7 @@ async def test_recovery_omits_a_numbered_row_only_for_its_own_entry():
     ]
 
 
-async def test_unmapped_row_of_another_epoch_does_not_stand_for_a_sound_one():
+async def test_row_parked_in_another_epoch_does_not_hide_a_valid_row_with_its_id():
     shop = Shop()
     async with shop.session() as stream:
         stream.play(*transaction(1000, relation(), insert("1", "a b", "k", "t", "{}")))
@@ -93,7 +93,7 @@ async def test_unmapped_row_of_another_epoch_does_not_stand_for_a_sound_one():
     )
 
 
-async def test_rows_without_an_id_are_held_by_transaction_until_discarded():
+async def test_parked_row_without_an_id_protects_its_transaction_until_discarded():
     shop, row = Shop(), insert(None, "order", "k", "t", "{}")
     async with shop.session() as stream:
         stream.play(*transaction(1000, relation(), row, row))
@@ -108,7 +108,7 @@ async def test_rows_without_an_id_are_held_by_transaction_until_discarded():
     assert Outcomes(stored_position(), store.log).held_rows() == HeldRows()
 
 
-async def test_parked_events_without_details_hold_rows_by_transaction():
+async def test_parked_events_over_the_detail_limit_protect_rows_by_transaction():
     async with ParkingStore(MemorySink(), NAME, detailed=1) as store:
         await store.keep([rejected(1), rejected(3), rejected(2)])
         assert Outcomes(stored_position(), store.log).held_rows() == HeldRows(("1",), 2)
@@ -125,7 +125,9 @@ def test_transaction_range_survives_wraparound_but_not_a_new_epoch():
 
 
 @pytest.mark.parametrize("obstacle", ["no store", "denied", "read-only", "full"])
-async def test_skip_that_cannot_be_recorded_becomes_a_gap(obstacle, monkeypatch):
+async def test_skip_that_cannot_be_recorded_is_stored_as_an_undelivered_xid_range(
+    obstacle, monkeypatch
+):
     sink = MemorySink()
     if obstacle == "no store":
         sink.parking = None
@@ -145,7 +147,9 @@ async def test_skip_that_cannot_be_recorded_becomes_a_gap(obstacle, monkeypatch)
     assert gaps_of(store.annotate(later, "at"), 1) == (ended,)
 
 
-async def test_oldest_discards_are_forgotten_once_no_stream_resends_them(monkeypatch):
+async def test_oldest_discard_records_are_dropped_once_they_cannot_be_resent(
+    monkeypatch,
+):
     monkeypatch.setattr("cdc.parking.store.MAX_DISCARDED", 1)
     async with ParkingStore(MemorySink(), NAME) as store:
         await store.settle([rejected(n).entry() for n in (1, 2, 3)], Outcome.DISCARDED)
@@ -163,7 +167,9 @@ async def test_oldest_discards_are_forgotten_once_no_stream_resends_them(monkeyp
     ("key", "xid", "is_same"),
     [(b"fixed", 1, True), (b"k", 9, True), (b"fixed", 9, False)],
 )
-async def test_corrected_row_of_the_only_table_keeps_its_entry(key, xid, is_same):
+async def test_corrected_row_still_matches_its_parked_event_if_there_is_one_table(
+    key, xid, is_same
+):
     async with ParkingStore(MemorySink(), NAME) as store:
         await store.keep([rejected(1)])
     outcomes = Outcomes(stored_position(covered=(Covered(1, 1, ()),)), store.log)
@@ -174,7 +180,7 @@ async def test_corrected_row_of_the_only_table_keeps_its_entry(key, xid, is_same
 
 
 @pytest.mark.parametrize("held_event", ["", at(1)])
-async def test_drained_store_is_distinguished_from_a_lost_one(held_event):
+async def test_emptied_parking_store_is_not_reported_as_lost(held_event):
     sink, position = (
         MemorySink(),
         stored_position(has_parked=True, held_event=held_event),
@@ -205,7 +211,9 @@ async def test_running_relay_notices_that_its_store_is_gone(monkeypatch):
 
 @pytest.mark.parametrize("name", [at(1), "~" + at(1), "+" + at(1), "?a", "!", "new"])
 @pytest.mark.parametrize("version", [1, 2, "1"])
-async def test_document_in_another_format_is_a_stop_until_it_is_removed(name, version):
+async def test_unknown_format_version_stops_the_relay_until_the_record_is_removed(
+    name, version
+):
     sink = MemorySink()
     sink.parking.records.append((f"{NAME}#{name}", orjson.dumps({"version": version})))
     with pytest.raises(OperatorNeeded, match="format version"):
@@ -216,7 +224,9 @@ async def test_document_in_another_format_is_a_stop_until_it_is_removed(name, ve
 
 
 @pytest.mark.parametrize("action", ["discard", "retry"])
-async def test_decision_does_not_wait_for_another_topic(action, monkeypatch):
+async def test_retry_or_discard_does_not_wait_for_an_unrelated_missing_topic(
+    action, monkeypatch
+):
     monkeypatch.setattr("cdc.parking.delivery.REQUEST_POLL_S", 0.01)
     shop = Shop()
     shop.sink._missing.add("outbox.event.late")
@@ -248,7 +258,7 @@ async def test_skipped_event_is_not_reconsidered_when_the_stream_resends_it():
     assert len(shop.place.records) == 1
 
 
-def test_parked_event_blocks_its_whole_scope():
+def test_parked_event_blocks_its_key_in_all_topics_that_share_an_order():
     log = ParkedLog(NAME, scope=lambda topic, _headers: topic.partition(".")[0])
     log.take(log.key_of(at(1)), document_of(rejected(1, topic="order.Paid")))
     refusals = Refusals("park", parked=log.events, scope=log.scope)

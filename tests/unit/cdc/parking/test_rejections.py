@@ -6,7 +6,7 @@ from cdc.parking.order import Keys, ParkedHead
 from cdc.parking.rejections import Rejections
 
 
-def test_only_a_newly_named_event_counts_as_learned():
+def test_rejection_is_remembered_only_if_it_names_a_new_event():
     rejections, named = Rejections(), RecordRefused("no", event_position="id:1")
 
     assert not rejections.learn(RecordRefused("names no event"))
@@ -24,7 +24,7 @@ def test_size_limit_rules_out_equally_large_events_of_its_topic():
     assert rejections.too_large(event._replace(topic="u")) is None
 
 
-def test_keys_are_true_once_one_blocks_later_events():
+def test_blocked_key_set_is_truthy_once_a_key_is_added():
     keys = Keys()
     assert not keys
 

@@ -31,13 +31,13 @@ from tests.unit.cdc.position.positions import position
 OUTBOX, RETURNS = 16400, 16500
 
 
-def test_uncovered_table_is_entirely_unproven() -> None:
+def test_untracked_table_has_no_rows_known_to_be_published() -> None:
     """As in a position from an older release, or after adopting another cluster."""
     assert gaps_of(position(), OUTBOX) == EVERYTHING
     assert uncovered_tables(position(), [OUTBOX]) == [OUTBOX]
 
 
-def test_coverage_begins_with_the_first_session_or_with_an_empty_table() -> None:
+def test_tracking_starts_at_the_first_connection_unless_the_table_was_empty() -> None:
     begun = covering(position(), [OUTBOX, RETURNS], whole={RETURNS}, next_xid=800)
 
     assert gaps_of(begun, OUTBOX) == (Gap(0, 800),)
@@ -45,13 +45,13 @@ def test_coverage_begins_with_the_first_session_or_with_an_empty_table() -> None
     assert uncovered_tables(begun, [OUTBOX, RETURNS]) == []
 
 
-def test_a_later_session_changes_nothing() -> None:
+def test_reconnect_does_not_change_the_recorded_gaps() -> None:
     begun = covering(position(), [OUTBOX], whole=(), next_xid=800)
 
     assert covering(begun, [OUTBOX], whole=(), next_xid=900) == begun
 
 
-def test_removed_and_readded_table_restarts_its_coverage() -> None:
+def test_rows_of_a_removed_and_readded_table_are_not_assumed_published() -> None:
     begun = covering(position(), [OUTBOX, RETURNS], whole={RETURNS}, next_xid=800)
     without = covering(begun, [OUTBOX], whole=(), next_xid=850)
 
@@ -60,7 +60,7 @@ def test_removed_and_readded_table_restarts_its_coverage() -> None:
     assert gaps_of(again, RETURNS) == (Gap(0, 900),)
 
 
-def test_skip_leaves_a_gap_from_the_horizon_to_the_next_session() -> None:
+def test_skip_leaves_a_gap_from_the_last_safe_xid_to_the_next_connection() -> None:
     begun = covering(position(), [OUTBOX], whole=(), next_xid=800)
 
     given_up = interrupted(position(horizon=900, covered=begun.coverage.covered))
@@ -71,13 +71,13 @@ def test_skip_leaves_a_gap_from_the_horizon_to_the_next_session() -> None:
     assert gaps_of(goes_on, OUTBOX) == (Gap(0, 800), Gap(900, 950))
 
 
-def test_skip_without_a_horizon_leaves_everything_unproven() -> None:
+def test_skip_without_a_known_safe_xid_puts_every_row_in_the_gap() -> None:
     begun = covering(position(), [OUTBOX], whole={OUTBOX}, next_xid=800)
 
     assert gaps_of(interrupted(begun), OUTBOX) == EVERYTHING
 
 
-def test_rows_published_from_the_table_close_the_gaps_they_were_in() -> None:
+def test_resnapshot_closes_the_gaps_whose_rows_it_published() -> None:
     """The omitted rows have xids up to 849, and there is a gap below the horizon."""
     begun = covering(position(), [OUTBOX], whole=(), next_xid=800)
     before = position(horizon=900, covered=begun.coverage.covered)
@@ -138,7 +138,7 @@ def test_gap_keeps_the_newest_time_of_its_rows() -> None:
     assert joined(noon, Latest("sent_at", "13:00")) is None
 
 
-def test_a_partition_that_is_attached_later_brings_unpublished_rows() -> None:
+def test_rows_of_a_partition_attached_later_are_not_assumed_published() -> None:
     begun = covering(position(), [OUTBOX], whole={OUTBOX}, next_xid=800)
     assert gaps_of(begun, OUTBOX, attached=799) == ()
     assert gaps_of(begun, OUTBOX, attached=800) == (Gap(0, 801, UNCHANGED),)
@@ -162,7 +162,7 @@ def test_a_partition_that_is_attached_later_brings_unpublished_rows() -> None:
     pairs=st.lists(st.tuples(st.integers(0, 60), st.integers(0, 60)), max_size=30),
     xid=st.integers(0, 60),
 )
-def test_merged_gaps_are_few_and_cover_everything(
+def test_merging_limits_the_number_of_gaps_and_drops_no_xid(
     pairs: list[tuple[int, int]], xid: int
 ) -> None:
     known = position(
@@ -186,14 +186,14 @@ def test_newest_gaps_are_merged_at_the_limit() -> None:
     assert found == (*given_up[: MAX_GAPS - 1], Gap(700, NO_END))
 
 
-def test_changed_partition_casts_doubt_on_later_rows():
+def test_updated_attached_partition_extends_the_gap_to_later_rows():
     begun = covering(position(), [OUTBOX], whole=[OUTBOX], next_xid=800)
 
     assert gaps_of(begun, OUTBOX, attached=850, is_changed=True) == (Gap(0, 851),)
     assert gaps_of(begun, OUTBOX, attached=799, is_changed=True) == ()
 
 
-def test_copies_apply_to_their_own_epoch_only():
+def test_record_of_copied_rows_applies_only_to_its_own_epoch():
     copies = Copies(position().epoch, 700, NO_END, 700, 0, "")
     polled = position().with_coverage(copies=copies)
 
@@ -201,7 +201,7 @@ def test_copies_apply_to_their_own_epoch_only():
     assert copies_of(replace(polled, epoch=polled.epoch + 1)) is None
 
 
-def test_replay_releases_copies_below_the_horizon():
+def test_replay_marks_copied_rows_below_the_xid_horizon_as_published():
     copies = Copies(position().epoch, 700, NO_END, 700, 0, "")
     polled = position().with_coverage(copies=copies, horizon=780)
 
@@ -210,7 +210,7 @@ def test_replay_releases_copies_below_the_horizon():
     assert copies_of(proven) == copies._replace(since=790, updated_before=780)
 
 
-def test_position_of_the_most_tables_fits_in_a_kafka_record() -> None:
+def test_position_with_the_maximum_number_of_tables_fits_in_a_kafka_record() -> None:
     """With long names, row filters, large ids and one loss after another."""
     names = [f"{n:080}" for n in range(MAX_TABLES)]
     oids, first = range(4_000_000_000, 4_000_000_000 + MAX_TABLES), 10**11

@@ -74,7 +74,7 @@ STEPS = st.lists(
 
 
 @given(STEPS)
-def test_unacknowledged_transactions_stay_above_the_horizon(
+def test_xid_horizon_never_passes_an_unacknowledged_transaction(
     steps: list[tuple[str, int]],
 ) -> None:
     history, position = History(), stored_position(0)
@@ -113,19 +113,19 @@ def check(history: History, position: Position) -> None:
     assert all(at >= since_ms for at in begun)
 
 
-def test_the_horizon_never_goes_back() -> None:
+def test_xid_horizon_never_moves_backwards() -> None:
     position = sampled(stored_position(0), TransactionSample(50, 60, Lsn(10), 1))
     position = acknowledged(position, Lsn(10))
     assert position.coverage.horizon == 50
     assert acknowledged(position, Lsn(11)).coverage.horizon == 50
 
 
-def test_outdated_sample_is_ignored() -> None:
+def test_outdated_xid_sample_is_ignored() -> None:
     position = sampled(stored_position(0), TransactionSample(50, 60, Lsn(10), 1))
     assert sampled(position, TransactionSample(40, 60, Lsn(10), 2)) == position
 
 
-def test_the_horizon_of_an_lsn_is_that_of_the_sample_before_it() -> None:
+def test_xid_horizon_at_an_lsn_is_the_xmin_sampled_before_it() -> None:
     position = stored_position(0)
     for number in (10, 20, 30):
         position = sampled(
@@ -138,7 +138,7 @@ def test_the_horizon_of_an_lsn_is_that_of_the_sample_before_it() -> None:
     assert horizon_at(stored_position(0, horizon=7), Lsn(1)) == 7
 
 
-def test_the_read_back_begins_at_the_newest_sample_that_is_old_enough() -> None:
+def test_read_back_starts_at_the_newest_xid_sample_that_is_old_enough() -> None:
     position = stored_position(
         0,
         samples=(
@@ -151,14 +151,14 @@ def test_the_read_back_begins_at_the_newest_sample_that_is_old_enough() -> None:
     assert read_back_from_ms(position, 4) == 0
 
 
-def test_an_overlap_is_forgotten_once_it_has_been_passed() -> None:
+def test_resnapshot_overlap_is_cleared_once_its_end_lsn_is_acknowledged() -> None:
     overlap = Overlap("1:1:", Lsn(50))
     position = stored_position(10, overlap=overlap)
     assert acknowledged(position, Lsn(49)).recovery.overlap == overlap
     assert acknowledged(position, Lsn(50)).recovery.overlap is None
 
 
-def test_end_time_of_a_horizon_is_that_of_its_first_sample() -> None:
+def test_time_of_an_xid_horizon_comes_from_the_first_sample_that_reaches_it() -> None:
     samples = [
         TransactionSample(xmin, xmin, Lsn(xmin), xmin * 10) for xmin in (5, 7, 7, 9)
     ]
@@ -174,7 +174,7 @@ def test_end_time_of_a_horizon_is_that_of_its_first_sample() -> None:
     assert ended_by_ms(position, 10) == 99
 
 
-def test_open_transaction_holds_back_only_the_horizon():
+def test_open_transaction_does_not_keep_later_ones_from_counting_as_published():
     sample = TransactionSample(50, 99, Lsn(10), 1, (50, 55))
     position = acknowledged(sampled(stored_position(0), sample), Lsn(10))
     crowded = sampled(

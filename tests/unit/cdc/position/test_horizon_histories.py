@@ -169,7 +169,7 @@ Server.TestCase.settings = settings(
 TestServer = Server.TestCase
 
 
-def test_samples_are_thinned_out_but_keep_the_first() -> None:
+def test_xid_samples_are_downsampled_but_the_first_is_kept() -> None:
     subject = position()
     for number in range(1000):
         subject = sampled(

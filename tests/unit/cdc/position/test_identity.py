@@ -36,7 +36,7 @@ def verdict(known, *tables, names=KEPT, oid=5, system_id=SYSTEM, database="shop"
         ([OUTBOX._replace(txid_column=9)], KEPT, Verdict.UNORDERED),
     ],
 )
-def test_each_table_change_gets_the_expected_verdict(tables, names, expected):
+def test_each_kind_of_table_change_is_classified_correctly(tables, names, expected):
     assert verdict(KNOWN, *tables, names=names) is expected
 
 
@@ -48,7 +48,7 @@ def test_database_is_identified_by_cluster_and_oid():
     assert verdict(KNOWN, OUTBOX, system_id="2") is Verdict.OTHER_CLUSTER
 
 
-def test_position_of_an_earlier_release_is_compared_by_its_covered_tables():
+def test_position_of_an_earlier_release_is_matched_by_its_table_oids():
     released = position(covered=(Covered(10, 700, ()),))
 
     assert verdict(released, OUTBOX) is Verdict.SAME
@@ -64,7 +64,7 @@ def test_identity_of_a_thousand_tables_is_stored_compactly():
     assert len(known.document()) < 50_000
 
 
-def test_replaced_table_is_not_answered_with_a_resnapshot():
+def test_remedy_for_a_replaced_table_is_not_a_resnapshot():
     server = seen(
         system_id=SYSTEM,
         database="shop",

@@ -21,7 +21,7 @@ def test_lost_topic_is_stored_and_reported_until_its_alarm_ends():
     assert known_losses(stored, 1000 + LOST_TOPIC_ALARM_MS) == []
 
 
-def test_lost_queue_is_repaired_without_the_audit():
+def test_remedy_for_a_lost_queue_is_a_replay():
     stored = with_lost_topics(position(), {"queue 'mail'": 1000}, 2000)
 
     (loss,) = known_losses(stored, 2000)

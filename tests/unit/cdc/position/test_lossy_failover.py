@@ -45,14 +45,16 @@ def begin(resume, commit_lsn):
     ("published", "cause"),
     [(1992, MismatchCause.DROPPED), (2000, MismatchCause.TIMELINE)],
 )
-def test_sink_reveals_lost_events_that_the_position_lacks(published, cause):
+def test_events_in_the_sink_reveal_a_loss_that_the_stored_position_does_not(
+    published, cause
+):
     with pytest.raises(SourceMismatch) as stop:
         verify(position(1000), replace(PROMOTED, published=Lsn(published)))
 
     assert stop.value.cause is cause
 
 
-def test_acknowledged_events_before_the_switch_are_not_resent():
+def test_events_acknowledged_before_the_timeline_switch_are_not_resent():
     covered = (Covered(1, 700, ()),)
     lost = LastTransaction(Lsn(3000), 9, 0)
 
@@ -80,7 +82,7 @@ def test_unacknowledged_events_keep_their_epoch_across_two_failovers():
     assert acknowledged(twice, SWITCH).epoch_starts == (4000,)
 
 
-async def test_event_before_the_switch_gets_the_position_that_it_had():
+async def test_event_before_the_timeline_switch_keeps_its_original_position():
     adopted = after_lossy_failover(position(1000, epoch=5), PROMOTED)
     played = Played(ResumeFilter(adopted, start=Lsn(1000), end_lsn=adopted.end_lsn))
 

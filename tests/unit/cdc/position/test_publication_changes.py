@@ -51,26 +51,28 @@ GAPS = {
 
 
 @pytest.mark.parametrize("gap", GAPS)
-def test_a_gap_is_noticed_however_the_table_comes_back(gap: str) -> None:
+def test_removal_from_the_publication_is_detected_however_the_table_is_readded(
+    gap: str,
+) -> None:
     before, after = GAPS[gap]
     assert changed_parts(before, now(after)) in ([PUBLICATION_PART], [TABLE])
 
 
-def test_one_unchanged_entry_for_the_table_is_enough() -> None:
+def test_table_is_still_published_if_one_of_its_memberships_is_unchanged() -> None:
     both = BY_TABLE | BY_SCHEMA
     assert changed_parts(BY_TABLE, now(both)) == []
     assert changed_parts(both, now(BY_SCHEMA)) == []
     assert changed_parts(both, now(BY_TABLE)) == []
 
 
-def test_added_or_removed_table_is_no_gap() -> None:
+def test_adding_or_removing_an_outbox_table_is_not_reported_as_a_loss() -> None:
     both = BY_TABLE | {"table public.returns": "7:7"}
     assert changed_parts(BY_TABLE, now(both, "public.outbox", "public.returns")) == []
     assert changed_parts(both, now(BY_TABLE)) == []
     assert remembered(both, now(BY_TABLE)) == BY_TABLE
 
 
-def test_changes_since_an_xid_need_no_earlier_fingerprint() -> None:
+def test_publication_changes_since_an_xid_are_found_without_a_stored_baseline() -> None:
     """The versions of storage and row filters contain no xid."""
     parts = BY_TABLE | {f"{STORAGE}public.outbox 1": "77", f"{ROW_FILTER}x": "abc"}
 
@@ -79,7 +81,7 @@ def test_changes_since_an_xid_need_no_earlier_fingerprint() -> None:
     assert changed_since(now(parts), 2) == [PUBLICATION_PART, TABLE]
 
 
-def test_other_publication_must_predate_the_horizon() -> None:
+def test_new_publication_must_be_older_than_every_unpublished_transaction() -> None:
     """Only then has it had every row since; its table may have been added later."""
     other = {"publication other": "8:50", TABLE: "9:60"}
     assert changed_parts(BY_TABLE, now(other), horizon=61) == []
@@ -94,7 +96,7 @@ def test_other_publication_must_predate_the_horizon() -> None:
     ]
 
 
-def test_checks_during_a_gap_do_not_erase_it() -> None:
+def test_checks_while_the_table_is_unpublished_do_not_hide_the_change() -> None:
     """The table is removed, then the publication dropped, then both recreated."""
     outside, gone = now({PUBLICATION_PART: "1:2"}), now({})
     assert changed_parts(BY_TABLE, outside) == changed_parts(BY_TABLE, gone) == []
@@ -105,7 +107,7 @@ def test_checks_during_a_gap_do_not_erase_it() -> None:
     assert changed_parts(known, now(BY_SCHEMA)) == [TABLE]
 
 
-def test_storage_counts_while_the_columns_are_the_same() -> None:
+def test_table_rewrite_is_reported_only_if_the_columns_are_unchanged() -> None:
     old, other = "storage of public.outbox aa", "storage of public.outbox bb"
     assert changed_parts({old: "1"}, now({old: "2"})) == ["storage of public.outbox"]
     assert changed_parts({old: "1"}, now({other: "2"})) == []

@@ -238,7 +238,7 @@ def test_a_member_of_the_wrong_type_is_refused(wrong: str) -> None:
 
 
 @given(data=st.data(), value=json_values)
-def test_any_member_value_is_read_exactly_or_refused(
+def test_any_field_value_is_parsed_exactly_or_rejected(
     data: st.DataObject, value: object
 ) -> None:
     member = data.draw(st.sampled_from(sorted(document_of(FULL))))
@@ -258,7 +258,7 @@ def test_any_member_value_is_read_exactly_or_refused(
     since_xmin=st.integers(0, 1 << 20),
     data=st.data(),
 )
-def test_overlap_matches_snapshot_visibility(
+def test_overlap_with_the_resnapshot_follows_snapshot_visibility(
     xmax: int, since_xmin: int, data: st.DataObject
 ) -> None:
     """Using the 32-bit xids of the stream."""
@@ -278,7 +278,7 @@ def test_overlap_matches_snapshot_visibility(
     assert overlap.shows(full & ((1 << 32) - 1)) is is_shown
 
 
-def test_an_outage_names_its_positions_and_times() -> None:
+def test_outage_message_gives_its_lsns_and_times() -> None:
     outage = Outage(Lsn(16), Lsn(32), 0, 60_000)
     assert "unknown whether there were any" in outage.text
     assert "between 0/10, 1970-01-01 00:00:00 UTC, and 0/20, 1970-01-01" in outage.text
@@ -286,14 +286,14 @@ def test_an_outage_names_its_positions_and_times() -> None:
     assert "between an unknown position" in outage._replace(since_lsn=None).text
 
 
-def test_newer_version_is_named():
+def test_error_names_the_version_of_a_position_from_a_newer_release():
     document = position().document().replace(b'"version":1', b'"version":99')
 
     with pytest.raises(ValueError, match="99 was written by a newer walferry"):
         parse(document)
 
 
-def test_only_a_switch_keeps_the_transaction_ids_of_earlier_epochs() -> None:
+def test_xids_of_earlier_epochs_stay_valid_only_across_a_source_switch() -> None:
     past = (PastResnapshot("run", 1, 700),)
     switched = position(8, epoch=2, switch_epochs=(1, 2), resnapshots=past)
 
@@ -312,7 +312,7 @@ def test_resumed_resnapshot_remembers_that_its_bounds_have_changed():
     assert second.resumed({}).had_other_bounds
 
 
-def test_changing_one_group_stores_that_field_and_keeps_all_others():
+def test_updating_one_field_keeps_all_other_stored_fields():
     before = position().with_polling(poll=PollId(2, 1_000_000))
 
     after = before.with_polling(recounts=3)

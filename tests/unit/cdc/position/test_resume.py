@@ -95,7 +95,7 @@ def test_diverged_history_is_refused_before_any_event_passes(
         passes(resume_filter, Transaction(end + 5, 5000, has_rows=True))
 
 
-def test_keepalive_past_a_missing_last_transaction_is_a_mismatch() -> None:
+def test_keepalive_past_a_missing_last_transaction_reveals_diverged_history() -> None:
     last_transaction = Transaction(100, 7, has_rows=True)
     resume_filter = ResumeFilter(
         position_at(200, last_transaction), start=Lsn(50), end_lsn=Lsn(200)
@@ -116,7 +116,7 @@ def test_last_transaction_is_recognized_without_its_rows() -> None:
     assert resume_filter.is_open
 
 
-def test_events_between_last_transaction_and_position_are_a_mismatch() -> None:
+def test_unknown_events_before_the_stored_position_reveal_diverged_history() -> None:
     last_transaction = Transaction(100, 7, has_rows=True)
     resume_filter = ResumeFilter(
         position_at(200, last_transaction), start=Lsn(50), end_lsn=Lsn(200)
@@ -140,7 +140,7 @@ def test_rows_of_a_newly_configured_table_are_published() -> None:
     assert passes(resume_filter, Transaction(140, 9, has_rows=True))
 
 
-def test_skipped_range_is_dropped_without_a_mismatch() -> None:
+def test_skipped_lsn_range_is_dropped_without_failing_the_history_check() -> None:
     """A server crash may undo the advance of the slot."""
     last_transaction = Transaction(100, 7, has_rows=True)
     position = position_at(200, last_transaction)
@@ -163,7 +163,7 @@ def test_only_the_skipped_transaction_is_dropped() -> None:
     assert resume_filter.is_open
 
 
-def test_filter_opens_after_the_stored_position() -> None:
+def test_duplicate_filtering_ends_at_the_stored_position() -> None:
     resume_filter = ResumeFilter(
         position_at(200, None), start=Lsn(50), end_lsn=Lsn(200)
     )
@@ -175,14 +175,14 @@ def test_filter_opens_after_the_stored_position() -> None:
     assert not resume_filter.is_already_published()
 
 
-def test_filter_starts_open_if_there_is_nothing_to_verify() -> None:
+def test_nothing_is_filtered_if_the_slot_is_at_the_stored_position() -> None:
     last_transaction = Transaction(100, 7, has_rows=True)
     assert ResumeFilter(
         position_at(200, last_transaction), start=Lsn(200), end_lsn=Lsn(200)
     ).is_open
 
 
-def test_row_outside_a_transaction_is_left_to_the_assembler() -> None:
+def test_row_outside_a_transaction_is_not_filtered() -> None:
     resume_filter = ResumeFilter(
         position_at(200, None), start=Lsn(50), end_lsn=Lsn(200)
     )
@@ -190,7 +190,7 @@ def test_row_outside_a_transaction_is_left_to_the_assembler() -> None:
     resume_filter.commit(Commit(commit_lsn=Lsn(60), end_lsn=Lsn(70)))
 
 
-def test_resnapshot_overlap_is_dropped_until_it_is_passed() -> None:
+def test_transactions_published_by_the_resnapshot_are_dropped_from_the_stream() -> None:
     position = stored_position(100, overlap=Overlap("700:703:701", Lsn(300)))
     resume_filter = ResumeFilter(position, start=Lsn(100), end_lsn=Lsn(100))
     assert not resume_filter.is_open

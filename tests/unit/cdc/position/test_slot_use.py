@@ -42,7 +42,9 @@ def publication(name, *tables, is_open_ended=False):
         (UNREAD, [THEIRS], True),
     ],
 )
-def test_slot_without_a_publication(slot, tables, is_foreign):
+def test_ownership_of_a_slot_without_a_publication_is_inferred_from_the_tables(
+    slot, tables, is_foreign
+):
     assert bool(SlotUse(slot=slot, tables=tables).foreign_because()) is is_foreign
 
 
@@ -58,7 +60,9 @@ def test_slot_without_a_publication(slot, tables, is_foreign):
         (publication("debezium", OURS), None, False),
     ],
 )
-def test_slot_before_our_publication_exists(theirs, other_slot, is_foreign):
+def test_slot_ownership_is_inferred_before_our_publication_exists(
+    theirs, other_slot, is_foreign
+):
     use = SlotUse(
         slot=READ,
         other_slots=[READ._replace(name=other_slot)] if other_slot else [],
@@ -70,14 +74,14 @@ def test_slot_before_our_publication_exists(theirs, other_slot, is_foreign):
     assert bool(use.foreign_because()) is is_foreign
 
 
-def test_abandoned_publication_of_our_own_table_is_no_evidence():
+def test_old_publication_of_our_table_does_not_imply_another_slot_owner():
     both = [publication("main", OURS), publication("ours", OURS)]
     use = SlotUse(slot=READ, publication="ours", publications=both, tables=[OURS])
 
     assert not use.foreign_because()
 
 
-def test_former_tables_are_kept_until_they_are_configured_or_given_up():
+def test_former_tables_are_remembered_until_readded_or_the_move_is_confirmed():
     def after(position, table):
         return identified(
             position, Catalog(database_oid=5, tables=(table,), names=KEPT)

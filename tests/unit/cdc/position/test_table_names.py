@@ -24,13 +24,13 @@ def verify(version, stored=STORED):
     ],
     ids=["table", "schema", "reverted"],
 )
-def test_rename_is_a_mismatch(version, named):
+def test_renamed_table_fails_verification(version, named):
     with pytest.raises(SourceMismatch) as stop:
         verify(version)
 
     assert str(stop.value).startswith(f"name of table {named}: changed since")
 
 
-def test_new_owner_or_position_without_names_is_no_mismatch():
+def test_changed_owner_or_position_without_table_names_passes_verification():
     verify("750 11 public.out: box")
     verify("750 10 public.events", position(fingerprint={}))

@@ -138,7 +138,7 @@ def test_unchanged_server_passes() -> None:
         ),
     ],
 )
-def test_every_mismatch_has_its_cause(
+def test_each_verification_failure_has_a_cause_and_a_remedy(
     changes: dict[str, Any], cause: MismatchCause, words: str
 ) -> None:
     found = disagreement(position(), seen(**changes))
@@ -150,7 +150,7 @@ def test_every_mismatch_has_its_cause(
     assert found.hint
 
 
-def test_position_past_the_switch_without_events_passes() -> None:
+def test_position_past_the_timeline_switch_passes_if_no_event_was_lost() -> None:
     promoted = seen(timeline=2, switches={1: Lsn(950)}, slot=slot(940))
     verify(position(), promoted)
     assert history_end(position(), promoted) == Lsn(950)
@@ -174,7 +174,7 @@ def test_slot_missing_after_a_promotion_names_the_promotion() -> None:
         ({"slot": slot(9, synced=True)}, "cannot be read"),
     ],
 )
-def test_standby_is_awaited_until_it_can_be_verified(
+def test_relay_waits_for_promotion_of_a_standby_that_cannot_be_verified_yet(
     changes: dict[str, Any], said: str
 ) -> None:
     assert said in waits_for_promotion(position(), seen(is_standby=True, **changes))
@@ -188,14 +188,14 @@ def test_a_standby_with_a_slot_of_its_own_is_not_waited_for() -> None:
     assert waits_for_promotion(position(), seen(is_standby=True)) == ""
 
 
-def test_before_the_first_event_any_switch_is_accepted() -> None:
+def test_any_timeline_switch_is_accepted_before_the_first_event() -> None:
     verify(
         position(last_transaction=None),
         seen(timeline=3, switches={1: Lsn(5)}, slot=slot(5)),
     )
 
 
-def test_an_unfinished_resnapshot_and_a_doubt_stop_a_start() -> None:
+def test_unfinished_resnapshot_or_suspected_restore_prevents_startup() -> None:
     begun = Unfinished(run_id="r1", bounds={}, began_at_ms=1)
     found = disagreement(position(unfinished=begun), seen(slot=None))
     assert found.cause is MismatchCause.UNFINISHED
@@ -205,7 +205,7 @@ def test_an_unfinished_resnapshot_and_a_doubt_stop_a_start() -> None:
     assert not doubted.is_same_history
 
 
-def test_promotion_discards_samples_after_the_switch() -> None:
+def test_promotion_discards_xid_samples_after_the_timeline_switch() -> None:
     samples = (
         TransactionSample(10, 12, Lsn(800), 1),
         TransactionSample(20, 22, Lsn(990), 2),
@@ -226,7 +226,7 @@ def test_promotion_discards_samples_after_the_switch() -> None:
     assert (same.identity.slot, same.identity.plugin) == ("new", "wal2json")
 
 
-def test_promotion_discards_skips_after_the_switch() -> None:
+def test_promotion_discards_skipped_lsns_after_the_timeline_switch() -> None:
     """Another transaction may commit at the same LSN, with the same xid."""
     stored = position(
         skipped=(Lsn(940), Lsn(980)), overlap=Overlap("700:710:", Lsn(990))
@@ -240,7 +240,7 @@ def test_promotion_discards_skips_after_the_switch() -> None:
         assert goes_on(stored, same).recovery.skipped == stored.recovery.skipped
 
 
-def test_standby_promoted_while_streaming_keeps_its_history() -> None:
+def test_promotion_without_a_restart_updates_the_stored_timeline() -> None:
     """As long as the postmaster has not restarted."""
     stored, promoted = position(server_started_us=7), seen(timeline=2, started_us=7)
 
@@ -249,7 +249,7 @@ def test_standby_promoted_while_streaming_keeps_its_history() -> None:
     assert on_own_timeline(position(), seen(timeline=2)) == position()
 
 
-def test_promotion_keeps_unacknowledged_events_above_the_horizon() -> None:
+def test_promotion_does_not_mark_unacknowledged_events_as_published() -> None:
     """Both histories have the event, but it was never delivered."""
     samples = (
         TransactionSample(10, 12, Lsn(800), 1),
@@ -261,7 +261,7 @@ def test_promotion_keeps_unacknowledged_events_above_the_horizon() -> None:
     assert after.end_lsn == Lsn(1000)
 
 
-def test_publication_gap_begins_at_the_newest_sample() -> None:
+def test_publication_change_reports_possible_loss_since_the_last_sampled_lsn() -> None:
     stored = position(samples=(TransactionSample(1, 1, Lsn(0x900), 1),))
     found = changed(stored, CHANGED)
     assert "since 0/900" in str(found)
@@ -276,7 +276,7 @@ def test_temporarily_unlogged_table_is_reported() -> None:
     assert str(found).startswith("storage of public.outbox: rewritten")
 
 
-def test_mismatch_names_the_final_position() -> None:
+def test_mismatch_remedy_uses_the_last_acknowledged_position() -> None:
     """Events in flight are acknowledged between raising and reporting it."""
     found = changed(position(), CHANGED)
     shown = found.at(replace(position(), end_lsn=Lsn(0x2000)))
@@ -308,7 +308,7 @@ def test_report_shows_the_facts_and_the_choices(
         assert "cdc adopt --accept-gap 0/2000" in shown
 
 
-def test_report_without_a_last_event_or_a_wal_rate() -> None:
+def test_report_tolerates_a_missing_last_event_and_wal_rate() -> None:
     found = SlotGone(
         "gone", cause=MismatchCause.DROPPED, position=position(last_transaction=None)
     )

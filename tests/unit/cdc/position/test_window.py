@@ -134,7 +134,7 @@ class WindowModel(RuleBasedStateMachine):
 TestWindow = WindowModel.TestCase
 
 
-def test_a_batch_inside_a_transaction_moves_nothing_until_its_end() -> None:
+def test_position_advances_only_when_the_whole_transaction_is_acknowledged() -> None:
     window = Window(LIMIT_BYTES)
     first, second = sent(), sent(50)
     window.add(first)
@@ -161,7 +161,7 @@ def test_last_transaction_matches_the_position() -> None:
     assert (window.position, window.last) == (70, transaction(70))
 
 
-def test_offer_applies_once_nothing_is_in_flight() -> None:
+def test_idle_lsn_becomes_the_position_once_nothing_is_in_flight() -> None:
     window, batch = Window(LIMIT_BYTES), sent(50)
     window.add(batch)
 

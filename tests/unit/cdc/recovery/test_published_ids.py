@@ -76,17 +76,19 @@ def event(event_id, topic="t", key=b"k", value=b"v"):
         (event("1", value=b"x"), 7, 0, False),
     ],
 )
-async def test_weaker_ids_need_more_to_match(known, row, xid, epoch, is_there):
+async def test_ids_that_may_be_reused_need_more_than_the_id_to_count_as_published(
+    known, row, xid, epoch, is_there
+):
     published = PublishedIds(Topic(RANDOM, DERIVED, "1"), known, epochs=[epoch])
     assert await published.has(row, xid) is is_there
 
 
-async def test_number_matches_across_a_switch(known):
+async def test_numeric_id_matches_across_a_source_switch(known):
     published = PublishedIds(Topic("1"), known, epochs=(0, 1))
     assert await published.has(event("1"), 7)
 
 
-async def test_record_of_this_run_accounts_for_one_row(known):
+async def test_record_from_the_same_resnapshot_matches_only_one_row(known):
     topic = Topic("1", headers=[("cdc.replay", b"run")])
     published = PublishedIds(topic, known, since_ms=17, run_id="run")
 
@@ -95,14 +97,16 @@ async def test_record_of_this_run_accounts_for_one_row(known):
 
 
 @pytest.mark.parametrize(("epoch", "found"), [(0, [RANDOM, DERIVED]), (1, [RANDOM])])
-async def test_ids_alone_never_prove_a_number(known, epoch, found):
+async def test_numeric_id_alone_never_counts_as_published(known, epoch, found):
     published = PublishedIds(OnlyIds(), known, epochs=[epoch])
     assert [
         one for one in (RANDOM, DERIVED, "1") if await published.has(event(one), 7)
     ] == found
 
 
-async def test_unreadable_topic_is_an_error_except_for_write_only_numbers(known):
+async def test_unreadable_topic_is_an_error_unless_ids_are_numeric_and_reads_denied(
+    known,
+):
     topic = Topic(RANDOM)
     published = PublishedIds(topic, known)
     for topic.failure in (SinkUnavailable(), SinkDenied()):
@@ -130,7 +134,7 @@ async def test_newest_value_wins_in_a_compacted_topic(known, is_ordered, sent):
 
 @pytest.mark.parametrize("is_compacted", [False, True])
 @pytest.mark.parametrize(("end", "is_newer"), [(7, True), (8, False), (NO_END, False)])
-async def test_record_after_a_gap_supersedes_its_rows(
+async def test_newer_record_in_a_compacted_topic_supersedes_missed_rows_of_its_key(
     known, is_compacted, end, is_newer
 ):
     published = PublishedIds(Topic("9", is_compacted=is_compacted), known)
@@ -142,7 +146,9 @@ async def test_record_after_a_gap_supersedes_its_rows(
 
 @pytest.mark.parametrize(("epoch", "is_newer"), [(0, True), (1, True), (2, False)])
 @pytest.mark.parametrize("headers", [STREAMED, [("cdc.replay", b"run")]])
-def test_transaction_ids_compare_across_a_switch_only(known, headers, epoch, is_newer):
+def test_xids_are_compared_across_epochs_only_after_a_source_switch(
+    known, headers, epoch, is_newer
+):
     past = (PastResnapshot("run", 0, 7),)
     stored = position(8, epoch=epoch, switch_epochs=(0, 1), resnapshots=past)
     newer = NewerValues(known, stored, gaps=[Gap(0, 7), Gap(7, 9)])
@@ -152,7 +158,9 @@ def test_transaction_ids_compare_across_a_switch_only(known, headers, epoch, is_
 
 
 @pytest.mark.parametrize(("lsn", "omitted"), [(8, [15]), (9, [])])
-def test_unconfirmed_record_supersedes_rows_that_were_passed(known, lsn, omitted):
+def test_unconfirmed_record_supersedes_only_rows_that_the_stream_has_passed(
+    known, lsn, omitted
+):
     pending_from = str(EventPosition(0, lsn, 0))
     gaps = [Gap(0, 9), Gap(10, NO_END)]
     newer = NewerValues(known, position(lsn), gaps=gaps, pending_from=pending_from)
@@ -174,7 +182,7 @@ def resident_bytes():
     return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()
 
 
-def test_sixty_megabytes_of_ids_take_less_memory_than_they_weigh(known):
+def test_sixty_megabytes_of_ids_need_less_than_32_mb_of_memory(known):
     before = resident_bytes()
     for piece in range(60):
         known.add((piece, f"{number:>1000}") for number in range(1000))
@@ -183,7 +191,7 @@ def test_sixty_megabytes_of_ids_take_less_memory_than_they_weigh(known):
     assert resident_bytes() - before < 32 << 20
 
 
-def test_full_disk_is_named(monkeypatch):
+def test_full_disk_error_names_the_setting_for_temporary_files(monkeypatch):
     monkeypatch.setattr("cdc.recovery.disk_set._CACHE_KIB", 64)
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 18, hard))

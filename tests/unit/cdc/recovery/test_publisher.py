@@ -146,7 +146,7 @@ SIZES = st.lists(st.lists(st.integers(1, 300), max_size=5), max_size=12)
 
 
 @given(sizes=SIZES, window_bytes=st.integers(1, 1000), known=st.sets(st.integers(0, 9)))
-def test_bytes_in_flight_never_exceed_the_window_plus_one_piece(
+def test_bytes_in_flight_never_exceed_the_window_plus_one_chunk(
     sizes: list[list[int]], window_bytes: int, known: set[int]
 ) -> None:
     """The window is also used fully: nothing is awaited while there is room."""
@@ -187,7 +187,7 @@ def test_bytes_in_flight_never_exceed_the_window_plus_one_piece(
     assert progress.present == progress.rows - progress.published
 
 
-async def test_only_what_the_sink_lacks_is_published() -> None:
+async def test_only_rows_missing_from_the_sink_are_published() -> None:
     sink = MemorySink()
     sink.events = rows(1, 3, 4)
     figures: list[tuple[int, int, int, int]] = []
@@ -206,7 +206,7 @@ async def test_only_what_the_sink_lacks_is_published() -> None:
     assert progress == subject.progress
 
 
-async def test_unacknowledged_rows_count_as_neither_present_nor_published() -> None:
+async def test_unacknowledged_rows_are_not_counted_as_published() -> None:
     sink = MemorySink(FaultScript(hold={0}))
     pieces = Pieces(rows(1, 2), rows(3))
     subject = Subject(sink)
@@ -266,7 +266,7 @@ async def test_rejected_batch_stops_publishing() -> None:
     assert ids(sink.events) == [1]
 
 
-async def test_cancellation_closes_the_pieces() -> None:
+async def test_cancellation_closes_the_row_reader() -> None:
     sink = MemorySink(FaultScript(hold={0}))
     pieces = Pieces(rows(1), rows(2), rows(3))
     publishing = asyncio.create_task(

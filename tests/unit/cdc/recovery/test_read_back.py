@@ -56,7 +56,9 @@ class SeekableLog(Log):
         pytest.param(Log(), 10, id="cannot seek"),
     ],
 )
-async def test_margin_is_skipped_only_with_proof(log, first):
+async def test_read_back_omits_its_safety_margin_only_if_provably_unnecessary(
+    log, first
+):
     chunks = read_back(log, "t", 10, BOUNDARY)
 
     offsets = [record.offset async for chunk in chunks for record in chunk]
@@ -65,7 +67,9 @@ async def test_margin_is_skipped_only_with_proof(log, first):
 
 
 @pytest.mark.parametrize(("is_compacted", "records"), [(False, 1100), (True, 2000)])
-async def test_compacted_topic_is_read_with_the_margin(is_compacted, records):
+async def test_compacted_topic_is_always_read_back_with_the_safety_margin(
+    is_compacted, records
+):
     counts, event = [], Event("1500", "t", b"k", b"v", [], 0, None, 1)
     with DiskSet() as known:
         published = PublishedIds(SeekableLog(is_compacted=is_compacted), known)
@@ -89,14 +93,14 @@ async def test_compacted_topic_is_read_with_the_margin(is_compacted, records):
         pytest.param(25, 1_000, None, id="copied old row"),
     ],
 )
-def test_boundary_precedes_every_row(first_xid, oldest_ms, expected):
+def test_read_back_starts_before_every_selected_row(first_xid, oldest_ms, expected):
     samples = TransactionSample(8, 10, 1, 50_000), TransactionSample(18, 20, 2, 90_000)
     survey = Survey(1, oldest_ms, "", [], first_xid)
 
     assert boundary_of(position(8, samples=samples), survey) == expected
 
 
-def test_bloom_filter_misses_no_member_and_admits_few_strangers():
+def test_bloom_filter_has_no_false_negatives_and_few_false_positives():
     members = BloomFilter()
     members.add(map(str, range(100_000)))
 

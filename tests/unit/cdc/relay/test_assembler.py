@@ -108,7 +108,7 @@ async def test_duplicates_are_dropped_and_counted_until_the_stored_position() ->
     assert played.skipped(SkipKind.REPEAT) == 3
 
 
-async def test_last_transaction_at_the_stored_position_opens_the_filter() -> None:
+async def test_history_is_verified_by_finding_the_last_published_transaction() -> None:
     played = Played(filter_at(1000 + COMMIT_SIZE, start=500, last_transaction=1000))
 
     await played.play(*transaction(1000, relation(), event(1)))
@@ -140,7 +140,9 @@ async def test_diverged_history_fails_before_the_first_event() -> None:
     assert not played.subject.is_on_our_history
 
 
-async def test_event_missing_from_our_history_is_a_mismatch() -> None:
+async def test_unknown_event_before_the_stored_position_reveals_diverged_history() -> (
+    None
+):
     played = Played(filter_at(2500, start=500, last_transaction=1000))
     await played.play(*transaction(1000, relation(), event(1)))
 
@@ -160,7 +162,7 @@ async def test_row_of_another_table_is_reported_with_its_transaction() -> None:
     assert seen == [("noise", 2000)]
 
 
-async def test_rows_of_other_tables_are_no_mismatch() -> None:
+async def test_rows_of_other_tables_do_not_count_as_diverged_history() -> None:
     played = Played(filter_at(2500, start=500, last_transaction=1000))
 
     await played.play(*transaction(1000, relation(), event(1)))
@@ -172,7 +174,7 @@ async def test_rows_of_other_tables_are_no_mismatch() -> None:
     assert played.skipped(SkipKind.FOREIGN_INSERT) == 1
 
 
-async def test_keepalive_past_the_stored_position_opens_the_filter() -> None:
+async def test_keepalive_past_the_stored_position_ends_duplicate_filtering() -> None:
     played = Played(filter_at(2500, start=1500, last_transaction=1000))
 
     await played.play(keepalive(2499))
@@ -182,7 +184,9 @@ async def test_keepalive_past_the_stored_position_opens_the_filter() -> None:
     await played.play(keepalive(2600))
 
 
-async def test_keepalive_past_a_missing_last_transaction_is_a_mismatch() -> None:
+async def test_keepalive_past_a_missing_last_transaction_reveals_diverged_history() -> (
+    None
+):
     played = Played(filter_at(2500, start=500, last_transaction=1000))
 
     await played.play(keepalive(1000))
@@ -240,7 +244,7 @@ async def test_rows_keep_their_mapper_across_relation_messages() -> None:
     assert played.events() == [f"id-{n}" for n in range(MANY)]
 
 
-async def test_an_event_that_is_held_back_outlives_any_number_of_other_tables() -> None:
+async def test_buffered_event_survives_rows_of_any_number_of_other_tables() -> None:
     played = Played()
     noise = [
         part
@@ -276,7 +280,7 @@ async def test_origin_commit_time_is_not_used_as_the_event_time() -> None:
     assert batch.last_transaction.committed_at_us == PG_EPOCH_US
 
 
-async def test_a_batch_is_timed_by_the_transaction_of_its_first_event() -> None:
+async def test_batch_commit_time_is_that_of_its_first_event() -> None:
     played = Played()
     await played.play(*transaction(1000, relation(), event(1)))
     assert played.subject.flush().committed_at_us == PG_EPOCH_US

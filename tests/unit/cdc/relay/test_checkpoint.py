@@ -134,7 +134,7 @@ async def test_advance_without_events_is_also_stored_before_it_is_confirmed() ->
     assert there.written[-1].last_transaction is None
 
 
-async def test_stored_position_has_all_that_a_restart_needs() -> None:
+async def test_stored_position_has_everything_needed_for_a_restart() -> None:
     there = watched()
     sample = TransactionSample(7, 9, Lsn(150), 1_700_000_000_000)
     there.subject.add_sample(sample, PARTS)
@@ -191,7 +191,7 @@ async def test_write_rate_is_limited() -> None:
     assert len(there.stored) <= 1 + (time.monotonic() - began_at) / pace_s
 
 
-async def test_little_foreign_wal_causes_no_write() -> None:
+async def test_small_amount_of_unrelated_wal_causes_no_position_write() -> None:
     there = watched(pace=WriteInterval(events_s=0.0, idle_s=0.0, idle_bytes=1000))
 
     async with there.running():
@@ -204,7 +204,9 @@ async def test_little_foreign_wal_causes_no_write() -> None:
         await eventually(lambda: there.confirmations == [1100])
 
 
-async def test_foreign_wal_is_stored_at_the_idle_pace_and_events_sooner() -> None:
+async def test_position_is_stored_sooner_after_events_than_after_unrelated_wal() -> (
+    None
+):
     there = watched(pace=WriteInterval(events_s=0.0, idle_s=LONG_S, idle_bytes=10))
 
     async with there.running():
@@ -240,7 +242,7 @@ async def test_finish_writes_nothing_if_up_to_date() -> None:
     assert there.stored == []
 
 
-async def test_sample_alone_causes_no_write() -> None:
+async def test_xid_sample_alone_causes_no_position_write() -> None:
     there = watched()
 
     async with there.running():
@@ -253,7 +255,7 @@ async def test_sample_alone_causes_no_write() -> None:
     )
 
 
-async def test_sample_during_a_write_is_kept_for_the_next() -> None:
+async def test_xid_sample_taken_during_a_write_is_stored_by_the_next_write() -> None:
     store = Held()
     there = Watched(store)
     first, second = (
@@ -278,7 +280,7 @@ async def test_sample_during_a_write_is_kept_for_the_next() -> None:
     assert there.written[1].coverage.horizon == 8
 
 
-async def test_acknowledgement_during_a_write_is_in_the_next() -> None:
+async def test_acknowledgement_during_a_write_is_stored_by_the_next_write() -> None:
     store = Held()
     there = Watched(store)
 
@@ -326,7 +328,7 @@ async def test_failed_write_raises_and_confirms_nothing() -> None:
     assert there.confirmations == [200]
 
 
-async def test_interrupted_write_is_repeated_at_the_end() -> None:
+async def test_interrupted_position_write_is_repeated_at_shutdown() -> None:
     """Its outcome is unknown, so it is not confirmed."""
     store = Held()
     there = Watched(store)

@@ -68,13 +68,13 @@ def test_undelivered_events_are_both_a_problem_and_an_alarm(kind, evidence):
     assert health.level is raised.level
 
 
-def test_own_alarms_and_advice_on_the_server_are_not_evidence():
+def test_relays_own_alarms_and_server_advice_are_not_health_problems():
     alarms = [alarm(Kind.PARKED), alarm(Kind.NO_WAL_LIMIT)]
 
     assert health_of(Activity(state=STREAMING), alarms=alarms).problems == []
 
 
-def test_alarm_that_repeats_the_obstacle_is_left_out():
+def test_alarm_that_repeats_the_current_error_is_omitted():
     activity = Activity(state=State.SLOT_LOST, reason="refused", remedy="fix it")
     lag = alarm(Kind.LAG)
     alarms = [alarm(Kind.LOST), alarm(Kind.READING_FAILED, "db: refused"), lag]

@@ -15,7 +15,7 @@ SERVER = ServerState(
 OUTBOX, OTHER = TableName("public", "outbox"), TableName("public", "other")
 
 
-def test_history_changes_whenever_positions_can_be_reused() -> None:
+def test_history_id_changes_whenever_positions_can_be_reused() -> None:
     """A sink that deduplicates by position would drop the new event."""
     ours = history_of(SERVER, [OUTBOX])
 
@@ -24,7 +24,7 @@ def test_history_changes_whenever_positions_can_be_reused() -> None:
     assert history_of(replace(SERVER, started_us=1), [OUTBOX]) != ours
 
 
-def test_the_order_of_the_tables_does_not_matter() -> None:
+def test_history_id_does_not_depend_on_table_order() -> None:
     one, other = [OUTBOX, OTHER], [OTHER, OUTBOX]
 
     assert history_of(SERVER, one) == history_of(SERVER, other)

@@ -4,7 +4,7 @@ from cdc.position.window import SentBatch, Window
 from slots.lsn import ZERO, Lsn
 
 
-def test_shrinking_frees_room_but_not_the_position():
+def test_partial_delivery_frees_window_space_without_advancing_the_position():
     window = Window(1000)
     batch = SentBatch(events=10, refused=1, size_bytes=1000, sent_at=0.0)
     window.add(batch)

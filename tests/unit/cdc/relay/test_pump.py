@@ -58,7 +58,7 @@ async def others_run() -> None:
         await asyncio.sleep(0)
 
 
-async def test_a_transaction_is_confirmed_at_its_end_and_not_at_its_commit() -> None:
+async def test_transaction_is_confirmed_at_its_end_lsn_and_not_its_commit_lsn() -> None:
     stream, sink = ScriptedStream(Lsn(100)), MemorySink()
 
     async with running(relay(stream, sink)):

@@ -106,7 +106,7 @@ async def test_position_never_passes_an_unacknowledged_event(seed: int) -> None:
     assert stream.confirmed >= max(committed.values()) + COMMIT_SIZE
 
 
-async def test_the_slot_waits_for_the_store() -> None:
+async def test_slot_does_not_advance_until_the_position_is_stored() -> None:
     stream, sink, store = ScriptedStream(Lsn(100)), MemorySink(), MemoryPositions(LONG)
     subject = relay(stream, sink, store=store)
 
@@ -201,7 +201,9 @@ async def test_stop_reports_a_failed_final_write() -> None:
 
 
 @pytest.mark.parametrize("is_stored", [True, False])
-async def test_altered_table_is_reported_only_after_a_complete_drain(is_stored) -> None:
+async def test_altered_table_is_reported_only_once_the_position_is_stored(
+    is_stored,
+) -> None:
     stream, sink, store = ScriptedStream(Lsn(100)), MemorySink(), MemoryPositions(LONG)
     run = asyncio.create_task(relay(stream, sink, store=store).run(grace_s=5.0))
     stream.play(*transaction(1000, relation(), event(1)))
@@ -253,7 +255,7 @@ async def test_lagging_slot_causes_no_duplicates() -> None:
     assert [event.event_id for event in sink.events] == ["id-3"]
 
 
-async def test_nothing_is_confirmed_before_the_history_is_verified() -> None:
+async def test_no_lsn_is_confirmed_before_the_wal_history_is_verified() -> None:
     """An event dropped as a duplicate may turn out to be new."""
     stream, sink, store = ScriptedStream(Lsn(500)), MemorySink(), MemoryPositions()
     subject = relay(
@@ -278,7 +280,7 @@ async def test_nothing_is_confirmed_before_the_history_is_verified() -> None:
     assert [position.end_lsn for position in stored(store)] == [2600]
 
 
-async def test_on_another_history_nothing_is_published_stored_or_confirmed() -> None:
+async def test_diverged_history_publishes_stores_and_confirms_nothing() -> None:
     stream, sink, store = ScriptedStream(Lsn(500)), MemorySink(), MemoryPositions()
     subject = relay(
         stream, sink, store=store, resume_filter=resume_filter(2000, 2500, start=500)

@@ -87,7 +87,9 @@ async def test_events_flow_while_one_waits_for_its_topic() -> None:
     assert [event.event_id for event in sink.events[-2:]] == ["id-49", "typo-0"]
 
 
-async def test_waiting_events_do_not_keep_their_batch_in_the_window() -> None:
+async def test_waiting_events_do_not_keep_the_rest_of_their_batch_in_the_window() -> (
+    None
+):
     """Each transaction has one waiting event and ten acknowledged ones."""
     stream, sink = ScriptedStream(), MemorySink(missing_topics=[MISSING])
     subject = relay(stream, sink, window_bytes=80_000)
@@ -107,7 +109,7 @@ async def test_waiting_events_do_not_keep_their_batch_in_the_window() -> None:
     assert waited == [f"typo-{number}" for number in range(50)]
 
 
-async def test_events_that_wait_do_not_make_others_linger() -> None:
+async def test_events_waiting_for_a_topic_add_no_linger_to_others() -> None:
     stream, sink = ScriptedStream(), MemorySink(missing_topics=[MISSING])
     subject = relay(stream, sink)
 
@@ -124,7 +126,7 @@ async def test_events_that_wait_do_not_make_others_linger() -> None:
         sink.create_topic(MISSING)
 
 
-async def test_a_full_window_is_shown() -> None:
+async def test_full_window_is_reported_in_the_metrics() -> None:
     stream, sink, metrics = (
         ScriptedStream(),
         MemorySink(missing_topics=[MISSING]),

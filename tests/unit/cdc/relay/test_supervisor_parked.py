@@ -218,7 +218,7 @@ async def test_transient_error_leaves_a_paused_relay_paused(
     assert [line["event"] for line in told] == ["giving_up", "state", "state"]
 
 
-async def test_paused_relay_stands_by_once_another_one_leads() -> None:
+async def test_paused_relay_becomes_a_standby_once_another_relay_leads() -> None:
     """Holding the lock is not enough: the holder may be the operator's command."""
     sessions: list[Attempt] = []
 
@@ -285,7 +285,7 @@ class Recovering(Attempt):
             raise
 
 
-async def test_automatic_recovery_is_followed_by_a_session(
+async def test_streaming_resumes_after_an_automatic_recovery(
     told: list[MutableMapping[str, Any]],
 ) -> None:
     recovery, lost = Recovery(None), gone()
@@ -311,7 +311,7 @@ async def test_recovery_shows_its_cause() -> None:
     assert await running.stopped() is ExitCode.CLEAN
 
 
-async def test_second_loss_needs_an_operator() -> None:
+async def test_second_slot_loss_needs_an_operator() -> None:
     recovery = Recovery(None)
     running = Running((True, gone()), (False, gone()), recovery=recovery)
 

@@ -328,7 +328,7 @@ def test_empty_optional_setting_is_unset(
     assert effective(load_settings())[name] is None
 
 
-def test_alarms_match_slots_command() -> None:
+def test_default_alarm_thresholds_match_those_of_the_slots_command() -> None:
     assert load_settings().alarms.limits() == Limits()
 
 

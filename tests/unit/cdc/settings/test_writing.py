@@ -25,7 +25,7 @@ NEW = {
         "outbox.topic = 'a'\nsink = 'jsonl'\n",
     ],
 )
-def test_any_layout_is_extended(tmp_path, text):
+def test_settings_are_added_to_a_config_file_of_any_layout(tmp_path, text):
     file = tmp_path / "cdc.toml"
     file.write_text(text, "utf-16")
     file.chmod(0o600)
@@ -46,7 +46,9 @@ def test_secrets_are_left_out():
     assert additions({DSN: "host=db"}, read_raw_settings()) == {DSN: "host=db"}
 
 
-def test_conflict_in_the_file_is_found_behind_the_environment(tmp_path, monkeypatch):
+def test_conflict_in_the_file_is_reported_even_if_the_environment_overrides_it(
+    tmp_path, monkeypatch
+):
     (tmp_path / "cdc.toml").write_text("snapshot = 'never'")
     monkeypatch.setenv("CDC_SNAPSHOT", "outbox")
 

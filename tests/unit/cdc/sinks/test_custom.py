@@ -126,7 +126,9 @@ HOOKS = [
 
 
 @pytest.mark.parametrize("name", HOOKS)
-def test_hook_is_forwarded_or_has_its_default(made_of, name):
+def test_hook_of_a_custom_sink_is_used_if_defined_and_the_default_otherwise(
+    made_of, name
+):
     own = type("Own", (Smallest,), {name: getattr(Sink, name)})()
 
     assert getattr(made_of(own), name).__self__ is own
@@ -134,7 +136,7 @@ def test_hook_is_forwarded_or_has_its_default(made_of, name):
 
 
 @pytest.mark.parametrize(("before", "after"), [("", "h1"), (["mine"], ["mine"])])
-def test_history_is_set_unless_the_name_has_another_use(made_of, before, after):
+def test_custom_sinks_own_history_attribute_is_not_overwritten(made_of, before, after):
     own = type("Own", (Smallest,), {"history": before})()
 
     made_of(own).history = "h1"
@@ -142,7 +144,7 @@ def test_history_is_set_unless_the_name_has_another_use(made_of, before, after):
     assert own.history == after
 
 
-def test_troubles_that_need_a_connection_are_empty_without_one(made_of):
+def test_disconnected_custom_sink_reports_no_problems(made_of):
     class Own(Smallest):
         troubles = property(lambda self: self.connection.troubles)
 

@@ -14,7 +14,7 @@ ROOT = Path(cdc.__file__).parent
 MAY_NAME_A_SINK = ("demo/", "local/", "setup/debezium/", "sinks/registry.py")
 
 
-def test_descriptors_load_without_any_broker_client():
+def test_loading_settings_imports_no_broker_client():
     program = (
         "import sys, cdc.settings;"
         "print(*{'aiokafka', 'pamqp', 'aiohttp', 'redis'} & sys.modules.keys())"

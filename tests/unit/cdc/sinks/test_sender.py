@@ -113,7 +113,7 @@ async def test_keys_are_concurrent_up_to_the_limit_and_each_in_order():
         ("skip", True, [], [2, 3, 4, 5]),
     ],
 )
-async def test_rejection_follows_the_policy_within_the_session(
+async def test_rejection_policy_is_applied_without_reconnecting(
     policy, parks_key, parked, sent
 ):
     shop = shop_with(policy, parks_key=parks_key)
@@ -129,7 +129,7 @@ async def test_rejection_follows_the_policy_within_the_session(
 
 
 @pytest.mark.parametrize("error", [RecordRefused("no"), SinkDenied("no")])
-async def test_denial_or_rejection_under_stop_ends_the_session(error):
+async def test_denial_or_rejection_raises_under_the_stop_policy(error):
     shop = shop_with("stop")
     shop.sink.errors["id-1"] = error
 
@@ -155,7 +155,7 @@ async def test_position_waits_until_the_rejected_event_is_stored():
     assert shop.stream.confirmed == 0
 
 
-async def test_failed_retry_stays_parked_and_a_later_one_frees_the_key():
+async def test_failed_retry_stays_parked_and_a_successful_one_unblocks_the_key():
     shop = shop_with()
     shop.sink.errors = dict.fromkeys(["id-1", "id-2"], RecordRefused("no"))
     async with shop.session() as stream:
@@ -178,7 +178,7 @@ async def test_failed_retry_stays_parked_and_a_later_one_frees_the_key():
 
 
 @pytest.mark.parametrize("error", [RecordRefused("no"), SinkUncertain("500")])
-async def test_failure_of_all_keys_parks_nothing(error):
+async def test_nothing_is_parked_when_every_key_fails(error):
     shop = shop_with()
     shop.sink.max_attempts = 1
     shop.sink.errors["*"] = error
@@ -193,7 +193,7 @@ async def test_failure_of_all_keys_parks_nothing(error):
     assert (shop.parked(), len(shop.ids())) == ([], OUTAGE_KEYS + 2)
 
 
-async def test_run_of_bad_events_is_parked_once_another_succeeds():
+async def test_consecutive_rejected_events_are_parked_once_another_event_succeeds():
     shop = shop_with()
     shop.sink.errors = {f"id-{n}": RecordRefused("no") for n in range(1, 31)}
     async with shop.session() as stream:
@@ -231,7 +231,7 @@ async def test_throttling_pauses_every_key():
     assert clock() - began >= 0.29
 
 
-async def test_stuck_keys_leave_the_window_to_the_others():
+async def test_stuck_keys_do_not_fill_the_window():
     sink = Scripted()
     sink.errors = dict.fromkeys(["id-1", "id-60"], SinkUnavailable("no"))
     async with running(sink, window_bytes=8000, batch_bytes=8000) as (stream, _, _):
@@ -242,7 +242,7 @@ async def test_stuck_keys_leave_the_window_to_the_others():
         await confirmed(stream, end)
 
 
-async def test_stop_finishes_the_begun_batch_and_withdraws_the_backlog():
+async def test_stop_finishes_the_current_batch_and_leaves_the_backlog_unsent():
     sink = Scripted()
     sink.errors["*"] = gate = asyncio.Event()
     async with running(sink, window_bytes=8000, batch_bytes=2000) as run:
@@ -259,7 +259,7 @@ async def test_stop_finishes_the_begun_batch_and_withdraws_the_backlog():
     assert stream.confirmed <= 1000 * len(sink.events) + COMMIT_SIZE
 
 
-async def test_stop_is_clean_if_the_begun_batch_is_too_slow():
+async def test_stop_is_clean_even_if_the_current_batch_does_not_finish_in_time():
     sink = Scripted()
     sink.errors["*"] = asyncio.Event()
     async with running(sink) as (stream, subject, task):
@@ -282,7 +282,7 @@ async def test_stop_reports_a_failing_event():
             await task
 
 
-async def test_withdrawal_without_a_stop_is_a_failure():
+async def test_events_abandoned_without_a_stop_request_raise_an_error():
     sink = Scripted()
     async with running(sink) as (stream, _, task):
         sink.wind_down(60)

@@ -74,7 +74,9 @@ def retold(frame: bytes, random: Random) -> bytes:
 
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize(("plugin", "major"), CAPTURES)
-def test_corrupted_frame_is_decoded_or_a_decode_error(plugin: str, major: str) -> None:
+def test_corrupted_frame_decodes_or_raises_decode_error(
+    plugin: str, major: str
+) -> None:
     random = Random(SEED)  # noqa: S311 - repeatable by its seed
     whole = [f for f in captured_frames(plugin, major) if len(f) < LARGEST]
     is_json = plugin == "wal2json"

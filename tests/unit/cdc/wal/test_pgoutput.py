@@ -219,7 +219,7 @@ def test_malformed_message_reports_its_offset(payload: bytes, words: str) -> Non
 
 
 @given(st.binary(max_size=80), st.sampled_from(b"BCRIUDTOYMSEcA\0"))
-def test_any_bytes_are_a_change_or_a_decode_error(payload: bytes, tag: int) -> None:
+def test_arbitrary_bytes_decode_or_raise_decode_error(payload: bytes, tag: int) -> None:
     decoder = prepared()
     try:
         change = decoder.decode(bytes([tag]) + payload)

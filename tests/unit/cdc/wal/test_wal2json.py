@@ -313,7 +313,7 @@ JSON = st.recursive(
         JSON | st.sampled_from(["B", "C", "I", "U", "D", "0/1"]),
     )
 )
-def test_any_json_object_is_a_change_or_a_decode_error(
+def test_arbitrary_json_object_decodes_or_raises_decode_error(
     message: dict[str, object],
 ) -> None:
     try:

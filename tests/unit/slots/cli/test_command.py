@@ -69,7 +69,7 @@ def test_usage_error_prints_one_line_and_exits_2(
     assert "--help" in last
 
 
-def test_usage_error_in_check_is_unknown(
+def test_usage_error_in_check_exits_with_status_unknown(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert run(["check", "--nosuch"]) == 3
@@ -121,7 +121,7 @@ def test_internal_error_shows_traceback_only_with_debug(
         run(["--debug", "list"])
 
 
-def test_internal_error_in_check_is_unknown(
+def test_internal_error_in_check_exits_with_status_unknown(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("slots.cli.check.read_limits", break_down)

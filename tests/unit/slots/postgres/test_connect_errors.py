@@ -110,7 +110,7 @@ def several(*said: str) -> str:
     return f"last Multiple connection attempts failed. All failures were: {listed}"
 
 
-def test_error_is_retryable_if_any_host_is() -> None:
+def test_error_is_retryable_if_the_error_of_any_host_is_retryable() -> None:
     error = judged(
         several("FATAL: no pg_hba.conf entry", "Connection refused"), "28000"
     )

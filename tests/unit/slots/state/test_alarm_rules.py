@@ -134,7 +134,9 @@ def test_previous_level_clears_with_hysteresis() -> None:
 @pytest.mark.parametrize(
     ("lag", "level"), [(400, None), (500, Level.WARNING), (850, Level.CRITICAL)]
 )
-def test_budget_share_uses_its_threshold(lag: int, level: Level | None) -> None:
+def test_used_share_of_the_wal_budget_is_compared_with_its_threshold(
+    lag: int, level: Level | None
+) -> None:
     one = behind(lag * MB)
 
     finding = found(one).get(Kind.BUDGET)
@@ -165,7 +167,7 @@ def test_configured_disk_size_is_a_budget() -> None:
 OLD = Blocker(xid=7, age_transactions=9, pid=3, open_s=3600.0)
 
 
-def test_transaction_gap_and_age_are_reported() -> None:
+def test_wal_retained_by_an_open_transaction_and_its_age_are_reported() -> None:
     one = slot(
         confirmed_flush_lsn=Lsn(BEGIN),
         restart_lsn=Lsn(BEGIN - 5 * GB),
@@ -315,7 +317,7 @@ def test_relay_slot_is_recognized_by_consumer_or_name(
     assert belongs_to_relay(one, ["known"]) is expected
 
 
-def test_unsettled_forecast_is_shown_without_an_alarm() -> None:
+def test_provisional_forecast_is_shown_without_an_alarm() -> None:
     passing = Trend(growth_bytes_s=1 * MB, is_still=True)
     one = behind(100 * MB)
 

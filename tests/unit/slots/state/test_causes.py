@@ -174,7 +174,7 @@ def test_only_failover_slots_wait_for_an_unavailable_standby() -> None:
     assert absent_standbys(look, slot()) == {}
 
 
-def test_awaited_standby_slot_is_unlisted_before_it_is_dropped() -> None:
+def test_remedy_edits_synchronized_standby_slots_before_dropping_the_slot() -> None:
     one = replace(standby(active=False), confirmed_flush_lsn=None)
 
     cause = only(one, reading(one, synchronized_standby_slots=("standby_1", "two")))
@@ -249,7 +249,7 @@ def test_only_the_three_oldest_transactions_are_listed() -> None:
     assert "xid 99" not in "".join(cause.text for cause in found)
 
 
-def test_young_transactions_are_listed_if_nothing_else_explains_the_gap() -> None:
+def test_recent_transactions_are_listed_if_nothing_else_explains_retained_wal() -> None:
     young = replace(OLD, open_s=0.2)
     one, little = behind(0, 20 * MB), behind(0, 900)
 
@@ -257,7 +257,7 @@ def test_young_transactions_are_listed_if_nothing_else_explains_the_gap() -> Non
     assert causes(reading(little, blockers=(young,)), little, Trend()) == ()
 
 
-def test_gap_of_an_ended_transaction_resolves_itself() -> None:
+def test_wal_retained_by_an_ended_transaction_is_attributed_to_it() -> None:
     one = behind(0, 20 * MB)
 
     assert only(one).who == "ended_transaction"

@@ -8,7 +8,7 @@ from slots.state.limits import MB
 from tests.unit.slots.readings import BEGIN, behind, reading, slot
 
 
-def test_retained_wal_is_lag_plus_gap() -> None:
+def test_retained_wal_is_lag_plus_the_distance_from_restart_to_confirmed_lsn() -> None:
     one = behind(30 * MB, 12 * MB)
     look = reading(one)
 
@@ -17,7 +17,7 @@ def test_retained_wal_is_lag_plus_gap() -> None:
     assert look.retained_bytes(one) == 42 * MB
 
 
-def test_physical_slot_has_no_gap() -> None:
+def test_physical_slot_has_lag_but_no_transaction_gap() -> None:
     one = slot(slot_type="physical", restart_lsn=Lsn(BEGIN - 5), plugin=None)
 
     assert reading(one).gap_bytes(one) is None

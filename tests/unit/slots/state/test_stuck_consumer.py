@@ -39,7 +39,7 @@ def test_imminent_loss_is_a_warning_without_pg_monitor():
     assert found == {"time_to_loss": Level.WARNING}
 
 
-def test_running_relay_is_neither_to_be_started_nor_its_slot_dropped():
+def test_remedy_for_a_running_relay_points_to_cdc_status():
     slot = idle(relay_pid=7, is_walferry=True)
     (cause,) = causes(reading(slot, wal=BEGIN + MB), slot, Trend())
     assert (

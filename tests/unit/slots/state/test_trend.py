@@ -100,7 +100,7 @@ def test_transaction_gap_grows_at_the_wal_rate() -> None:
             assert history.trend(one).growth_bytes_s == pytest.approx(RATE)
 
 
-def test_growth_is_the_faster_of_both_windows() -> None:
+def test_growth_rate_is_the_higher_of_the_short_and_long_term_rates() -> None:
     history = History()
     one = idle(inactive_since=at(0))
     wal = BEGIN
@@ -192,7 +192,7 @@ def test_server_without_wal_position_gives_no_sample() -> None:
     assert history.samples("a") == ()
 
 
-def test_servers_inactive_since_takes_precedence() -> None:
+def test_inactive_since_from_the_server_overrides_the_observed_time() -> None:
     history = History()
 
     told = writes(history, idle(inactive_since=at(-100)), 0)

@@ -62,7 +62,9 @@ def sink_with(token, iam, monkeypatch):
 
 
 @pytest.mark.parametrize("token", [("signed", 1_800_000_000_000), b"signed\n"])
-async def test_token_forms_that_are_accepted(iam, topics, topic, token, monkeypatch):
+async def test_login_succeeds_with_each_supported_token_form(
+    iam, topics, topic, token, monkeypatch
+):
     await carries(sink_with(token, iam, monkeypatch), topics, topic)
 
 
@@ -89,7 +91,7 @@ async def test_lasting_throttling_is_not_blamed_on_credentials(iam, monkeypatch)
     assert iam.requests[SASL_AUTHENTICATE] <= 3
 
 
-async def test_mutual_tls_with_a_certificate_that_strict_mode_rejects(
+async def test_mutual_tls_accepts_a_certificate_that_x509_strict_mode_rejects(
     tmp_path, monkeypatch
 ):
     default_context = ssl.create_default_context

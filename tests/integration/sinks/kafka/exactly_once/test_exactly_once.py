@@ -181,7 +181,7 @@ async def test_fenced_producer_reports_the_reason(
                 await (await sleeper.publish(batch(event(topic, 200))))
 
 
-def test_run_without_a_coordinator_publishes_before_timing_out() -> None:
+def test_startup_timeout_outlasts_the_wait_for_a_transaction_coordinator() -> None:
     """A single broker cannot create the coordinator's topic with three replicas.
 
     Three is the default. A relay that exited first would wait just as long after each
@@ -258,7 +258,7 @@ async def test_changed_topic_template_causes_no_duplicates(
     assert values(await topics.read_to_end(other)) == [b"200"]
 
 
-async def test_event_with_a_shifted_index_is_published(
+async def test_different_event_at_an_already_published_position_is_published(
     settings: KafkaSettings, topics: Topics, topic: str
 ) -> None:
     """The rows before it belong to a table removed from ``CDC_OUTBOX__TABLES``."""
@@ -366,7 +366,7 @@ async def test_slow_read_back_resumes_instead_of_restarting(
     assert arrived == [*(one.value for one in before), b"200"]
 
 
-async def test_foreign_records_are_read_back_only_once(
+async def test_records_of_other_producers_are_read_back_only_once(
     settings: KafkaSettings, topics: Topics, topic: str
 ) -> None:
     """They may outnumber the relay's own events a thousand to one."""

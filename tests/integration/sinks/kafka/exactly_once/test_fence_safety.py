@@ -69,7 +69,9 @@ async def publish(relay, *events):
     return sink.appends_once
 
 
-async def test_redpanda_gets_neither_fence_nor_probe(kafka, topics, topic):
+async def test_redpanda_falls_back_to_at_least_once_without_transaction_requests(
+    kafka, topics, topic
+):
     await topics.create(topic)
     async with Redpanda(kafka.bootstrap_servers) as broker:
         settings = await prepared(broker.address, topic)
@@ -89,7 +91,7 @@ async def test_redpanda_gets_neither_fence_nor_probe(kafka, topics, topic):
 
 
 @pytest.mark.parametrize("code", [0, 45, 46])
-async def test_batch_dropped_as_duplicate_is_resent_without_the_fence(
+async def test_batch_wrongly_dropped_as_a_duplicate_is_resent_without_fencing(
     kafka, topics, topic, code
 ):
     await topics.create(topic)

@@ -82,7 +82,9 @@ async def test_large_document_is_parked_and_leaves_no_chunk_behind(
     assert {key for key, value in latest.items() if value} == {b"shop#1", b"shop#3"}
 
 
-async def test_released_topic_keeps_documents_in_one_record(kafka, topics, topic):
+async def test_topic_created_by_an_earlier_release_stores_documents_unchunked(
+    kafka, topics, topic
+):
     await topics.create(topic, configs=RELEASED)
     async with parking(kafka, topic) as place:
         await place.append([("shop#1", bytes(2_000_000))])

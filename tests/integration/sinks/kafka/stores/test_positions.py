@@ -86,7 +86,7 @@ async def test_stale_relay_cannot_overwrite_the_position(
         assert await store.read("shop") == StoredPosition("shop", 5, document(50))
 
 
-async def test_first_write_of_a_term_clears_older_terms_once(
+async def test_first_write_of_a_new_leader_deletes_older_leaders_records_once(
     store: KafkaPositions, topics: Topics, topic: str
 ) -> None:
     for name, term in [("shop", 1), ("shop", 2), ("other", 1)]:
@@ -110,7 +110,7 @@ async def test_first_write_of_a_term_clears_older_terms_once(
     assert await store.read("other") == StoredPosition("other", 1, document(1))
 
 
-async def test_late_write_of_an_old_term_is_cleared_by_the_next_run(
+async def test_late_write_of_a_previous_leader_is_deleted_by_the_next_run(
     kafka: Any, store: KafkaPositions, topics: Topics, topic: str
 ) -> None:
     await store.write(StoredPosition("shop", 5, document(5)))
@@ -123,7 +123,7 @@ async def test_late_write_of_an_old_term_is_cleared_by_the_next_run(
     assert cleared == [b"shop#0000000004", b"shop#0000000005"]
 
 
-async def test_older_terms_beyond_one_batch_are_cleared_by_later_writes(
+async def test_records_of_many_previous_leaders_are_deleted_over_several_writes(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
     """The tombstones never displace the position itself from the batch."""
@@ -212,7 +212,7 @@ async def test_store_survives_a_broker_restart_between_writes(
         assert await store.read("shop") == StoredPosition("shop", 1, document(2))
 
 
-async def test_timed_out_write_is_uncertain_and_the_next_succeeds(
+async def test_timed_out_write_has_an_unknown_outcome_and_the_next_succeeds(
     kafka_proxy: Proxy, topics: Topics, topic: str
 ) -> None:
     """A failed producer sends nothing more, so a new one replaces it."""

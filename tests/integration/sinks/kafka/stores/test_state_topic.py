@@ -217,7 +217,7 @@ async def test_wrong_password_is_always_reported_and_never_shown(
     assert wrong not in one.detail + one.remedy
 
 
-async def test_each_missing_acl_is_named_by_check_and_by_use(
+async def test_missing_acl_is_named_both_by_check_and_at_runtime(
     kafka: Any, kafka_security: KafkaSecurity, topics: Topics, topic: str
 ) -> None:
     admins = positions_in(options(kafka.bootstrap_servers), topic)

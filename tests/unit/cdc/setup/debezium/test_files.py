@@ -74,7 +74,7 @@ FORMS = {
 
 
 @pytest.mark.parametrize("text", FORMS.values(), ids=FORMS)
-def test_form_gives_the_same_settings_as_json(text):
+def test_every_config_format_gives_the_same_settings_as_json(text):
     assert translate(text, plain_headers=True).settings == translate(BODY).settings
 
 

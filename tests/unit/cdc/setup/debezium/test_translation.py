@@ -296,7 +296,7 @@ def test_envelope_schema_is_named_after_table_and_route(changes, prefix):
     ]
 
 
-def test_inherited_converter_is_asked_for_and_ignores_the_connectors_properties():
+def test_converter_inherited_from_the_worker_must_be_given_explicitly():
     changes = {"key.converter": None, "key.converter.schemas.enable": False}
     for ambiguous in (None, JSON):
         with pytest.raises(ConverterUnknown) as error:
@@ -322,7 +322,7 @@ def test_every_unknown_converter_is_named_at_once(value_converter):
     assert ("--value-converter" in error.value.hint) == (value_converter is None)
 
 
-def test_expansion_is_not_called_unknown_with_an_unsupported_converter():
+def test_payload_expansion_error_points_to_the_unsupported_converter():
     with pytest.raises(Unsupported) as error:
         translated(EXPANDED | {"value.converter": "example.AvroConverter"})
 
@@ -387,7 +387,7 @@ def test_publication_limits_the_captured_tables():
         ("uuid", "gen_random_uuid()", "00000000-0000-0000-0000-000000000000"),
     ],
 )
-def test_key_schema_has_the_columns_default(kind, sql, default):
+def test_key_schema_includes_the_default_value_of_the_column(kind, sql, default):
     tables = [table(aggregateid=Column(kind, default=sql))]
     settings = translated({"key.converter": JSON}, tables).settings
 

@@ -50,7 +50,7 @@ def test_url_is_built_from_the_event(url, expected):
 
 
 @pytest.mark.parametrize("key", [None, b"", b".", b"..", b"../admin", b"a\\..\\b"])
-def test_key_that_would_leave_its_segment_is_rejected(key):
+def test_key_that_would_escape_its_url_path_segment_is_rejected(key):
     with pytest.raises(RecordRefused):
         parse_url(ORIGIN + "/orders/{key}/paid").target_of(event(key=key))
 
@@ -83,7 +83,7 @@ def test_secrets_are_masked():
     assert {group["url"], NEW[6:], OLD[6:]} <= {*secrets_of(settings)}
 
 
-def test_standard_headers_pass_through_and_options_omit_ours():
+def test_standard_headers_pass_through_and_generated_headers_can_be_disabled():
     own = [("Content-Type", b"c/d; e=f"), ("baggage", b"a=%20\n"), ("ce-x", b"a %")]
     sent = headers(event(*own, ("null", None), key=None), idempotency_key=False)
 
@@ -161,7 +161,7 @@ def signed(age_s=0):
         (0, {"Webhook-Signature": ""}),
     ],
 )
-def test_receiver_refuses_what_the_signature_does_not_prove(age_s, change):
+def test_receiver_rejects_tampered_or_expired_requests(age_s, change):
     assert read_request(signed(), b"{}", secrets=NEW).header("id") == "e1"
     with pytest.raises(InvalidRequest):
         read_request(signed(age_s) | change, b"{}", secrets=NEW)

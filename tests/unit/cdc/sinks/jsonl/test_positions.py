@@ -63,7 +63,7 @@ async def test_64_bit_numbers_survive_storage(events: Path) -> None:
         assert await store.read("shop") == StoredPosition("shop", 1, document)
 
 
-async def test_older_term_cannot_overwrite_the_position(events: Path) -> None:
+async def test_previous_leader_cannot_overwrite_the_position(events: Path) -> None:
     async with SidecarPositions(str(events)) as store:
         await store.write(kept(50, term=5))
 
@@ -198,7 +198,7 @@ async def test_check_reports_writability_without_writing(
     assert await SidecarPositions(str(events)).make() == []
 
 
-async def test_abandoned_write_never_replaces_a_later_one(
+async def test_cancelled_write_never_overwrites_a_later_one(
     events: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A thread cannot be cancelled, so both exit and the next write wait for it."""

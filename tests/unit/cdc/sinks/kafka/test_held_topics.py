@@ -16,7 +16,9 @@ def delivery() -> KafkaDelivery:
     return KafkaDelivery()
 
 
-async def test_events_are_released_in_order_and_then_their_topic() -> None:
+async def test_waiting_events_are_released_in_order_before_the_topic_is_unblocked() -> (
+    None
+):
     missing = HeldTopics("host:1")
     first, second = delivery(), delivery()
     missing.hold("t", events(1), first)
@@ -68,7 +70,7 @@ async def test_failure_fails_every_delivery_and_clears_the_queue() -> None:
         await waiting
 
 
-def test_pauses_double_up_to_five_seconds() -> None:
+def test_retry_delay_doubles_up_to_five_seconds() -> None:
     pauses = pauses_s()
 
     assert [round(next(pauses), 1) for _ in range(7)] == [0.2, 0.4, 0.8, 1.6, 3.2, 5, 5]

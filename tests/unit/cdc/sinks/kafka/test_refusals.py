@@ -67,7 +67,7 @@ def test_walferry_error_is_not_translated() -> None:
     assert named(error, "elsewhere") is error
 
 
-def test_learned_limits_only_shrink_down_to_one_record() -> None:
+def test_batch_size_limit_shrinks_with_each_rejection_and_never_grows() -> None:
     learned = LearnedLimits()
     limits = []
     size = 1 << 18
@@ -127,7 +127,7 @@ def test_remedy_names_only_the_exceeded_limits(
     assert (command in remedy) == (topic_limit < refusal.size_bytes)
 
 
-def test_rejected_timestamps_keep_tightening_the_clock_limit() -> None:
+def test_each_rejected_timestamp_reduces_the_allowed_clock_skew() -> None:
     learned = LearnedLimits()
     exc = kafka_errors.InvalidTimestampError()
     limits = [1000]

@@ -94,7 +94,7 @@ def test_unroutable_event_blocks_exactly_its_own_aggregate(names, random):
 
 
 @given(NAMES, st.lists(st.booleans(), max_size=40), st.booleans(), st.randoms())
-def test_nacks_lose_nothing_and_last_copies_are_in_order(
+def test_nacks_lose_no_events_and_final_deliveries_are_in_order(
     names, nacks, is_one_queue, random
 ):
     broker = Broker()
@@ -112,7 +112,7 @@ def test_nacks_lose_nothing_and_last_copies_are_in_order(
         assert by(last_copies, "XYZ") == by(names, "XYZ")
 
 
-def test_proven_routes_are_pipelined_within_one_aggregate():
+def test_confirmed_routes_are_pipelined_within_one_aggregate():
     broker = Broker()
     broker.publish("aX0", "bX1")
     broker.settle()
@@ -134,7 +134,7 @@ def test_binding_removed_from_an_idle_route_reorders_nothing():
     assert broker.arrived == ["aX0", "bX1", "bZ", "bY4"]
 
 
-def test_rare_route_does_not_drain_the_pipeline_of_a_catch_up():
+def test_rarely_used_route_does_not_stall_the_pipeline_during_catch_up():
     broker = Broker()
     broker.publish("aX", "bX")
     broker.settle()
@@ -172,7 +172,9 @@ PIECES = st.sampled_from(["{aggregatetype}", "{type}", "{status}", ".", "a."])
     TEXT,
     st.lists(st.tuples(TEXT, TEXT), min_size=2),
 )
-def test_aggregate_has_one_scope_under_any_template(pieces, aggregate_type, events):
+def test_events_of_one_aggregate_are_ordered_together_under_any_template(
+    pieces, aggregate_type, events
+):
     scopes = {
         scope("".join(pieces), aggregatetype=aggregate_type, type=kind, status=status)
         for kind, status in events
@@ -190,7 +192,9 @@ def test_aggregate_has_one_scope_under_any_template(pieces, aggregate_type, even
         ("{aggregatetype}.{status}.{type}", "order", "customer"),
     ],
 )
-def test_aggregate_types_have_different_scopes(routing_key, first, second):
+def test_different_aggregate_types_are_ordered_independently(
+    routing_key, first, second
+):
     row = {"type": "was.created", "status": "new"}
 
     assert scope(routing_key, aggregatetype=first, **row) != scope(
@@ -205,7 +209,7 @@ def test_exchange_separates_aggregates_unless_it_is_the_event_type():
     assert len({scope("k", "shop.{type}", **row) for row in rows}) == 1
 
 
-def test_topic_from_other_settings_is_its_own_scope():
+def test_topic_that_does_not_match_the_template_is_ordered_on_its_own():
     scopes = OrderScopes(naming_of(RabbitmqSettings()).topic)
 
     assert scopes.of("orders", [("id", b"1"), ("type", b"paid")]) == "orders"

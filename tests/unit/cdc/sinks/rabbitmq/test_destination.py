@@ -46,7 +46,7 @@ def topic_of(exchange: str, routing_key: str, value: str) -> str:
 
 
 @pytest.mark.parametrize("value", ["x", "a/b", "a%2Fb", "/", "größe: 'x'"])
-def test_no_value_shifts_the_exchange_separator(value):
+def test_slash_in_a_value_does_not_change_the_exchange(value):
     topic = topic_of("e/{table}.{column}", "k/{table}.{column}", value)
 
     names = f"e/a/b.{value}", f"k/a/b.{value}"

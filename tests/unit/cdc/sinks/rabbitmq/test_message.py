@@ -101,7 +101,7 @@ def test_value_too_long_for_a_property_is_only_a_header(kind: Any) -> None:
     assert properties.headers["id"] == "e" * 256
 
 
-def test_mark_is_the_message_id() -> None:
+def test_returned_messages_are_identified_by_their_message_id() -> None:
     for event_id in ("e1", "e" * 255, "e" * 256):
         _, header, _ = frames(event(event_id=event_id), frame_max=1000)
         assert (header.properties.message_id or "") == mark_of(event_id)

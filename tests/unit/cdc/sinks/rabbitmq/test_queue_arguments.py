@@ -49,13 +49,13 @@ REFUSAL = "PRECONDITION_FAILED - inequivalent arg '{}' for queue 'q' in vhost '/
         ("exclusive", "received 'false' but current is 'true'", None),
     ],
 )
-def test_broker_error_reveals_one_difference(
+def test_queue_argument_is_inferred_from_the_broker_error(
     name: str, text: str, corrected: QueueSettings | None
 ) -> None:
     assert QueueSettings().corrected(REFUSAL.format(name, text)) == corrected
 
 
-def test_broker_error_can_reveal_an_absent_argument() -> None:
+def test_absent_queue_argument_is_inferred_from_the_broker_error() -> None:
     text = "received the value '10' of type 'signedint' but current is none"
     queue = QueueSettings(arguments={"x-max-length": 10})
 
@@ -64,7 +64,7 @@ def test_broker_error_can_reveal_an_absent_argument() -> None:
 
 
 @pytest.mark.parametrize("version", [3, 4])
-def test_safe_arguments_lose_nothing(version: int) -> None:
+def test_recommended_queue_arguments_cannot_lose_messages(version: int) -> None:
     assert losses(QueueSettings(arguments=safe_arguments(version)), version) == []
 
 

@@ -127,7 +127,7 @@ def test_recently_full_queue_gets_one_message_at_a_time() -> None:
     assert marks(routes.take(30.0)) == ["a1.0", "a2.0"]
 
 
-def test_trouble_clears_once_the_queue_accepts_everything() -> None:
+def test_full_queue_warning_clears_once_the_queue_accepts_everything() -> None:
     routes = added("a1")
     (sent,) = routes.take(0.0)
     routes.refused(sent.tag, 0.0, multiple=False)
@@ -154,7 +154,7 @@ def test_route_is_retried_with_backoff() -> None:
     assert pauses == [0.2, 0.4, 0.8, 1.6, 3.2, 5.0, 5.0]
 
 
-def test_return_of_a_duplicate_id_matches_the_first_message() -> None:
+def test_returned_message_is_matched_to_the_first_publish_with_its_id() -> None:
     routes = proven("a0")
     added("a1", "a1", routes=routes)
     sent = routes.take(0.0)
@@ -165,7 +165,7 @@ def test_return_of_a_duplicate_id_matches_the_first_message() -> None:
     assert routes.waiting("a") == 2
 
 
-def test_return_of_an_unsent_message_is_ignored() -> None:
+def test_returned_message_that_was_never_sent_is_ignored() -> None:
     routes = proven("a0")
 
     assert not routes.returned("a", "a0")
@@ -213,7 +213,7 @@ def test_routes_without_messages_are_forgotten(monkeypatch: pytest.MonkeyPatch) 
 
 
 @given(st.data())
-def test_every_message_arrives_and_last_copies_are_in_order(
+def test_every_message_arrives_and_final_deliveries_are_in_order(
     data: Any,
 ) -> None:
     """Despite any returns and nacks, a consumer ends up with the right order."""
@@ -334,7 +334,7 @@ def test_after_a_denial_each_routing_key_waits_for_its_check() -> None:
     assert marks(routes.take(0.0)) == ["b1"]
 
 
-def test_is_busy_while_a_full_pipeline_of_messages_is_queued() -> None:
+def test_publisher_is_busy_while_a_full_pipeline_of_messages_is_queued() -> None:
     routes = added(*["a1"] * 2 * module.MAX_UNCONFIRMED, routes=proven("a0"))
     sent = routes.take(0.0)
     assert routes.is_busy
@@ -345,7 +345,7 @@ def test_is_busy_while_a_full_pipeline_of_messages_is_queued() -> None:
     assert not routes.is_busy
 
 
-def test_messages_that_wait_for_their_route_do_not_make_it_busy() -> None:
+def test_messages_waiting_for_their_route_do_not_make_the_publisher_busy() -> None:
     routes = added(*["a1"] * 2 * module.MAX_UNCONFIRMED)
     routes.take(0.0)
 

@@ -97,7 +97,7 @@ def test_only_online_replicas_count():
     assert str(Durability("", 0)) == "memory"
 
 
-def test_rows_cannot_name_the_relays_keys():
+def test_rows_cannot_write_to_the_relays_own_redis_keys():
     assert all(map(check_key, (*keys_of("shop"), state_key("shop", "1"), "")))
     assert check_key("orders:{eu} ü") is None
 

@@ -47,7 +47,7 @@ def shows(snapshot, xid):
     st.sets(st.integers(0, 9)),
     st.sets(st.integers(0, 19)),
 )
-def test_including_adds_exactly_the_given_transactions(base, running, added):
+def test_snapshot_is_extended_by_exactly_the_given_transactions(base, running, added):
     before = Visibility(base, base + 10, tuple(sorted(base + one for one in running)))
 
     after = before.including([(base + one) % (1 << 32) for one in added])
@@ -58,13 +58,13 @@ def test_including_adds_exactly_the_given_transactions(base, running, added):
         assert shows(after, xid) == (shows(before, xid) or xid - base in added)
 
 
-def test_numbers_continue_on_a_timeline_and_jump_on_another():
+def test_event_numbers_are_consecutive_until_the_timeline_changes():
     assert POLL.next_number(1) == 103
     assert replace(POLL, events=0).next_number(1) == 101
     assert 10**12 < POLL.next_number(2) < POLL.next_number(3)
 
 
-def test_open_transaction_holds_the_horizon_until_another_poll():
+def test_open_transaction_holds_back_the_xid_horizon_until_the_next_poll():
     assert (POLL.sample.xmin, POLL.sample.lsn) == (7, 103)
     assert not POLL.is_settled
     assert replace(POLL, events=0).is_settled
@@ -123,7 +123,7 @@ def test_abandoned_query_resumes_at_the_next_row(sizes, read):
     assert frames == Framer(poll, 0).frames(rows_of(sizes))
 
 
-def test_changed_count_stops_before_the_first_row():
+def test_changed_row_count_stops_the_poll_before_its_first_row():
     with pytest.raises(PollMismatch, match="now has 2"):
         Framer(POLL, 0).frames(rows_of([2]))
 

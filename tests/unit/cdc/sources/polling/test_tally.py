@@ -30,12 +30,14 @@ def step(tally, *, polled=0, now_ms=1, scope="a", **added):
         ),
     ],
 )
-def test_loss_is_a_lower_bound(changes, lost):
+def test_count_of_deleted_rows_is_a_lower_bound(changes, lost):
     assert step(START, **changes)[1] == lost
 
 
 @pytest.mark.parametrize(("periods", "lost"), [(0, 0), (1, 0), (2, 5)])
-def test_late_statistics_are_credited_until_the_credit_expires(periods, lost):
+def test_delayed_table_statistics_are_not_counted_as_loss_for_a_limited_time(
+    periods, lost
+):
     tally, _ = step(START, polled=5)
     for period in range(1, periods + 1):
         tally, _ = step(tally, now_ms=period * CREDIT_PERIOD_MS)
@@ -43,7 +45,7 @@ def test_late_statistics_are_credited_until_the_credit_expires(periods, lost):
     assert step(tally, inserted=5, deleted=5, committed=10)[1] == lost
 
 
-def test_losses_add_up_and_expire():
+def test_counts_of_deleted_rows_accumulate_and_expire():
     loss = with_loss(with_loss(with_loss(None, 0, 1), 1, 2), 3, 5)
 
     assert loss == with_loss(loss, 0, 4 + ALARM_MS) == DeletedRows(4, 2, 5)

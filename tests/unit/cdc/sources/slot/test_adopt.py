@@ -27,7 +27,7 @@ AT, COMMIT, OTHER = Lsn(96), Lsn(160), Lsn(240)
         (AT - 7, None, None),
     ],
 )
-def test_printed_lsn_always_identifies_the_same_transaction(
+def test_lsn_from_an_error_message_identifies_the_failed_transaction(
     lsn: int, failed: FailedTransaction | None, named: Lsn | None
 ) -> None:
     known = position(end_lsn=AT, failed=failed)

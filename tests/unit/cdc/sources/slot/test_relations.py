@@ -80,7 +80,7 @@ async def test_an_outbox_table_is_known_by_its_oid_and_by_its_name(
     assert subject.is_outbox(relation)
 
 
-async def test_other_table_is_cached_as_none() -> None:
+async def test_non_outbox_table_is_cached_without_a_mapper() -> None:
     publication = Publication()
     subject, other = routes(publication), described(oid=99, name="noise")
 
@@ -112,7 +112,7 @@ async def test_publication_is_checked_for_every_relation_message() -> None:
         assert publication.looks == looks
 
 
-async def test_one_check_serves_all_tables_described_in_one_read() -> None:
+async def test_relation_messages_read_together_share_one_publication_check() -> None:
     publication = Publication()
     subject = routes(publication)
 
@@ -136,7 +136,7 @@ async def test_changed_publication_prevents_mapping() -> None:
     assert again not in subject.mappers
 
 
-async def test_plugin_without_a_publication_checks_none() -> None:
+async def test_no_publication_is_checked_for_wal2json() -> None:
     publication = Publication()
 
     await routes(publication).find(described(oid=None))
@@ -205,7 +205,9 @@ async def test_cache_does_not_grow_with_other_tables() -> None:
 
 
 @pytest.mark.parametrize("per_read", [1, 2, 30, 1000])
-async def test_first_events_of_many_tables_cost_linear_checks(per_read: int) -> None:
+async def test_publication_checks_grow_linearly_with_the_number_of_tables(
+    per_read: int,
+) -> None:
     tables = {TableName("public", f"outbox{oid}"): oid for oid in range(1, 1001)}
     publication = Publication()
     mapping = EventMapping(columns=Columns(), topic=Template.parse(DEFAULT_TOPIC))

@@ -31,7 +31,7 @@ async def stream_that_hears(
         'パブリケーション"walferry"の読み込みをスキップしました',
     ],
 )
-async def test_a_skipped_publication_ends_the_stream_in_every_language(
+async def test_skipped_publication_warning_ends_the_stream_in_any_server_locale(
     text: str,
 ) -> None:
     assert isinstance((await stream_that_hears(text)).failure, RequirementMissing)

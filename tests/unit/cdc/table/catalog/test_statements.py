@@ -67,7 +67,7 @@ def test_table_with_custom_columns_is_not_created() -> None:
     assert second.startswith("-- ")
 
 
-def test_any_name_satisfies_column_group() -> None:
+def test_any_alternative_column_name_may_match_the_default_table() -> None:
     assert statements.fits_default_columns(wanted(groups=(("old_id", "id"),)))
     assert not statements.fits_default_columns(wanted(groups=(("a", "b"), ("id",))))
 
@@ -79,7 +79,7 @@ def test_plugin_list_is_not_one_quoted_string() -> None:
     )
 
 
-def test_allowed_plugins_stay_allowed() -> None:
+def test_allowing_a_plugin_keeps_the_plugins_already_allowed() -> None:
     assert statements.allow_plugin("wal2json", ["pgoutput", "decoder-bufs"]) == (
         "ALTER SYSTEM SET output_plugin_libraries ="
         " pgoutput, test_decoding, 'decoder-bufs', wal2json;"

@@ -28,7 +28,7 @@ TIME = "timestamp with time zone"
         ({"partition_key": "text", "key": "text"}, "partition_key", "partition_key"),
     ],
 )
-def test_role_gets_its_column(types, role, expected):
+def test_each_event_field_is_matched_to_a_suitable_column(types, role, expected):
     roles = propose(
         {"id": "uuid"} | types, {}, lambda _, names: " ".join(["ask:", *names])
     )
@@ -36,7 +36,7 @@ def test_role_gets_its_column(types, role, expected):
     assert roles.get(role) == expected
 
 
-def test_mapped_table_gains_no_optional_role():
+def test_optional_columns_are_not_proposed_for_an_already_mapped_table():
     types = {"payload": "jsonb", "destination_topic": "text", "metadata": "jsonb"}
 
     roles = propose(types, {}, lambda *_: "", with_optional=False)

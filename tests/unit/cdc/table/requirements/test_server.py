@@ -145,7 +145,7 @@ def test_idle_slot_timeout_is_ignored_before_18() -> None:
     assert "postgres.idle_replication_slot_timeout" not in names
 
 
-def test_hidden_plugin_list_is_not_checked() -> None:
+def test_unreadable_plugin_allowlist_is_not_checked() -> None:
     names = judged(replace(GOOD, plugin_libraries=None), "wal2json")
 
     assert "plugin.allowed" not in names
@@ -183,7 +183,7 @@ def test_plugin_list_is_matched_by_whole_name(setting: str, names: list[str]) ->
     assert listed_libraries(setting) == names
 
 
-def test_capacity_is_required_only_when_needed() -> None:
+def test_free_slots_and_wal_senders_are_required_only_when_needed() -> None:
     full = replace(GOOD, used_slots=10, used_wal_senders=10)
 
     needed = list(capacity(full, needs_slot=True, needs_wal_sender=True))

@@ -59,11 +59,11 @@ def test_published_table_passes() -> None:
     assert {each.status for each in judged(GOOD)} == {Status.OK}
 
 
-def test_any_streamed_name_satisfies_column_group() -> None:
+def test_any_one_of_the_alternative_column_names_suffices() -> None:
     assert failures(judged(GOOD, groups=(("g", "gone", "id"),))) == []
 
 
-def test_column_group_fails_if_no_name_is_streamed() -> None:
+def test_check_fails_if_none_of_the_alternative_columns_is_published() -> None:
     found = judged(GOOD, groups=(("old", "new"),))
 
     assert failures(found) == ["outbox.columns"]
@@ -81,7 +81,7 @@ def test_column_group_fails_if_no_name_is_streamed() -> None:
         ("v", "wal2json", 180006, "outbox.columns"),
     ],
 )
-def test_generated_columns_count_only_if_streamed(
+def test_generated_columns_satisfy_the_mapping_only_if_published(
     generated: str, plugin: str, version: int, expected: str | None
 ) -> None:
     table = replace(GOOD, column_rows=[ID, TOPIC, ["g", generated, "text", "false"]])
@@ -126,7 +126,7 @@ def test_missing_table_gets_no_publication_remedy() -> None:
     assert missing.remedy == "`cdc init` creates it"
 
 
-def test_listed_table_only_lacks_via_root() -> None:
+def test_partitioned_table_is_reported_only_for_publish_via_partition_root() -> None:
     table = replace(
         GOOD,
         kind="p",

@@ -82,7 +82,7 @@ def test_any_text_parses_or_gives_one_line_error(text: str) -> None:
         ("id:2026-01-31", EventId("2026-01-31")),
     ],
 )
-def test_times_lsns_and_ids_are_distinguished(text: str, value: object) -> None:
+def test_bound_is_parsed_as_a_time_an_lsn_or_an_id(text: str, value: object) -> None:
     expected = EventId(value) if isinstance(value, str) else value
 
     assert parse_since(text).value == expected

@@ -10,7 +10,7 @@ from cdc.sinks.kafka.client.produce import Response, encode
 
 @pytest.mark.parametrize("version", range(3, 9))
 @pytest.mark.parametrize("size", [70, 100_000])
-def test_request_has_the_same_bytes(version, size):
+def test_encoded_request_matches_aiokafka_byte_for_byte(version, size):
     batch = bytearray(size)
     topics = {"a": [(0, batch), (7, bytearray(b"x"))], "b": [(1, batch)]}
     request = getattr(library, f"ProduceRequest_v{version}")(
@@ -26,7 +26,7 @@ def test_request_has_the_same_bytes(version, size):
 
 
 @pytest.mark.parametrize("details", [([], None), ([], "why"), ([(2, None)], None)])
-def test_response_has_the_same_fields(details):
+def test_response_encoded_by_aiokafka_is_decoded_correctly(details):
     topics = [("a", [(0, 0, 2**40, -1, 5, [], None), (1, 87, -1, -1, 0, *details)])]
     data = BytesIO(b"head" + library.ProduceResponse_v8.SCHEMA.encode([topics, 25]))
     data.seek(4)

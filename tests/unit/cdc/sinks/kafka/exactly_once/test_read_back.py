@@ -39,7 +39,7 @@ def test_event_counts_as_published_only_if_found(
     assert published.last == max(transactions, default=b"")
 
 
-def test_same_position_in_another_history_is_a_new_event() -> None:
+def test_event_at_the_same_position_after_a_failover_counts_as_new() -> None:
     """A promoted standby may commit another transaction at the old primary's LSN."""
     published = PublishedEvents()
     published.add(event(7, 0))
@@ -48,7 +48,7 @@ def test_same_position_in_another_history_is_a_new_event() -> None:
     assert not published.has(event(7, 0, epoch=1))
 
 
-def test_event_read_from_the_table_is_never_matched() -> None:
+def test_replayed_event_never_counts_as_already_published() -> None:
     published = PublishedEvents()
     replayed = event_with(("cdc.replay", b"run"))
     published.add(replayed)
@@ -78,7 +78,7 @@ def test_uuid_event_is_matched_despite_changed_content() -> None:
     assert published.has(sent._replace(key=b"other", value=b"other"))
 
 
-def test_overflow_resends_everything_from_one_transaction_on() -> None:
+def test_read_back_over_its_limit_resends_everything_from_one_transaction_on() -> None:
     """Resending only some events would put them after later ones of their key."""
     published = PublishedEvents(limit=3)
     for lsn in (1, 2, 5, 3, 4, 6):  # as read from two partitions
@@ -138,7 +138,7 @@ def test_expired_event_is_resent_with_its_successors() -> None:
     assert all(published.must_send(event(lsn, 0)) for lsn in (2, 3, 4))
 
 
-def test_successor_in_another_partition_proves_nothing() -> None:
+def test_later_record_in_another_partition_is_no_evidence_of_compaction() -> None:
     published = after_removal(event(3, 0), is_compacted=True)
 
     assert published.must_send(event(2, 0)._replace(partition_key=1), partitions=2)

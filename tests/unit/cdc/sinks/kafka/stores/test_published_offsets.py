@@ -28,7 +28,7 @@ def at(lsn: int, epoch: int = 0) -> bytes:
         )
     )
 )
-def test_events_after_the_position_are_after_the_offsets(
+def test_stored_offsets_never_skip_an_event_after_the_stored_position(
     steps: list[tuple[int, bool, bool]],
 ) -> None:
     """For any interleaving of sends, acknowledgements and writes."""
@@ -52,7 +52,7 @@ def test_events_after_the_position_are_after_the_offsets(
             assert all(lsn < position for lsn in itertools.chain(*skipped))
 
 
-def test_offsets_wait_until_position_passes_the_read_back() -> None:
+def test_stored_offsets_advance_only_once_the_position_passes_all_sent_events() -> None:
     """After partitions are added, a pending event may precede newer ones in the log."""
     offsets = PublishedOffsets()
     offsets.add(TOPIC, "id", [5])
