@@ -60,7 +60,7 @@ class Disposition(enum.Enum):
 
 
 class CdcError(Exception):
-    """Something the relay cannot go on with.
+    """An error prevents the relay from continuing.
 
     The base class of the relay's errors. An error that is raised without a message uses
     the first line of its class's docstring.
@@ -112,7 +112,7 @@ class RequirementMissing(CdcError):
 
 
 class OperatorNeeded(CdcError):
-    """The slot is not as this relay left it; an operator has to decide."""
+    """The slot has changed since this relay last used it; an operator must decide."""
 
     kind = "operator"
     section = "the-slot-or-the-server-is-not-as-the-relay-left-it"
@@ -120,7 +120,7 @@ class OperatorNeeded(CdcError):
 
 
 class PollMismatch(OperatorNeeded):
-    """The database is not as this polling relay left it."""
+    """The database does not match this polling relay's stored position."""
 
     kind = "position_mismatch"
     section = "a-polling-relay-has-stopped"
@@ -128,7 +128,7 @@ class PollMismatch(OperatorNeeded):
 
 
 class FirstStart(CdcError):
-    """There is no slot yet; it is to be made with a snapshot of the rows there are.
+    """The slot does not exist yet; it needs an initial snapshot of existing rows.
 
     It tells the supervisor to create the slot and publish the existing rows.
     """
@@ -139,7 +139,7 @@ class FirstStart(CdcError):
 
 
 class DecodeError(CdcError):
-    """Bytes from the server are not what the protocol says."""
+    """The server sent data that violates the replication protocol."""
 
     kind = "decode"
     exit_code = ExitCode.UNACKNOWLEDGED
@@ -147,7 +147,7 @@ class DecodeError(CdcError):
 
 
 class MappingError(CdcError):
-    """A row cannot become an event."""
+    """A row cannot be converted to an event."""
 
     kind = "mapping"
     section = "an-event-cannot-be-delivered"
@@ -155,7 +155,7 @@ class MappingError(CdcError):
 
 
 class ColumnMissing(MappingError):
-    """A mapped column is not in the table's layout."""
+    """A mapped column is missing from the table."""
 
     kind = "column_missing"
     section = "something-that-the-relay-needs-is-missing"
@@ -182,7 +182,7 @@ class RecordRefused(CdcError):
 
 
 class RecordTooLarge(RecordRefused):
-    """The broker will never take a record of this size.
+    """The record exceeds the broker's size limit.
 
     Attributes:
         topic: the record's topic.
@@ -207,7 +207,7 @@ class RecordTooLarge(RecordRefused):
 
 
 class EventRefused(CdcError):
-    """The sink will never take an event; the next session leaves that one out."""
+    """The sink permanently rejected an event; the relay reconnects without it."""
 
     kind = "event_refused"
     section = "an-event-cannot-be-delivered"
@@ -216,7 +216,7 @@ class EventRefused(CdcError):
 
 
 class TooManyParked(OperatorNeeded):
-    """An operator has to decide about parked events before more are kept."""
+    """Parked events must be retried or discarded before more can be parked."""
 
     section = "an-event-cannot-be-delivered"
     hint = (
@@ -235,7 +235,7 @@ class Undelivered(CdcError):
 
 
 class SlotWaitExpired(CdcError):
-    """Another process kept the slot for longer than we may wait."""
+    """Timed out waiting for another process to release the slot."""
 
     kind = "slot_wait"
     section = "another-process-uses-the-slot"
@@ -285,7 +285,7 @@ class SinkUncertain(CdcError):
 
 
 class Interrupted(CdcError):
-    """Something was cancelled, and not by the relay."""
+    """An operation was cancelled by something other than the relay."""
 
     kind = "interrupted"
     retryable = True

@@ -30,7 +30,7 @@ def runbook(section: str) -> str:
 
 
 class SlotError(Exception):
-    """Something about a slot or its server went wrong.
+    """An operation on a replication slot or its server failed.
 
     Attributes:
         section: the section of docs/runbook.md that expands on the hint.
@@ -75,7 +75,7 @@ class PermissionDenied(ServerRefused):
 
 
 class QueryInterrupted(ServerRefused):
-    """Postgres ended a query early: a lock, a time limit, a cancel or a deadlock."""
+    """A query was interrupted by a lock, a timeout, a cancellation or a deadlock."""
 
     section = "postgres-cannot-be-reached"
     retryable = True
@@ -123,7 +123,7 @@ class SlotLost(SlotError):
 
 
 class SlotNotReady(SlotError):
-    """The slot's creation waited for open transactions for too long."""
+    """Slot creation timed out waiting for open transactions."""
 
     section = "another-process-uses-the-slot"
     hint = "end the transactions that `slots why` lists, then try again"
