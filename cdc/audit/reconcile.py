@@ -81,6 +81,8 @@ class Reconciliation:
         self._retention = {-1: Retention(Cleanup())}  # the topic of unmappable rows
         self._suspect_topics: set[int] = set()
         self._own_since = ""
+        # The ledger keeps plain numbers, but a sink's offsets may print differently.
+        self._offset_type: type[int] = int
         self._samples: Sequence[TransactionSample] = ()
         self._timeline: Timeline | None = None
         self._xmax = self._now_ms = 0
@@ -157,6 +159,8 @@ class Reconciliation:
             async with aclosing(reader.scan(starts)) as chunks:
                 async for topic, records in chunks:
                     self._ledger.add_records(topic, records)
+                    if records:
+                        self._offset_type = type(records[0].offset)
                     if topic in compacted:
                         self._ledger.add_keys(topic, records)
                     report.records_read += len(records)
@@ -253,7 +257,7 @@ class Reconciliation:
                     table=self._tables[row.table],
                     topic=self._topics.get(row.topic),
                     records=[
-                        {"partition": partition, "offset": offset}
+                        {"partition": partition, "offset": self._offset_type(offset)}
                         for partition, offset in places[:_LISTED_COPIES]
                     ],
                 )

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from cdc.outbox import Event
     from cdc.sinks.redis.connection import Connection
     from cdc.sinks.redis.entry import Command
+    from cdc.sinks.redis.read_back import ReadBack
     from cdc.sinks.redis.settings import RedisSettings
 
 _log = structlog.get_logger("cdc.sinks.redis")
@@ -37,8 +38,14 @@ class Chunk:
 
     """
 
-    def __init__(self, connection: Connection, settings: RedisSettings) -> None:
+    def __init__(
+        self,
+        connection: Connection,
+        settings: RedisSettings,
+        read_back: ReadBack | None,
+    ) -> None:
         self._connection = connection
+        self._read_back = read_back
         self._settings = settings
         self._commands: list[Command] = []
         self._positions: list[bytes] = []
@@ -49,7 +56,7 @@ class Chunk:
 
     async def fill(self, events: Sequence[Event], appended: bytes | None) -> None:
         """Encode the events after the position ``appended``; all if that is None."""
-        most = self._settings.max_event_bytes
+        most, read_back = self._settings.max_event_bytes, self._read_back
         try:
             for event in events:
                 headers, position = dict(event.headers), b""
@@ -61,6 +68,8 @@ class Chunk:
                     event = self._within_limits(event)  # noqa: PLW2901
                 if PREBUILT_HEADER in headers:
                     await self._add_task(event, position)
+                    continue
+                if read_back and position and await read_back.has(event, position):
                     continue
                 self._commands.append(xadd(event))
                 self._positions.append(position)

@@ -132,7 +132,10 @@ def error_of(where: str, reply: str) -> CdcError:
     """Return the error for a reply, which may come from a command in a script."""
     if any(words in reply for words in _DENIALS):
         return SinkDenied(f"{where} denies access: {reply}", hint=_GRANT)
-    return ErrorReply(f"{where} answers: {reply}", hint="see the server's log")
+    remedy = "see the server's log"
+    if "DB index" in reply or "SELECT is not allowed" in reply:
+        remedy = "correct the database number at the end of CDC_REDIS__URL"
+    return ErrorReply(f"{where} answers: {reply}", hint=remedy)
 
 
 def _translated(where: str, exc: Exception, limit_s: float) -> CdcError:

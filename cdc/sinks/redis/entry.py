@@ -21,6 +21,11 @@ Command: TypeAlias = list[str | bytes]
 MAX_HEADERS: Final = 3000
 """Lua passes at most 8,000 values to a command."""
 
+FIRST_COUNT: Final = 4
+"""The entries to read from a stream before their size is known."""
+
+_PAGE_BYTES: Final = 1 << 20
+_MAX_COUNT: Final = 1000
 _SEQUENCES: Final = 1_000_000
 
 
@@ -71,3 +76,9 @@ def record_of(entry_id: bytes, fields: Sequence[bytes]) -> Record:
     event_id = (dict(headers).get("id") or b"").decode(errors="replace")
     offset = EntryId.parse(entry_id)
     return Record(event_id, key, payload, headers, offset.time_ms, 0, offset)
+
+
+def next_count(entries: Sequence[tuple[bytes, Sequence[bytes]]], count: int) -> int:
+    """Return how many entries to read after these; Redis has no limit in bytes."""
+    largest = max(sum(map(len, fields)) for _, fields in entries)
+    return min(_PAGE_BYTES // (largest + 1) + 1, 4 * count, _MAX_COUNT)

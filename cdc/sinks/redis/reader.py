@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import math
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from cdc.sinks.reader import Cleanup, PartitionStart, RecordReader, Retained
 from cdc.sinks.redis.connection import connect
-from cdc.sinks.redis.entry import EntryId, record_of
+from cdc.sinks.redis.entry import FIRST_COUNT, EntryId, next_count, record_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Mapping, Sequence
@@ -18,9 +18,6 @@ if TYPE_CHECKING:
     from cdc.sinks.redis.connection import Connection
     from cdc.sinks.redis.keys import Keys
     from cdc.sinks.redis.settings import RedisSettings
-
-_CHUNK_BYTES: Final = 1 << 20
-_MAX_COUNT: Final = 1000
 
 
 class StreamReader(RecordReader):
@@ -51,7 +48,7 @@ class StreamReader(RecordReader):
     ) -> AsyncGenerator[list[Record], None]:
         del partition
         stream = await self._describe(topic)
-        start, count = b"%d" % max(0, since_ms), 4
+        start, count = b"%d" % max(0, since_ms), FIRST_COUNT
         while stream and (
             entries := await self._connection.ask(
                 "XRANGE", topic, start, stream[b"last-generated-id"], "COUNT", count
@@ -61,9 +58,7 @@ class StreamReader(RecordReader):
             if entries[-1][0] == stream[b"last-generated-id"]:
                 return
             start = b"(" + entries[-1][0]
-            # XRANGE has no limit in bytes, so the count follows the entries' size.
-            largest = max(sum(map(len, fields)) for _, fields in entries)
-            count = min(_CHUNK_BYTES // (largest + 1) + 1, 4 * count, _MAX_COUNT)
+            count = next_count(entries, count)
 
     async def retained(self, topic: str) -> Retained:
         stream = await self._describe(topic)

@@ -21,7 +21,7 @@ return redis.call('HMGET', KEYS[1], 'serial', 'history', 'position')
 """
 
 APPEND: Final = """#!lua flags=allow-oom
-local state, streams, tasks = KEYS[1], KEYS[2], KEYS[3]
+local state, streams, tasks, unreported = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local owner, history, percent = ARGV[1], ARGV[2], tonumber(ARGV[3])
 if owner ~= '' and redis.call('HGET', state, 'owner') ~= owner then
     return {'fenced'}
@@ -45,6 +45,10 @@ local deleted = {}
 for _, name in ipairs(stream_names) do
     if redis.call('SADD', streams, name) == 0 and redis.call('EXISTS', name) == 0 then
         deleted[#deleted + 1] = name
+        -- Only the relay can store a loss, and this append erases the evidence.
+        if owner == '' then
+            redis.call('SADD', unreported, name)
+        end
     end
 end
 

@@ -20,6 +20,7 @@ from cdc.sinks.redis import scripts
 from cdc.sinks.redis.chunk import Chunk, refusal_of
 from cdc.sinks.redis.connection import error_of
 from cdc.sinks.redis.keys import keys_of, state_key
+from cdc.sinks.redis.read_back import ReadBack
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -70,6 +71,7 @@ class Session:
         self._on_deleted = on_deleted
         self._owner = self._history = ""
         self._appended = b""
+        self._read_back: ReadBack | None = None
         self.receipt = self.durable = receipt
         self.trouble = ""
 
@@ -83,6 +85,8 @@ class Session:
         # so only trust a position that was stored under the same history name.
         if last_history == history.encode():
             self._appended = position
+        elif position:
+            self._read_back = ReadBack(self._connection, position)
         serial = int(count or 0)
         lost = self.receipt.lost_topics(serial)
         self.durable = self.receipt.rewound(serial)
@@ -104,10 +108,10 @@ class Session:
 
     async def encode(self, batch: EventBatch) -> Chunk:
         """Encode the events that are not appended yet."""
-        chunk, is_streamed = (
-            Chunk(self._connection, self._settings),
-            self.is_streamed(batch),
-        )
+        if self._read_back is not None and self._read_back.is_done:
+            self._read_back = None
+        chunk = Chunk(self._connection, self._settings, self._read_back)
+        is_streamed = self.is_streamed(batch)
         await chunk.fill(batch.events, self._appended if is_streamed else None)
         if chunk.refusal and not is_streamed:
             # Append nothing: this batch is not deduplicated, so a retry would append
@@ -150,7 +154,8 @@ class Session:
 
     async def _run(self, chunk: Chunk, before_send: Callable[[], None]) -> list[Any]:
         written, content = chunk.pack()
-        keys = [self._state, self._keys.streams, self._keys.tasks, *written]
+        own = self._keys
+        keys = [self._state, own.streams, own.tasks, own.deleted, *written]
         percent = self._settings.max_memory_percent
         while True:
             before_send()

@@ -25,11 +25,13 @@ class Trimming:
         self._connection = connection
         self._keep_ms = max(1, int(settings.keep_s * 1000)) if settings.trim else 0
         self._registry = keys.streams
+        self._unreported = keys.deleted
         self._cursor = b"0"
 
     async def step(self) -> list[str]:
         """Trim the next streams; return those of them that were deleted."""
-        ask, budget, deleted = self._connection.ask, 0, []
+        ask, budget = self._connection.ask, 0
+        deleted = await ask("SPOP", self._unreported, _STREAMS_PER_STEP)
         self._cursor, streams = await ask(
             "SSCAN", self._registry, self._cursor, "COUNT", _STREAMS_PER_STEP
         )
@@ -38,5 +40,5 @@ class Trimming:
                 *("EVAL", scripts.TRIM, 1 + len(streams), self._registry, *streams),
                 *(self._keep_ms, _ENTRIES_PER_CALL),
             )
-            deleted += [name.decode() for name in gone]
-        return deleted
+            deleted += gone
+        return [name.decode() for name in deleted]

@@ -76,8 +76,8 @@ async def shop_on(source_of):
     """``await shop_on("valkey", {"appendonly": "no"})``."""
     async with AsyncExitStack() as stack:
 
-        async def make(flavor="redis", settings=None):
-            source = await source_of("18", "pgoutput")
+        async def make(flavor="redis", settings=None, postgres=None):
+            source = await source_of("18", "pgoutput", server=postgres)
             await source.create_outbox()
             server = stack.enter_context(redis_server(flavor, settings))
             client = await stack.enter_async_context(Redis.from_url(server.url))

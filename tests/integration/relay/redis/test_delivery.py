@@ -55,6 +55,50 @@ async def test_kills_inside_a_transaction_duplicate_nothing(shop_on, flavor, sou
 
 
 @pytest.mark.parametrize(
+    ("source", "is_trimmed"),
+    [
+        ("slot", False),
+        pytest.param("slot", True, marks=slow),
+        pytest.param("polling", False, marks=slow),
+    ],
+)
+async def test_postgres_restart_duplicates_nothing_that_the_stream_has(
+    shop_on, private_postgres, source, is_trimmed
+):
+    postgres = private_postgres()
+    shop = await shop_on(postgres=postgres)
+    if source == "polling":
+        await shop.cdc("init", "--upgrade", "--yes")
+        await shop.cdc("switch", source)
+        shop.settings["CDC_SOURCE"] = source
+    # The missing replica keeps the position from being stored.
+    async with shop.relay(CDC_REDIS__MIN_REPLICAS="1") as relay:
+        await relay.streaming()
+        await shop.commit(30)
+        await shop.commit(2, about="customer")
+        await shop.commit(30)
+        await relay.shows(PUBLISHED, 62)
+    before = await shop.numbers()
+    if is_trimmed:
+        await shop.client.xtrim(shop.stream, 10, approximate=False)
+
+    await shop.source.disconnect()
+    await asyncio.to_thread(postgres.restart)
+    await shop.commit(1)
+    async with shop.relay():
+
+        async def has_last():
+            return 62 in await shop.numbers()
+
+        await eventually(has_last, 60)
+
+    # Resending only the trimmed events would leave each key with a stale value.
+    kept = before[-10:] if is_trimmed else []
+    assert await shop.numbers() == [*kept, *before, 62]
+    assert await shop.numbers("outbox.event.customer") == [30, 31]
+
+
+@pytest.mark.parametrize(
     ("flavor", "settings", "durability"),
     [
         ("redis", {}, "fsync"),
@@ -181,6 +225,22 @@ async def test_lost_events_are_reported_and_can_be_replayed(shop_on, fault):
     assert (await shop.ask("audit", code=7))["losses"]
     await shop.cdc("replay", "--since", "1970-01-01", "--yes")
     assert await shop.numbers() == [3, 4, 5, 6]
+
+
+async def test_replay_does_not_hide_a_deleted_stream_from_the_relay(shop):
+    async with shop.relay() as relay:
+        await relay.streaming()
+        await shop.commit(3)
+        await relay.shows(PUBLISHED, 3)
+        assert await relay.stop() == 0
+    await shop.client.delete(shop.stream)
+    one = await shop.source.value("SELECT min(id::text) FROM outbox")
+    await shop.cdc("replay", "--id", one, "--yes")
+
+    async with shop.relay() as relay:
+        status = await status_when(relay, reports_loss)
+
+    assert shop.stream in str(status["problems"])
 
 
 async def test_relay_pauses_before_maxmemory_and_resumes(shop):

@@ -43,6 +43,12 @@ async def test_unusable_server_is_refused_by_name(shop_on, flavor, settings, nam
         assert named in await shop.cdc("check", code=3)
 
 
+async def test_unknown_database_number_names_the_setting(shop):
+    url = shop.server.url.removesuffix("/0") + "/99"
+
+    assert "CDC_REDIS__URL" in await shop.cdc("check", code=3, CDC_REDIS__URL=url)
+
+
 @pytest.mark.slow
 async def test_policy_that_begins_to_evict_stops_the_relay(shop_on):
     shop = await shop_on("redis", {"maxmemory": "1gb"})
@@ -130,7 +136,10 @@ async def test_audit_and_trace_read_the_stream(shop):
         assert f"offset {entry_id.decode()}" in trace
         assert "billing" in trace
 
-        await client.xdel(stream, entry_id)
+        copy_id = await client.xadd(stream, fields)
+        assert f"offset {copy_id.decode()}" in await shop.cdc("audit", code=7)
+
+        await client.xdel(stream, entry_id, copy_id)
         # Until the horizon has passed its transaction, it counts as pending.
         report = await eventually(lambda: shop.ask("audit", code=7), 60)
         assert report["counts"]["missing"] == 1

@@ -1,0 +1,87 @@
+"""Finds resent events in their streams when positions alone prove nothing.
+
+After a restart, Postgres may be running on a restored disk, where a position can belong
+to another event. An event is then omitted only if its stream has that very event.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import TYPE_CHECKING, Final
+
+from cdc.outbox.event_position import POSITION
+from cdc.sinks.redis.entry import FIRST_COUNT, next_count, record_of
+
+if TYPE_CHECKING:
+    from cdc.outbox import Event
+    from cdc.sinks.reader import Record
+    from cdc.sinks.redis.connection import Connection
+
+_COMMITTED: Final = "cdc.committed"
+_MAX_ENTRIES: Final = 250_000
+"""Their digests take about 25 MB."""
+
+
+class ReadBack:
+    """Reads the end of each stream once, on demand.
+
+    Args:
+        last: the position of the last event that was appended in the earlier history.
+
+    Attributes:
+        is_done: the relay has passed that position.
+
+    """
+
+    def __init__(self, connection: Connection, last: bytes) -> None:
+        self._connection = connection
+        self._last = last
+        self._digests: dict[str, set[bytes]] = {}
+        self._budget = _MAX_ENTRIES
+        self.is_done = False
+
+    async def has(self, event: Event, position: bytes) -> bool:
+        """Return whether an event is in its stream. Call it in order of position."""
+        if position > self._last:
+            self.is_done = True
+            self._digests.clear()
+            return False
+        if event.topic not in self._digests:
+            self._digests[event.topic] = await self._read_back_to(event)
+        digests = self._digests[event.topic]
+        if _digest(event) in digests:
+            return True
+        # Its successors must be resent too, or a key would end with a stale value.
+        digests.clear()
+        return False
+
+    async def _read_back_to(self, event: Event) -> set[bytes]:
+        digests: set[bytes] = set()
+        position, committed = _place(event)
+        end, count = "+", FIRST_COUNT
+        # A key that cannot be read is left to the append, which reports it.
+        while self._budget > 0 and (
+            entries := await self._connection.ask_if_allowed(
+                "XREVRANGE", event.topic, end, "-", "COUNT", count
+            )
+        ):
+            for entry in entries:
+                record = record_of(*entry)
+                self._budget -= 1
+                digests.add(_digest(record))
+                at, committed_at = _place(record)
+                if at and at <= position and committed_at <= committed:
+                    return digests
+            end, count = f"({entries[-1][0].decode()}", next_count(entries, count)
+        return digests
+
+
+def _place(event: Event | Record) -> tuple[bytes, bytes]:
+    headers = dict(event.headers)
+    return headers.get(POSITION) or b"", headers.get(_COMMITTED) or b""
+
+
+def _digest(event: Event | Record) -> bytes:
+    event_id = dict(event.headers).get("id")
+    parts = *_place(event), event_id or b"", event.key or b"", event.value or b""
+    return hashlib.blake2b(b"\0".join(parts), digest_size=16).digest()
