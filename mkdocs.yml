@@ -1,6 +1,6 @@
 # Built by Zensical: make site
 site_name: walferry
-site_description: A transactional outbox relay from Postgres to Kafka or RabbitMQ
+site_description: A transactional outbox relay from Postgres to Kafka, RabbitMQ, Redis or HTTP
 site_dir: build/site
 exclude_docs: |
   *.py

@@ -27,8 +27,8 @@ from slots.redaction import print_exception, redacted
 
 app = program(
     "cdc",
-    "Publish committed outbox rows from Postgres to Kafka or RabbitMQ.\n\nSettings come"
-    " from CDC_ variables, .env and cdc.toml; `cdc config` shows them.",
+    "Publish committed outbox rows from Postgres to Kafka, RabbitMQ, Redis or HTTP.\n\n"
+    "Settings come from CDC_ variables, .env and cdc.toml; `cdc config` shows them.",
 )
 app.add_typer(run.commands)
 app.add_typer(diagnose.commands)
