@@ -254,3 +254,45 @@ class ResumeFilter:
         return SourceMismatch(
             message, cause=MismatchCause.ANCHOR, position=self._position
         )
+
+
+class UntilFilter(ResumeFilter):
+    """Passes the transactions that commit before an LSN, and no later one.
+
+    Filtering never ends (``is_open`` stays False). The slot therefore only advances to
+    published transactions, and the next session continues with the others.
+
+    Attributes:
+        is_reached: every transaction before ``until`` has been read.
+        last_commit: the commit LSN of the last transaction with events; 0 if there was
+            none.
+
+    """
+
+    def __init__(
+        self, position: Position, until: Lsn, *, start: Lsn, has_new_tables: bool
+    ) -> None:
+        self._until = until
+        self._commit_lsn = self.last_commit = ZERO
+        self.is_reached = False
+        super().__init__(
+            position,
+            start=start,
+            end_lsn=position.end_lsn,
+            has_new_tables=has_new_tables,
+        )
+
+    def begin(self, transaction: Begin) -> None:
+        """Note on which side of the cutoff a transaction commits."""
+        super().begin(transaction)
+        self._commit_lsn = transaction.commit_lsn
+
+    def is_already_published(self) -> bool:
+        """Return whether to omit a row: a duplicate, or one after the cutoff."""
+        if self.is_reached or super().is_already_published():
+            return True
+        self.last_commit = self._commit_lsn
+        return False
+
+    def _open(self, lsn: Lsn) -> None:
+        self.is_reached |= lsn >= self._until

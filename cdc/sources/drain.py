@@ -1,59 +1,21 @@
-"""Publishes the backlog up to a given point and then stops, for ``cdc switch``."""
+"""Publishes the backlog of a polling relay and then stops, for ``cdc switch``."""
 
 from __future__ import annotations
 
-import asyncio
-from abc import abstractmethod
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING
 
-from cdc.errors import EventRefused, Undelivered
+from cdc.errors import EventRefused
 from cdc.metrics import RelayMetrics
-from cdc.relay.attempt import Attempt
-from cdc.relay.lock import alongside
+from cdc.relay.draining import Draining
 from cdc.sources.polling.session import PollSession
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine
-
     from cdc.position import Position
     from cdc.relay.pump import Relay
     from cdc.sinks import Sink
     from cdc.sources.polling.lease import PollLease
     from cdc.sources.polling.poll import Poll
-
-STALL_LIMIT_S: Final = 60.0
-_CHECK_S: Final = 0.05
-
-
-class Draining(Attempt):
-    """A relay run that stops once :meth:`_is_done` is true, or the sink stalls."""
-
-    @abstractmethod
-    def _is_done(self, relay: Relay) -> bool:
-        """Return whether all events to drain are acknowledged and checkpointed."""
-
-    @property
-    def position(self) -> Position | None:
-        """The last stored position; None before the session has started."""
-        return None if self._relay is None else self._relay.position
-
-    async def _run_with_monitors(
-        self, relay: Relay, watching: Coroutine[Any, Any, None]
-    ) -> None:
-        async with alongside(self._stop_when_done(relay)):
-            await super()._run_with_monitors(relay, watching)
-
-    async def _stop_when_done(self, relay: Relay) -> None:
-        while not self._is_done(relay):
-            if self._metrics.oldest_unacknowledged_s() > STALL_LIMIT_S:
-                why = next(iter(self._sink.troubles), "the sink does not answer")
-                raise Undelivered(
-                    f"the backlog cannot be published: {why}",
-                    hint="nothing is lost; fix that, then run the command again",
-                )
-            await asyncio.sleep(_CHECK_S)
-        relay.stop(grace_s=self._config.grace_s)
 
 
 class _PollDrain(Draining, PollSession):

@@ -8,22 +8,18 @@ after it only cleanup remains.
 
 from __future__ import annotations
 
-import time
-from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from psycopg import sql
 
-from cdc.errors import CdcError, EventRefused, RequirementMissing
-from cdc.metrics import RelayMetrics
+from cdc.errors import CdcError, RequirementMissing
 from cdc.position import Position, first_position
 from cdc.position.record import Overlap
-from cdc.relay.leadership import LOCK_WAIT_S, STOP_ALL, RelayConfig, stored_position
+from cdc.relay.leadership import STOP_ALL, RelayConfig, stored_position
 from cdc.relay.ownership import name_taken, other_tables
-from cdc.relay_states import State
 from cdc.sources.cutoff import CutoffFilter
-from cdc.sources.drain import Draining, drain
+from cdc.sources.drain import drain
 from cdc.sources.polling import poll_table
 from cdc.sources.polling.lease import PollLease, locked
 from cdc.sources.polling.poll_table import PollTable
@@ -31,10 +27,10 @@ from cdc.sources.polling.requirements import has_slot
 from cdc.sources.polling.restored_rows import refuse_restored_rows
 from cdc.sources.polling.setup import NO_DELETES, prepare_tables
 from cdc.sources.polling.state import load_state, read_state
+from cdc.sources.slot.drain import SlotDrain
 from cdc.sources.slot.init import init
 from cdc.sources.slot.lease import Lease, slot_in_use
 from cdc.sources.slot.requirements import require
-from cdc.sources.slot.session import Session
 from cdc.table.catalog.history import read_server_state
 from cdc.table.catalog.open_transactions import await_open_transactions
 from cdc.table.catalog.tables import read_tables
@@ -45,7 +41,6 @@ from slots.postgres import SCAN_LIMIT_S, Connection, connect, statement_limit
 
 if TYPE_CHECKING:
     from cdc.outbox import TableName
-    from cdc.relay.pump import Relay
     from cdc.sinks import Sink
     from cdc.table.catalog.source_config import SourceInfo
 
@@ -69,7 +64,8 @@ async def to_polling(
             raise name_taken(slot, found)
         done = await prepare_tables(connection, polling)
         await refuse_restored_rows(connection, polling.source.tables)
-    session = _SlotDrain(slot, sink)
+    present = _CutoffAtLock()
+    session = SlotDrain(slot, sink, present)
     await session.drain()
     async with locked(polling, sink.positions) as (connection, lock):
         # The lock was released when the stream's connection closed, so check again.
@@ -84,7 +80,7 @@ async def to_polling(
             await _refuse_deleting_writers(connection, slot, stored)
         await await_open_transactions(connection)
         state = await read_state(connection, polling, None)
-        cut = session.present.filter.published
+        cut = present.filter.published
         await state.polls.clear()
         first = await state.polls.insert(
             replace(await state.present(), prev=cut, now=cut)
@@ -178,36 +174,11 @@ class _CutoffAtLock:
     def filter_for(
         self, lease: Lease, position: Position, info: SourceInfo
     ) -> CutoffFilter:
-        covered = (lease.position() or position).coverage.covered
-        has_new_tables = not {one.table for one in covered} >= {*info.tables.values()}
+        has_new_tables = lease.has_new_tables(position, info.tables.values())
         self.filter = CutoffFilter(
             position, self._cut, start=lease.start, has_new_tables=has_new_tables
         )
         return self.filter
-
-
-class _SlotDrain(Draining, Session):
-    """Streams up to the present, then stops."""
-
-    def __init__(self, config: RelayConfig, sink: Sink) -> None:
-        super().__init__(config, sink, RelayMetrics(), on_state=self._refuse_standby)
-        self._lock_deadline = 0.0
-        self.cutoff = self.present = _CutoffAtLock()
-
-    async def drain(self) -> None:
-        while True:
-            self._lock_deadline = time.monotonic() + LOCK_WAIT_S
-            with suppress(EventRefused):  # the next round parks or skips that event
-                return await self.run()
-
-    def _refuse_standby(self, state: State, reason: str) -> None:
-        is_waiting = state in (State.WAITING, State.STANDBY)
-        if is_waiting and time.monotonic() > self._lock_deadline:
-            raise SlotBusy(reason, hint=STOP_ALL)
-
-    def _is_done(self, relay: Relay) -> bool:
-        passed = self.present.filter
-        return passed.is_reached and relay.confirmed > passed.last_commit
 
 
 async def _cut(connection: Connection) -> Overlap:

@@ -278,6 +278,11 @@ class Lease(RelayState, LeaderLease):
         )
         return None if resume_filter.is_open else resume_filter
 
+    def has_new_tables(self, first: Position, tables: Collection[int]) -> bool:
+        """Return whether the stored position, or else ``first``, lacks a table."""
+        covered = (self.position() or first).coverage.covered
+        return not {one.table for one in covered}.issuperset(tables)
+
     def _verify(self, known: Position) -> None:
         try:
             verify(known, self.server)
