@@ -215,7 +215,9 @@ async def test_exactly_once_when_the_topic_is_recreated(
     await scene.ends_well()
 
 
-async def test_check_detects_a_duplicate(scene: Scene) -> None:
+async def test_exactly_once_check_of_these_tests_detects_a_duplicate(
+    scene: Scene,
+) -> None:
     """Otherwise the tests above would prove nothing."""
     await scene.killed_at(STORES, CDC_KAFKA__DELIVERY="at_least_once")
     with pytest.raises(LogFault, match="stands in the log twice"):

@@ -84,7 +84,9 @@ def check(source_of, plugin, outcome):
 @pytest.mark.parametrize(
     ("plugin", "outcome"), cases(("pgoutput", "deliver"), ("wal2json", "park"))
 )
-async def test_json_lines(check, outcome, tmp_path):
+async def test_memory_is_bounded_for_a_large_event_sent_to_json_lines(
+    check, outcome, tmp_path
+):
     """A file has no size limit, so an invalid topic causes the rejection."""
     settings = {"CDC_SINK": "jsonl", "CDC_JSONL__PATH": str(tmp_path / "events")}
     await check(settings, aggregate_type="order" if outcome == "deliver" else "no good")
@@ -92,7 +94,9 @@ async def test_json_lines(check, outcome, tmp_path):
 
 @pytest.mark.parametrize("outcome", ["deliver"])
 @pytest.mark.parametrize("plugin", ["pgoutput", "wal2json"])
-async def test_bytea_as_the_first_event_of_its_topic(check, tmp_path):
+async def test_memory_is_bounded_for_a_large_bytea_event_on_a_new_topic(
+    check, tmp_path
+):
     """Such a row is decoded in Python, as hex and then as bytes."""
     settings = {"CDC_SINK": "jsonl", "CDC_JSONL__PATH": str(tmp_path / "events")}
     await check(settings, aggregate_type="other", payload=BYTEA)
@@ -100,7 +104,9 @@ async def test_bytea_as_the_first_event_of_its_topic(check, tmp_path):
 
 @pytest.mark.kafka
 @pytest.mark.parametrize(("plugin", "outcome"), cases(("wal2json", "skip")))
-async def test_kafka(check, outcome, kafka, topics, topic):
+async def test_memory_is_bounded_for_a_large_event_sent_to_kafka(
+    check, outcome, kafka, topics, topic
+):
     await topics.create(topic, configs={"max.message.bytes": LIMIT})
     settings = {
         "CDC_KAFKA__BOOTSTRAP_SERVERS": kafka.bootstrap_servers,
@@ -116,7 +122,9 @@ async def test_kafka(check, outcome, kafka, topics, topic):
 @pytest.mark.parametrize(
     ("plugin", "outcome"), cases(("pgoutput", "deliver"), ("polling", "park"))
 )
-async def test_rabbitmq(check, outcome, rabbitmq, queues, topic):
+async def test_memory_is_bounded_for_a_large_event_sent_to_rabbitmq(
+    check, outcome, rabbitmq, queues, topic
+):
     await queues.create(topic, arguments={})
     settings = {
         "CDC_SINK": "rabbitmq",

@@ -84,7 +84,7 @@ async def test_paused_connection_is_not_considered_dead(
     ("seconds", "is_stopping", "ends"),
     [(4.0, True, False), (6.0, True, True), (20.0, False, False), (31.0, False, True)],
 )
-async def test_silence_elsewhere_ends_only_a_paused_stream(
+async def test_unresponsive_second_connection_ends_the_stream_only_while_paused(
     source_of: Callable[..., Awaitable[Source]],
     monkeypatch: pytest.MonkeyPatch,
     seconds: float,

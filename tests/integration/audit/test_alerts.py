@@ -8,7 +8,7 @@ from cdc.audit.report import Report
 from tests.integration.slots.test_alert_rules import run_promtool
 
 
-def test_findings_and_blind_spots_alert_at_once_and_a_stale_audit_after_a_day(tmp_path):
+def test_audit_problems_alert_at_once_and_a_stale_audit_after_a_day(tmp_path):
     report = Report(
         relay="shop",
         scope="",

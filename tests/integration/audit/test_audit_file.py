@@ -24,7 +24,9 @@ from tests.waiting import eventually
 pytestmark = pytest.mark.postgres
 
 
-async def test_each_planted_fault_is_listed_and_the_printed_replay_repairs(shop):
+async def test_each_injected_fault_is_listed_and_the_printed_replay_restores_events(
+    shop,
+):
     ids = await insert(shop.source, 8)
     await deliver(shop)
     assert (await ask(shop, "audit"))["result"] == "clean"
@@ -75,7 +77,9 @@ async def test_many_missing_events_with_awkward_ids_are_replayed_exactly(
     assert sorted(shop.ids()) == sorted(ids + awkward)
 
 
-async def test_explained_absences_are_counted_and_do_not_read_as_clean(shop):
+async def test_undelivered_and_unchecked_rows_are_counted_and_the_audit_is_incomplete(
+    shop,
+):
     source = shop.source
     await source.insert_event("not a topic", "skipped")
     await deliver(shop, CDC_ON_REFUSED="skip")
@@ -120,7 +124,7 @@ async def test_rows_from_before_the_relay_and_skewed_clocks_raise_no_alarm(shop)
 
 
 @pytest.mark.parametrize("tracks_commits", ["off", "on"])
-async def test_earlier_row_in_a_table_without_times_hides_no_later_loss(
+async def test_old_row_in_a_table_without_timestamps_hides_no_later_loss(
     private_postgres, source_of, tmp_path, tracks_commits
 ):
     settings = {"track_commit_timestamp": tracks_commits}

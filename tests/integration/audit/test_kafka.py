@@ -67,7 +67,7 @@ async def shop(stopped):
         yield stopped
 
 
-async def test_each_planted_fault_is_found_behind_a_foreign_open_transaction(
+async def test_each_injected_fault_is_found_despite_another_producers_open_transaction(
     shop, topic, topics
 ):
     ids = await insert(shop.source, 6)

@@ -18,7 +18,7 @@ from tests.servers.pgbouncer import pgbouncer
 pytestmark = pytest.mark.postgres
 
 
-async def test_status_audit_and_trace_through_pgbouncer(source_of, tmp_path):
+async def test_status_audit_and_trace_work_through_pgbouncer(source_of, tmp_path):
     shop = FileRelay(source=await source_of("15"), path=tmp_path / "events")
     async with pgbouncer(shop.source.dsn) as dsn:
         polling = {"CDC_SOURCE": "polling", "CDC_POSTGRES__DSN": dsn}

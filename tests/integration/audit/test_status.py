@@ -79,7 +79,7 @@ async def test_healthy_status_shortens_a_resolved_error(shop):
     assert "not a topic" not in out
 
 
-async def test_trace_of_a_pending_event_shows_the_problems_of_the_status(shop):
+async def test_trace_of_a_pending_event_shows_the_same_problems_as_status(shop):
     await shop.run_once()
     (event,) = await insert(shop.source, 1)
 
@@ -119,7 +119,7 @@ async def test_stop_during_an_authentication_failure_is_recorded(shop):
     assert shop.position().stored_at_ms == stored_at_ms
 
 
-async def test_lost_slot_is_named_although_no_relay_saw_it(shop):
+async def test_status_reports_a_slot_lost_while_no_relay_was_running(shop):
     await shop.run_once()
     await shop.source.drop_slot()
 

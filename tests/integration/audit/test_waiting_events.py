@@ -33,7 +33,7 @@ async def copies(source):
 
 
 @pytest.mark.parametrize(("major", "plugin"), [("18", "pgoutput"), ("15", "wal2json")])
-async def test_age_is_zero_until_an_event_is_committed(
+async def test_oldest_event_age_is_zero_until_an_event_is_committed(
     source_of, tmp_path, without_broker, major, plugin
 ):
     shop = FileRelay(source=await source_of(major, plugin), path=tmp_path / "events")
@@ -63,7 +63,9 @@ async def test_age_is_zero_until_an_event_is_committed(
     assert await shop.slot_at() == slot_at
 
 
-async def test_age_includes_the_time_before_the_start(shop, without_broker):
+async def test_oldest_event_age_includes_the_time_before_the_relay_started(
+    shop, without_broker
+):
     await insert(shop.source, 1)
     after_s = time.time()
 

@@ -85,7 +85,9 @@ async def shop(source_of, kafka, topics, topic):
 
 
 @pytest.mark.parametrize("columns", ["txid", "legacy"])
-async def test_gap_does_not_overwrite_a_later_resnapshot(shop, columns):
+async def test_replay_of_missed_rows_does_not_overwrite_a_later_resnapshot(
+    shop, columns
+):
     if columns == "legacy":
         await shop.source.execute("ALTER TABLE outbox DROP txid, DROP seq")
     await shop.source.drop_slot()
@@ -115,7 +117,7 @@ async def test_updated_row_without_txid_does_not_hide_a_newer_one(shop):
     assert await shop.values("k") == [old, newest]
 
 
-async def test_rows_before_since_overwrite_only_what_committed_before_them(shop):
+async def test_replay_of_rows_before_since_overwrites_only_earlier_commits(shop):
     await shop.source.drop_slot()
     await shop.insert("k")
     insert = "INSERT INTO outbox VALUES (DEFAULT, %s, %s, 't') RETURNING id::text"
@@ -134,7 +136,7 @@ async def test_rows_before_since_overwrite_only_what_committed_before_them(shop)
     assert await shop.values("slow") == [first, last]
 
 
-async def test_gap_does_not_overwrite_what_was_streamed_before_a_switch(shop):
+async def test_replay_does_not_overwrite_events_streamed_before_a_source_switch(shop):
     await shop.skip("k")
     (newest,) = await shop.stream("k")
     await shop.prune(newest)
@@ -173,7 +175,9 @@ async def test_resnapshot_does_not_resend_an_updated_row_that_was_compacted(shop
 
 
 @pytest.mark.parametrize("source", ["polling", "slot without seq"])
-async def test_lost_parking_store_does_not_overwrite_unconfirmed_events(shop, source):
+async def test_replay_after_losing_the_parking_store_overwrites_no_unconfirmed_event(
+    shop, source
+):
     shop.overrides |= {"CDC_ON_REFUSED": "park", "CDC_KAFKA__CREATE_TOPICS": "false"}
     if source == "polling":
         await shop.run("switch polling --yes")

@@ -76,7 +76,9 @@ async def test_records_are_the_same_on_every_path(source, kafka, topics, topic):
     assert await published() == sorted(expected * 2)
 
 
-async def test_detected_headers_never_stop_the_relay(source_of, kafka, topics, topic):
+async def test_autodetected_headers_column_never_stops_the_relay(
+    source_of, kafka, topics, topic
+):
     source = await source_of("18", "pgoutput")
     await topics.create(topic, configs={"max.message.bytes": "10000"})
     await source.create_outbox(TABLE)

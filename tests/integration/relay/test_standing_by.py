@@ -141,7 +141,9 @@ async def test_standby_exits_at_the_wait_limit(shop: FileRelay) -> None:
         assert await leader.stop() == 0
 
 
-async def test_relay_that_could_not_lead_is_not_a_standby(shop: FileRelay) -> None:
+async def test_misconfigured_relay_does_not_report_itself_as_a_ready_standby(
+    shop: FileRelay,
+) -> None:
     """Otherwise a rolling update would replace working relays with broken ones."""
     async with shop.process() as leader:
         await leader.streaming()

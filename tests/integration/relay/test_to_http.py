@@ -129,7 +129,7 @@ async def test_rejections_cause_no_reconnect_and_no_duplicate(shop, receiver):
     assert len([one for one in relay.log if one.get("state") == "streaming"]) == 1
 
 
-async def test_receiver_that_rejects_everything_has_nothing_parked(shop, receiver):
+async def test_nothing_is_parked_if_the_receiver_rejects_everything(shop, receiver):
     shop.responds(lambda _: 400)
     await shop.commit(200, keys=100)
     async with shop.relay(CDC_ON_REFUSED="park") as relay:
@@ -160,7 +160,9 @@ async def test_two_stuck_keys_do_not_fill_a_small_window(shop, receiver):
     assert len(receiver.ids) == 1500
 
 
-async def test_sigterm_in_a_backlog_is_clean_and_repeats_little(shop, receiver):
+async def test_sigterm_during_a_backlog_exits_cleanly_with_few_duplicates(
+    shop, receiver
+):
     is_open = asyncio.Event()
 
     async def held(_seen):

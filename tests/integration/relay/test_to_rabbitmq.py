@@ -261,7 +261,7 @@ async def test_stream_gets_each_row_once(
             await relay.kill()
 
 
-async def test_a_wrong_password_ends_the_start_and_is_not_shown(
+async def test_wrong_password_fails_startup_and_is_not_shown(
     rabbitmq: LocalRabbitmq, source_of: Callable[..., Awaitable[Source]]
 ) -> None:
     source = await source_of()

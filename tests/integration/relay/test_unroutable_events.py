@@ -14,7 +14,7 @@ SELECT CASE WHEN mod(n, 20) < 2 THEN 'shop.order' ELSE 'shop.customer' END, '1',
   FROM generate_series(0, 1999) n"""
 
 
-async def test_backlog_of_many_windows_passes_an_unroutable_aggregate(
+async def test_unroutable_aggregate_does_not_block_a_backlog_larger_than_the_window(
     rabbitmq, queues, source_of, topic
 ):
     """Every batch has a waiting event, and both aggregate types use the key 1."""

@@ -63,7 +63,7 @@ async def test_second_service_is_refused_and_gets_its_own_names(relay_of, kind):
     assert waiting in first.ids()
 
 
-async def test_second_service_with_its_own_store_leaves_a_stopped_relays_slot(relay_of):
+async def test_init_of_a_second_service_refuses_to_take_a_stopped_relays_slot(relay_of):
     first = await relay_of(FileRelay)
     await first.run_once(1)
     waiting = await insert(first)
@@ -91,7 +91,7 @@ async def test_relay_moves_to_another_table_by_listing_both(relay_of):
     assert relay.ids() == ids
 
 
-async def test_replaced_table_keeps_the_events_in_the_slot(relay_of):
+async def test_no_event_is_lost_when_the_outbox_table_is_replaced(relay_of):
     relay = await relay_of(FileRelay)
     ids = [*await relay.run_once(1), await insert(relay)]
     await relay.source.execute(REPLACE)
@@ -193,7 +193,7 @@ async def test_init_advances_a_slot_that_predates_the_publication(source_of, tmp
     assert [await insert(relay), *await relay.run_once(1)] == relay.ids()
 
 
-async def test_automatic_resnapshot_needs_proof_after_a_restart(
+async def test_automatic_resnapshot_is_refused_if_a_restart_could_be_a_restore(
     relay_of, private_postgres
 ):
     server = private_postgres("15")
@@ -213,7 +213,7 @@ async def test_automatic_resnapshot_needs_proof_after_a_restart(
 
 
 @pytest.mark.kafka
-async def test_copy_cannot_take_the_position_of_a_running_relay(
+async def test_database_copy_cannot_take_the_position_of_a_running_relay(
     source_of, kafka, topic, tmp_path
 ):
     to_kafka = {

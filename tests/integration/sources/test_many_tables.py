@@ -111,7 +111,9 @@ async def test_catalog_queries_read_few_rows_per_table(source_of, version):
     assert for_one.total() < len(tables) / 2, for_one
 
 
-async def test_polling_looks_for_a_transaction_only_in_its_tables(source_of, tmp_path):
+async def test_polling_scans_only_the_tables_that_a_transaction_wrote_to(
+    source_of, tmp_path
+):
     source, tables = await source_of("18"), tenants(70)
     relay = polling_relay(source=source, path=tmp_path / "events")
     listed = {"CDC_OUTBOX__TABLES": ",".join(map(str, tables))}

@@ -53,7 +53,7 @@ async def test_second_service_cannot_take_or_drop_the_slot(relay_of, plugin):
     assert [*ids, *await first.run_once(1)] == first.ids()
 
 
-async def test_lost_position_store_keeps_its_slot_or_adopts_it(relay_of):
+async def test_relay_that_lost_its_stored_position_resumes_from_its_slot(relay_of):
     relay = await relay_of(plugin="wal2json")
     await relay.run_once(1)
     relay.sidecar.unlink()
@@ -70,7 +70,7 @@ async def test_lost_position_store_keeps_its_slot_or_adopts_it(relay_of):
     assert waiting in relay.ids()
 
 
-async def test_unread_slot_is_taken_despite_a_similar_table(source_of, tmp_path):
+async def test_unread_slot_is_used_despite_a_similar_table(source_of, tmp_path):
     source = await source_of("15", "wal2json")
     await source.execute(f"{OUTBOX}; {CREATE_BILLING}")
     await source.create_slot()
@@ -84,7 +84,7 @@ async def test_unread_slot_is_taken_despite_a_similar_table(source_of, tmp_path)
     ("kind", "plugin"),
     [(FileRelay, "pgoutput"), (FileRelay, "wal2json"), (polling_relay, "pgoutput")],
 )
-async def test_drained_relay_moves_to_another_table(relay_of, kind, plugin):
+async def test_caught_up_relay_can_move_to_another_table(relay_of, kind, plugin):
     relay = await relay_of(kind, plugin)
     ids = await relay.run_once(1)
 
@@ -122,7 +122,7 @@ async def test_waiting_events_of_the_old_table_are_skipped_by_adopt(relay_of, ki
 
 
 @pytest.mark.parametrize("plugin", ["pgoutput", "wal2json"])
-async def test_prune_waits_for_a_slot_of_any_name(relay_of, plugin):
+async def test_prune_keeps_rows_that_another_slot_has_not_consumed(relay_of, plugin):
     relay = await relay_of(plugin=plugin)
     other = f"{relay.source.slot}_other"
     await relay.source.execute("CREATE PUBLICATION unlike FOR TABLE outbox")

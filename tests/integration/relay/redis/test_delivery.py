@@ -110,7 +110,9 @@ async def test_postgres_restart_duplicates_nothing_that_the_stream_has(
         pytest.param("valkey", {"appendfsync": "always"}, "fsync", marks=slow),
     ],
 )
-async def test_status_names_the_durability(shop_on, flavor, settings, durability):
+async def test_status_reports_the_durability_level(
+    shop_on, flavor, settings, durability
+):
     shop = await shop_on(flavor, settings)
     if flavor == "debian" and (await shop.client.info())["redis_version"] > "7.1":
         durability = "fsync"
@@ -258,7 +260,7 @@ async def test_relay_pauses_before_maxmemory_and_resumes(shop):
     await shop.has_each_once()
 
 
-async def test_key_of_another_type_stops_the_batch_without_duplicates(shop):
+async def test_redis_key_of_the_wrong_type_stops_the_batch_without_duplicates(shop):
     await shop.client.set("outbox.event.taken", "text")
     await shop.commit(3)
     await shop.commit(1, about="taken")
@@ -304,7 +306,9 @@ async def test_parked_events_are_appended_by_a_retry(shop):
 
 
 @slow
-async def test_relays_with_one_name_on_two_servers_share_a_redis(shop, source_of):
+async def test_same_named_relays_on_two_postgres_servers_can_share_one_redis(
+    shop, source_of
+):
     other = await source_of("15", "pgoutput")
     await other.create_outbox()
     theirs = {

@@ -27,7 +27,7 @@ async def becomes(source, query, expected, deadline_s=30):
     await eventually(matches, deadline_s, what=f"{query} gives {expected}")
 
 
-async def test_open_transaction_delays_nothing_and_arrives_whole(relay):
+async def test_open_transaction_delays_no_other_event_and_arrives_complete(relay):
     source = relay.source
     async with relay.process() as process, await connect(source.dsn) as slow:
         await process.streaming()
@@ -48,7 +48,7 @@ async def test_open_transaction_delays_nothing_and_arrives_whole(relay):
     assert relay.positions_increase()
 
 
-async def test_transactions_of_one_poll_follow_their_last_insert(relay):
+async def test_transactions_of_one_poll_are_ordered_by_their_last_insert(relay):
     async with await connect(relay.source.dsn) as other, other.transaction():
         second = await insert(other)
         first = await relay.source.insert_event()
@@ -247,7 +247,7 @@ async def test_migrations_and_a_new_table_lose_nothing(relay):
     assert relay.headers("added")[0] == "yes"
 
 
-async def test_rejected_row_stops_until_it_is_parked(relay):
+async def test_rejected_row_stops_the_relay_until_it_is_parked(relay):
     before = await relay.source.insert_event()
     bad = await relay.source.insert_event(key="bad", headers=["not an object"])
     strict = {"CDC_OUTBOX__COLUMNS__HEADERS": "headers"}

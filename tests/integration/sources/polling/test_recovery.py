@@ -113,7 +113,7 @@ async def test_restored_dump_publishes_exactly_the_unpublished_rows(
     assert relay.positions_increase()
 
 
-async def test_row_deleted_from_an_unfinished_poll_is_a_named_stop(relay):
+async def test_row_deleted_from_an_unfinished_poll_stops_the_relay_with_a_remedy(relay):
     source = relay.source
     bad = await source.insert_event(headers=["not an object"])
     ids = await insert(await source.open(), 2)
@@ -175,7 +175,7 @@ async def test_deleting_a_stuck_row_duplicates_no_later_poll(
     assert [dict(record.headers)["id"].decode() for record in records] == ids
 
 
-async def test_changed_name_points_to_the_relay_that_has_the_backlog(relay):
+async def test_error_after_a_name_change_names_the_relay_that_has_the_backlog(relay):
     await relay.source.insert_event()
 
     _, remedy = await relay.stops(3, CDC_NAME="renamed")

@@ -23,7 +23,7 @@ SELECT virtualtransaction FROM pg_locks WHERE NOT granted AND relation = %s::reg
 """
 
 
-async def test_lock_is_held_across_transactions_and_pooler_pause_completes(relay):
+async def test_leader_keeps_its_lock_without_blocking_a_pgbouncer_pause(relay):
     source = relay.source
     async with (
         pgbouncer(source.dsn) as dsn,
@@ -54,7 +54,7 @@ async def test_lock_is_held_across_transactions_and_pooler_pause_completes(relay
 
 
 @pytest.mark.parametrize("table", ["outbox", "pg_catalog.pg_sequence"])
-async def test_no_transaction_outwaits_a_locked_table(relay, table):
+async def test_transactions_waiting_for_a_locked_table_time_out(relay, table):
     """A starting relay reads ``pg_sequence`` through the client library."""
     source = relay.source
 

@@ -67,7 +67,7 @@ async def test_rows_before_init_are_reported_and_not_published(shop):
     assert "table public.tenant is new" in warning
 
 
-async def test_table_that_returns_without_init_is_reported(shop):
+async def test_table_readded_without_init_is_reported(shop):
     await shop.cdc("init", **BOTH)
     await shop.run_once(**BOTH)
     passed = await insert(shop)

@@ -135,12 +135,12 @@ async def test_invalid_lsn_is_refused(shop: FileRelay) -> None:
     assert "copy the LSN from the relay's error message" in err
 
 
-async def test_nothing_is_adopted_without_a_mismatch(shop: FileRelay) -> None:
+async def test_adopt_is_refused_if_slot_and_position_agree(shop: FileRelay) -> None:
     err = await refused(shop)
     assert f"agree ({shop.position().end_lsn}): nothing to adopt" in err
 
 
-async def test_a_gap_on_the_same_history_begins_no_epoch(shop: FileRelay) -> None:
+async def test_adopt_after_a_dropped_slot_requires_accept_gap(shop: FileRelay) -> None:
     """Without the option, it reports the problem and the command to run."""
     await shop.source.drop_slot()
     err = await refused(shop)
@@ -159,7 +159,7 @@ async def test_a_relay_without_a_position_has_nothing_to_adopt(
     assert not shop.sidecar.exists()
 
 
-async def test_a_running_relay_is_left_alone(shop: FileRelay) -> None:
+async def test_adopt_is_refused_while_the_relay_is_running(shop: FileRelay) -> None:
     """It holds the lock; the command names the process."""
     async with shop.process() as relay:
         await relay.streaming()
@@ -190,7 +190,7 @@ async def elsewhere(
     return FileRelay(source=source, path=shop.path)
 
 
-async def test_another_cluster_under_the_same_name_begins_an_epoch(
+async def test_adopting_another_cluster_starts_a_new_epoch(
     shop: FileRelay, elsewhere: FileRelay
 ) -> None:
     """Nothing is published before adoption; afterwards positions keep increasing."""

@@ -137,7 +137,7 @@ async def test_restored_volume_with_few_writes_publishes_nothing(
         assert f"before {stored} (the relay's position): it was restored" in stderr
 
 
-async def test_events_where_our_history_had_none_are_a_mismatch(
+async def test_restored_copy_with_extra_events_before_the_position_is_refused(
     shop: FileRelay,
 ) -> None:
     """The last event is the same, but only the copy has events after it."""
@@ -194,7 +194,7 @@ async def test_restored_backup_is_not_an_ordinary_slot_loss(
         assert await there.source.slot_row() is None
 
 
-async def test_a_gap_is_not_accepted_on_a_restored_backup(shop: FileRelay) -> None:
+async def test_accept_gap_is_refused_on_a_restored_backup(shop: FileRelay) -> None:
     """A gap presumes the same history; here the stored horizon is meaningless."""
     backup = base_backup(shop.source.server)
     await shop.run_once(4)
@@ -242,7 +242,7 @@ async def restarted(shop: FileRelay) -> None:
     assert await shop.slot_at() < shop.position().end_lsn
 
 
-async def test_removed_table_is_no_mismatch(
+async def test_removing_an_outbox_table_passes_the_history_check(
     forgetful: FileRelay,
 ) -> None:
     """Delivered events are not resent, and later ones are not omitted."""
@@ -263,7 +263,7 @@ async def test_removed_table_is_no_mismatch(
     assert forgetful.position().recovery.doubt == ""
 
 
-async def test_added_table_is_no_mismatch(
+async def test_adding_an_outbox_table_passes_the_history_check(
     forgetful: FileRelay,
 ) -> None:
     """It has rows where the relay's history had no events."""

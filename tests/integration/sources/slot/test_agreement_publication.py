@@ -89,7 +89,7 @@ async def gap_accepted(shop: FileRelay) -> None:
         "row filter set and removed",
     ],
 )
-async def test_a_gap_in_the_publication_is_noticed_at_the_next_start(
+async def test_temporary_removal_from_the_publication_is_detected_at_the_next_start(
     shop: FileRelay, gap: str
 ) -> None:
     """Nothing is published, not even later rows, until an operator decides."""
@@ -199,7 +199,7 @@ async def test_rows_missed_before_the_first_start_are_recovered(
     assert [event["key"] for event in shop.events()] == ["between"]
 
 
-async def test_a_slot_that_is_younger_than_its_publication_lacks_nothing(
+async def test_slot_created_after_its_publication_gives_no_missing_rows_warning(
     shop: FileRelay,
 ) -> None:
     await shop.source.drop_slot()
@@ -214,7 +214,7 @@ async def test_a_slot_that_is_younger_than_its_publication_lacks_nothing(
 
 
 @pytest.mark.parametrize("gap", GAPS)
-async def test_running_relay_publishes_nothing_after_a_gap(
+async def test_running_relay_publishes_nothing_after_its_table_left_the_publication(
     shop: FileRelay, gap: str
 ) -> None:
     """Events from before the gap may still arrive.
@@ -243,7 +243,7 @@ async def test_running_relay_publishes_nothing_after_a_gap(
     assert "removed and added again" in await shop.refuses()
 
 
-async def test_a_gap_that_lies_inside_one_transaction_is_noticed_too(
+async def test_table_removed_and_readded_in_one_transaction_is_detected(
     shop: FileRelay,
 ) -> None:
     async with shop.process(with_http=False, CDC_STATUS_INTERVAL_S="10") as relay:
@@ -271,7 +271,7 @@ async def test_a_gap_that_lies_inside_one_transaction_is_noticed_too(
     assert code == 0, err
 
 
-async def test_running_relay_detects_a_gap_without_later_events(
+async def test_running_relay_detects_a_publication_change_without_later_events(
     shop: FileRelay,
 ) -> None:
     """The stream shows nothing; the periodic catalog check finds it."""
@@ -320,7 +320,7 @@ async def test_rows_committed_outside_the_publication_are_recovered(
     await on_18.run_once(1)
 
 
-async def test_unlogged_period_is_a_gap_but_a_rewrite_is_not(
+async def test_unlogged_period_is_reported_as_a_loss_but_a_rewrite_is_not(
     on_18: FileRelay,
 ) -> None:
     """The server refuses SET UNLOGGED only where the publication lists the table."""
@@ -381,7 +381,7 @@ async def test_printed_remedy_recovers_rows_of_an_unlogged_partition(
 @pytest.mark.parametrize(
     "gap", ["table taken out and put back", "publication made again"]
 )
-async def test_a_start_in_the_middle_of_a_gap_does_not_hide_it(
+async def test_start_while_the_table_is_unpublished_does_not_hide_the_loss(
     shop: FileRelay, gap: str
 ) -> None:
     """Every attempt is refused, and none stores the broken state as the baseline."""
@@ -455,7 +455,7 @@ async def test_harmless_change_raises_no_alarm_while_running(
     assert len(shop.ids()) == len(set(shop.ids()))
 
 
-async def test_table_may_move_to_a_schema_entry_without_an_alarm(
+async def test_publishing_a_table_through_its_schema_instead_raises_no_alarm(
     on_18: FileRelay,
 ) -> None:
     """The relay saw both entries at once, so the table was never outside."""
@@ -516,7 +516,7 @@ async def test_harmless_change_raises_no_alarm_at_the_next_start(
         assert await relay.stop() == 0
 
 
-async def test_a_second_outbox_table_is_no_alarm(shop: FileRelay) -> None:
+async def test_second_outbox_table_raises_no_alarm(shop: FileRelay) -> None:
     """`cdc init` creates it, and the relay publishes it from the next start on."""
     first = await shop.run_once()
     both = {"CDC_OUTBOX__TABLES": "public.outbox,public.returns"}

@@ -95,7 +95,7 @@ def now_ms() -> float:
     return time.time() * 1000
 
 
-async def test_rows_older_than_the_last_sample_prove_the_horizon(
+async def test_rows_older_than_the_last_xid_sample_pass_the_history_check(
     case_of: Callable[..., Awaitable[Case]],
 ) -> None:
     case = await case_of()
@@ -104,7 +104,7 @@ async def test_rows_older_than_the_last_sample_prove_the_horizon(
     assert await case.judged() == (case.position, "")
 
 
-async def test_row_newer_than_the_last_sample_reveals_another_history(
+async def test_row_newer_than_the_last_xid_sample_reveals_diverged_history(
     case_of: Callable[..., Awaitable[Case]],
 ) -> None:
     """On our history, all transactions below the horizon had ended by then."""
@@ -138,7 +138,7 @@ async def test_immediate_restore_is_detected(
         "created_at timestamptz DEFAULT '-infinity'",
     ],
 )
-async def test_row_without_a_time_proves_nothing(
+async def test_row_without_a_timestamp_cannot_verify_the_history(
     case_of: Callable[..., Awaitable[Case]], column: str
 ) -> None:
     case = await case_of(column)
@@ -151,7 +151,7 @@ async def test_row_without_a_time_proves_nothing(
     assert await case.judged(started_us=THIS_PROCESS) == (case.position, "")
 
 
-async def test_last_event_row_proves_the_history_up_to_it(
+async def test_row_of_the_last_event_verifies_the_history_up_to_that_event(
     case_of: Callable[..., Awaitable[Case]],
 ) -> None:
     """The histories may diverge after that event, so a later horizon is not used."""
@@ -168,7 +168,7 @@ async def test_last_event_row_proves_the_history_up_to_it(
     assert [one.lsn for one in position.coverage.samples] == [Lsn(100)]
 
 
-async def test_numeric_id_proves_nothing(
+async def test_row_with_a_numeric_id_cannot_verify_the_history(
     case_of: Callable[..., Awaitable[Case]],
 ) -> None:
     case = await case_of("made_at timestamptz")
@@ -179,7 +179,7 @@ async def test_numeric_id_proves_nothing(
     assert "cannot verify that" in (await case.judged())[1]
 
 
-async def test_horizon_holds_without_older_rows(
+async def test_history_check_passes_if_there_are_no_older_rows(
     case_of: Callable[..., Awaitable[Case]],
 ) -> None:
     case = await case_of("made_at timestamptz")

@@ -13,7 +13,7 @@ from tests.waiting import eventually
 pytestmark = pytest.mark.postgres
 
 
-async def test_progress_between_the_reads_is_not_a_moved_slot(
+async def test_progress_during_inspection_is_not_mistaken_for_an_advanced_slot(
     source_of, tmp_path, monkeypatch
 ):
     source = await source_of("18")

@@ -195,7 +195,7 @@ async def _told(target: Target) -> list[bool]:
     return listener.told
 
 
-async def test_no_sample_is_taken_from_another_server(
+async def test_xids_are_not_sampled_from_a_different_server(
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
     """A new connection may lead to a promoted standby, which has other transactions."""

@@ -70,7 +70,7 @@ async def test_rename_before_the_first_start_is_reported(shop):
     assert "(was public.outbox)" in warning["reason"]
 
 
-async def test_other_migrations_are_no_rename(shop):
+async def test_other_migrations_are_not_mistaken_for_a_rename(shop):
     before = await shop.run_once()
     for statement in (
         "GRANT SELECT ON outbox TO PUBLIC",

@@ -143,7 +143,7 @@ async def test_crashed_resnapshot_is_resumed(outbox: Source) -> None:
     assert sorted(counts) == sorted(await ids(outbox))
 
 
-async def test_foreign_new_slot_is_not_dropped_without_confirmation(
+async def test_slot_recreated_by_someone_else_is_not_dropped_without_confirmation(
     outbox: Source,
 ) -> None:
     """It has never been read, but its owner still needs its WAL."""
@@ -298,7 +298,7 @@ async def grown(source: Source, size: int) -> bool:
 
 
 @pytest.mark.parametrize("version", ["15", "18"])
-async def test_overlap_is_dropped_if_no_snapshot_can_be_exported(
+async def test_stream_duplicates_are_dropped_if_no_snapshot_can_be_exported(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
     version: str,
@@ -347,7 +347,7 @@ async def test_overlap_is_dropped_if_no_snapshot_can_be_exported(
     assert sorted(event.event_id for event in sink.events) == sorted(await ids(source))
 
 
-async def test_publication_gap_during_publishing_is_detected(
+async def test_publication_change_during_a_resnapshot_is_detected(
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
     """Publishing may take hours, and the new slot lacks the omitted rows."""
@@ -380,7 +380,7 @@ async def test_publication_gap_during_publishing_is_detected(
     assert sorted(event.event_id for event in sink.events) == sorted(await ids(outbox))
 
 
-async def test_id_shared_by_two_tables_proves_nothing(
+async def test_row_is_published_even_if_another_table_had_the_same_id(
     source: Source,
 ) -> None:
     """The missing row has the same id as a published row of another table."""

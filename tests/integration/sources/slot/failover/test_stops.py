@@ -46,7 +46,7 @@ async def test_a_promoted_standby_without_the_slot_stops_the_relay(
     assert (position.identity.timeline, position.epoch) == (2, 0)
 
 
-async def test_resnapshot_uses_the_horizon_of_the_shared_history(
+async def test_resnapshot_ignores_xids_that_were_lost_with_the_old_primary(
     pair_of: Callable[..., Awaitable[StandbyPair]],
 ) -> None:
     """The new primary reuses the xids that were lost with the old one.
