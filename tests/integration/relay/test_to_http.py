@@ -4,6 +4,7 @@ import asyncio
 import json
 import re
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from pathlib import Path
 
 import httpx
@@ -13,7 +14,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from sqlalchemy import URL
 
 from cdc.testing.contract import Destination, SinkContract
-from tests.relays.process import RelayProcess, cdc, environment
+from tests.relays.harness import Relay
 from tests.servers.receiver import Receiver
 from tests.unit.cdc.sinks.http.test_request import NEW
 from tests.waiting import eventually
@@ -63,16 +64,12 @@ class TestContract(SinkContract):
         )
 
 
-class Shop:
-    def __init__(self, source, receiver):
-        self.source = source
-        self.receiver = receiver
-        self.settings = environment(
-            source, CDC_SINK="http", CDC_HTTP_SINK__URL=f"{receiver.url}/events"
-        )
+@dataclass(kw_only=True)
+class Shop(Relay):
+    receiver: Receiver
 
-    def relay(self, **settings):
-        return RelayProcess(self.settings | settings)
+    def sink_settings(self):
+        return {"CDC_SINK": "http", "CDC_HTTP_SINK__URL": f"{self.receiver.url}/events"}
 
     async def commit(self, count, keys, padding=0):
         """Commit ten events per transaction; event n has payload n and key n % keys."""
@@ -101,7 +98,7 @@ class Shop:
 async def shop(source_of, receiver):
     source = await source_of("18", "pgoutput")
     await source.create_outbox()
-    return Shop(source, receiver)
+    return Shop(source=source, receiver=receiver)
 
 
 def logged(relay, name):
@@ -110,7 +107,7 @@ def logged(relay, name):
 
 async def test_rejections_cause_no_reconnect_and_no_duplicate(shop, receiver):
     shop.responds(lambda n: 422 if n % 50 == 7 and n < 1000 else 200)
-    async with shop.relay(CDC_ON_REFUSED="park") as relay:
+    async with shop.process(CDC_ON_REFUSED="park") as relay:
         await relay.streaming()
         await shop.commit(2000, keys=1000)
         await relay.shows("walferry_parked_events", 40)
@@ -118,7 +115,7 @@ async def test_rejections_cause_no_reconnect_and_no_duplicate(shop, receiver):
         assert len(receiver.ids) == 1960
 
         shop.responds(lambda _: 200)
-        code, _, err = await cdc("parked", "retry", "--all", settings=shop.settings)
+        code, _, err = await shop.cdc("parked", "retry", "--all")
         assert code == 0, err
         await relay.shows(PUBLISHED, 2000)
         assert await relay.stop() == 0
@@ -132,7 +129,7 @@ async def test_rejections_cause_no_reconnect_and_no_duplicate(shop, receiver):
 async def test_nothing_is_parked_if_the_receiver_rejects_everything(shop, receiver):
     shop.responds(lambda _: 400)
     await shop.commit(200, keys=100)
-    async with shop.relay(CDC_ON_REFUSED="park") as relay:
+    async with shop.process(CDC_ON_REFUSED="park") as relay:
         await eventually(lambda: len(receiver.requests) > 32, 30)
         assert not (await relay.status())["ready"]
         shop.responds(lambda _: 200)
@@ -145,7 +142,7 @@ async def test_nothing_is_parked_if_the_receiver_rejects_everything(shop, receiv
 async def test_two_stuck_keys_do_not_fill_a_small_window(shop, receiver):
     shop.responds(lambda n: 503 if n in (0, 400) else 200)
     await shop.commit(1500, keys=1500, padding=2000)
-    async with shop.relay(CDC_WINDOW__BYTES="1048576") as relay:
+    async with shop.process(CDC_WINDOW__BYTES="1048576") as relay:
         await relay.streaming()
         await shop.has(1498)
 
@@ -170,7 +167,7 @@ async def test_sigterm_during_a_backlog_exits_cleanly_with_few_duplicates(
 
     receiver.respond = held
     await shop.commit(2000, keys=2000)
-    async with shop.relay() as relay:
+    async with shop.process() as relay:
         await eventually(lambda: receiver.requests, 30)
         stopping = asyncio.create_task(relay.stop())
         await relay.logged(event="state", state="draining")
@@ -178,7 +175,7 @@ async def test_sigterm_during_a_backlog_exits_cleanly_with_few_duplicates(
         assert await stopping == 0
     assert 0 < len(receiver.ids) < 1000
 
-    async with shop.relay() as relay:
+    async with shop.process() as relay:
         await shop.has(2000)
         assert await relay.stop() == 0
     # Only a transaction that spans the last finished batch is repeated.
@@ -186,25 +183,25 @@ async def test_sigterm_during_a_backlog_exits_cleanly_with_few_duplicates(
 
 
 async def test_resnapshot_sends_what_a_lost_slot_missed(shop, receiver):
-    async with shop.relay() as relay:
+    async with shop.process() as relay:
         await relay.streaming()
         await shop.commit(20, keys=3)
         await relay.shows(PUBLISHED, 20)
         assert await relay.stop() == 0
     await shop.source.drop_slot()
     await shop.commit(100, keys=3)
-    async with shop.relay() as relay:
+    async with shop.process() as relay:
         await relay.logged(event="giving_up", kind="slot_lost")
     assert len(receiver.ids) == 20
 
-    code, _, err = await cdc("resnapshot", "--yes", settings=shop.settings)
+    code, _, err = await shop.cdc("resnapshot", "--yes")
 
     assert code == 0, err
     recovered = [int(json.loads(one.body)) for one in receiver.requests[-100:]]
     for key in range(3):
         assert [n for n in recovered if n % 3 == key] == [*range(key, 100, 3)]
     assert "walferry-replay" in receiver.requests[-1].headers
-    async with shop.relay() as relay:
+    async with shop.process() as relay:
         await relay.streaming()
         await shop.commit(10, keys=3)
         await shop.has(130)
@@ -215,26 +212,26 @@ async def test_resnapshot_sends_what_a_lost_slot_missed(shop, receiver):
 
 async def test_restricted_role_can_park_after_a_stop(source_of, receiver, topic):
     source = await source_of("18", "pgoutput")
-    shop = Shop(source, receiver)
+    shop = Shop(source=source, receiver=receiver)
     await source.execute(
         f"CREATE ROLE {topic} LOGIN REPLICATION;"
         f" ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO {topic}"
     )
     try:
-        code, _, err = await cdc("init", settings=shop.settings)
+        code, _, err = await shop.cdc("init")
         assert code == 0, err
-        shop.settings["CDC_POSTGRES__DSN"] = make_conninfo(source.dsn, user=topic)
+        shop.overrides["CDC_POSTGRES__DSN"] = make_conninfo(source.dsn, user=topic)
         shop.responds(lambda n: 200 if n else 422)
         await shop.commit(10, keys=10)
-        async with shop.relay() as relay:
+        async with shop.process() as relay:
             assert await relay.exited() == 5
         remedy = logged(relay, "giving_up")[0]["remedy"]
         (command,) = re.findall(r"cdc (parked park [\w-]+)", remedy)
 
-        code, _, err = await cdc(*command.split(), settings=shop.settings)
+        code, _, err = await shop.cdc(*command.split())
 
         assert code == 0, err
-        async with shop.relay() as relay:
+        async with shop.process() as relay:
             await relay.streaming()
             await relay.shows("walferry_parked_events", 1)
             await shop.has(9)
@@ -264,7 +261,7 @@ async def test_documented_receiver_applies_each_event_once(shop, receiver, monke
 
     receiver.respond = lose_first_response
     try:
-        async with client, shop.relay(CDC_HTTP_SINK__SIGNING_SECRETS=NEW):
+        async with client, shop.process(CDC_HTTP_SINK__SIGNING_SECRETS=NEW):
             await source.insert_event(payload={"total": 7})
             await shop.has(1)
             assert await post(receiver.requests[0]._replace(body=b"{}")) == 401

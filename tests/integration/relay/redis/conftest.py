@@ -2,36 +2,30 @@
 
 import json
 from contextlib import AsyncExitStack
+from dataclasses import dataclass
 
 import pytest
 from redis.asyncio import Redis
 
-from tests.relays.process import RelayProcess, cdc, environment
+from cdc.local import LocalRedis
+from tests.relays.harness import Relay
 from tests.servers.redis import redis_server
 from tests.waiting import eventually
 
 
-class Shop:
+@dataclass(kw_only=True)
+class Shop(Relay):
     stream = "outbox.event.order"
 
-    def __init__(self, source, server, client):
-        self.source = source
-        self.server = server
-        self.client = client
-        self.settings = environment(source, CDC_SINK="redis", CDC_REDIS__URL=server.url)
-        self.committed = 0
+    server: LocalRedis
+    client: Redis
+    committed: int = 0
 
-    def relay(self, **settings):
-        return RelayProcess(self.settings | settings)
-
-    async def cdc(self, *arguments, code=0, **settings):
-        ended, out, err = await cdc(*arguments, settings=self.settings | settings)
-        assert ended == code, out + err
-        return out + err
+    def sink_settings(self):
+        return {"CDC_SINK": "redis", "CDC_REDIS__URL": self.server.url}
 
     async def ask(self, *arguments, code=0, **settings):
-        settings = self.settings | settings
-        ended, out, err = await cdc(*arguments, "--json", settings=settings)
+        ended, out, err = await self.cdc(*arguments, "--json", **settings)
         assert ended == code, out + err
         return json.loads(out)
 
@@ -81,7 +75,7 @@ async def shop_on(source_of):
             await source.create_outbox()
             server = stack.enter_context(redis_server(flavor, settings))
             client = await stack.enter_async_context(Redis.from_url(server.url))
-            return Shop(source, server, client)
+            return Shop(source=source, server=server, client=client)
 
         yield make
 

@@ -32,7 +32,7 @@ async def shop(shop):
     await shop.source.execute("DROP TABLE outbox")
     await shop.source.drop_slot()
     await shop.source.execute(create_table())
-    await shop.cdc("init", "--yes")
+    await shop.output("init", "--yes")
     return shop
 
 
@@ -63,7 +63,7 @@ async def test_relayed_messages_equal_kombus(shop, options):
     with make_redis_app(shop.server.url, options) as app:
         for one in SENDS:
             send(shop, app, "ü", 1, **same, **one)
-    async with shop.relay() as relay:
+    async with shop.process() as relay:
         await relay.streaming()
         await relay.shows("walferry_events_published_total", len(SENDS))
 
@@ -90,13 +90,13 @@ async def test_worker_runs_priorities_eta_and_chains_once(shop, tmp_path):
         with psycopg.connect(shop.source.dsn) as connection, tasks_in(connection):
             ship.delay("rolled back", 0)
             connection.rollback()
-        async with shop.relay() as relay:
+        async with shop.process() as relay:
             await relay.streaming()
             await relay.shows("walferry_events_published_total", 3)
 
         # The relay was killed before it could store its position.
         worker = CeleryWorker("tests.services.redis_shop", tmp_path / "log", services)
-        async with shop.relay(), worker:
+        async with shop.process(), worker:
             eta = datetime.now(UTC) + timedelta(seconds=2)
             send(shop, app, "eta", 0, eta=eta)
             send(shop, app, "topic", 0, queue="mail", routing_key="mail.sent")
@@ -117,7 +117,7 @@ async def test_row_for_rabbitmq_is_delivered_and_another_database_is_refused(sho
     with make_redis_app(shop.server.url.replace("/0", "/3")) as app:
         send(shop, app, "elsewhere", 0)
 
-    async with shop.relay(CDC_REDIS__TASK_KEY_PREFIX="old:") as relay:
+    async with shop.process(CDC_REDIS__TASK_KEY_PREFIX="old:") as relay:
         assert await relay.exited() == 5
 
     assert "database 3" in relay.stderr
@@ -135,7 +135,7 @@ async def test_broadcast_is_refused_and_sent_event_is_published(shop):
             send(shop, app, "direct", 0, outbox=False)
             direct = await eventually(monitor.get_message)
             send(shop, app, "relayed", 0)
-            async with shop.relay():
+            async with shop.process():
                 relayed = await eventually(monitor.get_message, 60)
 
     assert relayed["channel"] == direct["channel"]

@@ -20,9 +20,9 @@ async def test_documented_consumer_applies_replayed_events_once(shop):
     exec(re.search(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)[1], example)  # noqa: S102
     await shop.source.execute(Inbox.create_table())
     await shop.commit(10)
-    async with shop.relay():
+    async with shop.process():
         await shop.has_each_once()
-    await shop.cdc("replay", "--since", "1970-01-01", "--yes")
+    await shop.output("replay", "--since", "1970-01-01", "--yes")
     # A consumer has crashed with these entries unacknowledged.
     await shop.client.xgroup_create(shop.stream, "billing", "0")
     await shop.client.xreadgroup("billing", "main", {shop.stream: ">"}, count=3)

@@ -38,19 +38,19 @@ def reports_loss(status):
 async def test_kills_inside_a_transaction_duplicate_nothing(shop_on, flavor, source):
     shop = await shop_on(flavor)
     if source == "polling":
-        await shop.cdc("init", "--upgrade", "--yes")
-        await shop.cdc("switch", source)
-        shop.settings["CDC_SOURCE"] = source
+        await shop.output("init", "--upgrade", "--yes")
+        await shop.output("switch", source)
+        shop.overrides["CDC_SOURCE"] = source
     await shop.commit(9000)
     for reached in (1, 5000):
 
         async def has_progressed(reached=reached):
             return await shop.client.xlen(shop.stream) >= reached
 
-        async with shop.relay():
+        async with shop.process():
             await eventually(has_progressed, 60)
     await shop.commit(1)
-    async with shop.relay():
+    async with shop.process():
         await shop.has_each_once()
 
 
@@ -68,11 +68,11 @@ async def test_postgres_restart_duplicates_nothing_that_the_stream_has(
     postgres = private_postgres()
     shop = await shop_on(postgres=postgres)
     if source == "polling":
-        await shop.cdc("init", "--upgrade", "--yes")
-        await shop.cdc("switch", source)
-        shop.settings["CDC_SOURCE"] = source
+        await shop.output("init", "--upgrade", "--yes")
+        await shop.output("switch", source)
+        shop.overrides["CDC_SOURCE"] = source
     # The missing replica keeps the position from being stored.
-    async with shop.relay(CDC_REDIS__MIN_REPLICAS="1") as relay:
+    async with shop.process(CDC_REDIS__MIN_REPLICAS="1") as relay:
         await relay.streaming()
         await shop.commit(30)
         await shop.commit(2, about="customer")
@@ -85,7 +85,7 @@ async def test_postgres_restart_duplicates_nothing_that_the_stream_has(
     await shop.source.disconnect()
     await asyncio.to_thread(postgres.restart)
     await shop.commit(1)
-    async with shop.relay():
+    async with shop.process():
 
         async def has_last():
             return 62 in await shop.numbers()
@@ -117,7 +117,7 @@ async def test_status_reports_the_durability_level(
     if flavor == "debian" and (await shop.client.info())["redis_version"] > "7.1":
         durability = "fsync"
     await shop.commit(3)
-    async with shop.relay() as relay:
+    async with shop.process() as relay:
         await relay.streaming()
         status = await relay.status()
         await shop.has_each_once()
@@ -132,7 +132,7 @@ async def test_events_lost_before_their_fsync_are_resent(shop_on, tmp_path):
     """The relay cannot see that the server never syncs, so it waits for that."""
     shop = await shop_on("redis", {"rename-command": 'CONFIG ""'})
     await shop.commit(5)
-    async with shop.relay() as relay:
+    async with shop.process() as relay:
         await shop.has_each_once()
         assert await relay.stop() == 0
     shop.server.stop()
@@ -141,7 +141,7 @@ async def test_events_lost_before_their_fsync_are_resent(shop_on, tmp_path):
     shop.server.settings["appendfsync"] = "no"
     shop.server.start()
 
-    async with shop.relay() as relay:
+    async with shop.process() as relay:
         await relay.streaming()
         await shop.commit(5)
         await shop.has_each_once()
@@ -164,7 +164,7 @@ async def test_failover_to_a_lagging_replica_loses_nothing(shop_on, proxy):
     feed = await proxy("127.0.0.1", shop.server.port)
     follow = {"replicaof": f"127.0.0.1 {feed.port}", "appendonly": "no"}
     with redis_server("redis", follow) as replica:
-        async with shop.relay(CDC_REDIS__MIN_REPLICAS="1") as relay:
+        async with shop.process(CDC_REDIS__MIN_REPLICAS="1") as relay:
             await shop.commit(5)
             await shop.has_each_once()
             await shop.stores_all()
@@ -178,7 +178,7 @@ async def test_failover_to_a_lagging_replica_loses_nothing(shop_on, proxy):
         async with Redis.from_url(replica.url) as shop.client:
             await shop.client.replicaof("NO", "ONE")
             assert await shop.numbers() == [*range(5)]
-            async with shop.relay(CDC_REDIS__URL=replica.url) as relay:
+            async with shop.process(CDC_REDIS__URL=replica.url) as relay:
                 await relay.streaming()
                 await shop.has_each_once()
                 assert not reports_loss(await relay.status())
@@ -193,7 +193,7 @@ async def test_failover_to_a_lagging_replica_loses_nothing(shop_on, proxy):
 )
 async def test_lost_events_are_reported_and_can_be_replayed(shop_on, fault):
     shop = await shop_on("redis", {"appendonly": "no"})
-    async with shop.relay() as relay:
+    async with shop.process() as relay:
         await relay.streaming()
         await shop.commit(3, about="customer")
         await relay.shows(PUBLISHED, 3)
@@ -203,7 +203,7 @@ async def test_lost_events_are_reported_and_can_be_replayed(shop_on, fault):
         await relay.shows(PUBLISHED, 7)
         assert await relay.stop() == 0
 
-    async with shop.relay() as relay:
+    async with shop.process() as relay:
         await relay.streaming()
         if fault == "flush":
             await shop.client.flushall()
@@ -223,23 +223,23 @@ async def test_lost_events_are_reported_and_can_be_replayed(shop_on, fault):
     lost = str(status["problems"])
     assert shop.stream in lost
     assert ("customer" in lost) == (fault in ("restart", "flush"))
-    assert "are gone" in await shop.cdc("status", code=8)
+    assert "are gone" in await shop.output("status", code=8)
     assert (await shop.ask("audit", code=7))["losses"]
-    await shop.cdc("replay", "--since", "1970-01-01", "--yes")
+    await shop.output("replay", "--since", "1970-01-01", "--yes")
     assert await shop.numbers() == [3, 4, 5, 6]
 
 
 async def test_replay_does_not_hide_a_deleted_stream_from_the_relay(shop):
-    async with shop.relay() as relay:
+    async with shop.process() as relay:
         await relay.streaming()
         await shop.commit(3)
         await relay.shows(PUBLISHED, 3)
         assert await relay.stop() == 0
     await shop.client.delete(shop.stream)
     one = await shop.source.value("SELECT min(id::text) FROM outbox")
-    await shop.cdc("replay", "--id", one, "--yes")
+    await shop.output("replay", "--id", one, "--yes")
 
-    async with shop.relay() as relay:
+    async with shop.process() as relay:
         status = await status_when(relay, reports_loss)
 
     assert shop.stream in str(status["problems"])
@@ -249,7 +249,7 @@ async def test_relay_pauses_before_maxmemory_and_resumes(shop):
     used = (await shop.client.info("memory"))["used_memory"]
     await shop.client.config_set("maxmemory", 2 * used + (4 << 20))
     await shop.commit(2000, padding=10_000)
-    async with shop.relay() as relay:
+    async with shop.process() as relay:
         await status_when(relay, lambda status: "maxmemory" in status["reason"])
         assert await shop.client.xlen(shop.stream) < 2000
         assert await shop.client.set("a worker's write", "succeeds")
@@ -265,13 +265,13 @@ async def test_redis_key_of_the_wrong_type_stops_the_batch_without_duplicates(sh
     await shop.commit(3)
     await shop.commit(1, about="taken")
     await shop.commit(3)
-    async with shop.relay() as relay:
+    async with shop.process() as relay:
         assert await relay.exited() == 5
     assert "rename or delete that key" in relay.stderr
     assert await shop.numbers() == [0, 1, 2]
 
     await shop.client.delete("outbox.event.taken")
-    async with shop.relay() as relay:
+    async with shop.process() as relay:
         await relay.streaming()
         await shop.stores_all()
         assert not reports_loss(await relay.status())
@@ -281,7 +281,7 @@ async def test_redis_key_of_the_wrong_type_stops_the_batch_without_duplicates(sh
 
 @slow
 async def test_frozen_server_times_out_and_duplicates_nothing(shop):
-    async with shop.relay(CDC_REDIS__TIMEOUT_S="3") as relay:
+    async with shop.process(CDC_REDIS__TIMEOUT_S="3") as relay:
         await relay.streaming()
         shop.server.send(signal.SIGSTOP)
         await shop.commit(5)
@@ -294,12 +294,12 @@ async def test_frozen_server_times_out_and_duplicates_nothing(shop):
 @slow
 async def test_parked_events_are_appended_by_a_retry(shop):
     await shop.client.set(shop.stream, "text")
-    async with shop.relay(CDC_ON_REFUSED="park") as relay:
+    async with shop.process(CDC_ON_REFUSED="park") as relay:
         await relay.streaming()
         await shop.commit(2)
         await relay.shows("walferry_parked_events", 2)
         await shop.client.delete(shop.stream)
-        await shop.cdc("parked", "retry", "--all")
+        await shop.output("parked", "retry", "--all")
         await shop.commit(2)
         await shop.has_each_once()
         assert not reports_loss(await relay.status())
@@ -317,8 +317,8 @@ async def test_same_named_relays_on_two_postgres_servers_can_share_one_redis(
         "CDC_SLOT__PUBLICATION": other.publication,
     }
     async with (
-        shop.relay(CDC_NAME="a") as one,
-        shop.relay(CDC_NAME="a", **theirs) as two,
+        shop.process(CDC_NAME="a") as one,
+        shop.process(CDC_NAME="a", **theirs) as two,
     ):
         await one.streaming()
         await two.streaming()

@@ -15,7 +15,7 @@ GUIDE = Path(__file__).parents[4] / "docs" / "redis.md"
 
 
 async def deliver(shop, count, **settings):
-    async with shop.relay(**settings) as relay:
+    async with shop.process(**settings) as relay:
         await relay.streaming()
         await shop.commit(count)
         await shop.has_each_once()
@@ -39,20 +39,20 @@ async def test_unusable_server_is_refused_by_name(shop_on, flavor, settings, nam
     with PortLease() as bus:
         shop = await shop_on(flavor, {"cluster-port": str(bus.port), **settings})
 
-        assert named in await shop.cdc("run", code=3)
-        assert named in await shop.cdc("check", code=3)
+        assert named in await shop.output("run", code=3)
+        assert named in await shop.output("check", code=3)
 
 
 async def test_unknown_database_number_names_the_setting(shop):
     url = shop.server.url.removesuffix("/0") + "/99"
 
-    assert "CDC_REDIS__URL" in await shop.cdc("check", code=3, CDC_REDIS__URL=url)
+    assert "CDC_REDIS__URL" in await shop.output("check", code=3, CDC_REDIS__URL=url)
 
 
 @pytest.mark.slow
 async def test_policy_that_begins_to_evict_stops_the_relay(shop_on):
     shop = await shop_on("redis", {"maxmemory": "1gb"})
-    async with shop.relay() as relay:
+    async with shop.process() as relay:
         await relay.streaming()
         await shop.client.config_set("maxmemory-policy", "allkeys-lfu")
         assert await relay.exited() == 3
@@ -73,17 +73,19 @@ async def test_documented_user_works_over_tls(shop_on, tmp_path):
         shop = await shop_on("debian", tls)
     rules = re.search(r"^ACL SETUSER .*", GUIDE.read_text(), re.MULTILINE)[0]
     await shop.client.execute_command(*rules.replace("PASSWORD", "p@ss/word").split())
-    shop.settings["CDC_REDIS__URL"] = f"rediss://walferry@127.0.0.1:{lease.port}"
-    shop.settings["CDC_REDIS__PASSWORD_FILE"] = str(password)
+    shop.overrides["CDC_REDIS__URL"] = f"rediss://walferry@127.0.0.1:{lease.port}"
+    shop.overrides["CDC_REDIS__PASSWORD_FILE"] = str(password)
 
-    assert "CDC_REDIS__CAFILE" in await shop.cdc("check", code=3)
-    shop.settings["CDC_REDIS__CAFILE"] = str(certificate.ca_file)
+    assert "CDC_REDIS__CAFILE" in await shop.output("check", code=3)
+    shop.overrides["CDC_REDIS__CAFILE"] = str(certificate.ca_file)
     await deliver(shop, 3)
-    await shop.cdc("check")
+    await shop.output("check")
     url = {"CDC_REDIS__URL": "redis://:hunter2@127.0.0.1:1"}
-    assert "hunter2" not in await shop.cdc("config", **url)
-    await shop.cdc("audit")
-    assert "denies access" in await shop.cdc("check", code=3, CDC_OUTBOX__TOPIC="other")
+    assert "hunter2" not in await shop.output("config", **url)
+    await shop.output("audit")
+    assert "denies access" in await shop.output(
+        "check", code=3, CDC_OUTBOX__TOPIC="other"
+    )
 
 
 async def test_trimming_keeps_what_a_group_still_needs(shop):
@@ -104,7 +106,7 @@ async def test_trimming_keeps_what_a_group_still_needs(shop):
         report = await shop.ask("audit", CDC_REDIS__KEEP_S="0.01")
         return report["counts"]["expired"] == 300
 
-    async with shop.relay(CDC_REDIS__KEEP_S="0.01", CDC_STATUS_INTERVAL_S="0.2"):
+    async with shop.process(CDC_REDIS__KEEP_S="0.01", CDC_STATUS_INTERVAL_S="0.2"):
         await client.xack(stream, "billing", *ids[:120], *ids[121:])
         await begins_at(120)
         await client.xack(stream, "billing", ids[120])
@@ -122,7 +124,7 @@ async def test_audit_and_trace_read_the_stream(shop):
     )
     await client.xgroup_create(stream, "billing", "0", mkstream=True)
     await client.xadd(stream, {"another": b"producer\xff"})
-    async with shop.relay(CDC_STATUS_INTERVAL_S="0.2") as relay:
+    async with shop.process(CDC_STATUS_INTERVAL_S="0.2") as relay:
         await relay.streaming()
         await shop.commit(50)
 
@@ -132,12 +134,12 @@ async def test_audit_and_trace_read_the_stream(shop):
 
         await eventually(is_verified, 60)
         entry_id, fields = (await client.xrange(stream))[10]
-        trace = await shop.cdc("trace", fields[b"id"].decode())
+        trace = await shop.output("trace", fields[b"id"].decode())
         assert f"offset {entry_id.decode()}" in trace
         assert "billing" in trace
 
         copy_id = await client.xadd(stream, fields)
-        assert f"offset {copy_id.decode()}" in await shop.cdc("audit", code=7)
+        assert f"offset {copy_id.decode()}" in await shop.output("audit", code=7)
 
         await client.xdel(stream, entry_id, copy_id)
         # Until the horizon has passed its transaction, it counts as pending.
@@ -152,14 +154,14 @@ async def test_resnapshot_omits_what_the_stream_has(shop):
     await shop.source.drop_slot()
     await shop.commit(5)
 
-    await shop.cdc("resnapshot", "--all", "--yes")
+    await shop.output("resnapshot", "--all", "--yes")
     await deliver(shop, 5)
 
 
 async def test_destroy_leaves_only_the_streams(shop):
     await deliver(shop, 3)
 
-    await shop.cdc("destroy", "--yes")
+    await shop.output("destroy", "--yes")
 
     assert await shop.client.keys() == [shop.stream.encode()]
     assert await shop.numbers() == [0, 1, 2]
