@@ -40,6 +40,7 @@ from slots.endpoint import Endpoint
 from slots.notify import AlarmLog, Webhook
 from slots.postgres import address
 from slots.program import echo
+from slots.text import printable
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -323,7 +324,7 @@ class Service:
     def ready(self) -> tuple[bool, str]:
         """Return the answer to /readyz, and its reason."""
         found = self._readiness()
-        return found.is_ready, found.reason
+        return found.is_ready, printable(found.reason)
 
     def status(self) -> dict[str, object]:
         """Return the answer to /status."""
