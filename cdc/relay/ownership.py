@@ -106,9 +106,20 @@ async def require_own_position(
     # then caught by one of the two checks.
     has_events = not await is_drained(found)
     if not is_leader and await lock_holder(connection, config.name):
-        raise name_taken(config, found, "is running")
-    if has_events:
-        raise name_taken(config, found, "may not have published all their events")
+        evidence = "is running"
+    elif has_events:
+        evidence = "may not have published all their events"
+    else:
+        return
+    former = {table.name for table in position.identity.former_tables}
+    if former.isdisjoint(map(str, config.source.tables)):
+        raise name_taken(config, found, evidence)
+    # The slot has kept our events, so new names, with a new slot, would skip them.
+    raise NameTaken(
+        f"relay {config.name} now {found.reason} as it did before, and {evidence}",
+        hint="a second service may have taken this relay's name: stop it and give it"
+        " its own names. Then resume here, without that service's events: cdc adopt",
+    )
 
 
 def confirmed_move(position: Position) -> tuple[Position, list[str]]:

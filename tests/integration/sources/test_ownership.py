@@ -122,6 +122,25 @@ async def test_waiting_events_of_the_old_table_are_skipped_by_adopt(relay_of, ki
 
 
 @pytest.mark.parametrize("plugin", ["pgoutput", "wal2json"])
+async def test_relay_takes_its_position_back_from_a_second_service(relay_of, plugin):
+    relay = await relay_of(plugin=plugin)
+    ids = await relay.run_once(1)
+    await relay.succeeds("init", **BILLING)
+    async with relay.process(with_http=False, **BILLING) as second:
+        ids.append(await insert(relay, "billing"))
+        await relay.has(*ids)
+        ids.append(await insert(relay))
+        assert await second.exited(30) == OPERATOR
+    await insert(relay, "billing")
+
+    _, remedy = await relay.stops()
+    assert not settings_in(remedy), "a new slot would skip the waiting event"
+    await relay.follow(remedy)
+
+    assert [*ids, *await relay.run_once(1)] == relay.ids()
+
+
+@pytest.mark.parametrize("plugin", ["pgoutput", "wal2json"])
 async def test_prune_keeps_rows_that_another_slot_has_not_consumed(relay_of, plugin):
     relay = await relay_of(plugin=plugin)
     other = f"{relay.source.slot}_other"
