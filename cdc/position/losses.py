@@ -48,6 +48,14 @@ def with_lost_topics(
     return position.with_recovery(lost_topics=lost_topics(position, noticed, now_ms))
 
 
+def inherit_lost_topics(new: Position, old: Position) -> Position:
+    """Return a new epoch's first position, with the previous one's lost-topic alarms.
+
+    They describe the sink, so a change of source or server does not resolve them.
+    """
+    return new.with_recovery(lost_topics=old.recovery.lost_topics)
+
+
 def known_losses(position: Position, now_ms: float) -> list[Loss]:
     """Return the losses whose alarms have not been cleared."""
     losses = position.recovery.outage, position.polling.deleted_rows

@@ -15,6 +15,7 @@ from psycopg import sql
 
 from cdc.errors import CdcError, RequirementMissing
 from cdc.position import Position, first_position
+from cdc.position.losses import inherit_lost_topics
 from cdc.position.record import Overlap
 from cdc.relay.leadership import STOP_ALL, RelayConfig, stored_position
 from cdc.relay.ownership import name_taken, other_tables
@@ -148,7 +149,7 @@ async def _hand_over_to_slot(
 def _successor_position(old: Position, new: Position) -> Position:
     """Return the new source's first position, keeping source-independent state."""
     return replace(
-        new,
+        inherit_lost_topics(new, old),
         term=old.term + 1,
         epoch=old.epoch + 1,
         coverage=replace(

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from cdc.errors import OperatorNeeded, RequirementMissing
 from cdc.position import MismatchCause, SourceMismatch, history_end, interrupted, verify
+from cdc.position.losses import inherit_lost_topics
 from cdc.position.publication_changes import complete_until
 from cdc.position.resume import after_lossy_failover
 from cdc.relay.leadership import PREPARED, UnreadablePosition, begun_position
@@ -146,7 +147,7 @@ def _other_server(
     position = _new_epoch(lease, term=known.term, epoch=known.epoch)
     cluster = known.identity.system_id
     ended = f"epoch {known.epoch} ended at {known.end_lsn} on cluster {cluster}"
-    return position, [ended, *_new_epoch_lines(position)]
+    return inherit_lost_topics(position, known), [ended, *_new_epoch_lines(position)]
 
 
 def _has_shared_history(lease: Lease, known: Position, found: SourceMismatch) -> bool:

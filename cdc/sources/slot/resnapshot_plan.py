@@ -10,6 +10,7 @@ import structlog
 from cdc.errors import OperatorNeeded, RequirementMissing
 from cdc.position import MismatchCause, Position, SourceMismatch, read_back_from_ms
 from cdc.position.identity import Verdict
+from cdc.position.losses import inherit_lost_topics
 from cdc.recovery.replay import horizon_since
 from cdc.sources.slot.history_check import check_history, missing_proof
 from cdc.sources.slot.requirements import require_tables
@@ -150,7 +151,7 @@ def _unbounded(known: Position, doubt: str, state: RelayState) -> SourceMismatch
 
 def _on_another_history(known: Position, state: RelayState) -> Position:
     return replace(
-        state.first_position(),
+        inherit_lost_topics(state.first_position(), known),
         term=known.term + 1,
         epoch=known.epoch + (known.recovery.unfinished is None),
     ).with_recovery(

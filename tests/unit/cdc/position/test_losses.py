@@ -3,6 +3,7 @@
 from cdc.position import parse
 from cdc.position.losses import (
     LOST_TOPIC_ALARM_MS,
+    inherit_lost_topics,
     known_losses,
     lost_topics,
     with_lost_topics,
@@ -28,3 +29,9 @@ def test_remedy_for_a_lost_queue_is_a_replay():
 
     assert loss.text.startswith("queue 'mail'")
     assert "cdc replay --since" in loss.remedy
+
+
+def test_new_epoch_inherits_lost_topics():
+    old = with_lost_topics(position(), {"orders": 1000}, 2000)
+    new = inherit_lost_topics(position(), old)
+    assert lost_topics(new, {}, 2000) == (("orders", 1000),)
