@@ -83,6 +83,7 @@ SENTENCES: Final[Mapping[str, str]] = {
     "rows_not_proven_published": "{table}: {reason}",
     "resnapshot": "{rows} of {of} rows scanned, {published} published,"
     " {rows_per_s} rows/s",
+    "streaming_backlog": "Streaming before the replay: {reason}",
     "row_not_replayed": "Event {event_id} was not replayed: {reason}",
     "order_approximate": "{reason}",
     "time_zone_unknown": "{reason}",

@@ -69,6 +69,7 @@ STEPS = st.lists(
         st.sampled_from(["begin", "savepoint", "commit", "sample", "acknowledge"]),
         st.integers(0, 20),
     ),
+    min_size=40,  # a short history rarely gets as far as a horizon
     max_size=120,
 )
 
@@ -187,4 +188,5 @@ def test_open_transaction_does_not_keep_later_ones_from_counting_as_published():
     assert passed_below(position.with_coverage(samples=()), {50, 55}) == 50
     later = sampled(position, TransactionSample(99, 99, Lsn(12), 1))
     assert acknowledged(later, Lsn(12)).coverage.running is None
+    assert passed_below(acknowledged(later, Lsn(12)), ()) == 99
     assert 50 < passed_below(acknowledged(crowded, Lsn(11)), range(50, 90)) < 90

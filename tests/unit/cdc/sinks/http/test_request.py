@@ -99,6 +99,16 @@ def test_standard_headers_pass_through_and_generated_headers_can_be_disabled():
     assert signature_headers(event(), [], 0) == []
 
 
+def test_id_with_a_dot_is_escaped_and_its_signature_verifies():
+    sent = event(event_id="order.1 é")
+    pairs = dict(
+        headers(sent) + signature_headers(sent, keys_of(NEW), int(time.time()))
+    )
+
+    assert pairs["webhook-id"] == "order%2E1%20%C3%A9"
+    assert Webhook(NEW).verify(sent.value, pairs) == {}
+
+
 @given(st.text(), st.binary(), st.binary(), st.none() | st.binary())
 def test_any_header_key_and_value_survive_as_text(name, text, key, value):
     name = f"x{name}"

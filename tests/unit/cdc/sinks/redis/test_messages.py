@@ -8,11 +8,19 @@ from hypothesis import strategies as st
 from kombu.utils.json import loads
 
 from cdc.outbox import Event
-from cdc.sinks.redis.entry import EntryId, record_of, xadd
+from cdc.sinks.redis.entry import EntryId, next_count, record_of, xadd
 from cdc.sinks.redis.task import Task
 
 NULLABLE = st.none() | st.binary()
 NAMES = st.text().filter(lambda name: not name.startswith("cdc.") and name != "id")
+
+
+@pytest.mark.parametrize(
+    ("size", "count", "expected"), [(10, 4, 16), (10, 800, 1000), (2 << 20, 800, 1)]
+)
+def test_pages_grow_gradually_and_shrink_for_large_entries(size, count, expected):
+    entries = [(b"1-0", [b"a"]), (b"1-1", [b"x" * size])]
+    assert next_count(entries, count) == expected
 
 
 @given(NULLABLE, NULLABLE, st.lists(st.tuples(NAMES, NULLABLE)))
