@@ -50,7 +50,10 @@ if TYPE_CHECKING:
 
 # On a shared machine, an example's duration says nothing about the code.
 settings.register_profile(
-    "shared", deadline=None, suppress_health_check=[HealthCheck.too_slow]
+    "shared",
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
+    derandomize=os.environ.get("WALFERRY_TEST_RANDOM") != "1",
 )
 settings.load_profile("shared")
 
