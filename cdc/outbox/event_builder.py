@@ -217,6 +217,9 @@ class RowMapper:
     def _event(
         self, values: Sequence[Value], ours: OurHeaders, timestamp_ms: int
     ) -> Event:
+        # This method has a compiled twin, event_of in _event.h, which builds the events
+        # of ordinary rows. Change both together. Headers are added by add_headers in
+        # that file, and _rows.c builds its own copy of `ours` in our_headers.
         if self.plain is not None:
             event = self.plain.event(values, tuple(ours), timestamp_ms)
             if event is not None:

@@ -187,7 +187,7 @@ class Parking:
 
     @property
     def log(self) -> ParkedLog:
-        """What the store holds."""
+        """The current contents of the parking store."""
         return self._store.log
 
     @property
@@ -206,7 +206,10 @@ class Parking:
         return list(itertools.islice(found, _SHOWN))
 
     def annotate(self, position: Position) -> Position:
-        """Add the parked and skipped events to a position before it is stored."""
+        """Return the position record with a summary of the parked and skipped events.
+
+        Call it before the record is stored.
+        """
         return self._store.annotate(position, self._settings.time_column)
 
     def check_before_writing(self, check: Callable[[], None]) -> None:
@@ -363,7 +366,7 @@ class Parking:
 
     @property
     def troubles(self) -> Sequence[str]:
-        """What the sink waits for."""
+        """The reasons why the sink's deliveries are delayed."""
         return self._sink.troubles
 
     async def publish(self, batch: EventBatch) -> Delivery:
@@ -408,7 +411,7 @@ def completed() -> Delivery:
 
 
 class Retry:
-    """A delivery of retried events, complete once they have left the store.
+    """A delivery of retried events, complete once they are removed from the store.
 
     Attributes:
         delivery: the delivery that the sink returned.

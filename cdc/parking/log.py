@@ -62,7 +62,7 @@ It distinguishes a store that was emptied on purpose from one that was lost.
 
 
 class Row(NamedTuple):
-    """A row that cannot become an event, as the WAL has it."""
+    """A row that cannot be mapped to an event, with its values from the WAL."""
 
     table: TableName
     columns: tuple[Column, ...]
@@ -219,10 +219,10 @@ class ParkedLog:
                 self.take(key, document)
 
     def accounts_for(self, position: str) -> bool:
-        """Return whether an event is in the log, or may have been removed on purpose.
+        """Return whether an event is parked, skipped or possibly removed on purpose.
 
-        ``position`` is empty if version 0.1 wrote the checkpoint, which named no event.
-        That version did not mark removals either.
+        ``position`` is empty if version 0.1 wrote the checkpoint. That version neither
+        named an event nor marked removals, so any parked event or tombstone counts too.
         """
         if not position:
             return bool(self.events) or self._has_tombstones or self.has_removed
@@ -298,7 +298,7 @@ class ParkedLog:
                 known.pop(name, None)
 
     def wanted(self, ask: str) -> dict[str, set[str]]:
-        """Return the positions that each request of one kind names."""
+        """Map each request of one kind, such as ``retry``, to its events' positions."""
         return {
             name: set(self.events) if "all" in request else {*request["events"]}
             for name, request in self.requests.items()

@@ -183,7 +183,11 @@ class Release:
         turns: RetrySchedule,
         blocked: Keys,
     ) -> list[Event]:
-        """Rebuild the events to retry next; one that still fails blocks its key."""
+        """Rebuild the next parked events to retry from their documents.
+
+        An event that is still unmappable or too large stays parked, and blocks the
+        later events of its key.
+        """
         events = []
         for position, document in documents:
             head = turns.take(position)
@@ -207,7 +211,7 @@ class Release:
         return event_in(document, self._settings.mapping, now_ms=now_ms)
 
     async def _remove_delivered(self) -> None:
-        """Remove what an interrupted retry has delivered, whether due or not."""
+        """Remove from the store all events that an interrupted retry has delivered."""
         found: dict[str, set[tuple[str, str]]] = {}
         async for documents in self._store.documents():
             delivered = set()
@@ -223,7 +227,7 @@ class Release:
         self._was_interrupted = False
 
     async def _read_back(self, topic: str) -> set[tuple[str, str]]:
-        """Return positions and ids of the parked events that a topic has."""
+        """Return the positions and ids of parked events that are already in a topic."""
         since_ms = (self._log.began_ms or 0) - _CLOCK_SKEW_MS
         if self._settings.mapping.columns.timestamp:
             since_ms = 0  # records have the time of their rows

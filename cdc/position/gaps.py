@@ -78,9 +78,10 @@ def gaps_of(
 
 
 def copies_of(position: Position) -> Copies | None:
-    """Return the limits that identify rows copied in with their ``txid``.
+    """Return the xid limits that identify rows copied in from another table.
 
-    Returns None if there are none, or if their xids may be another server's.
+    Such rows keep their original ``txid``. Returns None if no limits are recorded, or
+    if they come from an epoch that may belong to another server.
     """
     copies = position.coverage.copies
     return copies if copies and copies.epoch in position.own_epochs else None
@@ -185,10 +186,11 @@ def interrupted(position: Position) -> Position:
 def unproven_between(
     position: Position, first: int, last: int, time_column: str
 ) -> Position:
-    """Return the position with a gap for the rows of some transactions, in all tables.
+    """Return the position with a gap for xids ``first`` to ``last`` in every table.
 
-    Rows written in savepoints have later ids. So the gap stays open until a snapshot
-    has been sampled in which transaction ``last`` has ended.
+    Rows written in savepoints have higher xids than their transaction. The gap
+    therefore stays open until a snapshot has been sampled in which transaction ``last``
+    has ended.
     """
     ended = next((one for one in position.coverage.samples if one.xmin > last), None)
     end, latest = NO_END, None

@@ -95,11 +95,12 @@ def resumed(
 
 
 def after_lossy_failover(position: Position, server: ServerState) -> Position:
-    """Return the position that continues on a standby which lacks published events.
+    """Return the position for a promoted standby that lacks some published events.
 
-    Up to the timeline switch both servers share their history: what was acknowledged
-    there is not resent, and what may be resent keeps its ``cdc.position``. The next
-    epoch begins at the switch, where LSNs are used a second time.
+    Both servers have the same history up to the timeline switch. Acknowledged events
+    before the switch are not resent, and unacknowledged ones keep their
+    ``cdc.position``. The new timeline reuses the LSNs after the switch, so a new epoch
+    (the first part of ``cdc.position``) starts there.
     """
     switch, last = (
         server.switches[position.identity.timeline],
@@ -283,7 +284,7 @@ class UntilFilter(ResumeFilter):
         )
 
     def begin(self, transaction: Begin) -> None:
-        """Note on which side of the cutoff a transaction commits."""
+        """Record the start of a transaction, and its commit LSN."""
         super().begin(transaction)
         self._commit_lsn = transaction.commit_lsn
 

@@ -1,8 +1,9 @@
 """Decides whether a relay with no stored position has found another relay's slot.
 
 A slot records neither its consumer nor its publication, and the other relay's position
-may be in a store that we cannot see. So the evidence is indirect: the slot is suspect
-if the database has another outbox table that no other slot could be serving.
+may be in a store that we cannot see. So the evidence is indirect. If the database has
+an outbox table that is not ours, and none of the remaining slots could be streaming it,
+then this slot may be the one that does.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ class SlotUse:
     tables: Sequence[OutboxTable] = ()
 
     def unserved(self) -> list[OutboxTable]:
-        """Return the other outbox tables that no other slot could be serving."""
+        """Return the outbox tables that neither this relay nor another slot covers."""
         theirs = [table for table in self.tables if not table.is_ours]
         names = {slot.name for slot in self.other_slots}
         served = [one for one in self.publications if one.name in names]
@@ -84,10 +85,11 @@ class SlotUse:
         return [table for table in theirs if table.oid in needed]
 
     def foreign_because(self) -> str:
-        """Return why the slot may be somebody else's; empty if nothing here says so.
+        """Return why the slot may be another consumer's; empty if nothing suggests it.
 
-        Events of :meth:`unserved` tables in a slot that was read are evidence too, but
-        finding them takes decoding.
+        If the slot has been read before, pending events from :meth:`unserved` tables
+        are evidence too. They are not checked here, because that requires decoding the
+        WAL.
         """
         slot, ours = self.slot, [table for table in self.tables if table.is_ours]
         by_name = {one.name: one for one in self.publications}

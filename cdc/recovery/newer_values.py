@@ -1,11 +1,8 @@
-"""Determines whether a compacted topic holds a newer value of a row's key.
+"""Determines whether a compacted topic already holds a newer value for a row's key.
 
-Publishing such a row would make a stale value win. The newer event's row may have been
-pruned, so the topic's records are used as the evidence. When in doubt, the row is
-published.
-
-A gap is a range of xids whose rows may be unpublished. The horizon is the xid below
-which the relay has passed every transaction.
+If it does, publishing the row would overwrite that value with a stale one. The newer
+event's row may have been pruned, so the topic's records are used as the evidence. When
+in doubt, the row is published.
 """
 
 from __future__ import annotations
@@ -49,9 +46,9 @@ class NewerValues:
     Args:
         known: scratch space.
         position: the relay's stored position.
-        gaps: the gaps of all tables that are read.
-        horizon: the xid from which a resnapshot reads rows; None if rows are selected
-            for being in a gap.
+        gaps: the xid ranges whose rows may be unpublished, for all tables being read.
+        horizon: the xid below which the relay has passed every transaction, and from
+            which a resnapshot reads rows; None if rows are selected for being in a gap.
         skipped: the skipped events that are being retried.
         pending_from: events from this ``cdc.position`` on are left to the source.
 
@@ -144,9 +141,10 @@ async def followed_by(
     *,
     gaps: Mapping[int, tuple[Gap, ...]],
 ) -> int:
-    """Return a transaction id below which all rows are older than the selected ones.
+    """Return an xid such that rows with a lower one precede all selected rows.
 
-    It is 0 if a selected row may be an old row that an UPDATE has given a new ``xmin``.
+    Returns 0 if a selected row may be an old row that an UPDATE has given a new
+    ``xmin``.
     """
     selection = census.selection
     is_exact = [table.traits.is_sequenced for table in selection.tables] == [True]

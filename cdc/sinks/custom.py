@@ -34,7 +34,10 @@ _COMPLETED: Final = ("parking", "published_ids", "has_queues")
 
 
 def naming(factory: str, outbox: OutboxNaming) -> Naming:
-    """Return the naming of a custom sink, without calling its factory."""
+    """Return a custom sink's topic template and its rule for valid topic names.
+
+    The factory is imported but not called.
+    """
     with _loading(factory):
         rule = getattr(_factory(factory), "naming_rule", any_name)
     return Naming(outbox.topic, rule)

@@ -58,8 +58,9 @@ Raises:
 class Withdrawn(SinkUncertain):
     """The sink gave up a batch although it was not asked to stop.
 
-    After :meth:`Sink.wind_down` this is not a failure: the position stays before the
-    batch, and the next run resends it.
+    The line above is the error message, which is reported only if the relay has not
+    called :meth:`Sink.wind_down`. After that call, abandoning a batch is not a failure:
+    the position stays before the batch, and the next run resends it.
     """
 
 
@@ -161,11 +162,12 @@ NO_TASKS: Final = (
 
 
 class Sink(ABC):
-    """A destination for events. Only :meth:`publish` has no default.
+    """A destination for events. A subclass needs to implement only :meth:`publish`.
 
-    ``troubles``, ``appends_once`` and ``taken`` are read in every state of the relay,
-    including before the sink is entered and after it is left. Stores and readers are
-    entered independently of the sink.
+    The relay may read ``troubles`` (why delivery is delayed), ``appends_once`` (whether
+    resent events are deduplicated) and ``taken`` at any time, even outside the sink's
+    ``async with`` block. Stores and readers are separate context managers, which are
+    opened independently of the sink.
 
     Attributes:
         positions: stores the relay's position. A custom sink without one gets a table
@@ -183,8 +185,8 @@ class Sink(ABC):
         has_queues: whether it implements ``make_queue`` and ``check_queue``, for
             ``--queue``.
         taken: acknowledged events by topic, for the status page.
-        durability: for ``/status``: what the broker has done with an event before its
-            position is stored, if that depends on the broker's configuration.
+        durability: the broker's storage guarantee for an acknowledged event, shown in
+            ``/status``. Set it if the guarantee depends on the broker's configuration.
         lost_topics: topics that were deleted, recreated or truncated after events were
             published to them, with the Unix time of the discovery in milliseconds.
         before_send: set by the relay. A sink that buffers events calls it right before
@@ -230,7 +232,7 @@ class Sink(ABC):
     async def publish(self, batch: EventBatch) -> Delivery:
         """Accept a batch; may wait while the sink is busy.
 
-        Raises what a Delivery raises.
+        Raises the same errors as a :data:`Delivery`.
         """
 
     def wind_down(self, limit_s: float) -> None:
@@ -393,7 +395,7 @@ class PositionStore(Connectable, Protocol):
         ...
 
     async def remove_position(self, name: str) -> None:
-        """Remove what is stored under a name, for ``cdc destroy``."""
+        """Remove a relay's stored position, for ``cdc destroy``."""
         raise RequirementMissing(
             f"this sink's position store cannot remove the position of {name}",
             hint="delete it yourself, or implement remove_position() in the store",

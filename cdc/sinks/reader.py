@@ -42,7 +42,7 @@ class Record(NamedTuple):
 
     @property
     def position(self) -> str:
-        """Its ``cdc.position``; empty for replayed and foreign records."""
+        """The ``cdc.position`` header; empty if replayed or from another producer."""
         return position_of(self.headers)
 
 

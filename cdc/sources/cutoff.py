@@ -1,4 +1,7 @@
-"""Ends a replication stream at an LSN, and finds the snapshot to poll from. Pure."""
+"""Ends a replication stream at an LSN, and finds the snapshot to poll from.
+
+That LSN is the cutoff. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +35,15 @@ class CutoffFilter(UntilFilter):
 
     @property
     def published(self) -> Visibility:
-        """The snapshot that shows exactly the transactions before the cutoff."""
+        """A Postgres snapshot of exactly the transactions committed before the cutoff.
+
+        The stream publishes those transactions, so polling continues from this
+        snapshot.
+        """
         return Visibility.parse(self._cut.snapshot).including(self._unseen)
 
     def begin(self, transaction: Begin) -> None:
-        """Note a transaction before the cutoff that the snapshot does not show."""
+        """Record a transaction that precedes the cutoff but is not in the snapshot."""
         super().begin(transaction)
         if not self.is_reached and not self._cut.shows(transaction.xid):
             self._unseen.add(transaction.xid)

@@ -174,7 +174,7 @@ def _of_lag(reading: Reading, slot: Slot, trend: Trend) -> Iterator[Cause]:
 
 
 def absent_standbys(reading: Reading, slot: Slot) -> dict[str, str]:
-    """Return the problem of each unavailable standby that a slot waits for."""
+    """Map each unavailable standby that a slot waits for to the reason."""
     awaited = reading.server.synchronized_standby_slots if slot.failover else None
     problems = {name: standby_problem(reading, name) for name in awaited or ()}
     return {name: problem for name, problem in problems.items() if problem}
@@ -224,7 +224,7 @@ def _slow_consumer(reading: Reading, slot: Slot, trend: Trend, lag: int) -> Caus
 
 
 def _late_standbys(reading: Reading, slot: Slot, *, is_moving: bool) -> dict[str, str]:
-    """Return the problem of each standby that delays a failover slot."""
+    """Map each standby that delays a failover slot to the reason."""
     late = {}
     # Even a healthy standby is often briefly behind.
     is_held = slot.active_wait == _FOR_STANDBYS and not is_moving

@@ -202,10 +202,11 @@ def _amqp(
 
 
 def _aggregate_scope(routing_key: str, event_type: Any) -> str:
-    """Return the ordering key's prefix, which distinguishes order 1 from customer 1.
+    """Return the prefix that gives customer 1 and invoice 1 different ordering keys.
 
-    It is empty if the routing key may vary within an aggregate in an unknown way:
-    parking too many events is better than reordering them.
+    The prefix is the routing key without the event type, which varies between the
+    events of one aggregate. It is empty if the varying part cannot be identified: that
+    may park too many events, but never reorders them.
     """
     if not event_type:
         return ""

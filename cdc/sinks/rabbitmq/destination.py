@@ -1,7 +1,8 @@
-"""Encodes a message's exchange and routing key as one string, its route. Pure.
+"""Encodes an exchange and a routing key as one string, the route. Does no I/O.
 
-A route is the routing key alone, or ``exchange/routing key`` if the row names the
-exchange. Most relays have one exchange, so users know a message by its routing key.
+The route is ``exchange/routing key`` if the row names an exchange. Otherwise it is just
+the routing key: most relays have only one exchange, so its name would tell users
+nothing.
 """
 
 from __future__ import annotations

@@ -143,7 +143,7 @@ class Routes:
             self._backlog.wake(key)
 
     def missed(self, exchange: str, reason: str, *, is_missing: bool = False) -> None:
-        """Record why an exchange's messages wait."""
+        """Record why the lookup of an exchange failed, and pause its routes."""
         for key in self.unknown[exchange]:
             self._hold(key, reason)
         if is_missing:
@@ -247,7 +247,7 @@ class Routes:
         return False
 
     def resume(self, now: float) -> None:
-        """Retry routes whose backoff is over, and mark idle routes as untested."""
+        """Retry routes whose backoff is over, and require a probe on idle routes."""
         pending = len(self._queue) + len(self.sent)
         pending += 0 if self.held else len(self._backlog.messages)
         idle_s = BEHIND_IDLE_S if pending > BEHIND else IDLE_S
@@ -273,7 +273,11 @@ class Routes:
         return [self.sent.pop(one) for one in tags]
 
     def _settle(self, message: Message, now: float, delivered: list[Message]) -> None:
-        """Settle a message, and append those now delivered to ``delivered``."""
+        """Record the broker's response to a message, and update its route's state.
+
+        A message is appended to ``delivered`` once it and all earlier messages of its
+        route have a response, unless it is going to be resent.
+        """
         message.is_settled = True
         route = self._routes[message.route]
         sent = route.sent

@@ -1,4 +1,7 @@
-"""Polls at an interval, and offers the result as a replication stream would."""
+"""Polls the outbox at an interval, and presents the rows as a replication stream.
+
+Each poll is recorded in a table, so that its events can be read again after a restart.
+"""
 
 from __future__ import annotations
 
@@ -103,7 +106,7 @@ class PollStream:
         self._arrived.set()
 
     def received(self, position: Lsn) -> None:
-        """Do nothing: this stream assigns the numbers itself."""
+        """Do nothing: this stream assigns its own positions."""
 
     def confirm(self, position: Lsn) -> None:
         """Allow the polls before a stored position to be deleted."""
@@ -120,7 +123,10 @@ class PollStream:
                 await self._record_confirmed()
 
     async def run(self) -> None:
-        """Read the recorded polls, then new ones; an error ends the stream."""
+        """Re-emit the stored polls that are not yet confirmed, then keep polling.
+
+        An error ends the stream, and is raised by :meth:`read`.
+        """
         try:
             async with aclosing(self._state.polls.after(self.confirmed)) as recorded:
                 async for poll in recorded:
@@ -222,7 +228,7 @@ class PollStream:
             self._arrived.set()
 
     async def _read(self, poll: Poll, framer: Framer) -> None:
-        """Pass on the rest of a poll, or as much as one short query delivers."""
+        """Emit a poll's remaining rows, or as many as one short query returns."""
         framer.restart()
         if tables := self._state.outbox.of(poll):
             async with aclosing(self._reader.rows(poll, tables, framer.done)) as pieces:

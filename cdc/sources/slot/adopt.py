@@ -40,12 +40,15 @@ async def adopt(
     Args:
         config: the relay's configuration.
         positions: the position store, which this function opens and closes.
-        accept_gap: None accepts another cluster or WAL history, and starts a new
-            epoch. On the same history, pass the LSN from the relay's error message:
-            where streaming resumes or, if the slot must be recreated, where it
-            stopped. The LSN of a transaction at which the relay failed skips only
-            that transaction. Any other LSN ahead of the slot skips everything that
-            commits before it.
+        accept_gap: what to accept. An LSN is valid only on the same WAL history.
+
+            - None: accept another cluster or WAL history, and start a new epoch.
+            - The LSN in the relay's error message: accept the gap that it reports.
+              This is the slot's LSN or, if the slot must be recreated, the relay's
+              stored position.
+            - The LSN of a transaction at which the relay failed: skip only that
+              transaction.
+            - Any other LSN ahead of the slot: skip everything that commits before it.
 
     Raises:
         OperatorNeeded: the request does not fit the situation; the hint has the

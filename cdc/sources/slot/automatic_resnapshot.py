@@ -88,7 +88,10 @@ def report_lines(report: Report) -> list[str]:
 
 
 def withheld_lines(progress: Progress) -> list[str]:
-    """Describe the unpublished rows, and any doubt about the order of the others."""
+    """Return report lines that say how many rows were withheld, and why.
+
+    A last line warns if the published rows may be out of order.
+    """
     lines = [
         f"{counted(rows, 'row is', 'rows are')} {_WITHHELD[why]}"
         for why, rows in progress.withheld.items()

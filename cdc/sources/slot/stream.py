@@ -308,8 +308,9 @@ class ReplicationStream:
     def unanswered(self, seconds: float, *, is_stopping: bool) -> None:
         """Report that the server has not answered another connection for ``seconds``.
 
-        While the stream is being read, the stream ends only if it is silent too. While
-        reading is paused, a server that is shutting down would wait for us forever.
+        If this connection is being read, the stream ends only if it is silent too. If
+        reading is paused, the stream ends regardless, because a server that is shutting
+        down would wait for us forever.
         """
         if not self._is_watched:
             why = "this connection is not read because the sink is stalled"
@@ -394,7 +395,11 @@ class ReplicationStream:
         return max(due_s, TICK_S) if due_s > 0 else 0.0
 
     def _watch(self, *, is_reading: bool) -> None:
-        """Watch the socket only while there is room: readiness is level-triggered."""
+        """Start or stop watching the socket for incoming data.
+
+        Watching must stop while the frame buffer is full. Readiness is level-triggered,
+        so unread data would invoke the callback continuously.
+        """
         if is_reading and not self._is_watched:
             # Time spent not reading does not count as silence.
             self._heard_at = time.monotonic()
@@ -458,7 +463,7 @@ class ReplicationStream:
         return latest is not None and not (size or self.failure)
 
     def _read_all(self) -> None:
-        """Drain the socket and the TLS and libpq buffers, as far as there is room."""
+        """Drain the socket, TLS and libpq buffers, unless the frame buffer fills up."""
         now, first, buffered = time.monotonic(), len(self._frames), self._buffered
         is_due = self._read_at < now + TICK_S
         is_drained = self._consume()

@@ -1,4 +1,7 @@
-"""Reads the evidence for :mod:`cdc.position.slot_use`; needs no privilege."""
+"""Queries the catalog for signs that a slot belongs to another consumer.
+
+:mod:`cdc.position.slot_use` evaluates them. The queries need no special privileges.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +66,7 @@ SELECT c.oid::int8, n.nspname::text, c.relname::text, c.oid = ANY (%(ours)s::oid
 
 
 async def read_slot_use(connection: Connection, config: SourceConfig) -> SlotUse | None:
-    """Describe who may use the configured slot; None if this database lacks it."""
+    """Return the facts about who uses the configured slot; None if it is missing."""
     slots = {row[0]: SlotActivity(*row) for row in await connection.rows(_SLOTS)}
     slot = slots.pop(config.slot, None)
     if slot is None:

@@ -72,8 +72,9 @@ class Bounds:
         key: only rows with this key, in Postgres' text format.
         gaps: only rows whose inserting transaction is in one of these gaps (xid ranges
             that may be unpublished), keyed by the oid of their table or partition.
-        position: rows that this relay has not polled count as being in a gap.
-        skipped: ids of rows that count as being in a gap.
+        position: the relay's stored position. Rows that the relay has not polled also
+            pass the ``gaps`` filter.
+        skipped: ids of further rows that pass the ``gaps`` filter.
         ids: only rows with these ids; an empty string stands for NULL.
         polled: only rows whose ``txid`` is visible in this ``pg_snapshot``.
         any_zone: if the zone of a time column is unknown, allow for every zone, not

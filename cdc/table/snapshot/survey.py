@@ -112,14 +112,14 @@ class TableSummary:
 
     @property
     def is_interleaved(self) -> bool:
-        """Whether another row drew its ``seq`` after the first selected one."""
+        """Whether an unselected row's ``seq`` is at least the lowest selected one."""
         first = _numbers(group.first_seq for group in self.selected)
         others = _numbers(one.last_seq for one in self.groups if not one.is_selected)
         return bool(first and others) and max(others) >= min(first)
 
     @property
     def first_recent_seq(self) -> int:
-        """The lowest ``seq`` of a recent row; without one, the next after all rows."""
+        """The lowest ``seq`` of a recent row, or else the highest ``seq`` plus one."""
         recent = _numbers(group.first_seq for group in self.groups if group.is_recent)
         last = max(_numbers(group.last_seq for group in self.groups), default=0)
         return min(recent, default=last + 1)

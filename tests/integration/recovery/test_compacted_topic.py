@@ -175,7 +175,7 @@ async def test_resnapshot_does_not_resend_an_updated_row_that_was_compacted(shop
 
 
 @pytest.mark.parametrize("source", ["polling", "slot without seq"])
-async def test_replay_after_losing_the_parking_store_overwrites_no_unconfirmed_event(
+async def test_replay_keeps_the_newest_value_of_a_key_if_the_parking_store_is_lost(
     shop, source
 ):
     shop.overrides |= {"CDC_ON_REFUSED": "park", "CDC_KAFKA__CREATE_TOPICS": "false"}

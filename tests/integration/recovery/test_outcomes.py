@@ -199,7 +199,9 @@ async def test_resnapshot_omits_rewritten_rows_with_derived_ids(shop):
 
 
 @pytest.mark.parametrize("cleanup", ["SELECT", "DELETE FROM outbox", "TRUNCATE outbox"])
-async def test_loss_warning_without_seq_depends_on_statistics(shop, cleanup):
+async def test_resnapshot_of_a_table_without_seq_warns_if_rows_were_removed(
+    shop, cleanup
+):
     await shop.source.execute("ALTER TABLE outbox DROP seq")
     await shop.run_once(1)
     await shop.source.drop_slot()

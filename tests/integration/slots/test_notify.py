@@ -1,4 +1,4 @@
-"""Webhooks receive each change once and in order, without delaying the watch."""
+"""Webhooks receive each alarm change once and in order, without delaying monitoring."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_unencoded_slash_in_password_is_rejected_at_start():
         Webhook(SecretStr("http://ann:pa/ss@127.0.0.1/"))
 
 
-async def test_change_is_posted_as_one_body_with_text(
+async def test_alarm_is_posted_as_one_json_object_with_a_text_summary(
     receiver: WebhookReceiver,
 ) -> None:
     async with Webhook(SecretStr(receiver.url)) as webhook:
@@ -98,7 +98,7 @@ async def test_change_is_posted_as_one_body_with_text(
     }
 
 
-async def test_changes_arrive_in_order(receiver: WebhookReceiver) -> None:
+async def test_alarm_changes_arrive_in_order(receiver: WebhookReceiver) -> None:
     async with Webhook(SecretStr(receiver.url)) as webhook:
         for number in range(5):
             webhook.deliver(change(name=f"s{number}"), SERVER)
@@ -169,7 +169,7 @@ async def test_slow_webhook_never_blocks_and_drops_overflow(
         receiver.gate.set()
 
 
-async def test_shutdown_waits_for_queued_changes(
+async def test_shutdown_waits_for_queued_notifications(
     receiver: WebhookReceiver,
 ) -> None:
     async with Webhook(SecretStr(receiver.url)) as webhook:

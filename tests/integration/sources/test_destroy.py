@@ -57,7 +57,7 @@ async def test_relay_is_removed_once_it_is_stopped_and_drained(relay_of, kind):
     await relay.run_once(1)
 
 
-async def test_parked_events_need_force(relay_of):
+async def test_destroying_a_relay_with_parked_events_requires_force(relay_of):
     relay = await relay_of(FileRelay)
     await relay.source.execute(
         "INSERT INTO outbox (aggregatetype, aggregateid, type) VALUES ('a b', '2', 'T')"
@@ -96,7 +96,9 @@ async def test_other_relays_keep_their_slot_and_a_shared_publication(relay_of):
 
 
 @pytest.mark.kafka
-async def test_kafka_position_is_removed_after_the_database(relay_of, kafka, topic):
+async def test_kafka_position_is_removed_even_if_the_database_is_gone(
+    relay_of, kafka, topic
+):
     relay = await relay_of(polling_relay)
     settings = {
         "CDC_NAME": "gone",
@@ -114,7 +116,7 @@ async def test_kafka_position_is_removed_after_the_database(relay_of, kafka, top
     assert "nothing to remove" in (await relay.cdc("destroy", "--yes", **settings))[1]
 
 
-async def test_position_table_loses_only_this_relays_row(
+async def test_only_this_relays_row_is_deleted_from_the_position_table(
     relay_of, tmp_path, monkeypatch
 ):
     relay = await relay_of(polling_relay)

@@ -81,7 +81,7 @@ async def test_task_sent_after_the_endpoints_commit_raises_instead_of_being_lost
     assert await database.value(STORED) == 0
 
 
-def test_assignment_that_changes_nothing_does_not_hide_a_lost_task(engine, task):
+def test_uncommitted_task_raises_on_close_despite_a_no_op_attribute_write(engine, task):
     session = Session(engine)
     with tasks_in(session):
         order = commit_order(session)
@@ -167,7 +167,7 @@ def test_without_a_scope_closing_the_session_raises(engine, task):
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize("is_flushed", [False, True])
 @pytest.mark.parametrize("kind", ["task", "event"])
-async def test_unrelated_write_does_not_hide_a_task_lost_after_the_commit(
+async def test_uncommitted_task_is_reported_despite_an_unrelated_write(
     database, engine, task, is_async, is_flushed, kind
 ):
     session = Session(engine)

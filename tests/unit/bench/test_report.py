@@ -73,7 +73,7 @@ def test_unavailable_contestant_is_listed_but_does_not_count_as_a_failure(
     assert stored(tmp_path)["left_out"] == ["walbox: needs Python 3.13"]
 
 
-def test_chart_is_written_once_it_exists(tmp_path: Path) -> None:
+def test_chart_file_is_written_only_after_a_panel_is_added(tmp_path: Path) -> None:
     report = Report(tmp_path, machine())
     report.write()
     assert not (tmp_path / "rates.svg").exists()

@@ -275,7 +275,12 @@ class StreamSink(BrokerSink):
         return await self._publisher(found.part), found.number
 
     async def _publisher(self, part: str) -> int:
-        """Return the publisher for a part of the WAL, declaring it on first use."""
+        """Return the id of the publisher for ``part``, declaring it on first use.
+
+        A part is an epoch and a range of LSNs. Each part has its own publisher, because
+        a whole event position does not fit in a publishing id. An empty ``part``
+        selects the unnamed publisher, which the broker does not deduplicate.
+        """
         if part not in self._publishers:
             number, name = len(self._publishers), ""
             if part:

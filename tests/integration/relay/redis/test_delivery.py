@@ -35,7 +35,9 @@ def reports_loss(status):
     ("flavor", "source"),
     [("valkey", "slot"), pytest.param("redis", "polling", marks=slow)],
 )
-async def test_kills_inside_a_transaction_duplicate_nothing(shop_on, flavor, source):
+async def test_killing_the_relay_mid_transaction_causes_no_duplicates(
+    shop_on, flavor, source
+):
     shop = await shop_on(flavor)
     if source == "polling":
         await shop.output("init", "--upgrade", "--yes")
@@ -62,7 +64,7 @@ async def test_kills_inside_a_transaction_duplicate_nothing(shop_on, flavor, sou
         pytest.param("polling", False, marks=slow),
     ],
 )
-async def test_postgres_restart_duplicates_nothing_that_the_stream_has(
+async def test_postgres_restart_causes_no_duplicates_in_the_stream(
     shop_on, private_postgres, source, is_trimmed
 ):
     postgres = private_postgres()
@@ -280,7 +282,7 @@ async def test_redis_key_of_the_wrong_type_stops_the_batch_without_duplicates(sh
 
 
 @slow
-async def test_frozen_server_times_out_and_duplicates_nothing(shop):
+async def test_frozen_server_causes_a_timeout_but_no_duplicates(shop):
     async with shop.process(CDC_REDIS__TIMEOUT_S="3") as relay:
         await relay.streaming()
         shop.server.send(signal.SIGSTOP)

@@ -36,7 +36,7 @@ FORGETS = {
 }
 
 
-async def test_old_events_are_appended_once_after_a_lost_response(
+async def test_events_with_old_timestamps_are_not_duplicated_after_a_lost_response(
     kafka_certificate: Certificate, topic: str
 ) -> None:
     """With old commit times, the broker would expire the producer before the retry."""

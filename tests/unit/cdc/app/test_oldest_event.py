@@ -6,7 +6,7 @@ from cdc.metrics import RelayMetrics
 from cdc.relay_states import State
 
 
-def test_age_of_an_unread_event_counts_until_the_relay_streams_again():
+def test_oldest_event_age_includes_the_backlog_until_streaming_resumes():
     metrics = RelayMetrics()
     metrics.state(State.RETRYING)
     metrics.state(State.STARTING)

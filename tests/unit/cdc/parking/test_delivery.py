@@ -308,7 +308,7 @@ async def test_still_unmappable_row_stays_parked() -> None:
     assert shop.parked() == [None, "id-1", None]
 
 
-async def test_discard_releases_the_blocked_events() -> None:
+async def test_discarding_an_event_releases_the_events_it_blocked() -> None:
     shop = await parked_shop(event(1), event(2), event(3, "other"))
     async with shop.session(1000 + COMMIT_SIZE):
         name = await shop.ask("discard", at(1000))
@@ -320,7 +320,7 @@ async def test_discard_releases_the_blocked_events() -> None:
     assert shop.parked() == []
 
 
-async def test_delivered_retry_is_recognized_after_a_restart() -> None:
+async def test_retried_event_is_not_delivered_twice_after_a_restart() -> None:
     """Even if the restart temporarily blocks it behind an earlier event."""
     lost = FaultScript(lose_answer={0: SinkUncertain("no answer")})
     shop = await parked_shop(event(1), event(2), faults=lost)
@@ -476,7 +476,7 @@ async def test_discarded_event_is_not_delivered_after_a_restart() -> None:
     assert (shop.parked(), shop.ids()) == ([], ["id-2"])
 
 
-async def test_stop_and_skip_need_no_parking_store() -> None:
+async def test_stop_and_skip_policies_need_no_parking_store() -> None:
     sink = MemorySink()
     sink.parking = None
     with pytest.raises(SettingsError, match="no place to park"):

@@ -118,7 +118,7 @@ def test_value_missing_from_the_wal_stays_missing() -> None:
         event_in(document_of(refused), PLAIN, now_ms=NOW_MS)
 
 
-def test_parked_row_has_its_event_key_if_readable() -> None:
+def test_unmappable_row_is_parked_with_its_decoded_key_or_else_the_raw_key() -> None:
     values: dict[str, Value] = {
         "id": None,
         "aggregatetype": b"a",

@@ -60,7 +60,7 @@ def test_ownership_of_a_slot_without_a_publication_is_inferred_from_the_tables(
         (publication("debezium", OURS), None, False),
     ],
 )
-def test_slot_ownership_is_inferred_before_our_publication_exists(
+def test_another_consumers_slot_is_detected_before_our_publication_exists(
     theirs, other_slot, is_foreign
 ):
     use = SlotUse(

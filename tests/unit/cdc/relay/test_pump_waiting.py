@@ -109,7 +109,7 @@ async def test_waiting_events_do_not_keep_the_rest_of_their_batch_in_the_window(
     assert waited == [f"typo-{number}" for number in range(50)]
 
 
-async def test_events_waiting_for_a_topic_add_no_linger_to_others() -> None:
+async def test_events_for_a_missing_topic_do_not_delay_other_batches() -> None:
     stream, sink = ScriptedStream(), MemorySink(missing_topics=[MISSING])
     subject = relay(stream, sink)
 

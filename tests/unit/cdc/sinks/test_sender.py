@@ -93,7 +93,7 @@ async def running(sink, **options):
             await asyncio.gather(task, return_exceptions=True)
 
 
-async def test_keys_are_concurrent_up_to_the_limit_and_each_in_order():
+async def test_keys_are_sent_concurrently_up_to_the_limit_and_keep_their_order():
     shop = shop_with()
     async with shop.session() as stream:
         await confirmed(stream, play(stream, [n % 40 for n in range(400)]))

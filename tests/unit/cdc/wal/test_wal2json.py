@@ -125,7 +125,7 @@ def test_both_plugins_yield_the_same_rows(
     assert (change.relation.schema, change.relation.name) == names
 
 
-def test_same_layout_reuses_its_relation() -> None:
+def test_rows_with_the_same_columns_share_one_relation() -> None:
     decoder = wal2json.Decoder()
     first = decoder.decode(messages.json_insert("s", "t", [("a", 25, '"x"')]))
     again = decoder.decode(messages.json_insert("s", "t", [("a", 25, '"y"')]))
@@ -199,7 +199,9 @@ def test_commit_time_is_exact_with_trimmed_zeros(
         (b"0001-01-01 00:00:00+00", OLDEST_US),
     ],
 )
-def test_any_origin_commit_time_is_accepted(text: bytes, time_us: int) -> None:
+def test_any_commit_time_set_by_a_replication_origin_is_decoded(
+    text: bytes, time_us: int
+) -> None:
     frame = BEGIN.replace(b"2026-11-30 21:12:35.553895+00", text)
 
     change = wal2json.Decoder().decode(frame)

@@ -55,7 +55,7 @@ def only(one: Slot, look: Reading | None = None, trend: Trend | None = None) -> 
     return cause
 
 
-def test_healthy_slot_has_no_cause() -> None:
+def test_nothing_is_reported_for_a_healthy_slot() -> None:
     assert causes(reading(slot()), slot(), Trend()) == ()
 
 
@@ -97,7 +97,7 @@ def test_inactive_time_is_reported_as_unknown_on_older_servers() -> None:
     assert "pending changes" not in cause.remedy
 
 
-def test_inactive_synced_slot_on_standby_is_no_cause() -> None:
+def test_inactive_synced_slot_on_a_standby_is_not_reported() -> None:
     one = idle(synced=True)
 
     assert causes(reading(one, is_in_recovery=True), one, Trend()) == ()

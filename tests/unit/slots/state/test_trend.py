@@ -90,7 +90,7 @@ def test_wal_released_in_steps_is_not_growth() -> None:
         assert not trend.is_settled or (trend.growth_bytes_s or 0) < 0.02 * RATE
 
 
-def test_transaction_gap_grows_at_the_wal_rate() -> None:
+def test_wal_between_restart_and_confirmed_lsn_grows_at_the_wal_rate() -> None:
     history = History()
     for moment in range(0, 310, 10):
         wal = BEGIN + moment * RATE
@@ -135,7 +135,7 @@ def test_simultaneous_readings_give_no_rate() -> None:
     assert history.trend(one).growth_bytes_s is None
 
 
-def test_readings_are_thinned_and_forgotten_after_an_hour() -> None:
+def test_readings_are_downsampled_and_expire_after_an_hour() -> None:
     history = History()
 
     writes(history, idle(), *(number / 10 for number in range(600)))

@@ -35,9 +35,7 @@ def test_count_of_deleted_rows_is_a_lower_bound(changes, lost):
 
 
 @pytest.mark.parametrize(("periods", "lost"), [(0, 0), (1, 0), (2, 5)])
-def test_delayed_table_statistics_are_not_counted_as_loss_for_a_limited_time(
-    periods, lost
-):
+def test_late_table_statistics_count_as_loss_only_after_a_grace_period(periods, lost):
     tally, _ = step(START, polled=5)
     for period in range(1, periods + 1):
         tally, _ = step(tally, now_ms=period * CREDIT_PERIOD_MS)
