@@ -58,6 +58,24 @@ UPDATE {table} SET txid = CASE WHEN {is_published} THEN '0' ELSE '1' END::xid8
 _IS_PUBLISHED: Final = """
 seq <= {max_seq} AND pg_visible_in_snapshot(txid, {published})
 AND xmin::text IN (SELECT DISTINCT xmin::text FROM {table} WHERE xmin <> txid::xid)
+AND xmin::text NOT IN ({savepoints})
+"""
+# A savepoint also gives its rows an xmin other than their txid, so only their seq shows
+# them to be new. That fails if the sequence was restarted and issues old numbers again.
+# They are then recognized by sharing one txid that this cluster assigned between the
+# creation of the table and their xmin.
+_SAVEPOINTS: Final = """
+SELECT xmin::text FROM {table} GROUP BY xmin::text
+HAVING min(txid::text) = max(txid::text)
+   AND bool_and(age(txid::xid) BETWEEN age(xmin) AND (
+           SELECT age(a.xmin) FROM pg_attribute a
+            WHERE attrelid = {oid}::oid AND attname = 'ctid'))
+   AND (EXISTS (SELECT FROM {table} WHERE xmin = txid::xid AND seq <= {max_seq})
+        OR min(seq) <= (
+           SELECT max(last_value) FROM pg_sequences
+             JOIN pg_namespace n ON nspname = schemaname
+             JOIN pg_class c ON relnamespace = n.oid AND relname = sequencename
+            WHERE c.oid = ANY ({sequences}::int8[]::oid[]) AND last_value < {max_seq}))
 """
 
 
@@ -233,8 +251,17 @@ async def _requeue(
 ) -> None:
     """Reset the ``txid`` of restored rows: to 0 if published, and to 1 if not."""
     for table in state.outbox.tables:
+        savepoints = sql.SQL(_SAVEPOINTS).format(
+            table=table.source,
+            oid=table.oid,
+            max_seq=max_seq,
+            sequences=list(state.outbox.sequences),
+        )
         is_published = sql.SQL(_IS_PUBLISHED).format(
-            max_seq=max_seq, published=snapshot(published), table=table.source
+            max_seq=max_seq,
+            published=snapshot(published),
+            table=table.source,
+            savepoints=savepoints,
         )
         update = sql.SQL(_REQUEUE).format(
             table=table.source, is_published=is_published, xmin=str(now.xmin)

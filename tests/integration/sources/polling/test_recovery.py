@@ -3,6 +3,7 @@
 import asyncio
 import subprocess
 from contextlib import closing
+from dataclasses import replace
 
 import pytest
 from pydantic import SecretStr
@@ -84,8 +85,9 @@ async def test_pooler_does_not_hide_a_new_server_from_the_position_table(
         assert (await store.read("shop")).document == b"1"
 
 
+@pytest.mark.parametrize("sequence", ["continued", "restarted"])
 async def test_restored_dump_publishes_exactly_the_unpublished_rows(
-    private_postgres, source_of, tmp_path
+    private_postgres, source_of, tmp_path, sequence
 ):
     old, new = private_postgres("15"), private_postgres("15")
     source, target = (
@@ -94,15 +96,22 @@ async def test_restored_dump_publishes_exactly_the_unpublished_rows(
     )
     relay = await initialized(source, tmp_path)
     # The new cluster will hand out the transaction ids of these rows again.
-    ids = await relay.run_once(40) + await insert(await source.open(), 2)
+    ids = await relay.run_once(40)
+    if sequence == "restarted":
+        await source.execute("ALTER TABLE outbox ALTER seq RESTART")
+    ids += await insert(await source.open(), 2)
     dump = tmp_path / "dump.sql"
     for command in (
         [old._path("pg_dump"), "-f", dump, source.dsn],
         [new._path("psql"), "-qf", dump, target.dsn],
     ):
         await asyncio.to_thread(subprocess.run, command, check=True, timeout=60)
-    moved = type(relay)(source=target, path=relay.path)
-    ids.append(await target.insert_event())
+    moved = replace(relay, source=target)
+    writer = await target.open()
+    async with writer.transaction(), writer.transaction():  # the second is a savepoint
+        ids += await insert(writer, 1)
+    if sequence == "continued":
+        ids.append(await target.insert_event())
 
     reason, remedy = await moved.stops()
     await moved.follow(remedy)
