@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
@@ -143,10 +144,17 @@ class _Checkpointer(Checkpointer):
     ) -> None:
         super().__init__(store, position, source, metrics)
         self._stream = stream
+        stream.on_finding = self._changed.set
 
     def _pace(self) -> WriteInterval:
         # Storing a position advances the WAL, but not the event number.
         return replace(super()._pace(), idle_bytes=0)
+
+    def _wait_s(self) -> float | None:
+        # Deleted rows are reported even while an undelivered event holds the position.
+        if self._stream.statistics.deleted_rows != self._stored.polling.deleted_rows:
+            return self._written_at + self._pace().events_s - time.monotonic()
+        return super()._wait_s()
 
     def _advanced(self, position: Position, end_lsn: Lsn) -> Position:
         newest, samples = self._stream.newest, position.coverage.samples

@@ -23,7 +23,7 @@ from cdc.wal.frames import Frame, Keepalive
 from slots.errors import SlotError
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Callable
 
     from cdc.sources.polling.lease import PollLease
     from cdc.sources.polling.poll import Poll
@@ -59,6 +59,9 @@ class PollStream:
         statistics: notified of every poll.
         interval_s: the time between polls; None reads only the recorded polls.
 
+    Attributes:
+        on_finding: called when the statistics reveal deleted or copied rows.
+
     """
 
     def __init__(
@@ -70,6 +73,7 @@ class PollStream:
         interval_s: float | None,
     ) -> None:
         self.statistics = statistics
+        self.on_finding: Callable[[], None] = lambda: None
         self._must_store = False
         self._lease = lease
         self._state = state = lease.state
@@ -189,8 +193,9 @@ class PollStream:
             self.newest, self._must_store = poll, False
             self.statistics.note_poll(poll)
         if reading is not None and self.statistics.compare(reading, self.newest):
-            # A position is only stored when it advances, so force an empty poll.
+            # An idle relay stores no position, so force an empty poll.
             self._must_store = poll is None
+            self.on_finding()
         return poll
 
     async def _poll(self) -> Poll | None:
