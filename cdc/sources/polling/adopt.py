@@ -63,7 +63,8 @@ AND xmin::text NOT IN ({savepoints})
 # A savepoint also gives its rows an xmin other than their txid, so only their seq shows
 # them to be new. That fails if the sequence was restarted and issues old numbers again.
 # They are then recognized by sharing one txid that this cluster assigned between the
-# creation of the table and their xmin.
+# creation of the table and their xmin. A sequence that the role may not read counts as
+# restarted, because a duplicate is better than a loss.
 _SAVEPOINTS: Final = """
 SELECT xmin::text FROM {table} GROUP BY xmin::text
 HAVING min(txid::text) = max(txid::text)
@@ -72,10 +73,13 @@ HAVING min(txid::text) = max(txid::text)
             WHERE attrelid = {oid}::oid AND attname = 'ctid'))
    AND (EXISTS (SELECT FROM {table} WHERE xmin = txid::xid AND seq <= {max_seq})
         OR min(seq) <= (
-           SELECT max(last_value) FROM pg_sequences
+           SELECT max(CASE WHEN NOT has_sequence_privilege(c.oid, 'SELECT, USAGE')
+                           THEN {max_seq}
+                           WHEN last_value < {max_seq} THEN last_value END)
+             FROM pg_sequences
              JOIN pg_namespace n ON nspname = schemaname
              JOIN pg_class c ON relnamespace = n.oid AND relname = sequencename
-            WHERE c.oid = ANY ({sequences}::int8[]::oid[]) AND last_value < {max_seq}))
+            WHERE c.oid = ANY ({sequences}::int8[]::oid[])))
 """
 
 
