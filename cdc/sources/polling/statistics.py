@@ -155,9 +155,9 @@ class Statistics:
 
 
 async def _count_rows(state: PollState) -> int:
+    """Count the existing rows; even those from before ``txid`` may be seconds old."""
     rows = sql.SQL(" UNION ALL ").join(
-        sql.SQL("SELECT txid FROM {} WHERE txid > '0'").format(table.source)
-        for table in state.outbox.tables
+        sql.SQL("SELECT FROM {}").format(table.source) for table in state.outbox.tables
     )
     query = sql.SQL("SELECT count(*) FROM ({} LIMIT {}) AS existing")
     ((count,),) = await state.connection.rows(query.format(rows, _FIRST_CREDIT))

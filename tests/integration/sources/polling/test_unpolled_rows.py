@@ -72,6 +72,20 @@ async def test_deleted_rows_raise_an_alarm_but_rollbacks_and_retention_do_not(re
     assert 0 < relay.position().polling.deleted_rows.rows <= 3
 
 
+async def test_rows_from_before_txid_may_reach_the_statistics_late(relay):
+    await relay.source.execute(
+        "INSERT INTO outbox (aggregatetype, aggregateid, type, txid)"
+        " SELECT 'a', '1', 't', '0' FROM generate_series(1, 3)"
+    )
+    async with relay.process() as process:
+        await process.streaming()
+        await eventually(lambda: relay.position().polling.tally)
+        first = relay.position().polling.tally
+        assert await process.stop() == 0
+
+    assert first.credit == 3
+
+
 @pytest.mark.parametrize("other_source", ["polling", "slot"])
 async def test_prune_waits_for_a_stopped_relay(relay, tmp_path, other_source):
     source = relay.source
