@@ -143,13 +143,16 @@ async def _hand_over_to_slot(
     position = await lease.write(
         _successor_position(stored, first.with_recovery(overlap=overlap))
     )
-    return [f"slot {source.slot} is ready", f"epoch {position.epoch} begins"]
+    done = [f"slot {source.slot} is ready", f"epoch {position.epoch} begins"]
+    if loss := stored.polling.deleted_rows:
+        done.append(f"this alarm ends now, so reconcile your consumers: {loss.text}")
+    return done
 
 
 def _successor_position(old: Position, new: Position) -> Position:
     """Return the new source's first position, keeping source-independent state."""
     return replace(
-        inherit_lost_topics(new, old),
+        inherit_lost_topics(new, old).with_recovery(outage=old.recovery.outage),
         term=old.term + 1,
         epoch=old.epoch + 1,
         coverage=replace(

@@ -88,10 +88,7 @@ async def adopt(
 ) -> list[str]:
     """Make the stored position agree with the database; return what was done."""
     if accept_gap is not None:
-        raise SettingsError(
-            "--accept-gap moves a slot, and this relay polls",
-            hint="omit it: cdc adopt",
-        )
+        return await _accept_outage(config, positions, accept_gap)
     async with locked(config, positions) as (connection, lock):
         if lines := await _confirm_move(connection, config, positions):
             return lines
@@ -130,6 +127,27 @@ async def adopt(
         position = await cover(connection, position, state.outbox.oids, column)
         await PollLease(state, lock, positions).write(position)
         return [f"epoch {position.epoch} begins", *lines]
+
+
+async def _accept_outage(
+    config: RelayConfig, positions: PositionStore, lsn: Lsn
+) -> list[str]:
+    """Clear the alarm for a period without a slot, from before a switch to polling."""
+    async with locked(config, positions) as (connection, lock):
+        state = await load_state(connection, config, positions)
+        stored, server = state.stored, state.server
+        outage = stored.recovery.outage if stored else None
+        if stored is None or outage is None or outage.until_lsn != lsn:
+            raise SettingsError(
+                "--accept-gap moves a slot, and this relay polls",
+                hint=outage.remedy if outage else "omit it: cdc adopt",
+            )
+        await require_stopped(
+            positions, stored, database=server.database, started_us=server.started_us
+        )
+        accepted = replace(stored, term=stored.term + 1).with_recovery(outage=None)
+        await PollLease(state, lock, positions).write(accepted)
+        return [f"accepted: {outage.text}"]
 
 
 async def _confirm_move(

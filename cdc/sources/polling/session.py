@@ -72,6 +72,7 @@ class PollSession(Attempt):
             position = await lease.write(statistics.annotate(position))
             await lease.lock.announce()
             self._metrics.sessions.inc()
+            self._metrics.show_outage(position.recovery.outage)
             self._metrics.show_deleted_rows(statistics.deleted_rows)
             self._metrics.confirmed(position.end_lsn)
             stream = PollStream(lease, position.end_lsn, newest, statistics, interval_s)

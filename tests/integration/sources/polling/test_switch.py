@@ -8,6 +8,8 @@ from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
 
+IS_ACTIVE = "SELECT active FROM pg_replication_slots WHERE slot_name = %s"
+
 
 async def test_round_trip_during_writes_publishes_each_event_once(source, tmp_path):
     await source.execute(OUTBOX)
@@ -46,6 +48,43 @@ async def test_copied_row_is_published_and_pruned_after_a_switch_to_a_slot(relay
             return not await relay.source.value("SELECT count(*) FROM outbox")
 
         await eventually(is_empty)
+
+
+async def test_outage_alarm_outlasts_a_switch_until_it_is_accepted(source, tmp_path):
+    await source.execute(OUTBOX)
+    relay = await initialized(source, tmp_path, CDC_SOURCE="slot")
+    async with relay.process(CDC_SOURCE="slot") as process:
+        await relay.has(await source.insert_event())
+        assert await process.stop() == 0
+
+    async def is_released():
+        return not await source.value(IS_ACTIVE, source.slot)
+
+    await eventually(is_released)
+    await source.execute("SELECT pg_drop_replication_slot(%s)", source.slot)
+    await source.execute("TRUNCATE outbox")
+    await relay.succeeds("resnapshot", "--yes", CDC_SOURCE="slot")
+    await relay.succeeds("switch", "polling", "--force", "--yes")
+    async with relay.process() as process:
+        alarm = await process.logged(alarm="outage")
+        assert await process.stop() == 0
+
+    await relay.follow(alarm["remedy"])
+
+    assert relay.position().recovery.outage is None
+    await relay.run_once(1)
+
+
+async def test_switch_to_a_slot_repeats_the_alarm_that_it_ends(relay):
+    await relay.run_once(1)
+    await relay.source.execute(
+        "CREATE TABLE rebuilt (LIKE outbox INCLUDING ALL);"
+        " DROP TABLE outbox; ALTER TABLE rebuilt RENAME TO outbox"
+    )
+    await relay.run_once(1)
+    loss = relay.position().polling.deleted_rows
+
+    assert loss.text in await relay.succeeds("switch", "slot", "--yes")
 
 
 async def test_slot_left_by_an_interrupted_switch_is_reported(relay):
