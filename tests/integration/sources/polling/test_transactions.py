@@ -8,6 +8,7 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from cdc.relay.lock import key_of
+from tests.integration.sources.polling.relays import initialized
 from tests.servers.pgbouncer import pgbouncer
 from tests.waiting import eventually
 
@@ -54,9 +55,15 @@ async def test_leader_keeps_its_lock_without_blocking_a_pgbouncer_pause(relay):
 
 
 @pytest.mark.parametrize("table", ["outbox", "pg_catalog.pg_sequence"])
-async def test_transactions_waiting_for_a_locked_table_time_out(relay, table):
+async def test_transactions_waiting_for_a_locked_table_time_out(
+    source_of, private_postgres, tmp_path, table
+):
     """A starting relay reads ``pg_sequence`` through the client library."""
-    source = relay.source
+    # After autovacuum has invalidated the relation cache's init file, a new backend
+    # opens every catalog during startup, where no timeout applies.
+    server = private_postgres(settings={"autovacuum": "off"})
+    source = await source_of(server=server)
+    relay = await initialized(source, tmp_path)
 
     async def waiters():
         return {row["virtualtransaction"] for row in await source.fetch(WAITERS, table)}
