@@ -85,8 +85,8 @@ WITH RECURSIVE tree (relid, depth) AS (
 SELECT format('%I.%I', n.nspname, c.relname), c.relkind = 'p',
     ARRAY(SELECT format('%I.%I', n.nspname, relname)
         FROM indexes WHERE indrelid = relid)
-FROM tree JOIN pg_class AS c ON c.oid = relid
-JOIN pg_namespace AS n ON n.oid = c.relnamespace
+FROM tree, LATERAL (SELECT * FROM pg_class WHERE oid = relid OFFSET 0) AS c,
+    LATERAL (SELECT nspname FROM pg_namespace WHERE oid = c.relnamespace OFFSET 0) AS n
 WHERE c.relkind IN ('r', 'p')
     AND NOT EXISTS (SELECT FROM indexes WHERE indrelid = relid AND indisvalid)
 ORDER BY depth DESC, 1

@@ -79,6 +79,11 @@ async def test_catalog_queries_read_few_rows_per_table(source_of, version):
             "CREATE TABLE public.gone (); CREATE PUBLICATION gone FOR TABLE public.gone"
         )
         await connection.run("DROP PUBLICATION gone")
+        # Any partition in the database raises the estimates of recursive queries.
+        await connection.run(
+            "CREATE TABLE public.parts (n int) PARTITION BY LIST (n);"
+            " CREATE TABLE public.part PARTITION OF public.parts DEFAULT"
+        )
         await connection.run("ANALYZE pg_catalog.pg_publication_rel")
         await connection.run(
             "".join(
