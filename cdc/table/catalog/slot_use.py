@@ -42,15 +42,24 @@ SELECT p.pubname::text,
   FROM pg_catalog.pg_publication p
 """  # noqa: S608 - made of constants
 # Another service may map other columns, so a table's name counts too. The catalog row
-# of a system column dates from the table's creation.
+# of a system column dates from the table's creation. pg_partition_tree() and
+# pg_relation_size() would wait for a table that a migration has locked.
 _TABLES: Final = f"""
 SELECT c.oid::int8, n.nspname::text, c.relname::text, c.oid = ANY (%(ours)s::oid[]),
        pg_catalog.age(a.xmin) {_IS_OLDER},
-       EXISTS (SELECT FROM (SELECT c.oid UNION ALL
-                            SELECT relid::oid FROM pg_catalog.pg_partition_tree(c.oid)
-                             WHERE c.relkind = 'p') AS part
+       EXISTS (WITH RECURSIVE part (oid) AS (
+                   SELECT c.oid
+                    UNION SELECT inhrelid FROM part, LATERAL (
+                          SELECT inhrelid FROM pg_catalog.pg_inherits
+                           WHERE inhparent = part.oid AND c.relkind = 'p' OFFSET 0) i)
+               SELECT FROM part
                 WHERE pg_catalog.pg_stat_get_tuples_inserted(part.oid) > 0
-                   OR pg_catalog.pg_relation_size(part.oid) > 0)
+                   OR CASE WHEN part.oid = ANY (ARRAY(
+                               SELECT relation FROM pg_catalog.pg_locks
+                                WHERE mode = 'AccessExclusiveLock' AND relation > 0))
+                           THEN (SELECT relpages FROM pg_catalog.pg_class
+                                  WHERE oid = part.oid)
+                           ELSE pg_catalog.pg_relation_size(part.oid) END > 0)
   FROM pg_catalog.pg_class c
   JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace,
        LATERAL (SELECT xmin FROM pg_catalog.pg_attribute
