@@ -30,7 +30,7 @@ SUMMARY = re.compile(
     ("sink", "source"),
     [
         ("kafka", "slot"),
-        ("rabbitmq", "polling"),
+        pytest.param("rabbitmq", "polling", marks=pytest.mark.slow),
         pytest.param("http", "polling", marks=pytest.mark.slow),
         pytest.param("redis", "slot", marks=pytest.mark.slow),
     ],

@@ -96,6 +96,7 @@ async def test_relayed_message_matches_celerys_own(
 
 
 @pytest.mark.faults
+@pytest.mark.slow
 async def test_outbox_keeps_every_task_in_an_outage_where_on_commit_loses_all(
     database: Source,
     private_rabbitmq: Callable[..., LocalRabbitmq],
