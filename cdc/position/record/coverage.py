@@ -1,0 +1,142 @@
+"""The part of a position that says which outbox rows are known to be published."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from typing import NamedTuple
+
+from slots.lsn import Lsn
+
+
+class TransactionSample(NamedTuple):
+    """The server's snapshot bounds and WAL insert position, read in one statement.
+
+    Every transaction below ``xmin`` committed before ``lsn``. No transaction at or
+    above ``xmax`` had begun at ``at_ms`` (Unix milliseconds). ``running`` lists the
+    open transactions between the two in ascending order, if they are known; that list
+    is not stored with the sample.
+    """
+
+    xmin: int
+    xmax: int
+    lsn: Lsn
+    at_ms: int
+    running: tuple[int, ...] = ()
+
+
+class Running(NamedTuple):
+    """The oldest transactions that were open at the sample with this LSN."""
+
+    lsn: Lsn
+    xids: tuple[int, ...]
+
+
+class Latest(NamedTuple):
+    """The newest timestamp among a gap's rows, as Postgres prints it in UTC."""
+
+    column: str
+    time: str
+
+
+class Gap(NamedTuple):
+    """A range of transactions whose rows may never have been published.
+
+    It includes the full xids from ``first`` up to, but excluding, ``end``. An UPDATE
+    gives a row a new xid, so a row with a higher xid is outside the gap only if it is
+    newer than ``latest``, which is None if the table has no time column.
+    """
+
+    first: int
+    end: int
+    latest: Latest | None = None
+
+
+class Covered(NamedTuple):
+    """A table whose rows the relay publishes.
+
+    Attributes:
+        table: its oid.
+        since: a partition attached by this transaction or a later one may contain rows
+            that were never streamed as this table's.
+        gaps: the xid ranges whose rows may be unpublished, sorted and disjoint.
+
+    """
+
+    table: int
+    since: int
+    gaps: tuple[Gap, ...]
+
+
+class Copies(NamedTuple):
+    """Limits that identify rows copied into the outbox with their old ``txid``.
+
+    Polling never selects such a row. Its ``xmin`` is far from its ``txid``, but that is
+    also true of a row that was updated, or inserted in a savepoint; these limits
+    exclude both cases. All transaction ids are 64-bit.
+
+    Attributes:
+        epoch: the epoch in which these transaction ids are valid.
+        since: row versions of older transactions are described by the gaps alone.
+        end: the first transaction after a switch to a slot, which does publish copied
+            rows.
+        updated_before: row versions of older transactions may be updates.
+        savepoint_lead: the largest ``xmin - txid`` of a polled row.
+        updates: a digest that changes when an outbox table is updated or rewritten.
+
+    """
+
+    epoch: int
+    since: int
+    end: int
+    updated_before: int
+    savepoint_lead: int
+    updates: str
+
+
+class PastResnapshot(NamedTuple):
+    """A finished resnapshot, whose events are newer than all rows below ``follows``.
+
+    ``follows`` is a transaction id. A later replay of an older row must not overwrite
+    what the resnapshot published for the same key.
+    """
+
+    run_id: str
+    epoch: int
+    follows: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class Coverage:
+    """Which outbox rows are known to be published.
+
+    Attributes:
+        horizon: a full transaction id. All events that the source delivered from older
+            transactions are acknowledged. None until a first value is known.
+        covered: the tables whose rows are published, with their gaps. Nothing is proven
+            about any other table.
+        samples: recent snapshots of the server, newest last. Each one's xmin becomes
+            the horizon once its LSN is acknowledged.
+        running: the transactions that were open at the newest acknowledged sample, if
+            there were any.
+        additions_at_ms: identifies the last record of added tables that was applied.
+        switch_epochs: the latest consecutive epochs between which only the source
+            changed (``cdc switch``), so that they share their transaction ids.
+        resnapshots: the latest resnapshots that left unproven or skipped rows behind.
+        copies: the limits that identify copied rows; None if the relay has never
+            polled.
+
+    """
+
+    horizon: int | None = None
+    covered: tuple[Covered, ...] = ()
+    samples: tuple[TransactionSample, ...] = ()
+    running: Running | None = None
+    additions_at_ms: int = 0
+    switch_epochs: tuple[int, ...] = ()
+    resnapshots: tuple[PastResnapshot, ...] = ()
+    copies: Copies | None = None
+
+    @cached_property
+    def by_table(self) -> Mapping[int, Covered]:
+        """The entries of ``covered``, by oid."""
+        return {covered.table: covered for covered in self.covered}

@@ -1,0 +1,84 @@
+"""Converts between nested records and the members of one flat JSON object."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import fields
+from functools import cache
+from typing import Any, Final, get_args, get_origin, get_type_hints
+
+from cdc.position.record.coverage import Coverage, TransactionSample
+from cdc.position.record.identity import Identity
+from cdc.position.record.parking import ParkingState
+from cdc.position.record.polling import PollingState
+from cdc.position.record.recovery import RecoveryState, Unfinished
+from slots.lsn import Lsn
+
+_OLD_NAMES: Final = {"last_transaction": "anchor"}
+"""Renamed fields, which are still stored under their original name."""
+
+_GROUPS: Final = (Identity, Coverage, ParkingState, RecoveryState, PollingState)
+
+
+def members_of(record: Any) -> dict[str, Any]:
+    """Return the JSON members of a dataclass, with its groups flattened."""
+    members = {}
+    for one in fields(record):
+        value = getattr(record, one.name)
+        if isinstance(value, _GROUPS):
+            members.update(members_of(value))
+        else:
+            members[_OLD_NAMES.get(one.name, one.name)] = _plain(value)
+    return members
+
+
+def _plain(value: Any) -> Any:
+    """Convert a field's value to its JSON form."""
+    if isinstance(value, Lsn):
+        return str(value)
+    if isinstance(value, TransactionSample):
+        value = value[:-1]  # older releases read exactly four members
+    if isinstance(value, tuple):
+        return [_plain(one) for one in value]
+    if isinstance(value, Unfinished):
+        return members_of(value)
+    return dict(value) if isinstance(value, Mapping) else value
+
+
+_hints: Final = cache(get_type_hints)
+
+
+def record_of(kind: Any, found: dict[str, Any]) -> Any:
+    """Build a dataclass from JSON members; missing ones take their defaults."""
+    values = {}
+    for name, hint in _hints(kind).items():
+        if hint in _GROUPS:
+            values[name] = record_of(hint, found)
+        elif (member := _OLD_NAMES.get(name, name)) in found:
+            values[name] = _value(hint, found[member])
+    return kind(**values)
+
+
+def _value(kind: Any, found: Any) -> Any:
+    """Convert a JSON value to a field's type; raise TypeError if it does not fit.
+
+    There is no coercion: neither a string nor a boolean passes as a number.
+    """
+    parts = get_args(kind)
+    if type(None) in parts:
+        return None if found is None else _value(parts[0], found)
+    if get_origin(kind) is tuple:
+        return tuple(_value(parts[0], one) for one in _value(list, found))
+    if get_origin(kind) is Mapping:
+        return {name: _value(str, one) for name, one in _value(dict, found).items()}
+    if kind is Unfinished:
+        return record_of(kind, _value(dict, found))
+    if kind is TransactionSample:
+        found = [*_value(list, found), []]
+    if issubclass(kind, tuple):
+        types = _hints(kind).values()
+        members = zip(types, _value(list, found), strict=True)
+        return kind(*(_value(type_, one) for type_, one in members))
+    if type(found) is not (str if kind is Lsn else kind):
+        raise TypeError(f"{found!r} is not of type {kind.__name__}")
+    return Lsn.parse(found) if kind is Lsn else found

@@ -1,0 +1,127 @@
+"""Records of events that may be lost, each with its alarm's text and remedy."""
+
+from datetime import UTC, datetime
+from typing import NamedTuple
+
+from slots.lsn import Lsn
+from slots.text import counted
+
+
+class DeletedRows(NamedTuple):
+    """Rows that were deleted before a poll saw them; milliseconds since 1970.
+
+    ``rows`` is 0 if a table was dropped, which leaves no trace of what it held.
+    """
+
+    rows: int
+    since_ms: int
+    until_ms: int
+
+    @property
+    def text(self) -> str:
+        """Describe the loss."""
+        if not self.rows:
+            return (
+                "an outbox table was dropped and recreated: rows that it received"
+                f" between {_utc(self.since_ms)} and {_utc(self.until_ms)} may never"
+                " have been published"
+            )
+        rows = counted(self.rows, "outbox row was", "outbox rows were")
+        return (
+            f"at least {rows} deleted before being polled, and never published (noticed"
+            f" between {_utc(self.since_ms)} and {_utc(self.until_ms)})"
+        )
+
+    @property
+    def remedy(self) -> str:
+        """Say what an operator can do."""
+        if not self.rows:
+            return (
+                "reconcile your consumers; for rows that were copied to the new table,"
+                " stop the relay and run: cdc replay --unproven --yes"
+            )
+        return (
+            "reconcile your consumers, and let only walferry delete outbox rows"
+            " (CDC_RETENTION__KEEP_S); if the application must delete them, stop the"
+            " relay and run: cdc switch slot"
+        )
+
+
+class LostTopic(NamedTuple):
+    """A topic that lost published events.
+
+    Attributes:
+        topic: its name. A sink that the audit cannot read gives a description with a
+            space instead, such as ``stream outbox``.
+        at_ms: when the relay noticed.
+
+    """
+
+    topic: str
+    at_ms: int
+
+    @property
+    def text(self) -> str:
+        """What was lost."""
+        at = _utc(self.at_ms)
+        if " " in self.topic:
+            return (
+                f"{self.topic} was found missing or replaced at {at}: if it was"
+                " deleted, its unconsumed events are gone"
+            )
+        return (
+            f"topic {self.topic} was found deleted, recreated or truncated at"
+            f" {at}: events that were published to it are gone"
+        )
+
+    @property
+    def remedy(self) -> str:
+        """What an operator can do."""
+        if " " in self.topic:
+            return (
+                "recreate it, then republish with `cdc replay --since TIME`, from the"
+                " last event that was consumed; this alarm ends after 24 hours"
+            )
+        return (
+            "`cdc audit` lists those that are still in the outbox, and prints the"
+            " command that publishes them again; this alarm ends after 24 hours"
+        )
+
+
+class Outage(NamedTuple):
+    """A period without a slot; rows inserted and deleted within it were lost.
+
+    Rows that stayed in the table were published. Times are in Unix milliseconds.
+    """
+
+    since_lsn: Lsn | None
+    """None if the WAL history has changed, so that the LSNs cannot be compared."""
+    until_lsn: Lsn
+    since_ms: int
+    until_ms: int
+
+    @property
+    def text(self) -> str:
+        """Say what may be missing."""
+        return (
+            "rows that were both inserted and deleted while there was no slot are not"
+            f" published, and it is unknown whether there were any: between {self}"
+        )
+
+    @property
+    def remedy(self) -> str:
+        """Say what an operator can do."""
+        return (
+            "if only walferry deletes outbox rows, there were none; otherwise reconcile"
+            " your consumers; to clear this alarm, stop the relay briefly and run: cdc"
+            f" adopt --accept-gap {self.until_lsn}"
+        )
+
+    def __str__(self) -> str:
+        since, until = _utc(self.since_ms), _utc(self.until_ms)
+        begins = "an unknown position" if self.since_lsn is None else self.since_lsn
+        return f"{begins}, {since}, and {self.until_lsn}, {until}"
+
+
+def _utc(at_ms: int) -> str:
+    return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"

@@ -1,0 +1,70 @@
+"""The part of a position that only a polling relay stores."""
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from cdc.position.record.losses import DeletedRows
+
+
+class PollId(NamedTuple):
+    """Identifies a stored poll. After a restore its number may recur, not its time."""
+
+    first: int
+    at_us: int
+
+
+class WriteCounters(NamedTuple):
+    """The server's cumulative statistics, summed over the outbox tables.
+
+    Attributes:
+        scope: counters are only comparable while this digest stays the same.
+        inserted: includes rollbacks, as do ``updated`` and ``deleted``.
+        committed: committed inserts, updates and deletes since the last ANALYZE.
+
+    """
+
+    scope: str
+    inserted: int
+    updated: int
+    deleted: int
+    committed: int
+
+
+class Tally(NamedTuple):
+    """Compares polled rows with the inserts that the server has counted.
+
+    Attributes:
+        counters: the server's statistics when they were last read.
+        number: the next event number at that time.
+        credit: polled rows that the counters do not include yet, because sessions
+            report their statistics with a delay.
+        old_credit: credit from the previous period, which expires when the current
+            period ends.
+        period_ms: when this period began, in milliseconds since 1970.
+
+    """
+
+    counters: WriteCounters
+    number: int
+    credit: int
+    old_credit: int
+    period_ms: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PollingState:
+    """A polling relay's progress. Every LSN in its position is an event number.
+
+    Attributes:
+        poll: the poll that ``end_lsn`` lies in or ends; None with a slot.
+        recounts: how often deleted rows have shifted the numbers within a poll.
+        tally: the comparison of polled rows with the server's insert count; None until
+            the relay has run.
+        deleted_rows: a recent loss; None if there was none.
+
+    """
+
+    poll: PollId | None = None
+    recounts: int = 0
+    tally: Tally | None = None
+    deleted_rows: DeletedRows | None = None

@@ -1,0 +1,160 @@
+"""``Position``, and its conversion to and from the stored document."""
+
+import json
+import re
+from dataclasses import dataclass, field, fields, replace
+from typing import Any, Final, NamedTuple, Self
+
+from cdc.position.record.coverage import Coverage
+from cdc.position.record.flat_json import members_of, record_of
+from cdc.position.record.identity import Identity
+from cdc.position.record.parking import ParkingState
+from cdc.position.record.polling import PollingState
+from cdc.position.record.recovery import RecoveryState
+from slots.lsn import Lsn
+
+VERSION: Final = 1
+POLLING_VERSION: Final = 2
+"""Used by a polling relay: older releases would mistake its event numbers for LSNs."""
+
+_SNAPSHOT: Final = re.compile(r"[0-9]+:[0-9]+:([0-9]+(,[0-9]+)*)?")
+
+
+class LastTransaction(NamedTuple):
+    """The last acknowledged transaction that had events.
+
+    It is used to detect a restored or diverged server, where this xid would not end at
+    this LSN.
+    """
+
+    end_lsn: Lsn
+    xid: int
+    committed_at_us: int
+    """Unix microseconds; detects a restored server that has reused the same xid."""
+    event_id: str = ""
+    """The id of its last event. A server that has that row has this transaction."""
+
+
+class LastStop(NamedTuple):
+    """Why the relay last stopped; ``kind`` is the error's kind, or ``requested``."""
+
+    term: int
+    at_ms: int
+    kind: str
+    reason: str
+    remedy: str
+    runbook: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Position:
+    """A relay's checkpoint. Related fields are grouped into nested records.
+
+    Attributes:
+        name: the relay's name, and the record's key.
+        term: incremented whenever a relay starts to lead; the highest term wins.
+        epoch: the first part of ``cdc.position``; incremented when the WAL history
+            changes, as after a restore.
+        epoch_starts: where the latest epochs begin in the WAL, if they begin at a
+            timeline switch that ``end_lsn`` has not reached.
+        end_lsn: everything up to here is acknowledged. The slot is never confirmed
+            beyond it.
+        last_transaction: None before the first event.
+        stored_at_ms: when the record was written, in milliseconds since 1970.
+        appends_once: whether the sink deduplicated; None if that was not recorded.
+        last_stop: the latest stop that a relay could record.
+
+    """
+
+    name: str
+    term: int
+    epoch: int
+    end_lsn: Lsn
+    epoch_starts: tuple[Lsn, ...] = ()
+    last_transaction: LastTransaction | None = None
+    stored_at_ms: int = 0
+    appends_once: bool | None = None
+    last_stop: LastStop | None = None
+
+    identity: Identity
+    coverage: Coverage = field(default_factory=Coverage)
+    parking: ParkingState = field(default_factory=ParkingState)
+    recovery: RecoveryState = field(default_factory=RecoveryState)
+    polling: PollingState = field(default_factory=PollingState)
+
+    def with_identity(self, **changes: Any) -> Self:
+        """Return a copy with these fields of ``identity`` replaced."""
+        return replace(self, identity=replace(self.identity, **changes))
+
+    def with_coverage(self, **changes: Any) -> Self:
+        """Return a copy with these fields of ``coverage`` replaced."""
+        return replace(self, coverage=replace(self.coverage, **changes))
+
+    def with_parking(self, **changes: Any) -> Self:
+        """Return a copy with these fields of ``parking`` replaced."""
+        return replace(self, parking=replace(self.parking, **changes))
+
+    def with_recovery(self, **changes: Any) -> Self:
+        """Return a copy with these fields of ``recovery`` replaced."""
+        return replace(self, recovery=replace(self.recovery, **changes))
+
+    def with_polling(self, **changes: Any) -> Self:
+        """Return a copy with these fields of ``polling`` replaced."""
+        return replace(self, polling=replace(self.polling, **changes))
+
+    @property
+    def own_epochs(self) -> tuple[int, ...]:
+        """The epochs whose transaction ids are known to be this server's."""
+        switched = self.coverage.switch_epochs
+        return switched if self.epoch in switched else (self.epoch,)
+
+    def epoch_at(self, lsn: int) -> int:
+        """Return the epoch of a transaction that commits at ``lsn``.
+
+        An event keeps its ``cdc.position`` across a failover: sinks deduplicate by it.
+        """
+        return self.epoch - sum(lsn < start for start in self.epoch_starts)
+
+    def document(self) -> bytes:
+        """Return the record as JSON."""
+        members = {"version": VERSION, **members_of(self)}
+        if self.polling.poll is None:
+            for one in fields(PollingState):
+                del members[one.name]
+        else:
+            members["version"] = POLLING_VERSION
+        return json.dumps(members, separators=(",", ":")).encode()
+
+
+def parse(document: bytes) -> Position:
+    """Parse a stored position.
+
+    Raises:
+        ValueError: it is malformed, or has an unknown version. Nothing is guessed,
+            because a wrong position is worse than none.
+
+    """
+    try:
+        found: dict[str, Any] = json.loads(document)
+        version = POLLING_VERSION if found.get("poll") else VERSION
+        if isinstance(found["version"], int) and found["version"] > POLLING_VERSION:
+            raise ValueError(
+                f"version {found['version']} was written by a newer walferry"
+            )
+        if found["version"] != version:
+            raise ValueError(f"version {found['version']!r} is not {version}")
+        position: Position = record_of(Position, found)
+        overlap = position.recovery.overlap
+        if overlap and not _SNAPSHOT.fullmatch(overlap.snapshot):
+            raise ValueError(f"{overlap.snapshot!r} is not a snapshot")
+    except (KeyError, TypeError, AttributeError, RecursionError) as exc:
+        raise ValueError(f"{type(exc).__name__}: {exc}") from exc
+    return position
+
+
+def end_of(document: bytes) -> tuple[int, Lsn]:
+    """Return the epoch and end LSN of a record, without the cost of validating it."""
+    found = json.loads(document)
+    end = Lsn.parse(found["end_lsn"])
+    later = sum(end < Lsn.parse(start) for start in found["epoch_starts"])
+    return found["epoch"] - later, end
