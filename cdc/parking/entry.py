@@ -44,6 +44,7 @@ class Entry(NamedTuple):
         is_behind: it is only blocked by an earlier event with its key.
         table: known for a row that could not be mapped, otherwise empty.
         checksum: of the payload; None for a row that could not be mapped.
+        is_recovered: a resnapshot or replay parked it, rather than the stream.
 
     """
 
@@ -58,6 +59,7 @@ class Entry(NamedTuple):
     is_behind: bool = False
     table: str = ""
     checksum: int | None = None
+    is_recovered: bool = False
 
     def facts(self) -> dict[str, Any]:
         """Return the entry as JSON members."""
@@ -98,7 +100,7 @@ def settled_entry(members: dict[str, Any]) -> Entry:
 
 def parked_entry(members: dict[str, Any]) -> Entry:
     """Summarize the document of a parked event."""
-    is_row, checksum = "row" in members, None
+    is_row, checksum, headers = "row" in members, None, dict(members["headers"])
     if "checksum" in members:  # of a large value, which is then not parsed
         checksum = members["checksum"]
     elif not is_row:
@@ -111,10 +113,11 @@ def parked_entry(members: dict[str, Any]) -> Entry:
         key=from_json(members["key"]),
         reason=members["reason"],
         at_ms=members["timestamp_ms"],
-        xid=int(dict(members["headers"]).get("cdc.xid", 0)),
+        xid=int(headers.get("cdc.xid", 0)),
         is_behind=members["behind"],
         table=str(TableName(*members["table"])) if is_row else "",
         checksum=checksum,
+        is_recovered="cdc.replay" in headers,
     )
 
 

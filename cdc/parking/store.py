@@ -191,9 +191,15 @@ class ParkingStore:
         for key, document in records:
             self.log.take(key, document)
 
-    async def keep(self, refused: Sequence[RefusedEvent]) -> None:
-        """Park rejected events, or record that they are skipped; log each of them."""
-        await self._park([one for one in refused if not one.is_skipped])
+    async def keep(
+        self, refused: Sequence[RefusedEvent], replaced: Collection[str] = ()
+    ) -> None:
+        """Park rejected events, or record that they are skipped; log each of them.
+
+        The same write removes the parked events at the positions in ``replaced``, so
+        that a crash does not leave an event parked twice.
+        """
+        await self._park([one for one in refused if not one.is_skipped], replaced)
         await self._skip([one.entry() for one in refused if one.is_skipped])
         for event in refused:
             if not event.is_behind:
@@ -201,10 +207,7 @@ class ParkingStore:
 
     async def release(self, positions: Collection[str]) -> None:
         """Remove parked events."""
-        corrected = self.log.corrections.keys() & positions
-        await self._remove(
-            [*sorted(positions), *(CORRECTION + one for one in corrected)]
-        )
+        await self.write(self._removal(self._records_of(positions)))
 
     async def settle(self, entries: Sequence[Entry], outcome: Outcome) -> None:
         """Record the final outcome of parked or skipped events."""
@@ -231,13 +234,15 @@ class ParkingStore:
         if span is not None and span != log.forgotten:
             marker = {"version": VERSION, "forgotten": [*span]}
             await self.write([(REMOVED, orjson.dumps(marker))])
-        await self._remove([SETTLED + entry.position for entry in old])
+        await self.write(self._removal([SETTLED + entry.position for entry in old]))
 
-    async def _park(self, events: Sequence[RefusedEvent]) -> None:
+    async def _park(
+        self, events: Sequence[RefusedEvent], replaced: Collection[str]
+    ) -> None:
         log = self.log
         if not events:
             return
-        if len(log.events) + len(events) > self._limit:
+        if len(log.events) + len(events) - len(replaced) > self._limit:
             raise TooManyParked(
                 f"{counted(len(log.events), 'event is', 'events are')} parked:"
                 " that is the limit"
@@ -248,7 +253,8 @@ class ParkingStore:
             for name, positions in log.wanted("park").items()
             if all(one in log.events or one in new for one in positions)
         ]
-        await self.write([*new.items(), *fulfilled])
+        removal = self._removal(self._records_of(replaced))
+        await self.write([*new.items(), *fulfilled, *removal])
 
     async def _skip(self, entries: Sequence[Entry]) -> None:
         room = max(0, MAX_SKIPPED - len(self.log.skipped))
@@ -288,9 +294,12 @@ class ParkingStore:
             return exc
         return None
 
-    async def _remove(self, names: Sequence[str]) -> None:
-        if names:
-            await self.write([*self._marker(), *((name, None) for name in names)])
+    def _records_of(self, positions: Collection[str]) -> list[str]:
+        corrected = self.log.corrections.keys() & positions
+        return [*sorted(positions), *(CORRECTION + one for one in corrected)]
+
+    def _removal(self, names: Sequence[str]) -> list[tuple[str, bytes | None]]:
+        return [*self._marker(), *((name, None) for name in names)] if names else []
 
     def _marker(self) -> list[tuple[str, bytes]]:
         marker = REMOVED, orjson.dumps({"version": VERSION})

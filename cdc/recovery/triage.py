@@ -5,6 +5,10 @@ withheld if it was parked, skipped or discarded earlier, or if it is rejected no
 ``CDC_ON_REFUSED`` says to continue. A row from the table has no position in the stream,
 so it is parked or skipped under an unused position just before the point where the
 stream resumes.
+
+Parked events are retried in the order of their positions. An event that the stream
+parked after the stored position is therefore moved to such a position too, if it would
+otherwise be out of order with the rows of its key.
 """
 
 from __future__ import annotations
@@ -77,8 +81,15 @@ class Handover(NamedTuple):
     @property
     def passed(self) -> str:
         """A ``cdc.position`` above that of every event before the stored position."""
-        end_lsn = self.position.end_lsn
-        return str(EventPosition(self.position.epoch_at(end_lsn), end_lsn, 0))
+        return self._first_at(self.position.end_lsn)
+
+    @property
+    def resumes(self) -> str:
+        """The lowest ``cdc.position`` that the stream can still deliver."""
+        return self._first_at(self.stream_at)
+
+    def _first_at(self, lsn: Lsn) -> str:
+        return str(EventPosition(self.position.epoch_at(lsn), lsn, 0))
 
     def has_passed(self, entry: Entry) -> bool:
         """Return whether the stream has handled every event before this one."""
@@ -124,8 +135,9 @@ class Triage:
         self._retries = retries
         self._positions = handover and _free_positions(store, handover)
         self._passed = "" if handover is None else handover.passed
+        self._resumes = "" if handover is None else handover.resumes
         self._blocked = Keys(are_ordered=settings.parks_key)
-        self._parked_here = Keys(are_ordered=settings.parks_key)
+        self._parked_from_table = Keys(are_ordered=settings.parks_key)
         self._rejections = Rejections()
         self._rows: list[Candidate] = []
         self.backlog: DiskSet | None = None
@@ -223,17 +235,25 @@ class Triage:
             refused.append(_refused(row, next(self._positions), outcome))
             moved += [entry.position] if entry else []
             if outcome is Outcome.PARKED:
-                self._parked_here.add(head)
+                self._parked_from_table.add(head)
         if not all(one.is_skipped for one in refused):
             await self._store.create()
-        await self._store.keep(refused)
-        await self._store.release(moved)
+        await self._store.keep(refused, replaced=moved)
         self._rejections.reasons.clear()
 
     def _must_move(self, entry: Entry, head: ParkedHead) -> bool:
-        """Return whether a parked event now sorts before an earlier one of its key."""
-        is_recent = entry.outcome is Outcome.PARKED and entry.position >= self._passed
-        return is_recent and self._parked_here.has(head)
+        """Return whether a parked event has to be parked again at an unused position.
+
+        Past the point where the stream resumes, it would follow the later rows of its
+        key. The stream no longer has it, or its row would have been omitted, so another
+        event may also get its position. Before that point, it would precede the earlier
+        rows of its key that were parked from the table. An interrupted attempt may have
+        left them in that order, so its events are moved as well.
+        """
+        if entry.outcome is not Outcome.PARKED or entry.position < self._passed:
+            return False
+        is_ahead = entry.position >= self._resumes
+        return is_ahead or entry.is_recovered or self._parked_from_table.has(head)
 
     def _fault(self, row: Candidate) -> str:
         event, entry = row.event, row.entry

@@ -1,0 +1,77 @@
+"""Recovery keeps the parked events of a key in the order of their rows."""
+
+import pytest
+
+from cdc.errors import SinkUncertain
+from cdc.outbox import Event
+from cdc.outbox.event_position import EventPosition
+from cdc.parking.log import refuse
+from cdc.parking.outcomes import Outcomes
+from cdc.parking.policy import ParkingSettings
+from cdc.parking.store import ParkingStore
+from cdc.position import Covered
+from cdc.recovery.triage import Handover, Triage
+from cdc.testing import MemorySink
+from slots.lsn import Lsn
+from tests.unit.cdc.recovery.test_publisher import piece_of
+from tests.unit.cdc.relay.parts import MAPPING, stored_position
+
+SETTINGS = ParkingSettings("shop", MAPPING, "park")
+STORED = stored_position(100, horizon=5, covered=(Covered(1, 0, ()),))
+
+
+def row(name):
+    return Event(name, "t", b"k", b"v", [("cdc.replay", b"run")], 5, b"k", 1)
+
+
+async def park_from_stream(sink, name, lsn):
+    headers = [("cdc.position", str(EventPosition(0, lsn, 0)).encode())]
+    async with ParkingStore(sink, "shop") as store:
+        await store.keep([refuse(row(name)._replace(headers=headers), "too large")])
+
+
+async def recover(sink, names, *, stream_at, rejected=""):
+    """Recover rows one chunk at a time; return the parked ids in retry order."""
+    async with ParkingStore(sink, "shop") as store:
+        handover = Handover(STORED, Lsn(stream_at))
+        triage = Triage(store, SETTINGS, Outcomes(STORED, store.log), handover)
+        for name in names:
+            event = row(name)
+            await triage.select(
+                piece_of([refuse(event, "bad") if name in rejected else event])
+            )
+            await triage.record()
+        return [entry.event_id for entry in Outcomes(STORED, store.log).entries]
+
+
+@pytest.mark.parametrize("stream_at", [100, 200])
+@pytest.mark.parametrize("parked_at", [96, 100, 120])
+async def test_row_is_parked_after_its_predecessor(parked_at, stream_at):
+    sink = MemorySink()
+    await park_from_stream(sink, "a", parked_at)
+
+    assert await recover(sink, "ab", stream_at=stream_at) == ["a", "b"]
+
+
+async def test_repeated_resnapshot_parks_a_row_before_its_successor():
+    sink = MemorySink()
+    await park_from_stream(sink, "b", 120)
+    await recover(sink, "a", stream_at=200, rejected="a")
+
+    assert await recover(sink, "abc", stream_at=300, rejected="a") == ["a", "b", "c"]
+
+
+async def test_crash_while_an_event_is_moved_does_not_park_it_twice():
+    sink = MemorySink()
+    await park_from_stream(sink, "b", 120)
+    writes = iter(range(2))
+
+    def fail_at_third_write():
+        if next(writes, None) is None:
+            raise SinkUncertain("gone")
+
+    sink.parking.before_send = fail_at_third_write
+    with pytest.raises(SinkUncertain):
+        await recover(sink, "abc", stream_at=200, rejected="a")
+
+    assert await recover(sink, "abc", stream_at=300, rejected="a") == ["a", "b", "c"]
