@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass, field
+from collections import Counter
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 import structlog
@@ -50,6 +51,20 @@ class Progress:
             "approximate_order": self.disorder or None,
             "bytes": self.size_bytes,
         }
+
+    def plus(self, later: Progress) -> Progress:
+        """Return the counts of this pass over the table and a later one."""
+        return replace(
+            self,
+            total=self.total + later.total,
+            rows=self.rows + later.rows,
+            read_back=self.read_back + later.read_back,
+            present=self.present + later.present,
+            published=self.published + later.published,
+            size_bytes=self.size_bytes + later.size_bytes,
+            withheld=dict(Counter(self.withheld) + Counter(later.withheld)),
+            disorder=self.disorder or later.disorder,
+        )
 
     def rate(self) -> float:
         """Return the average number of rows read per second."""

@@ -3,17 +3,26 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
+import structlog
 from psycopg import sql
 
+from cdc.parking.entry import Outcome
+from cdc.position import copies_of
 from cdc.recovery.unproven import publish_unproven
-from cdc.sources.polling.lease import lead
-from cdc.sources.polling.outbox import rows_between, snapshot
+from cdc.retention import unpublished_in
+from cdc.sources.polling.drain import drain
+from cdc.sources.polling.lease import PollLease, lead
+from cdc.sources.polling.outbox import count_between, rows_between, snapshot
 from cdc.sources.polling.poll import Poll, Visibility
+from cdc.table.snapshot.bounds import Bounds
+from cdc.table.snapshot.reader import open_snapshot
 from slots.postgres import SCAN_LIMIT_S, statement_limit
 
 if TYPE_CHECKING:
+    from cdc.position import Position
     from cdc.recovery.progress import Progress
     from cdc.recovery.publisher import RowPublisher
     from cdc.sources.polling.state import PollState
@@ -25,24 +34,77 @@ SELECT txid::text::int8
  WHERE upto > {done}
 """
 
+_log = structlog.get_logger("cdc.recovery")
+
 
 async def replay_unproven(run: RowPublisher) -> Progress:
-    """Publish the rows that polling may have missed, and record them as published."""
+    """Publish the rows that polling may have missed, and record them as published.
+
+    The rows in gaps are older than the queued events, but a copied row may be newer. In
+    that case the queued events are published after the former and before the latter.
+    """
     async with lead(run.config, run.sink.positions) as lease:
-        state = lease.state
         position, newest = await lease.next_position()
-        passed = await _passed(state, position.end_lsn, newest)
-        async with replace(run, leading=lease.leading) as leader:
-            position, progress = await publish_unproven(
-                leader,
-                state.connection,
-                position,
-                state.outbox.oids.values(),
-                polled=str(passed),
-            )
-            if not run.dry_run:
-                await lease.write(position)
-        return progress
+        passed = await _passed(lease.state, position.end_lsn, newest)
+        if run.dry_run or not await _has_new_copies(lease.state, position, newest):
+            return await _publish(run, lease, position, passed)
+        gaps = await _publish(run, lease, position, passed, with_copies=False)
+    _log.info(
+        "streaming_backlog",
+        reason="queued events may be older than rows with a copied txid, and are"
+        " published first",
+    )
+    async with lead(run.config, run.sink.positions) as lease:
+        await drain(lease, run.sink)
+    run.sink.before_send = None  # it checks the lock, which was released
+    async with lead(run.config, run.sink.positions) as lease:
+        position, newest = await lease.next_position()
+        passed = await _passed(lease.state, position.end_lsn, newest)
+        gaps.withheld.pop(Outcome.SKIPPED.value, None)  # they are counted again
+        return gaps.plus(await _publish(run, lease, position, passed))
+
+
+async def _publish(
+    run: RowPublisher,
+    lease: PollLease,
+    position: Position,
+    passed: Visibility,
+    *,
+    with_copies: bool = True,
+) -> Progress:
+    """Publish the unproven rows that ``passed`` shows, and store the position."""
+    state = lease.state
+    async with replace(run, leading=lease.leading) as leader:
+        proven, progress = await publish_unproven(
+            leader,
+            state.connection,
+            position if with_copies else position.with_coverage(copies=None),
+            state.outbox.oids.values(),
+            polled=str(passed),
+        )
+        if not with_copies:
+            proven = proven.with_coverage(copies=position.coverage.copies)
+        if not run.dry_run:
+            await lease.write(proven)
+    return progress
+
+
+async def _has_new_copies(state: PollState, position: Position, newest: Poll) -> bool:
+    """Return whether a copied row outside the gaps may be newer than a queued event."""
+    if copies_of(position) is None:
+        return False
+    waiting = [one async for one in state.polls.after(position.end_lsn) if one.events]
+    since = waiting[0].prev if waiting else newest.now
+    connection, config = state.connection, state.config
+    gaps = await unpublished_in(connection, position, state.outbox.oids.values())
+    async with open_snapshot(connection, None) as view:
+        now = Visibility(view.xmax, view.xmax)
+        queued, _ = await count_between(connection, state.outbox.tables, since, now)
+        if not queued:
+            return False
+        count = partial(view.count, config.source, config.mapping)
+        in_gaps = Bounds(horizon=since.xmin, gaps=gaps, polled=str(since))
+        return await count(replace(in_gaps, position=position)) > await count(in_gaps)
 
 
 async def _passed(state: PollState, number: int, newest: Poll) -> Visibility:

@@ -4,8 +4,13 @@ import json
 
 import pytest
 
-from tests.integration.sources.polling.relays import COPY, insert, polling_relay
-from tests.servers.postgres import connect
+from tests.integration.sources.polling.relays import (
+    COPY,
+    initialized,
+    insert,
+    polling_relay,
+)
+from tests.servers.postgres import OUTBOX, connect
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
@@ -48,6 +53,24 @@ async def test_prune_keeps_copied_row_but_not_updated_or_savepoint_rows(relay):
 
     assert relay.ids()[4:] == [copy]
     assert await source.value(ROWS) == []
+
+
+async def test_replay_publishes_a_copied_row_after_older_queued_events(
+    source_of, tmp_path
+):
+    source = await source_of("18")
+    await source.execute(OUTBOX)
+    ids = [await source.insert_event(key="k")]
+    relay = await initialized(source, tmp_path)
+    await relay.run_once(0)
+    ids.append(await source.insert_event(key="k"))
+    ids.append(await source.value(COPY.replace("'copy'", "aggregateid")))
+
+    out = await relay.succeeds("replay", "--unproven", "--yes")
+    ids += await relay.run_once(1)
+
+    assert "2 rows published" in out
+    assert relay.ids() == ids
 
 
 async def test_deleted_rows_raise_an_alarm_but_rollbacks_and_retention_do_not(relay):
