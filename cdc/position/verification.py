@@ -19,6 +19,7 @@ from cdc.position.publication_changes import (
     changed_parts,
     complete_until,
 )
+from slots.text import shell_command
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -35,6 +36,8 @@ Postgres 17 and later report it; before that, a primary has no other reason.
 """
 
 _MB = 1 << 20
+_MAX_SLOT_NAME = 63
+_IF_SHARED = "if another relay or program needs this slot"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -144,7 +147,7 @@ class SourceMismatch(OperatorNeeded):
         self.resumes_at = resumes_at
         self.wal_bytes = wal_bytes
         self.choices = self._choices()
-        super().__init__(message, hint="; or ".join(self.choices))
+        super().__init__(message, hint=self._hint())
 
     def at(self, position: Position) -> Self:
         """Return the same error for a position that has since advanced.
@@ -166,6 +169,24 @@ class SourceMismatch(OperatorNeeded):
         """Whether the WAL history is unchanged, so stored xids can find missed rows."""
         return self.cause in SAME_HISTORY and not self.position.recovery.doubt
 
+    def _hint(self) -> str:
+        if not self.is_same_history or self.cause is not MismatchCause.MOVED:
+            return "; or ".join(self.choices)
+        # A resnapshot drops the slot, and with it the other consumer's pending events.
+        *others, on_own_slot = self.choices
+        return f"{_IF_SHARED}: {on_own_slot}; otherwise {'; or '.join(others)}"
+
+    def _on_own_slot(self) -> str:
+        """Return the command that moves this relay to a slot with an unused name.
+
+        It names the relay too, because the default name changes with the slot.
+        """
+        position = self.position
+        suffix = f"_{int(position.end_lsn):x}"
+        slot = position.identity.slot[: _MAX_SLOT_NAME - len(suffix)] + suffix
+        name = shell_command(position.name)
+        return f"CDC_NAME={name} CDC_SLOT__NAME={slot} cdc resnapshot"
+
     def _choices(self) -> dict[str, str]:
         if self.cause is MismatchCause.UNFINISHED:
             return {"cdc resnapshot": "resume the interrupted resnapshot"}
@@ -179,16 +200,23 @@ class SourceMismatch(OperatorNeeded):
         if self.is_same_history:
             accepted = self.resumes_at or self.position.end_lsn
             has_slot = self.resumes_at is not None
-            return {
-                "cdc resnapshot": "publish the missing events from the table (--dry-run"
-                " counts them)"
-                + has_slot
-                * "; events whose rows were deleted are lost",
+            may_be_shared = self.cause is MismatchCause.MOVED
+            choices = {
+                "cdc resnapshot": may_be_shared
+                * "if nothing else needs this slot, replace it and "
+                + "publish the missing events from the table (--dry-run counts them)"
+                + has_slot * "; events whose rows were deleted are lost",
                 f"cdc adopt --accept-gap {accepted}": "keep the slot and skip the gap;"
                 " `cdc replay --unproven` can publish it later"
                 if has_slot
                 else "create a new slot and skip all undelivered events",
             }
+            if may_be_shared:
+                choices[self._on_own_slot()] = (
+                    f"{_IF_SHARED}: leave it, and recover on a new slot; keep these"
+                    " settings"
+                )
+            return choices
         own_name = {
             "CDC_NAME=...": "give this relay its own name, if it is a different one (a"
             " copy for staging, another shard), and its own CDC_SLOT__NAME on the same"

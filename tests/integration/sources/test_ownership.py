@@ -167,3 +167,22 @@ async def test_prune_keeps_rows_that_another_slot_has_not_consumed(relay_of, plu
         await eventually(has_passed_the_row, 30)
         await relay.source.execute(f"SELECT pg_drop_replication_slot('{other}')")
         await eventually(is_empty, 30)
+
+
+async def test_recovery_from_a_shared_slot_keeps_the_other_relays_events(relay_of):
+    first = await relay_of()
+    second = second_of(first)
+    ids = await first.run_once(1)
+    ids += await second.run_once(1)
+    waiting = await insert(first)
+    await first.source.execute("DELETE FROM outbox WHERE id = %s", waiting)
+
+    _, remedy = await first.stops()
+    command = remedy.partition(";")[0]
+    own = settings_in(command)
+    await first.follow(f"{command} --yes", **own)
+    ids += await first.run_once(1, **own)
+
+    assert first.ids() == ids
+    async with second.process():
+        await second.has(waiting, ids[-1])

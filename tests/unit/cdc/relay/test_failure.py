@@ -94,13 +94,16 @@ def test_error_has_a_metric_label(exc: Exception, kind: str) -> None:
 
 
 def test_mismatch_is_logged_with_its_position_and_choices() -> None:
+    on_own_slot = "CDC_NAME=db.walferry CDC_SLOT__NAME=walferry_5 cdc resnapshot"
+
     assert log_fields_of(MOVED) == {
         "kind": "position_mismatch",
         "reason": "slot walferry stands at 0/9",
-        "remedy": "cdc resnapshot; or cdc adopt --accept-gap 0/9",
+        "remedy": f"if another relay or program needs this slot: {on_own_slot};"
+        " otherwise cdc resnapshot; or cdc adopt --accept-gap 0/9",
         "runbook": runbook("the-slot-or-the-server-is-not-as-the-relay-left-it"),
         "stored_lsn": "0/5",
-        "choices": ["cdc resnapshot", "cdc adopt --accept-gap 0/9"],
+        "choices": ["cdc resnapshot", "cdc adopt --accept-gap 0/9", on_own_slot],
     }
 
 
