@@ -150,11 +150,18 @@ class Attempt(ABC):
                 one.cancel()
             await asyncio.gather(*monitors, return_exceptions=True)
 
+    def _with_guarantee(self, position: Position) -> Position:
+        """Record whether the open sink deduplicates.
+
+        This belongs in the session's first write, because `cdc audit` can read events
+        from the broker long before the next one.
+        """
+        return replace(position, appends_once=self._sink.appends_once)
+
     def _annotated(self, position: Position) -> Position:
-        position = self._parking.annotate(position)
+        position = self._with_guarantee(self._parking.annotate(position))
         return replace(
             with_lost_topics(position, self._sink.lost_topics, time.time() * 1000),
-            appends_once=self._sink.appends_once,
             last_stop=summarized(position.last_stop),
         )
 

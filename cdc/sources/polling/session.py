@@ -69,7 +69,8 @@ class PollSession(Attempt):
             self._sink.before_send = lease.lock.check
             self._parking.check_before_writing(lease.lock.check)
             statistics = await Statistics.resume(lease.state, position, newest)
-            position = await lease.write(statistics.annotate(position))
+            position = self._with_guarantee(statistics.annotate(position))
+            position = await lease.write(position)
             await lease.lock.announce()
             self._metrics.sessions.inc()
             self._metrics.show_outage(position.recovery.outage)

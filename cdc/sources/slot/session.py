@@ -173,7 +173,7 @@ class Session(Attempt):
             async with replication.within(QUERY_TIMEOUT_S):
                 walsender = await own_walsender(replication)
                 await stream.start(source.slot, options, at=lease.start)
-            position = await lease.begin(position, info.tables)
+            position = await lease.begin(self._with_guarantee(position), info.tables)
             self.stream = stream
             self._metrics.sessions.inc()
             self._metrics.confirmed(lease.start)

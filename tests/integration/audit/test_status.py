@@ -16,6 +16,7 @@ from tests.integration.audit.stage import (
     status_when,
 )
 from tests.relays.process import program
+from tests.relays.to_file import FileRelay
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
@@ -40,6 +41,21 @@ async def test_leader_standby_takeover_and_kill_are_shown_without_http(shop):
 
     await status_when(shop, lambda status: status["state"] == "stopped", UNHEALTHY)
     assert "no reason recorded" in (await shop.cdc("status"))[1]
+
+
+@pytest.mark.parametrize("source_kind", ["slot", "polling"])
+async def test_guarantee_is_stored_before_the_first_event(
+    source_of, tmp_path, source_kind
+):
+    shop = FileRelay(
+        source=await source_of("18", "pgoutput"),
+        path=tmp_path / "events",
+        overrides={"CDC_SOURCE": source_kind},
+    )
+    await shop.succeeds("init", "--yes")
+    async with shop.process() as relay:
+        await relay.streaming()
+        assert shop.position().appends_once is False
 
 
 async def test_dead_relay_shows_the_rejected_row_and_a_remedy_that_works(shop):
