@@ -69,7 +69,10 @@ async def test_dead_relay_shows_the_rejected_row_and_a_remedy_that_works(shop):
     assert r"order \x1b[2J" in out
     await run_as_printed(shop, re.search(r"cdc parked park [\w-]+", out)[0])
     async with shop.process() as relay:
-        status = await status_when(shop, lambda s: s["parked_events"] == 1, UNHEALTHY)
+        await relay.shows("walferry_parked_events", 1)
+        status = await status_when(
+            shop, lambda s: s["leader"] and s["parked_events"] == 1, UNHEALTHY
+        )
         served = await relay.status()
         assert await relay.metric("walferry_healthy") == 0
     assert status["state"] == "streaming"
