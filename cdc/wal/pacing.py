@@ -1,7 +1,7 @@
 """Coalesces the reads of a busy stream, like interrupt moderation in a network card.
 
 A read and the batch that follows cost about as much for one event as for fifty, and
-each wake-up costs the walsender too. Up to about 2,000 commits per second, every
+each wake-up costs the walsender too. Up to about 650 commits per second, every
 transaction is read at once.
 """
 
@@ -16,11 +16,13 @@ INTERVAL_S: Final = 0.004
 BURST: Final = 8
 """How many reads after a quiet period need no pause; one transaction may take four."""
 
-LIGHT_INTERVAL_S: Final = 0.0005
+LIGHT_INTERVAL_S: Final = 0.0015
 LIGHT_FRAMES: Final = 24
 """A read of fewer frames is followed by the shorter ``LIGHT_INTERVAL_S``.
 
-At such a low rate, latency matters more than CPU time.
+At such a low rate, latency matters more than CPU time. A still shorter interval makes
+latency worse on a small machine, because the broker and its consumers then compete with
+the relay for the CPU.
 """
 
 EMPTY_TRANSACTIONS: Final = 8
