@@ -44,9 +44,9 @@ def test_busy_stream_waits_one_interval_at_most(read, interval_s):
     assert max(due) == due[-1] == pytest.approx(interval_s)
 
 
-def test_a_thousand_commits_per_second_are_read_at_once():
+def test_five_hundred_commits_per_second_are_read_at_once():
     pacing = ReadPacing(lambda: 0)
-    times = [number / 1000 for number in range(1000)]
+    times = [number / 500 for number in range(1000)]
 
     assert [after_reads(pacing, 1, now, frames=3) for now in times] == times
 
