@@ -10,7 +10,7 @@ import pytest
 from pydantic import SecretStr
 
 from cdc.errors import StreamLost
-from cdc.sources.slot import stream as source_stream
+from cdc.sources.slot import frame_buffer
 from cdc.sources.slot.stream import ReplicationStream
 from cdc.testing import FaultScript, MemorySink
 from cdc.wal import frames, pgoutput
@@ -56,7 +56,7 @@ async def test_paused_connection_is_not_considered_dead(
     source_of: Callable[..., Awaitable[Source]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Time spent not reading does not count as silence."""
-    monkeypatch.setattr(source_stream, "BUFFER_BYTES", 1)
+    monkeypatch.setattr(frame_buffer, "BUFFER_BYTES", 1)
     source = await source_of("18", "pgoutput")
     await source.create_outbox()
     await fill(source, 1)
@@ -103,7 +103,7 @@ async def test_unresponsive_second_connection_ends_the_stream_only_while_paused(
         stream.unanswered(60.0, is_stopping=True)
         assert stream.failure is None
 
-        monkeypatch.setattr(source_stream, "BUFFER_BYTES", 1)
+        monkeypatch.setattr(frame_buffer, "BUFFER_BYTES", 1)
         await fill(source, 1)
         await eventually(lambda: is_paused(stream), 10.0, what="reading is paused")
         stream.unanswered(seconds, is_stopping=is_stopping)

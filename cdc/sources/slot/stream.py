@@ -7,8 +7,6 @@ These pitfalls shape the module:
 - The server drops a client that sends no status for ``wal_sender_timeout``, even one
   that is busy reading. Status updates run on their own timer, and continue while
   backpressure pauses reading.
-- libpq may buffer whole messages, and TLS may buffer bytes, while the socket is not
-  readable. Reading continues until both buffers are empty.
 - Silence does not mean failure: a walsender may decode for half a minute without
   output, and sends no keepalives while it receives status updates. After some silence
   the status requests a reply. A dead connection is detected by TCP keepalive and, much
@@ -18,7 +16,8 @@ These pitfalls shape the module:
   reading is paused those requests go unseen, so a shutdown is detected on a second
   connection instead.
 
-See "Streaming Replication Protocol" in the Postgres manual.
+``frame_buffer`` takes the frames from libpq, and ``stream_errors`` interprets errors
+and notices. See "Streaming Replication Protocol" in the Postgres manual.
 """
 
 from __future__ import annotations
@@ -31,22 +30,17 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 from psycopg import OperationalError, sql
-from psycopg.errors import error_from_result
 
-from cdc.errors import (
-    CdcError,
-    DecodingFailed,
-    RequirementMissing,
-    StreamLost,
-)
+from cdc.errors import CdcError, StreamLost
 from cdc.relay.slot_ownership import HeldSlot
 from cdc.relay.source import TICK_S
-from cdc.sources.slot.copy_data import (
-    COPY_ENDED,
-    drain,
-    set_wake_threshold,
-    tcp_buffer_bytes,
-    unread_bytes,
+from cdc.sources.slot.copy_data import set_wake_threshold, tcp_buffer_bytes
+from cdc.sources.slot.frame_buffer import FrameBuffer
+from cdc.sources.slot.stream_errors import (
+    awaits_standby,
+    one_line,
+    skipped_publication,
+    without_standby,
 )
 from cdc.wal import frames
 from cdc.wal.frames import Keepalive, StatusSchedule
@@ -60,26 +54,9 @@ if TYPE_CHECKING:
     from typing import Self
 
     from psycopg.errors import Diagnostic
-    from psycopg.pq.abc import PGresult
 
     from cdc.wal.frames import Frame
     from slots.postgres import Connection
-
-
-BUFFER_BYTES: Final = 2 << 20
-"""The limit on received frames that await the relay; beyond it, reading pauses.
-
-About what a backlog delivers during one pause of :mod:`cdc.wal.pacing`, so that the
-socket is emptied in one go. More is no faster.
-"""
-
-_READS_PER_WAKEUP: Final = 3
-"""This many reads empty OpenSSL's buffer: a TLS record holds 16 KiB, and libpq reads at
-least 8 KiB per call.
-"""
-
-_TRICKLE_BYTES: Final = 8 << 10
-"""Fewer bytes are left for the next read, because reading each would be a busy loop."""
 
 _LARGE_READ_BYTES: Final = 4 << 10
 """After a larger read, GSSAPI may hold bytes that the socket does not report."""
@@ -88,7 +65,6 @@ _IDLE_READ_S: Final = 0.1
 """Frames that complete no transaction are read and passed on at least this often."""
 
 _IDLE_READS: Final = 3
-_SKIMMED_RECORDS: Final = 16
 _SMALLEST_EVENT_BYTES: Final = 150
 """The socket's wake-up threshold (SO_RCVLOWAT) while only keepalives arrive.
 
@@ -106,30 +82,8 @@ _REPLY_REQUESTS_PER_TIMEOUT: Final = 10
 UNREACHABLE_AFTER_S: Final = 30.0
 """A server that is silent this long on both connections is considered unreachable."""
 
-_OBJECT_NOT_IN_STATE: Final = "55000"
-_STANDBY_PARAMETER: Final = "synchronized_standby_slots"
-
 _REPEATED: Final = 1.5
 """A server waiting for a standby repeats its notice after each status update."""
-
-_GONE: Final = ("08", "57", "531", "53300", "55000", "55006", "58030", "58P01")
-"""SQLSTATEs that do not indicate a problem with the transaction being decoded.
-
-The connection, server or slot went away, the stream was cancelled, or the server's disk
-is full or failing. Slot loss is read from the catalog before the next attempt: the
-consumer of an invalidated slot only gets 57P01, as after pg_terminate_backend.
-"""
-
-_REMEDIES: Final = {
-    # The publication is looked up as it was when the row was written.
-    "42704": "recreate the publication, or set CDC_SLOT__PUBLICATION; if it exists"
-    " again, rows were written while it did not: cdc resnapshot --yes",
-    "42501": "run `cdc check`: a privilege or output_plugin_libraries is missing",
-    "0A000": "run `cdc check`: publications with different column lists, or a plugin"
-    " that lacks a feature",
-    "42601": "run `cdc check`",
-    "22023": "run `cdc check`: the plugin does not know one of the options",
-}
 
 _log = structlog.get_logger("cdc.relay")
 
@@ -178,8 +132,7 @@ class ReplicationStream:
         self._status_interval_s = status_interval_s
         self._schedule = StatusSchedule(status_interval_s, now=time.monotonic())
         self._heard_at = time.monotonic()
-        self._frames: list[Frame] = []
-        self._buffered = 0
+        self._buffer = FrameBuffer(connection.pgconn, self._note_keepalive)
         self._arrived = asyncio.Event()
         self._wake = asyncio.Event()
         self._pacing = ReadPacing(partial(tcp_buffer_bytes, self._descriptor))
@@ -187,13 +140,10 @@ class ReplicationStream:
         self._is_paused = False  # until _read_at
         self._wakes_at = math.inf  # when the task's timer fires
         self._idle_reads = 0  # consecutive reads without a WAL message
-        self._skimmed: list[bytes] = []  # taken from libpq, but not parsed yet
         self._read_error: Exception | None = None  # for the task to raise
-        self._gap_at: int | None = None  # frames from here on follow a fatal notice
         self._is_watched = False
         self._is_registered = False
         self._is_readable = False
-        self._has_leftover = False
         self._is_finishing = False
         self.failure: CdcError | None = None
         self.ended = asyncio.Event()
@@ -259,7 +209,7 @@ class ReplicationStream:
         self._held_slot = HeldSlot(self._descriptor, self._sender_timeout_s)
         self._confirmed = self._received = at
         # The server may have filled libpq's buffer together with its answer.
-        self._has_leftover = True
+        self._buffer.has_leftover = True
         self._wake.set()
         self._task = asyncio.create_task(self._run(), name="replication-stream")
 
@@ -276,13 +226,12 @@ class ReplicationStream:
 
         """
         await self._arrived.wait()
-        if not self._frames and self.failure is not None:
+        if not self._buffer.frames and self.failure is not None:
             raise self.failure
-        taken, self._frames = self._frames, []
-        self._buffered = 0
+        taken = self._buffer.take()
         if self.failure is None:
             self._arrived.clear()
-        if self._has_leftover:
+        if self._buffer.has_leftover:
             self._wake.set()
         return taken
 
@@ -332,7 +281,7 @@ class ReplicationStream:
 
     def _end_stream(self, reason: str) -> None:
         if not self._is_finishing:
-            self.failure = self.failure or StreamLost(reason)
+            self.failure = self._buffer.failure = self.failure or StreamLost(reason)
             self._wake.set()
 
     def received(self, position: Lsn) -> None:
@@ -359,7 +308,7 @@ class ReplicationStream:
         loop = asyncio.get_running_loop()
         try:
             while self.failure is None and not self._is_finishing:
-                self._watch(is_reading=self._buffered < BUFFER_BYTES)
+                self._watch(is_reading=not self._buffer.is_full)
                 sleep_s = self._sleep_s()
                 self._wakes_at = time.monotonic() + sleep_s
                 timer = loop.call_later(sleep_s, self._wake.set)
@@ -369,13 +318,13 @@ class ReplicationStream:
                 if self._read_error is not None:
                     raise self._read_error  # noqa: TRY301 - as if read here
                 is_due = self._read_at < time.monotonic() + TICK_S
-                if self._is_readable or self._has_leftover or is_due:
+                if self._is_readable or self._buffer.has_leftover or is_due:
                     self._read_all()
                 self._send_status_if_due()
             if self._is_finishing:
                 await self._end()
         except OperationalError as exc:
-            self.failure = StreamLost(f"replication connection lost: {_one_line(exc)}")
+            self.failure = StreamLost(f"replication connection lost: {one_line(exc)}")
         except CdcError as exc:
             self.failure = exc
         except Exception as exc:  # noqa: BLE001 - a bug, or no memory: it must not hang
@@ -418,7 +367,7 @@ class ReplicationStream:
         self._is_readable = True
         if not (self._is_finishing or self.failure or self._read_error):
             try:
-                if self._idle_reads >= _IDLE_READS and self._skim_keepalives():
+                if self._idle_reads >= _IDLE_READS and self._buffer.skim_keepalives():
                     return
                 self._read_all()
             except Exception as exc:  # noqa: BLE001 - raised by the task
@@ -431,49 +380,23 @@ class ReplicationStream:
                 is_on_time = (
                     time.monotonic() + self._sleep_s() > self._wakes_at - TICK_S
                 )
-                if is_on_time and not (self._has_leftover or self._is_paused):
+                if is_on_time and not (self._buffer.has_leftover or self._is_paused):
                     return
         self._wake.set()
 
-    def _skim_keepalives(self) -> bool:
-        """Read cheaply; return whether there was nothing but routine keepalives.
-
-        Only the last keepalive is kept, for the next timed read. After any other frame,
-        the caller must do a full read immediately.
-        """
-        pgconn, latest = self._pgconn, None
-        # OpenSSL returns one record per read, and each keepalive is a record.
-        rereads = _SKIMMED_RECORDS if pgconn.ssl_in_use else 0
-        while True:
-            pgconn.consume_input()
-            size, data = pgconn.get_copy_data(1)
-            is_last_read = size == 0 or rereads == 0
-            while size > 0 and frames.is_routine(data):
-                latest = data
-                size, data = pgconn.get_copy_data(1)
-            if size or is_last_read:
-                break
-            rereads -= 1
-        if size == COPY_ENDED:
-            self._raise_end()
-        if latest is not None:
-            self._skimmed = [bytes(latest)]
-        if size:
-            self._skimmed.append(bytes(data))
-        return latest is not None and not (size or self.failure)
-
     def _read_all(self) -> None:
         """Drain the socket, TLS and libpq buffers, unless the frame buffer fills up."""
-        now, first, buffered = time.monotonic(), len(self._frames), self._buffered
+        now, buffer = time.monotonic(), self._buffer
+        first, buffered = len(buffer.frames), buffer.size_bytes
         is_due = self._read_at < now + TICK_S
-        is_drained = self._consume()
-        new, size_bytes = self._frames[first:], self._buffered - buffered
+        is_drained = buffer.fill()
+        new, size_bytes = buffer.frames[first:], buffer.size_bytes - buffered
         if self._is_readable or new:
             self._is_readable = False
             self._heard_at = now
         is_large = size_bytes >= _LARGE_READ_BYTES or not is_drained
         is_urgent = self._account_for(new, size_bytes, is_large=is_large)
-        if self._frames and (is_urgent or is_due or self._read_at == math.inf):
+        if buffer.frames and (is_urgent or is_due or self._read_at == math.inf):
             self._arrived.set()
         due_at = self._pacing.drained(now=now) if is_drained and is_urgent else now
         self._is_paused = due_at > now
@@ -509,52 +432,6 @@ class ReplicationStream:
                 self._descriptor, _SMALLEST_EVENT_BYTES if is_raised else 1
             )
 
-    def _consume(self) -> bool:
-        """Read frames; return True if the socket has little or no data left."""
-        silent_reads, uses_tls = 0, self._pgconn.ssl_in_use
-        self._has_leftover = self._take_frames()
-        while not self._has_leftover and silent_reads < _READS_PER_WAKEUP:
-            self._pgconn.consume_input()
-            count = len(self._frames)
-            self._has_leftover = self._take_frames()
-            silent_reads = silent_reads + 1 if len(self._frames) == count else 0
-            if not (uses_tls or silent_reads) and self._is_drained():
-                return True
-        return self._is_drained()
-
-    def _is_drained(self) -> bool:
-        return (
-            not self._has_leftover and unread_bytes(self._descriptor) < _TRICKLE_BYTES
-        )
-
-    def _take_frames(self) -> bool:
-        """Drain libpq's buffer; return True if the frame buffer filled up first."""
-        skimmed, self._skimmed = self._skimmed, []
-        self._frames += map(self._note_keepalive, map(frames.parse, skimmed))
-        room, routine = BUFFER_BYTES - self._buffered - sum(map(len, skimmed)), None
-        while True:
-            try:
-                room, other = drain(self._pgconn, self._frames, room)
-            finally:
-                if self._gap_at is not None:
-                    del self._frames[self._gap_at :]
-            if self.failure is not None:
-                raise self.failure
-            if isinstance(other, int):
-                break
-            # A keepalive follows almost every commit; only the last one matters.
-            routine = (len(self._frames), other) if frames.is_routine(other) else None
-            if routine is None:
-                self._frames.append(self._note_keepalive(frames.parse(other)))
-        if routine is not None:
-            self._frames.insert(
-                routine[0], self._note_keepalive(frames.parse(routine[1]))
-            )
-        self._buffered = BUFFER_BYTES - room
-        if other == COPY_ENDED:
-            self._raise_end()
-        return room <= 0
-
     def _note_keepalive(self, frame: Frame) -> Frame:
         """Record a keepalive's WAL end and reply request."""
         if isinstance(frame, Keepalive):
@@ -562,13 +439,6 @@ class ReplicationStream:
             if frame.reply_requested:
                 self._schedule.asked(now=time.monotonic())
         return frame
-
-    def _raise_end(self) -> None:
-        """Raise the error with which the server ended the stream."""
-        result = self._pgconn.get_result()
-        if result is not None and result.error_message:
-            raise server_error(result)
-        raise StreamLost("the server ended the replication stream")
 
     def _send_status_if_due(self) -> None:
         now = time.monotonic()
@@ -621,54 +491,18 @@ class ReplicationStream:
                 self._pgconn.consume_input()
 
     def _on_notice(self, notice: Diagnostic) -> None:
-        text = _one_line(notice.message_primary or "")
+        text = one_line(notice.message_primary or "")
         self.server_notice = text
-        if _STANDBY_PARAMETER in text:
+        if awaits_standby(text):
             if not self.standby_notice:
                 remedy = without_standby(self._slot)
                 _log.warning("standby_awaited", reason=text, remedy=remedy)
             self._standby_notice = (text, time.monotonic())
-        # The text is localized, but parameter names are not. Two notices have this
-        # SQLSTATE: the wait for a standby, which names its parameter, and a skipped
-        # publication, after which rows would be missing.
-        if (
-            notice.sqlstate == _OBJECT_NOT_IN_STATE
-            and self._publication is not None
-            and _STANDBY_PARAMETER not in text
-        ):
-            if self._gap_at is None:
-                self._gap_at = len(self._frames)
-            self.failure = RequirementMissing(
-                f"the server skips publication {self._publication!r}: {text}",
-                hint="`cdc check` has the statement that recreates it; rows written"
-                " meanwhile are in the table, not in the stream: cdc resnapshot --yes",
-            )
-
-
-def without_standby(slot: str) -> str:
-    """Return the remedy for a standby that the server is waiting for."""
-    return f"start that standby; `slots why {slot}` shows how to stop waiting for it"
+        if failure := skipped_publication(notice.sqlstate, text, self._publication):
+            self._buffer.mark_gap()
+            self.failure = self._buffer.failure = failure
 
 
 def _literal(text: str) -> sql.SQL:
     """Quote for the replication grammar, which has '' but no backslash escapes."""
     return sql.SQL("'" + text.replace("'", "''") + "'")
-
-
-def _one_line(error: object) -> str:
-    return " ".join(str(error).split())
-
-
-def server_error(result: PGresult) -> CdcError:
-    """Translate the error that ended a stream, by SQLSTATE and never by text."""
-    error = error_from_result(result)
-    sqlstate = error.sqlstate or ""
-    text = " ".join((error.diag.message_primary or str(error)).split())
-    shown = f"{text} (SQLSTATE {sqlstate})"
-    if sqlstate.startswith(_GONE) or not sqlstate:
-        return StreamLost(f"the server ended the stream: {shown}")
-    if sqlstate in _REMEDIES:
-        return RequirementMissing(
-            f"the server cannot continue the stream: {shown}", hint=_REMEDIES[sqlstate]
-        )
-    return DecodingFailed(f"the server cannot decode the next change: {shown}")

@@ -11,7 +11,8 @@ from psycopg.conninfo import make_conninfo
 from pydantic import SecretStr
 
 from cdc.errors import CdcError, DecodingFailed, StreamLost
-from cdc.sources.slot.stream import ReplicationStream, server_error
+from cdc.sources.slot.stream import ReplicationStream
+from cdc.sources.slot.stream_errors import server_error
 from cdc.wal import pgoutput
 from slots.lsn import ZERO, Lsn
 from slots.postgres import Target, connect
@@ -53,7 +54,7 @@ async def test_idle_server_is_pinged_and_a_blackhole_is_detected(
 
         between.stall()
         await eventually(stream.ended.is_set, 10.0, what="the dead line is left")
-        while stream.failure is None or stream._frames:
+        while stream.failure is None or stream._buffer.frames:
             await stream.read()
         with pytest.raises(StreamLost, match="no data"):
             await stream.read()
