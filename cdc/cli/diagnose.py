@@ -43,7 +43,7 @@ def status(timeout: Timeout = "15s", as_json: Json = False) -> None:
     Read-only; it needs neither a running relay nor its HTTP endpoint.
     """
     from cdc.app.diagnostics import relay_status
-    from cdc.audit.screens import status_document, status_lines
+    from cdc.audit.status_output import status_document, status_lines
 
     limit_s = _timeout(timeout)
     settings = load_settings_and_warn()
@@ -183,7 +183,7 @@ def trace(
     from pydantic import SecretStr
 
     from cdc.app.diagnostics import trace_events
-    from cdc.audit.screens import trace_document, trace_lines
+    from cdc.audit.trace_output import trace_document, trace_lines
     from cdc.audit.trace import TraceRequest
     from slots.postgres import Target
 

@@ -1,0 +1,105 @@
+"""The output of ``cdc status``, as text and as JSON."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from cdc.audit.layout import field, iso_time, problem_lines
+from cdc.audit.report import SCHEMA_VERSION
+from cdc.audit.status import UNKNOWN
+from cdc.relay_states import State
+from slots.state.limits import show_bytes, show_seconds
+from slots.text import counted
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from cdc.audit.status import RelayStatus
+
+
+def status_document(status: RelayStatus) -> dict[str, Any]:
+    """Return the output of ``cdc status --json``."""
+    position = status.position
+    stop = position.last_stop if position else None
+    return {
+        "schema_version": SCHEMA_VERSION,
+        "relay": status.name,
+        "healthy": not status.problems,
+        "state": status.state,
+        "delivery": status.delivery,
+        "leader": status.leader,
+        "standbys": status.standbys,
+        "processes": status.processes,
+        "lock_holder": status.holder,
+        "lag": status.lag,
+        "parked_events": status.parked,
+        "skipped_events": status.skipped,
+        "position_stored_at": iso_time(position.stored_at_ms) if position else None,
+        "last_stop": stop
+        and {
+            "at": iso_time(stop.at_ms),
+            "kind": stop.kind,
+            "reason": stop.reason,
+            "remedy": stop.remedy,
+            "runbook": stop.runbook,
+            "is_current": status.current_stop is not None,
+        },
+        "problems": status.problems,
+    }
+
+
+def status_lines(status: RelayStatus) -> Iterator[str]:
+    """Yield the output of ``cdc status``."""
+    nobody = UNKNOWN if status.processes is None else "none"
+    holder = status.holder and f"Postgres session {status.holder}"
+    yield f"Relay {status.name}: {'NOT HEALTHY' if status.problems else 'healthy'}"
+    yield field("state", status.state)
+    yield field("leader", status.leader or holder or nobody)
+    yield field("standbys", "; ".join(map(str, status.standbys)) or nobody)
+    for one in status.processes or ():
+        if one != status.leader and one not in status.standbys:
+            yield field("process", f"{one}: {one.state} {show_seconds(one.age_s)} ago")
+    yield field("guarantee", status.delivery.replace("_", " "))
+    yield field("lag", ", ".join(_lag(status)) or UNKNOWN)
+    yield field("parked", UNKNOWN if status.parked is None else f"{status.parked:,}")
+    if status.skipped:
+        yield field("skipped", f"{status.skipped:,}")
+    yield from _last_stop(status)
+    yield from problem_lines(status.problems)
+
+
+def _lag(status: RelayStatus) -> Iterator[str]:
+    lag = status.lag
+    if lag.wal_bytes is not None:
+        yield f"{show_bytes(lag.wal_bytes)} of WAL"
+    if lag.events is not None:
+        yield counted(lag.events, "event")
+    # A relay that is retrying is not the leader, but knows the age of its oldest
+    # unacknowledged event.
+    processes = [status.leader] if status.leader else status.processes or []
+    if age_s := lag.age_s or max((p.oldest_unacked_s for p in processes), default=0):
+        yield f"oldest unacknowledged event {show_seconds(age_s)}"
+
+
+def _last_stop(status: RelayStatus) -> Iterator[str]:
+    position, label = status.position, "last stop"
+    if position is None:
+        yield field(label, UNKNOWN if status.parked is None else "none recorded")
+        return
+    if status.state == State.STOPPED and status.current_stop is None:
+        yield field(
+            label,
+            f"after {iso_time(position.stored_at_ms)}, with no reason recorded: it may"
+            " have been killed, or lost a connection",
+        )
+        label = "earlier"
+    elif position.last_stop is None:
+        yield field(label, "none recorded")
+    if stop := position.last_stop:
+        reason = stop.reason
+        if stop.kind != "requested" and not status.problems:
+            reason = f"an error ({stop.kind}), since resolved"
+        yield field(label, f"{iso_time(stop.at_ms)}: {reason}")
+        if status.current_stop and stop.remedy:
+            yield field("remedy", stop.remedy)
+            yield field("runbook", stop.runbook)

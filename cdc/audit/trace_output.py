@@ -1,0 +1,121 @@
+"""The output of ``cdc trace``, as text and as JSON."""
+
+from __future__ import annotations
+
+from itertools import groupby
+from typing import TYPE_CHECKING, Any
+
+from cdc.audit.layout import field, iso_time, problem_lines
+from cdc.audit.report import SCHEMA_VERSION
+from cdc.outbox.json_values import as_json
+from cdc.parking.entry import Outcome
+from slots.text import counted, shell_command
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from cdc.audit.trace import Trace, TracedEvent
+
+
+def trace_document(trace: Trace) -> dict[str, Any]:
+    """Return the output of ``cdc trace --json``."""
+    return {
+        "schema_version": SCHEMA_VERSION,
+        "relay": trace.config.name,
+        "events": [
+            {
+                "id": one.id,
+                "key": as_json(one.key),
+                "state": one.state,
+                "reason": one.reason,
+                "table": one.table,
+                "topic": one.topic,
+                "written_at": iso_time(one.written_ms) if one.written_ms else None,
+                "committed_at": one.committed,
+                "records": one.records,
+                "consumers": one.consumers,
+            }
+            for one in trace.events
+        ],
+        "searched": {
+            "tables": [str(table) for table in trace.config.source.tables],
+            "partitions": trace.scans,
+            "records_read": trace.records_read,
+        },
+        "problems": trace.problems,
+        "relay_problems": trace.relay_problems,
+    }
+
+
+def trace_lines(trace: Trace) -> Iterator[str]:
+    """Yield the output of ``cdc trace``."""
+    request = trace.request
+    for event in trace.events:
+        yield from _event(event)
+        yield ""
+    if not trace.events:
+        wanted = (
+            f"id {request.event_id}" if request.key is None else f"key {request.key}"
+        )
+        yield from (f"No event found with {wanted}.", "")
+    elif request.key is not None and len(trace.events) >= request.last:
+        yield from ("There may be older events; raise --last to see them.", "")
+    yield "Searched"
+    yield field("tables", ", ".join(map(str, trace.config.source.tables)))
+    if trace.has_outcomes:
+        yield field("relay", "its position, and parked, skipped and discarded events")
+    yield from _scans(trace)
+    yield from problem_lines(trace.problems)
+    if trace.relay_problems:
+        yield from ("", f"Relay {trace.config.name}: NOT HEALTHY")
+        yield from problem_lines(trace.relay_problems)
+
+
+def _event(event: TracedEvent) -> Iterator[str]:
+    yield f"Event {event.id or '(no id)'}: {event.state.replace('_', ' ')}"
+    if event.reason:
+        yield field("reason", event.reason)
+    if event.state == Outcome.PARKED and event.id:
+        options_end = ["--"] * event.id.startswith("-")
+        retry = shell_command("cdc", "parked", "retry", *options_end, event.id)
+        yield field("retry", retry)
+    if event.key is not None:
+        yield field("key", event.key.decode(errors="backslashreplace"))
+    yield field("row", event.table or "no longer in the outbox")
+    earliest = event.written_ms and f"at or after {iso_time(event.written_ms)}"
+    yield field("committed", event.committed or earliest or "time unknown")
+    if event.topic and not event.records:
+        yield field("topic", event.topic)
+    for one in event.records:
+        place = f"topic {one.topic}, partition {one.partition}, offset {one.offset}"
+        yield field("record", place + f" (replay {one.replay})" * bool(one.replay))
+        for group, has_passed in one.groups.items():
+            yield field("group", f"{group}: {'passed' if has_passed else 'not yet'}")
+    for state in event.consumers:
+        at = f" at {iso_time(state.at.timestamp() * 1000)}" if state.at else ""
+        text = state.state.replace("not_recorded", "no entry (not received, or pruned)")
+        text += at + (f": {state.error}" if state.error else "")
+        yield field("consumer", f"{state.consumer} in {state.database}: {text}")
+
+
+def _scans(trace: Trace) -> Iterator[str]:
+    if trace.scans is None:
+        yield field("sink", "not searched: it cannot be read back")
+        return
+    if not trace.scans:
+        yield field("sink", "no topic was read")
+    for (topic, since_ms, xid), group in groupby(
+        trace.scans, lambda s: (s.topic, s.since_ms, s.since_xid)
+    ):
+        scans = list(group)
+        start = iso_time(since_ms) if since_ms else "the beginning"
+        start = f"around transaction {xid}" if xid else start
+        end = " to the end" * all(one.is_complete for one in scans)
+        numbers = ", ".join(str(one.partition) for one in scans)
+        count = sum(one.records for one in scans)
+        read = f"{counted(count, 'record')} from {start}{end}"
+        text = f"{topic}, partition {numbers}: {read}"
+        yield field("topic", text)
+    has_all = trace.events and all(one.records and one.table for one in trace.events)
+    if not has_all and not all(one.is_complete for one in trace.scans):
+        yield "The search was limited; use --since TIME, or raise --max-records."
