@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from cdc.app.logs import is_console
+from cdc.app.operator_report import screen
 from cdc.app.progress import Progress, RecentProgress
 from cdc.app.status_page import relay_page
 from cdc.audit.heartbeat import send_heartbeats
@@ -33,8 +34,7 @@ from cdc.relay_states import OPERATOR, State
 from cdc.retention import Pruning
 from cdc.settings.redacted import secrets_of
 from cdc.sources.registry import source_of
-from cdc.sources.slot.operator_report import screen
-from cdc.sources.slot.stream import without_standby
+from cdc.sources.slot.stream_errors import without_standby
 from cdc.wiring import retention_of, sink_of
 from slots.endpoint import Endpoint
 from slots.notify import AlarmLog, Webhook

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from cdc.app.console import show_precise_seconds
+from cdc.app.operator_report import facts
 from cdc.relay.health import SERVER_KINDS, Readiness
 from cdc.relay_states import State
-from cdc.sources.slot.operator_report import facts
 from slots.errors import runbook
 from slots.page import (
     Advice,

@@ -183,8 +183,8 @@ def trace(
     from pydantic import SecretStr
 
     from cdc.app.diagnostics import trace_events
-    from cdc.audit.trace_output import trace_document, trace_lines
     from cdc.audit.trace import TraceRequest
+    from cdc.audit.trace_output import trace_document, trace_lines
     from slots.postgres import Target
 
     event_id, start = (event_id or "").strip() or None, _since(since)

@@ -125,9 +125,7 @@ class FrameBuffer:
         return self._is_drained()
 
     def _is_drained(self) -> bool:
-        return (
-            not self.has_leftover and unread_bytes(self._descriptor) < _TRICKLE_BYTES
-        )
+        return not self.has_leftover and unread_bytes(self._descriptor) < _TRICKLE_BYTES
 
     def _take_frames(self) -> bool:
         """Drain libpq's buffer; return True if the frame buffer filled up first."""

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from cdc.app.operator_report import screen
 from cdc.errors import ExitCode, exit_code
 from cdc.position import (
     LastTransaction,
@@ -26,7 +27,6 @@ from cdc.position import (
     verify_publication,
     waits_for_promotion,
 )
-from cdc.sources.slot.operator_report import screen
 from slots.lsn import Lsn
 from slots.state import Slot, WalStatus
 from tests.unit.cdc.relay.parts import stored_position
