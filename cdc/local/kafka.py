@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import base64
 import secrets
-import signal
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING
 
 from cdc.local import cleanup
 from cdc.local.kafka_jars import DEFAULT_KAFKA_VERSION, JarProvider, kafka_jars
 from cdc.local.ports import LOOPBACK, PortLease, is_listening
 from cdc.local.processes import Program, run
+from cdc.local.server import LocalServer
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -48,12 +48,11 @@ _LOGGING = (
     "-Dorg.slf4j.simpleLogger.dateTimeFormat=HH:mm:ss.SSS",
 )
 _READY_DEADLINE_S = 60.0
-_STOP_DEADLINE_S = 30.0
 # Kafka 4.0 and later start a dynamic quorum; 3.9 gets a static list of voters.
 _FIRST_GROWING_QUORUM = 4
 
 
-class LocalKafka:
+class LocalKafka(LocalServer):
     """An Apache Kafka broker on loopback whose data lives as long as this object.
 
     Args:
@@ -83,31 +82,14 @@ class LocalKafka:
         self._progress = progress or (lambda _text: None)
         self._jars = kafka_jars(version, provider, self._progress)
         self._leases = {name: PortLease() for name in (PLAIN, CONTROLLER)}
-        self._program: Program | None = None
         self.folder = cleanup.make_folder(f"kafka-{version}")
         self.log = self.folder / "server.log"
         self._configuration = self.folder / "server.properties"
-
-    def __enter__(self) -> Self:
-        try:
-            self.start()
-        except BaseException:
-            self.close()
-            raise
-        return self
-
-    def __exit__(self, *_exc: object) -> None:
-        self.close()
 
     @property
     def bootstrap_servers(self) -> str:
         """The bootstrap address for clients."""
         return f"{LOOPBACK}:{self.port()}"
-
-    @property
-    def is_running(self) -> bool:
-        """Whether the broker's process is running."""
-        return self._program is not None and self._program.is_running()
 
     def port(self, listener: str = PLAIN) -> int:
         """Return the port that the broker itself listens on."""
@@ -129,29 +111,6 @@ class LocalKafka:
             cwd=self.folder,
         )
         self._program.wait_ready(self._is_ready, _READY_DEADLINE_S)
-
-    def stop(self) -> None:
-        """Shut the broker down cleanly and keep its data."""
-        if self._program is not None:
-            self._program.send(signal.SIGTERM)
-            self._program.wait_end(_STOP_DEADLINE_S)
-        self._program = None
-
-    def kill(self) -> None:
-        """Kill the broker with SIGKILL and keep its data."""
-        if self._program is not None:
-            self._program.kill()
-        self._program = None
-
-    def close(self) -> None:
-        """Kill the broker, remove its data and release its ports."""
-        try:
-            # A clean shutdown is pointless, since the data is about to be removed.
-            self.kill()
-        finally:
-            cleanup.remove_folder(self.folder)
-            for lease in self._leases.values():
-                lease.release()
 
     def _options(self) -> list[str]:
         """Return the JVM options, which keep its temporary files inside our folder."""

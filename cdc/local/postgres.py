@@ -7,7 +7,7 @@ this process.
 from __future__ import annotations
 
 import signal
-from typing import TYPE_CHECKING, Literal, Self
+from typing import TYPE_CHECKING, Literal
 from urllib.parse import quote
 
 from cdc.local import cleanup
@@ -20,6 +20,7 @@ from cdc.local.postgres_binaries import (
 )
 from cdc.local.postgres_data import DataFolder, MakeCluster, initdb
 from cdc.local.processes import Program, run
+from cdc.local.server import LocalServer
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -39,7 +40,7 @@ _READY_DEADLINE_S = 60.0
 _STOP_DEADLINE_S = 90.0
 
 
-class LocalPostgres:
+class LocalPostgres(LocalServer):
     """A Postgres server on loopback whose data lives as long as this object.
 
     The superuser is ``postgres`` and needs no password. ``wal_level`` is logical, and
@@ -59,6 +60,7 @@ class LocalPostgres:
     """
 
     make_cluster: MakeCluster = staticmethod(initdb)
+    _stop_deadline_s = _STOP_DEADLINE_S
 
     def __init__(
         self,
@@ -78,9 +80,8 @@ class LocalPostgres:
         self._progress = progress or (lambda _text: None)
         self._account = unprivileged()
         self._programs = postgres_programs(version, self._account, self._progress)
-        self._lease = PortLease()
-        self._program: Program | None = None
-        self.port = self._lease.port
+        self._leases = {"server": PortLease()}
+        self.port = self._leases["server"].port
         self.folder = cleanup.make_folder(f"postgres-{version}", self._account)
         self.data_dir = self.folder / "data"
         self._data = DataFolder(
@@ -91,26 +92,10 @@ class LocalPostgres:
         )
         self.log = self.folder / "server.log"
 
-    def __enter__(self) -> Self:
-        try:
-            self.start()
-        except BaseException:
-            self.close()
-            raise
-        return self
-
-    def __exit__(self, *_exc: object) -> None:
-        self.close()
-
     @property
     def server_version(self) -> str:
         """The release, like ``15.20``."""
         return run([self._path("postgres"), "--version"]).split()[2]
-
-    @property
-    def is_running(self) -> bool:
-        """Whether the server's process is running."""
-        return self._program is not None and self._program.is_running()
 
     def dsn(self, dbname: str = "postgres", user: str = "postgres") -> str:
         """Return a connection URI without a password."""
@@ -139,30 +124,18 @@ class LocalPostgres:
 
     def stop(self, mode: StopMode = "fast") -> None:
         """Stop the server, if it is running, and keep its data."""
-        if self._program is not None:
-            self._program.send(_STOP_SIGNALS[mode])
-            self._program.wait_end(_STOP_DEADLINE_S)
-        self._program = None
+        self._stop_with(_STOP_SIGNALS[mode])
 
     def restart(self, mode: StopMode = "fast") -> None:
         """Stop the server and start it again on the same port and data."""
         self.stop(mode)
         self.start()
 
-    def kill(self) -> None:
-        """Kill all of the server's processes with SIGKILL, to simulate a crash."""
-        if self._program is not None:
-            self._program.kill()
-        self._program = None
-
-    def close(self) -> None:
-        """Stop the server, remove its data and release its port."""
+    def _end(self) -> None:
         try:
             self.stop("immediate")
         finally:
             self._data.remove_shared_memory()
-            cleanup.remove_folder(self.folder)
-            self._lease.release()
 
     def put(self, name: str, text: str) -> Path:
         """Write a file that only the server can read, such as a key or a certificate.

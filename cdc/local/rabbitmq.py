@@ -5,17 +5,17 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
-import signal
 import socket
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING
 
 from cdc.errors import RequirementMissing
 from cdc.local import cleanup
 from cdc.local.downloads import cached
 from cdc.local.ports import LOOPBACK, PortLease, is_listening
 from cdc.local.processes import Program, run
+from cdc.local.server import LocalServer
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -26,11 +26,10 @@ NEWEST_RABBITMQ = "4.2.5"
 _PACKAGES = Path("/usr/lib/rabbitmq/lib")
 _PORTS = ("amqp", "stream", "nodes", "names")
 _READY_DEADLINE_S = 120.0
-_STOP_DEADLINE_S = 30.0
 _GREETING = b"AMQP\0\0\x09\x01"
 
 
-class LocalRabbitmq:
+class LocalRabbitmq(LocalServer):
     """A RabbitMQ broker on loopback whose data lives as long as this object.
 
     The user and password are both ``guest``, and the virtual host is ``/``.
@@ -48,7 +47,6 @@ class LocalRabbitmq:
         self._leases = {name: PortLease() for name in _PORTS}
         self.port = self._leases["amqp"].port
         self._names: Program | None = None
-        self._program: Program | None = None
         self.folder = cleanup.make_folder("rabbitmq")
         self.log = self.folder / "server.log"
         defaults = {
@@ -64,17 +62,6 @@ class LocalRabbitmq:
         lines = "".join(f"{name} = {value}\n" for name, value in defaults.items())
         (self.folder / "rabbitmq.conf").write_text(lines, "ascii")
         (self.folder / "plugins").write_text("[rabbitmq_stream].", "ascii")
-
-    def __enter__(self) -> Self:
-        try:
-            self.start()
-        except BaseException:
-            self.close()
-            raise
-        return self
-
-    def __exit__(self, *_exc: object) -> None:
-        self.close()
 
     @property
     def url(self) -> str:
@@ -108,29 +95,10 @@ class LocalRabbitmq:
             )
             self._program.wait_ready(self._is_ready, _READY_DEADLINE_S)
 
-    def stop(self) -> None:
-        """Shut the broker down cleanly and keep its data."""
-        if self._program is not None:
-            self._program.send(signal.SIGTERM)
-            self._program.wait_end(_STOP_DEADLINE_S)
-        self._program = None
-
-    def kill(self) -> None:
-        """Kill the broker with SIGKILL and keep its data."""
-        if self._program is not None:
-            self._program.kill()
-        self._program = None
-
-    def close(self) -> None:
-        """Kill the broker, remove its data and release its ports."""
-        try:
-            self.kill()
-            if self._names is not None:
-                self._names.kill()
-        finally:
-            cleanup.remove_folder(self.folder)
-            for lease in self._leases.values():
-                lease.release()
+    def _end(self) -> None:
+        self.kill()
+        if self._names is not None:
+            self._names.kill()
 
     def control(self, *arguments: str) -> str:
         """Run ``rabbitmqctl`` and return what it prints."""

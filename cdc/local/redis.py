@@ -4,23 +4,24 @@ from __future__ import annotations
 
 import contextlib
 import shutil
-import signal
 import socket
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING
 
 from cdc.errors import RequirementMissing
 from cdc.local import cleanup
 from cdc.local.ports import LOOPBACK, PortLease
 from cdc.local.processes import Program
+from cdc.local.server import LocalServer
 
 if TYPE_CHECKING:
+    import signal
     from collections.abc import Mapping
     from pathlib import Path
 
 _DEADLINE_S = 60.0
 
 
-class LocalRedis:
+class LocalRedis(LocalServer):
     """A passwordless Redis on loopback whose data lives as long as this object.
 
     Args:
@@ -33,13 +34,14 @@ class LocalRedis:
 
     """
 
+    _stop_deadline_s = _DEADLINE_S
+
     def __init__(
         self, settings: Mapping[str, str] | None = None, program: Path | None = None
     ) -> None:
         self._binary = str(program) if program else _installed()
-        self._lease = PortLease()
-        self._program: Program | None = None
-        self.port = self._lease.port
+        self._leases = {"server": PortLease()}
+        self.port = self._leases["server"].port
         self.folder = cleanup.make_folder("redis")
         self.log = self.folder / "server.log"
         self.settings = {
@@ -49,17 +51,6 @@ class LocalRedis:
             "appendonly": "yes",
             **(settings or {}),
         }
-
-    def __enter__(self) -> Self:
-        try:
-            self.start()
-        except BaseException:
-            self.close()
-            raise
-        return self
-
-    def __exit__(self, *_exc: object) -> None:
-        self.close()
 
     @property
     def url(self) -> str:
@@ -80,27 +71,6 @@ class LocalRedis:
         """Send the running server a signal, such as SIGSTOP."""
         if self._program is not None:
             self._program.send(number)
-
-    def stop(self) -> None:
-        """Shut the server down cleanly and keep its data."""
-        if self._program is not None:
-            self._program.send(signal.SIGTERM)
-            self._program.wait_end(_DEADLINE_S)
-        self._program = None
-
-    def kill(self) -> None:
-        """Kill the server with SIGKILL and keep its data."""
-        if self._program is not None:
-            self._program.kill()
-        self._program = None
-
-    def close(self) -> None:
-        """Kill the server, remove its data and release its port."""
-        try:
-            self.kill()
-        finally:
-            cleanup.remove_folder(self.folder)
-            self._lease.release()
 
     def _is_ready(self) -> bool:
         with (
