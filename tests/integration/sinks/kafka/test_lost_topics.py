@@ -5,7 +5,7 @@ from structlog.testing import capture_logs
 
 from cdc.sinks.kafka.sink import KafkaSink
 from tests.integration.sinks.kafka.events import batch, options
-from tests.integration.sinks.kafka.exactly_once.test_exactly_once import Relay, event
+from tests.integration.sinks.kafka.exactly_once.relay import Relay, event
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.kafka

@@ -15,8 +15,9 @@ from cdc.sinks.kafka.client.errors import FenceUnsupported
 from cdc.sinks.kafka.reader import KafkaReader
 from cdc.sinks.kafka.sink import KafkaSink
 from tests.integration.sinks.kafka.events import batch, options, values
-from tests.integration.sinks.kafka.exactly_once.test_exactly_once import Relay, event
-from tests.integration.sinks.kafka.exactly_once.test_fence_safety import (
+from tests.integration.sinks.kafka.exactly_once.relay import (
+    Relay,
+    event,
     prepared,
     publish,
 )

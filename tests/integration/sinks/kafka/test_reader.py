@@ -7,12 +7,10 @@ from cdc.sinks.kafka.reader import KafkaReader
 from cdc.sinks.kafka.sink import KafkaSink
 from cdc.sinks.reader import Retained
 from tests.integration.sinks.kafka.events import batch, now_ms, options
-from tests.integration.sinks.kafka.exactly_once.test_exactly_once import (
+from tests.integration.sinks.kafka.exactly_once.relay import (
     RELAY,
     Relay,
     event,
-)
-from tests.integration.sinks.kafka.exactly_once.test_fence_safety import (
     prepared,
     publish,
 )

@@ -10,8 +10,13 @@ from structlog.testing import capture_logs
 from cdc.check_result import Status
 from cdc.sinks.kafka.client.errors import AppendUnproven, FenceUnsupported
 from cdc.sinks.kafka.sink import KafkaSink
-from tests.integration.sinks.kafka.events import batch, options, values
-from tests.integration.sinks.kafka.exactly_once.test_exactly_once import Relay, event
+from tests.integration.sinks.kafka.events import batch, values
+from tests.integration.sinks.kafka.exactly_once.relay import (
+    Relay,
+    event,
+    prepared,
+    publish,
+)
 from tests.servers.kafka_gateway import (
     ADD_PARTITIONS,
     END_TRANSACTION,
@@ -55,18 +60,6 @@ class KeepsSequences(Gateway):
         if not code:
             self._offsets[key] = offset
         return response
-
-
-async def prepared(address, topic, **changes):
-    settings = options(address, state_topic=f"{topic}.positions", **changes)
-    await KafkaSink(settings).positions.make()
-    return settings
-
-
-async def publish(relay, *events):
-    async with relay.leading() as sink:
-        await (await sink.publish(batch(events)))
-    return sink.appends_once
 
 
 async def test_redpanda_falls_back_to_at_least_once_without_transaction_requests(
