@@ -15,12 +15,13 @@ from aiokafka.protocol.admin import (
     AlterPartitionReassignmentsRequest,
     CreateAclsRequest,
     DeleteAclsRequest,
+    DescribeAclsRequest,
 )
 
 from tests.waiting import eventually
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Awaitable, Mapping, Sequence
 
     from cdc.local import LocalKafka
 
@@ -55,7 +56,11 @@ def run_as_printed(kafka: LocalKafka, text: str) -> None:
 
 
 class Topics:
-    """Creates, lists and reads the topics of one test, and deletes them afterwards."""
+    """Creates, lists and reads the topics of one test, and deletes them afterwards.
+
+    The controller acknowledges a change before the brokers have learned of it, so the
+    methods that change topics or ACLs wait until a broker shows it.
+    """
 
     def __init__(
         self, bootstrap_servers: str, prefix: str, *, replicas: int = 1
@@ -105,10 +110,24 @@ class Topics:
         """Change a topic's configs; underscores in their names stand for dots."""
         changes = {key.replace("_", "."): str(value) for key, value in configs.items()}
         resource = ConfigResource(ConfigResourceType.TOPIC, name, changes)
-        await self._admin.alter_configs([resource])
+        (response,) = await self._admin.alter_configs([resource])
+
+        async def is_applied() -> bool:
+            every = ConfigResource(ConfigResourceType.TOPIC, name)
+            (described,) = await _any_broker(self._admin.describe_configs([every]))
+            found = {entry[0]: entry[1] for entry in described.resources[0][-1]}
+            return changes.items() <= found.items()
+
+        if not response.resources[0][0]:
+            await eventually(is_applied, what=f"topic {name} has {changes}")
 
     async def delete(self, name: str) -> None:
         await self._admin.delete_topics([name])
+
+        async def is_gone() -> bool:
+            return name not in await _any_broker(self._admin.list_topics())
+
+        await eventually(is_gone, what=f"topic {name} is deleted")
 
     async def delete_records(self, name: str, partition: int, before: int) -> None:
         """Move a partition's log start offset, as retention does."""
@@ -123,22 +142,22 @@ class Topics:
             await self.create(name, partitions=partitions)
             return True
 
-        await eventually(is_created, what=f"topic {name} is deleted and made again")
+        await eventually(is_created, what=f"topic {name} is recreated")
 
     async def grow(self, name: str, partitions: int) -> None:
         """Give a topic more partitions."""
         await self._admin.create_partitions({name: NewPartitions(partitions)})
 
+        async def has_grown() -> bool:
+            return len(await self.leaders(name)) == partitions
+
+        await eventually(has_grown, what=f"topic {name} has {partitions} partitions")
+
     async def leaders(self, name: str) -> list[int]:
         """Return the broker that leads each partition, -1 where none does."""
 
         async def describe() -> Any:
-            # The client may pick a broker that is down or frozen.
-            try:
-                async with asyncio.timeout(2):
-                    return await self._admin.describe_topics([name])
-            except (KafkaError, OSError) as exc:
-                raise AssertionError(repr(exc)) from exc
+            return await _any_broker(self._admin.describe_topics([name]))
 
         (topic,) = await eventually(describe, what=f"a broker describes {name}")
         partitions = sorted(topic["partitions"], key=lambda one: one["partition"])
@@ -172,6 +191,7 @@ class Topics:
             )
             answer = await self._admin._send_request(request)
             assert answer.creation_responses[0][0] == 0, answer
+            await self._until_acl(kind, name, principal, code, exists=True)
 
     async def forbid(self, topic: str, principal: str, operation: str) -> None:
         """Remove ACLs."""
@@ -181,6 +201,18 @@ class Topics:
         )
         answer = await self._admin._send_request(request)
         assert answer.filter_responses[0][0] == 0, answer
+        await self._until_acl(_TOPIC, topic, principal, code, exists=False)
+
+    async def _until_acl(
+        self, kind: int, name: str, principal: str, code: int, *, exists: bool
+    ) -> None:
+        acl = DescribeAclsRequest(kind, name, _LITERAL, principal, "*", code, _ALLOW)
+
+        async def is_applied() -> bool:
+            answer = await self._admin._send_request(acl)
+            return bool(answer.resources) is exists
+
+        await eventually(is_applied, what=f"the broker has the ACLs of {name}")
 
     async def read(
         self, topic: str, count: int, deadline_s: float = 20.0
@@ -236,6 +268,15 @@ class Topics:
         )
         consumer.assign(partitions)
         return consumer
+
+
+async def _any_broker(request: Awaitable[Any]) -> Any:
+    """Await a request inside ``eventually``; its broker may be down or frozen."""
+    try:
+        async with asyncio.timeout(2):
+            return await request
+    except (KafkaError, OSError) as exc:
+        raise AssertionError(repr(exc)) from exc
 
 
 async def _poll(consumer: AIOKafkaConsumer) -> list[Record]:

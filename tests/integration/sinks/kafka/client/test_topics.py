@@ -202,8 +202,7 @@ async def test_nothing_overtakes_a_batch_for_a_removed_partition(
 
     async with entered(sink):
         await (await sink.publish(batch(event(topic, key, b"before"))))
-        await topics._admin.delete_topics([topic])
-        await topics.create(topic)
+        await topics.create_again(topic)
         with pytest.raises(SinkUncertain, match="partitions"):
             await deliver_in_turn(sink, given)
     async with entered(sink):
