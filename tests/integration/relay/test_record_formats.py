@@ -69,6 +69,8 @@ async def test_records_are_the_same_on_every_path(source, kafka, topics, topic):
     assert await published() == expected
 
     await source.drop_slot()
+    # The resnapshot would wait ten seconds for an idle connection's statistics.
+    await source.disconnect()
     await run("resnapshot", "--yes")
     assert await published() == expected
     await run("audit")

@@ -23,6 +23,8 @@ pytestmark = [pytest.mark.postgres, pytest.mark.kafka]
 
 LARGE = "x" * 20_000
 UNACKNOWLEDGED = 5
+# For a relay that is stopped while an event waits for a topic that never comes.
+SHORT_GRACE = {"CDC_GRACE_S": "1"}
 
 
 async def ids(topics: Topics, topic: str) -> list[str]:
@@ -194,7 +196,9 @@ async def test_delivered_event_is_not_parked_after_a_settings_change(
         CDC_OUTBOX__TOPIC=f"{topic}.{{aggregatetype}}",
         CDC_ON_REFUSED="park",
     )
-    async with RelayProcess(settings | {"CDC_PARK_KEY": "false"}) as relay:
+    async with RelayProcess(
+        settings | SHORT_GRACE | {"CDC_PARK_KEY": "false"}
+    ) as relay:
         await relay.streaming()
         await source.insert_event("missing")
         no_topic = await source.insert_event("a b", key="k")
@@ -232,7 +236,7 @@ async def test_row_of_an_added_table_is_not_mistaken_for_a_parked_one(
     code, _, err = await cdc("init", settings=settings)
     assert code == 0, err
     async with RelayProcess(
-        settings | {"CDC_OUTBOX__TABLES": "public.outbox"}
+        settings | SHORT_GRACE | {"CDC_OUTBOX__TABLES": "public.outbox"}
     ) as relay:
         await relay.streaming()
         await source.insert_event("missing")
