@@ -224,6 +224,9 @@ async def test_idle_custom_sink_that_drops_events_is_caught(shop, tmp_path):
         await relay.streaming()
         lost = await shop.source.insert_event()
 
-        report = await eventually(lambda: ask(shop, "audit", code=FINDINGS, **custom))
+        # The horizon waits for the next WAL flush: up to 15 s on an idle server.
+        report = await eventually(
+            lambda: ask(shop, "audit", code=FINDINGS, **custom), 60
+        )
 
     assert listed(report["findings"]) == {("missing", lost)}

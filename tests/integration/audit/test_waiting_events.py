@@ -5,7 +5,6 @@ import time
 import pytest
 
 from cdc.local import PortLease
-from slots.lsn import Lsn
 from tests.integration.audit.stage import insert
 from tests.relays.to_file import FileRelay
 from tests.waiting import eventually
@@ -25,11 +24,10 @@ def without_broker():
         }
 
 
-async def copies(source):
-    return await source.fetch(
-        "SELECT confirmed_flush_lsn::text AS at FROM pg_replication_slots"
-        " WHERE temporary AND database = current_database()"
-    )
+COPIES = """
+SELECT slot_name FROM pg_replication_slots
+ WHERE temporary AND database = current_database()
+"""
 
 
 @pytest.mark.parametrize(("major", "plugin"), [("18", "pgoutput"), ("15", "wal2json")])
@@ -46,9 +44,8 @@ async def test_oldest_event_age_is_zero_until_an_event_is_committed(
     slot_at = await shop.slot_at()
 
     async def is_searched():
-        return any(
-            Lsn.parse(c["at"]) >= Lsn.parse(written) for c in await copies(source)
-        )
+        # The position is NULL while the copy is being made.
+        return await source.fetch(f"{COPIES} AND confirmed_flush_lsn >= %s", written)
 
     async with shop.process(**without_broker) as relay:
         await eventually(is_searched, 30)
@@ -59,7 +56,7 @@ async def test_oldest_event_age_is_zero_until_an_event_is_committed(
         age_s = await eventually(lambda: relay.metric(AGE))
 
         assert 0 < age_s <= time.time() - before_s
-        assert await copies(source) == []
+        assert await source.fetch(COPIES) == []
     assert await shop.slot_at() == slot_at
 
 

@@ -82,7 +82,7 @@ async def test_records_are_read_back_unchanged(
     assert sorted(int(record.value) for record in arrived) == list(range(10))
     assert len(await topics.read_to_end(topic)) == 10
     with pytest.raises(AssertionError, match="10 of 11 records"):
-        await topics.read(topic, 11, deadline_s=0.5)
+        await topics.read(topic, 11, deadline_s=3)
 
 
 @pytest.mark.kafka

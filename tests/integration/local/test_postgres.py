@@ -83,14 +83,17 @@ def test_commits_survive_every_stop_mode(
 
 
 def test_killed_server_leaves_no_shared_memory_after_close() -> None:
-    before = Path("/proc/sysvipc/shm").read_text()
+    def segments() -> set[str]:
+        lines = Path("/proc/sysvipc/shm").read_text().splitlines()
+        return {line.split()[1] for line in lines}
+
     with LocalPostgres("18") as server:
         line = (server.data_dir / "postmaster.pid").read_text().splitlines()[6]
-        key = line.split()[0]
-        assert key in Path("/proc/sysvipc/shm").read_text()
+        # The key is the data directory's inode, which another server may get next.
+        _key, segment_id = line.split()
+        assert segment_id in segments()
         server.kill()
-    assert key not in before
-    assert key not in Path("/proc/sysvipc/shm").read_text()
+    assert segment_id not in segments()
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ from urllib.parse import quote
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
+from tests.integration.audit.stage import passed
 from tests.relays.process import one_leads
 from tests.relays.to_file import FileRelay
 from tests.waiting import eventually
@@ -39,23 +40,30 @@ def told(relay: RelayProcess, event: str) -> list[str]:
 
 async def test_standby_does_not_block_vacuum_and_logs_little(shop: FileRelay) -> None:
     """One line when it starts to wait, and one when it takes over."""
+
+    async def holds_nothing() -> bool:
+        sessions = await shop.source.fetch(
+            "SELECT backend_xmin, backend_xid, wait_event_type FROM pg_stat_activity"
+            " WHERE datname = current_database() AND application_name = %s"
+            " AND pid NOT IN (SELECT active_pid FROM pg_replication_slots"
+            "                  WHERE active)",
+            "walferry shop",
+        )
+        # Any query holds a snapshot for a moment, but a blocked one keeps it.
+        if any(row["wait_event_type"] == "Lock" for row in sessions):
+            pytest.fail(f"a query waits for a lock: {sessions}")
+        assert len(sessions) >= 2
+        held = {(row["backend_xmin"], row["backend_xid"]) for row in sessions}
+        return held == {(None, None)}
+
     async with shop.process() as leader:
         await leader.streaming()
         async with shop.process() as standby:
             await standby.standing_by()
-            held = await shop.source.fetch(
-                "SELECT pid, backend_xmin, backend_xid FROM pg_stat_activity"
-                " WHERE datname = current_database() AND application_name = %s"
-                " AND pid NOT IN (SELECT active_pid FROM pg_replication_slots"
-                "                  WHERE active)",
-                "walferry shop",
-            )
-            assert len(held) >= 2
-            assert {(row["backend_xmin"], row["backend_xid"]) for row in held} == {
-                (None, None)
-            }
+            await eventually(holds_nothing)
             assert await leader.stop() == 0
             await standby.streaming()
+            await standby.logged(event="state")
             events = [line["event"] for line in standby.log]
             assert await standby.stop() == 0
     assert events == ["listening", "starting", "standby", "state"]
@@ -90,6 +98,7 @@ async def test_only_the_leader_prunes(shop: FileRelay) -> None:
     async with shop.process() as leader:
         await leader.streaming()
         await shop.has(await shop.source.insert_event())
+        await passed(shop.source, shop.position)
         async with shop.process(**cast("Any", retention)) as standby:
             await standby.standing_by()
             since = time.monotonic()
@@ -134,8 +143,8 @@ async def test_standby_exits_at_the_wait_limit(shop: FileRelay) -> None:
     async with shop.process() as leader:
         await leader.streaming()
         async with shop.process(CDC_SLOT__WAIT_S="2") as standby:
-            await standby.standing_by()
             assert await standby.exited(30.0) == SLOT_WAIT
+        assert len(told(standby, "standby")) == 1
         assert "is led by pid" in standby.stderr
         assert "waited 2 s" in standby.stderr
         assert await leader.stop() == 0

@@ -143,7 +143,6 @@ async def test_two_stuck_keys_do_not_fill_a_small_window(shop, receiver):
     shop.responds(lambda n: 503 if n in (0, 400) else 200)
     await shop.commit(1500, keys=1500, padding=2000)
     async with shop.process(CDC_WINDOW__BYTES="1048576") as relay:
-        await relay.streaming()
         await shop.has(1498)
 
         async def both_are_reported():
@@ -197,7 +196,13 @@ async def test_resnapshot_sends_what_a_lost_slot_missed(shop, receiver):
     code, _, err = await shop.cdc("resnapshot", "--yes")
 
     assert code == 0, err
-    recovered = [int(json.loads(one.body)) for one in receiver.requests[-100:]]
+    # The first 20 may be resent, and a slow key may resend its share late.
+    published = receiver.ids[:20]
+    recovered = [
+        int(json.loads(one.body))
+        for one in receiver.requests
+        if one.headers["webhook-id"] not in published
+    ]
     for key in range(3):
         assert [n for n in recovered if n % 3 == key] == [*range(key, 100, 3)]
     assert "walferry-replay" in receiver.requests[-1].headers

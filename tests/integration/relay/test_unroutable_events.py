@@ -31,7 +31,6 @@ async def test_unroutable_aggregate_does_not_block_a_backlog_larger_than_the_win
     await source.execute(ROWS)
 
     async with RelayProcess(settings) as relay:
-        await relay.streaming()
         await relay.shows("walferry_events_published_total", 1800)
         await relay.shows("walferry_in_flight_events", 200)
         await queues.bind(topic, "#.was:paid")

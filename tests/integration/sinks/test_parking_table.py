@@ -151,12 +151,15 @@ async def test_open_store_refuses_writes_after_a_server_restart(
 async def test_missing_table_parks_nothing_and_keeps_no_connection(
     database: Source,
 ) -> None:
-    async with place_in(database, application_name="parking") as place:
-        assert await all_of(place) == []
-        assert not await database.value(
+    async def is_disconnected() -> bool:
+        return not await database.value(
             "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'parking'"
             " AND datname = current_database()"
         )
+
+    async with place_in(database, application_name="parking") as place:
+        assert await all_of(place) == []
+        await eventually(is_disconnected)  # a backend briefly outlives its client
         with pytest.raises(RequirementMissing, match=TABLE) as missing:
             await place.append([("a", b"{}")])
         assert missing.value.hint == "cdc init"

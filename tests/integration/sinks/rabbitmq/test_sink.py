@@ -125,13 +125,15 @@ async def test_second_leader_waits_for_the_first_connection_to_end(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     await queues.create(topic)
-    monkeypatch.setattr("cdc.sinks.rabbitmq.fence.LOCK_LIMIT_S", 0.3)
     first, second = sink_to(rabbitmq.url, topic), sink_to(rabbitmq.url, topic)
 
     async with first:
         await (await first.publish(batch(1)))
+        monkeypatch.setattr("cdc.sinks.rabbitmq.fence.LOCK_LIMIT_S", 0.3)
         with pytest.raises(SinkUnavailable, match="an earlier connection of relay"):
             await second.__aenter__()
+    # The broker deletes the first one's queue some time after its connection closes.
+    monkeypatch.undo()
     second.is_leader = True
     async with second:
         await (await second.publish(batch(2)))
