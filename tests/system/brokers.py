@@ -22,7 +22,7 @@ from tests.servers.rabbitmq import Queues, Tail
 from tests.system.application import SIZE_LIMIT
 from tests.system.oracle import Record
 from tests.system.servers import RunProxy
-from tests.system.waiting import PATIENCE_S, until
+from tests.system.waiting import PATIENCE_S
 
 _LARGE = 1_000_000
 COMPACTED = {
@@ -164,17 +164,10 @@ class Kafka(Broker):
         self._earlier = [one._replace(is_erased=True) for one in records]
         self._starts = [0, 0]
         del self._logs["orders"]
-        await self._delete(f"{self.name}.orders")
+        await self._admin.delete(f"{self.name}.orders")
 
     async def delete_parking_store(self):
-        await self._delete(self.settings["CDC_KAFKA__PARKED_TOPIC"])
-
-    async def _delete(self, name):
-        async def is_gone():
-            return name not in await self._admin.names()
-
-        await self._admin.delete(name)
-        await until(is_gone, f"topic {name} is deleted")
+        await self._admin.delete(self.settings["CDC_KAFKA__PARKED_TOPIC"])
 
     async def begin_foreign_transaction(self):
         """Let another application write to our topic and leave its transaction open."""
