@@ -17,7 +17,7 @@ from cdc.position import Covered, Gap, Latest, TransactionSample, gaps_of
 from cdc.position.gaps import NO_END
 from cdc.testing import MemorySink
 from slots.lsn import Lsn
-from tests.unit.cdc.parking.test_delivery import NAME, Shop, at, no_id, parked_shop
+from tests.unit.cdc.parking.shop import NAME, Shop, at, no_id, parked_shop
 from tests.unit.cdc.relay.parts import (
     MAPPING,
     event,
@@ -27,6 +27,8 @@ from tests.unit.cdc.relay.parts import (
     transaction,
 )
 from tests.waiting import eventually
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
 
 UUID = "1b4e28ba-2fa1-4d3b-a3f5-ef19b5a7633b"
 

@@ -24,6 +24,8 @@ from tests.waiting import eventually
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 LONG_S = 3600.0
 PARTS = {"publication walferry": "1:2"}
 AT_ONCE = WriteInterval(events_s=0.0, idle_s=0.0, idle_bytes=0)

@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 
     from cdc.relay.pump import Relay
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 
 @asynccontextmanager
 async def running(subject: Relay, grace_s: float = 5.0) -> AsyncIterator[None]:

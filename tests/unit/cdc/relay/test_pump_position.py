@@ -37,6 +37,8 @@ if TYPE_CHECKING:
     from cdc.wal.frames import Frame
     from slots.errors import SlotError
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 LONG = WriteInterval(events_s=3600.0, idle_s=3600.0, idle_bytes=0)
 COMMITTED_AT_US = 946_684_800_000_000
 """pgoutput counts time from 2000, which is when the test transactions commit."""

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from cdc.sinks import Delivery, StoredPosition
     from cdc.wal.frames import WalData
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 MISSING = "outbox.event.typo"
 WINDOW_BYTES = 3000
 

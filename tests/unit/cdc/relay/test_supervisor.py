@@ -47,6 +47,8 @@ from tests.waiting import eventually
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 QUICK = RetryPolicy(backoff_initial_s=0.001, backoff_max_s=0.002, startup_timeout_s=5.0)
 
 

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
     Entry = tuple[bool, Exception | None]
 
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
 PARKS = RetryPolicy(
     backoff_initial_s=0.001, backoff_max_s=0.002, startup_timeout_s=5.0, parks=True
 )

@@ -16,7 +16,7 @@ from cdc.errors import (
 from cdc.sinks import Sender, Throttled, Withdrawn
 from cdc.sinks.sender import OUTAGE_KEYS
 from cdc.testing import MemoryParking
-from tests.unit.cdc.parking.test_delivery import Shop, at
+from tests.unit.cdc.parking.shop import Shop, at
 from tests.unit.cdc.relay.parts import (
     COMMIT_SIZE,
     ScriptedStream,
@@ -26,6 +26,8 @@ from tests.unit.cdc.relay.parts import (
     transaction,
 )
 from tests.waiting import eventually
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
 
 
 class Scripted(Sender):
