@@ -82,10 +82,15 @@ class Proxy:
 
     async def cut(self) -> None:
         """Reset every connection and refuse new ones."""
-        if self._server is not None:
-            self._server.close()
-            self._server = None
-        await self.drop_connections()
+        server, self._server = self._server, None
+        if server is not None:
+            # asyncio sets up an accepted connection in its next iteration, and leaks
+            # the socket if the server is closed by then.
+            for listener in server.sockets:
+                asyncio.get_running_loop().remove_reader(listener.fileno())
+            with contextlib.closing(server):
+                await self.drop_connections()
+                await asyncio.sleep(0)
 
     async def drop_connections(self) -> None:
         """Reset every connection, but keep accepting new ones."""
@@ -135,6 +140,9 @@ class Proxy:
     def _accept(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
+        if self._server is None:  # accepted just before a cut
+            writer.transport.abort()
+            return
         self._writers.add(writer)
         # Use a separate task: asyncio logs an error if its handler task is cancelled.
         task = asyncio.create_task(self._carry(reader, writer))
