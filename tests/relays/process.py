@@ -194,10 +194,17 @@ class RelayProcess:
         async with asyncio.TaskGroup() as group:
             group.create_task(keep_stdout())
             async for line in process.stderr:
-                text = line.decode()
+                text = line.decode(errors="replace")
                 self.stderr += text
-                if text.startswith("{"):
+                # SIGKILL may cut the last line short.
+                if text.startswith("{") and text.endswith("}\n"):
                     self.log.append(json.loads(text))
+                    self._on_line(self.log[-1])
+                else:
+                    self._on_line({"event": text.rstrip()})
+
+    def _on_line(self, line: dict[str, Any]) -> None:
+        """Let a subclass react to a log line; plain text becomes its ``event``."""
 
 
 async def one_leads(*relays: RelayProcess, deadline_s: float = 30.0) -> RelayProcess:

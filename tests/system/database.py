@@ -13,6 +13,7 @@ import subprocess
 
 import psycopg
 
+from cdc.relay.lock import key_of
 from tests.servers.postgres_template import TemplatePostgres
 from tests.system.waiting import PATIENCE_S, until
 
@@ -36,6 +37,11 @@ _SETTINGS = {
     "checkpoint_timeout": "1d",
     "restore_command": "false",
 }
+_HOLDERS = """
+SELECT pid FROM pg_locks
+WHERE locktype = 'advisory' AND classid::int8 << 32 | objid::int8 = %s
+UNION SELECT active_pid FROM pg_replication_slots WHERE slot_name = %s AND active
+"""
 
 
 async def _run(*command, script=None):
@@ -138,6 +144,14 @@ class Database:
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
             " WHERE client_addr IS NOT NULL AND application_name <> 'test'"
         )
+
+    async def until_released(self, name):
+        """Wait for the lock and slot of this name: backends outlive their relay."""
+
+        async def is_released():
+            return not await self.sql(_HOLDERS, key_of(name), name)
+
+        await until(is_released, f"the backends of relay {name} exit")
 
     async def copy_slot(self):
         """Remember the slot as a standby would have it from now on."""

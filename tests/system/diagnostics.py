@@ -150,8 +150,10 @@ async def _parked(system):
 
 async def _compare_metrics(system, shown):
     leaders = [one for one in system.relays if one.state == "streaming"]
-    if not (metrics := leaders and await leaders[0].metrics()):
+    if not system.is_observed:
         return {}
+    if not (metrics := leaders and await leaders[0].metrics()):
+        return {"the leader serves metrics": False}
     is_waiting = metrics["oldest_unacked_seconds"] > 0
     return {
         "walferry_healthy": metrics["healthy"] == shown["healthy"],

@@ -229,6 +229,7 @@ async def second_relay(system):
         if deleted := due - await system.application.rows():
             raise Violation("deleted before another relay", f"events {sorted(deleted)}")
         await _deliver(system, sink, theirs, due)
+        await system.database.until_released(sink.name)
         await system.cdc("destroy", "--yes", "--force", changes=theirs)
 
 
@@ -243,5 +244,4 @@ async def _deliver(system, sink, settings, numbers):
     try:
         await until(has_all, "the second relay has every event")
     finally:
-        if not relay.has_ended:
-            await relay.stop(signal.SIGTERM)
+        await relay.end(signal.SIGTERM)

@@ -139,7 +139,7 @@ async def kill(system):
     """Kill the leader; a standby takes over."""
     async with _in_flight(system):
         system.relays.sort(key=lambda relay: relay.state == "streaming")
-        await system.relays.pop().stop(signal.SIGKILL)
+        await system.relays.pop().end(signal.SIGKILL)
     await system.write()
 
 
@@ -156,19 +156,19 @@ async def freeze(system):
     try:
         async with _in_flight(system):
             for relay in frozen:
-                relay.process.send_signal(signal.SIGSTOP)
+                relay.signal(signal.SIGSTOP)
         await system.database.cut_connections()
         await system.write()
         if system.settings["sink"] == "kafka":  # other sinks wait for the frozen relay
             await system.settle()
         for relay in frozen:
-            relay.process.send_signal(signal.SIGCONT)
+            relay.signal(signal.SIGCONT)
         await system.write()
         await asyncio.sleep(0.5)
     finally:
         system.relays += frozen
     while len(system.relays) > system.relay_count:
-        await system.relays.pop().stop(signal.SIGTERM)
+        await system.relays.pop().end(signal.SIGTERM)
 
 
 @step("fault")

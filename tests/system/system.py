@@ -37,7 +37,6 @@ _ALL_POLLS_CONFIRMED = (
 )
 _OWNERS_COMMANDS = {"init", "switch", "destroy"}
 _OBSERVED = {
-    "CDC_HTTP__LISTEN": "127.0.0.1:0",
     "CDC_STATUS_INTERVAL_S": "1",
     "CDC_ALARMS__INTERVAL_S": "1",
     "CDC_RETENTION__TIME_ZONE": TIME_ZONE,
@@ -232,8 +231,10 @@ class System(contextlib.AsyncExitStack):
         self.relays.append(await self.spawn_relay({}, self._note_interruption))
 
     async def spawn_relay(self, changes, on_interruption):
-        process = await warm.start("cdc.cli", ["run"], self.environment | changes)
-        return Relay(process, self.note, on_interruption)
+        settings = self.environment | changes
+        relay = Relay(settings, self.note, on_interruption, with_http=self.is_observed)
+        await relay.start()
+        return relay
 
     async def _note_checkpoint(self):
         """Count the copies of the events that the stored position has passed."""
@@ -260,12 +261,12 @@ class System(contextlib.AsyncExitStack):
 
     async def stop_relays(self, how=signal.SIGTERM):
         for relay in await self._end_relays(how):
-            if relay.process.returncode == 1:
+            if relay.exit_code == 1:
                 raise Violation("crash", relay.failure)
 
     async def _end_relays(self, how):
         relays, self.relays = self.relays, []
-        await asyncio.gather(*(relay.stop(how) for relay in relays))
+        await asyncio.gather(*(relay.end(how) for relay in relays))
         return relays
 
     async def operate_until(self, condition, what):
