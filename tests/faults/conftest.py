@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -55,13 +54,7 @@ async def shared_stage(
 
 
 @pytest.fixture
-async def impatient(
-    shared_stage: Stage,
-    private_postgres: Callable[..., LocalPostgres],
-    source_of: Callable[..., Awaitable[Source]],
-) -> Stage:
-    """A server with a ``wal_sender_timeout`` of two seconds."""
-    server = private_postgres("18", settings={"wal_sender_timeout": "2s"})
-    source = await source_of(server=server)
-    await source.create_outbox()
-    return replace(shared_stage, source=source)
+async def impatient(shared_stage: Stage) -> Stage:
+    """A stage whose server soon drops a frozen relay."""
+    await shared_stage.shorten_sender_timeout()
+    return shared_stage

@@ -60,10 +60,6 @@ class Scene:
         self._audit = Audit(self.load, log)
         self._has_enough = asyncio.Event()
         self._relays = AsyncExitStack()
-        self._settings = {
-            "CDC_NAME": stage.topic,
-            "CDC_KAFKA__STATE_TOPIC": f"{stage.topic}.positions",
-        }
         relay, events = f"walferry-{stage.topic}", Kind(PRODUCE, stage.topic)
         self._kinds = {
             TAKES_OVER: [Kind(INIT_PRODUCER_ID, relay)],
@@ -89,7 +85,7 @@ class Scene:
 
     async def start(self, **settings: str) -> RelayProcess:
         """Start another relay, without waiting for it."""
-        relay = self.stage.process(**(self._settings | settings))
+        relay = self.stage.process(**settings)
         return await self._relays.enter_async_context(relay)
 
     def holding(self, step: str) -> AbstractContextManager[Held]:
@@ -148,10 +144,6 @@ async def scene_on(
     source: Source, network: KafkaNetwork, kafka: str, topic: str, *, replicas: int = 1
 ) -> AsyncIterator[Scene]:
     """Set up a scene in which only the relays reach Kafka through the proxy."""
-    # This is how long a frozen relay keeps the slot from its successor.
-    await source.execute(
-        f'ALTER DATABASE "{source.database}" SET wal_sender_timeout = 2000'
-    )
     async with (
         network,
         Topics(kafka, topic, replicas=replicas) as topics,
@@ -160,6 +152,10 @@ async def scene_on(
         stage = Stage(
             source=source, kafka=network.bootstrap_servers, topics=topics, topic=topic
         )
+        stage.overrides = {
+            "CDC_NAME": topic,
+            "CDC_KAFKA__STATE_TOPIC": f"{topic}.positions",
+        }
         await stage.set()
         async with Scene(stage, network, log) as scene:
             yield scene

@@ -13,8 +13,7 @@ from tests.waiting import eventually
 if TYPE_CHECKING:
     from tests.servers.kafka import Topics
 
-RECOVERY_S = 10.0
-"""The relay must be streaming again this soon after a server is back."""
+SENDER_TIMEOUT_S = 2
 
 
 @dataclass(kw_only=True)
@@ -38,7 +37,7 @@ class Stage(Relay):
         end = await self.source.value("SELECT pg_current_wal_lsn()::text")
         return Lsn.parse(end)
 
-    async def caught_up(self, deadline_s: float = RECOVERY_S) -> float:
+    async def caught_up(self, deadline_s: float = 30.0) -> float:
         """Wait until the slot has confirmed everything committed so far.
 
         Returns how many seconds that took.
@@ -51,6 +50,16 @@ class Stage(Relay):
 
         await eventually(is_confirmed, deadline_s, what="all that is committed arrives")
         return time.monotonic() - began
+
+    async def shorten_sender_timeout(self) -> None:
+        """Make Postgres drop a frozen relay after ``SENDER_TIMEOUT_S``.
+
+        A stalled machine then ends sessions too, so use it only to freeze a relay.
+        """
+        await self.source.execute(
+            f'ALTER DATABASE "{self.source.database}"'
+            f" SET wal_sender_timeout = '{SENDER_TIMEOUT_S}s'"
+        )
 
     async def set(self) -> None:
         """Create the outbox and the topic."""

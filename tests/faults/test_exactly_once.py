@@ -102,6 +102,7 @@ async def late_requests(scene: Scene, steps: Sequence[str]) -> None:
 
 async def frozen_relays(scene: Scene, rounds: int) -> None:
     """Freeze a relay while it sends, and resume it once it has a successor."""
+    await scene.stage.shorten_sender_timeout()
     relay = await scene.start()
     for _ in range(rounds):
         with scene.holding(SENDS) as late:

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.faults.load import Load, outcome
-from tests.relays.process import RelayProcess, environment
 from tests.waiting import eventually
 
 if TYPE_CHECKING:
@@ -78,31 +77,31 @@ async def test_frozen_relay_publishes_nothing_after_a_takeover(
 
 
 async def test_only_one_relay_publishes_at_a_time(
-    impatient: Stage,
+    shared_stage: Stage,
 ) -> None:
     """E03: a rolling update, then a crash of the new relay."""
-    load = Load(impatient.source.dsn)
+    load = Load(shared_stage.source.dsn)
     async with load.running(), AsyncExitStack() as relays:
-        first = await relays.enter_async_context(impatient.process())
+        first = await relays.enter_async_context(shared_stage.process())
         await first.streaming()
-        second = await relays.enter_async_context(impatient.process())
+        second = await relays.enter_async_context(shared_stage.process())
         await second.standing_by()
         await load.grown_by(400)
         assert await second.metric("walferry_leader") == 0
         assert await second.metric("walferry_events_published_total") == 0
         assert await first.stop() == 0
         await second.streaming(10.0)
-        third = await relays.enter_async_context(impatient.process())
+        third = await relays.enter_async_context(shared_stage.process())
         await third.standing_by()
         await load.grown_by(400)
         await second.kill()
         await third.streaming(10.0)
         await load.grown_by(400)
-        await impatient.caught_up()
+        await shared_stage.caught_up()
         assert await third.stop() == 0
-    async with impatient.process() as last:
+    async with shared_stage.process() as last:
         await last.streaming()
-        found = await outcome(load, impatient.topics, impatient.topic)
+        found = await outcome(load, shared_stage.topics, shared_stage.topic)
         assert await last.stop() == 0
     # A graceful stop confirms all deliveries, so only the kill causes duplicates.
     assert found.replays <= 1
@@ -145,13 +144,8 @@ async def test_connections_that_deliver_single_bytes_lose_nothing(
     server = await proxy(*stage.source.host_and_port)
     kafka_proxy.chunk(1)
     server.chunk(1)
-    settings = environment(
-        stage.source,
-        CDC_POSTGRES__DSN=stage.source.dsn_through(server),
-        CDC_KAFKA__BOOTSTRAP_SERVERS=stage.kafka,
-        CDC_OUTBOX__TOPIC=stage.topic,
-    )
-    async with RelayProcess(settings) as relay:
+    dsn = stage.source.dsn_through(server)
+    async with stage.process(CDC_POSTGRES__DSN=dsn) as relay:
         await relay.streaming(60.0)
         ids = [
             await stage.source.insert_event("order", "k", payload=number)

@@ -8,7 +8,7 @@ from itertools import product
 import pytest
 
 from tests.faults.test_memory import peak_bytes
-from tests.relays.process import RelayProcess, cdc, environment
+from tests.relays.harness import Relay
 
 pytestmark = [pytest.mark.faults, pytest.mark.postgres]
 
@@ -43,20 +43,18 @@ def cases(*quick):
 def check(source_of, plugin, outcome):
     async def run(settings, *, aggregate_type="order", payload=JSON):
         source = await source_of("15", plugin.replace("polling", "pgoutput"))
-        settings = environment(
-            source,
-            CDC_SOURCE="polling" if plugin == "polling" else "slot",
-            CDC_ON_REFUSED=outcome.replace("deliver", "stop"),
-            **settings,
-        )
-        code, _, err = await cdc("init", settings=settings)
-        assert code == 0, err
+        shop = Relay(source=source, overrides=settings)
+        shop.overrides |= {
+            "CDC_SOURCE": "polling" if plugin == "polling" else "slot",
+            "CDC_ON_REFUSED": outcome.replace("deliver", "stop"),
+        }
+        await shop.succeeds("init")
         column = "bytea" if payload is BYTEA else "json"
         await source.execute(
             f"ALTER TABLE outbox ALTER payload TYPE {column} USING NULL"
         )
 
-        async with RelayProcess(settings) as relay:
+        async with shop.process() as relay:
             await relay.streaming()
             await source.insert_event()
             await relay.shows(PUBLISHED, 1)
@@ -72,7 +70,7 @@ def check(source_of, plugin, outcome):
             assert await relay.stop() == 0
 
         if outcome == "park":
-            async with RelayProcess(settings) as relay:
+            async with shop.process() as relay:
                 await relay.streaming()
                 await relay.shows("walferry_parked_events", 1)
                 assert peak_bytes(relay.pid) < limit

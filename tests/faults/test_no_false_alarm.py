@@ -15,7 +15,6 @@ import pytest
 
 from slots.lsn import Lsn
 from tests.faults.load import Load
-from tests.relays.process import RelayProcess
 from tests.relays.to_file import FileRelay
 from tests.waiting import eventually
 
@@ -136,18 +135,18 @@ async def killed_relays(shop: FileRelay, rounds: int) -> None:
     stored = Lsn(0)
     async with load.running():
         for _ in range(rounds):
-            async with RelayProcess(shop.settings()) as relay:
+            async with shop.process() as relay:
                 await relay.streaming()
                 await load.grown_by(chance.randint(100, 500))
                 await relay.kill()
             repeats += repeats_behind(shop, before, stored)
             before, stored = shop.ids(), shop.position().end_lsn
-        async with RelayProcess(shop.settings()) as relay:
+        async with shop.process() as relay:
             await relay.streaming()
             await load.grown_by(100)
             assert await relay.stop() == 0
         repeats += repeats_behind(shop, before, stored)
-    async with RelayProcess(shop.settings()) as relay:
+    async with shop.process() as relay:
         await relay.streaming()
         await everything_arrives(shop, load)
         assert await relay.stop() == 0

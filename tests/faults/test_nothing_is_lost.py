@@ -30,6 +30,9 @@ pytestmark = [pytest.mark.faults, pytest.mark.postgres, pytest.mark.kafka]
 SEED = 4242
 """Seeds the times at which relays are killed."""
 
+RECOVERY_S = 10.0
+"""The relay must have caught up this soon after a server is back."""
+
 _log = logging.getLogger(__name__)
 
 
@@ -70,7 +73,7 @@ async def through(
                 await relay.streaming()
                 await load.grown_by(400)
                 await fault(stage)
-                pauses.append(await stage.caught_up())
+                pauses.append(await stage.caught_up(RECOVERY_S))
                 await load.grown_by(400)
         found = await outcome(load, stage.topics, stage.topic)
         assert await relay.stop() == 0

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.faults.load import Load, outcome
-from tests.relays.process import cdc
 from tests.relays.to_file import FileRelay
+from tests.waiting import eventually
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -27,7 +27,6 @@ pytestmark = [pytest.mark.faults, pytest.mark.postgres, pytest.mark.kafka]
 SEED = 4711
 LIMIT_BYTES = 10_000
 EVERY = 199
-PARK = {"CDC_ON_REFUSED": "park"}
 
 
 class LargeNowAndThen(Load):
@@ -54,13 +53,14 @@ async def killed(stage: Stage, rounds: int) -> None:
     """Kill relays while they park events, and while they retry them."""
     chance = random.Random(SEED)  # noqa: S311 - moments, not secrets
     await stage.source.execute("ALTER TABLE outbox ALTER payload TYPE json")
+    stage.overrides["CDC_ON_REFUSED"] = "park"
     load = LargeNowAndThen(stage.source.dsn)
     async with AsyncExitStack() as relays:
-        relay = await relays.enter_async_context(stage.process(**PARK))
+        relay = await relays.enter_async_context(stage.process())
 
         async def replace_relay() -> RelayProcess:
             await relay.kill()
-            return await relays.enter_async_context(stage.process(**PARK))
+            return await relays.enter_async_context(stage.process())
 
         for number in range(rounds):
             await stage.topics.configure(stage.topic, max_message_bytes=LIMIT_BYTES)
@@ -75,19 +75,16 @@ async def killed(stage: Stage, rounds: int) -> None:
 
             await stage.topics.configure(stage.topic, max_message_bytes=1_000_000)
             async with load.running():
-                retry = cdc("parked", "retry", "--all", settings=relay._settings)
-                asking = asyncio.create_task(retry)
+                asking = asyncio.create_task(stage.succeeds("parked", "retry", "--all"))
                 await asyncio.sleep(chance.uniform(0.3, 1.8))  # any moment will do
                 relay = await replace_relay()
-                code, out, err = await asking
-                assert code == 0, (out, err)
+                await asking
 
         await relay.streaming()
         await stage.caught_up(60.0)
         # For a few seconds after a rejection, large events are parked without an
         # attempt.
-        code, out, err = await cdc("parked", "retry", "--all", settings=relay._settings)
-        assert code == 0, (out, err)
+        await stage.succeeds("parked", "retry", "--all")
         await relay.shows("walferry_parked_events", 0)
         found = await outcome(load, stage.topics, stage.topic)
         assert await relay.stop() == 0
@@ -117,7 +114,6 @@ async def test_rows_parked_in_a_file_survive_a_killed_relay_in_order(
     shop = FileRelay(source=source, path=tmp_path / "events")
     load = SpacedNowAndThen(source.dsn)
     chance = random.Random(SEED)  # noqa: S311 - moments, not secrets
-    most = 0.0
     async with load.running():
         for topic in ("{payload}", "{payload}", "events", "events"):
             async with shop.process(
@@ -125,10 +121,11 @@ async def test_rows_parked_in_a_file_survive_a_killed_relay_in_order(
             ) as relay:
                 await relay.streaming()
                 await load.grown_by(chance.randint(300, 900))
-                most = max(most, await relay.metric("walferry_parked_events"))
                 if topic == "events":
                     request = "parked", "retry", "--all", "--wait", "0.1s"
-                    assert (await shop.cdc(*request, CDC_ON_REFUSED="park"))[0] == 0
+                    await shop.succeeds(*request, CDC_ON_REFUSED="park")
+                else:
+                    await eventually(lambda: relay.metric("walferry_parked_events"))
                 await relay.kill()
 
     async with shop.process(CDC_OUTBOX__TOPIC="events") as relay:
@@ -141,9 +138,9 @@ async def test_rows_parked_in_a_file_survive_a_killed_relay_in_order(
         key, number = load.committed[event_id]
         numbers[key].append(number)
     assert all(found == sorted(found) for found in numbers.values())
-    assert most > 0
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1200)
 async def test_parked_events_survive_many_killed_relays(shared_stage: Stage) -> None:
     await killed(shared_stage, rounds=20)

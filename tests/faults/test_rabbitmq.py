@@ -18,14 +18,15 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypeAlias
 import pytest
 
 from tests.faults.load import Load, Outcome, Reader, outcome
-from tests.relays.process import RelayProcess, cdc, environment
+from tests.relays.harness import Relay
 from tests.servers.rabbitmq import Queues, Streams
 from tests.waiting import eventually
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+    from collections.abc import AsyncIterator, Awaitable, Callable
 
     from cdc.local import LocalRabbitmq
+    from tests.relays.process import RelayProcess
     from tests.servers.postgres import Source
 
     Fault: TypeAlias = Callable[["RabbitmqStage", Load], Awaitable[Any]]
@@ -75,14 +76,13 @@ class Destination:
     Attributes:
         kind: classic, quorum or stream.
         name: the name of the queue or stream, and of its exchange.
-        settings: the relay's complete environment.
         reader: reads the delivered messages.
 
     """
 
     kind: str
     name: str
-    settings: Mapping[str, str]
+    relay: Relay
     reader: Reader
 
 
@@ -119,10 +119,9 @@ class RabbitmqStage:
             "CDC_RABBITMQ__EXCHANGE": name,
             "CDC_BACKOFF__MAX_S": "2",
         }
-        whole = environment(self.source, **(defaults | settings))
+        relay = Relay(source=self.source, overrides=defaults | settings)
         queue = ("--queue", name) if kind == "quorum" else ()
-        code, _, err = await cdc("init", *queue, settings=whole)
-        assert code == 0, err
+        await relay.succeeds("init", *queue)
         reader: Any = Streams(self.broker.url)
         if not is_stream:
             queues = Queues(self.broker.url, name)
@@ -130,7 +129,7 @@ class RabbitmqStage:
         if kind == "classic":
             await reader.create(name, arguments={"x-queue-type": "classic"})
         self.destinations.append(
-            Destination(kind=kind, name=name, settings=whole, reader=reader)
+            Destination(kind=kind, name=name, relay=relay, reader=reader)
         )
         self._made_at = time.monotonic()
 
@@ -143,7 +142,7 @@ class RabbitmqStage:
 
     async def start_relays(self) -> None:
         for one in self.destinations:
-            relay = RelayProcess(one.settings)
+            relay = one.relay.process()
             self.relays[one.kind] = await self._stack.enter_async_context(relay)
 
     async def kill_relays(self) -> None:

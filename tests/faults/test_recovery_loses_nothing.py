@@ -20,7 +20,7 @@ import pytest
 
 from tests.faults.stage import Stage
 from tests.relays import warm
-from tests.relays.process import cdc, environment
+from tests.relays.process import cdc
 from tests.waiting import eventually
 
 if TYPE_CHECKING:
@@ -157,16 +157,12 @@ async def lost_and_found(stage: Stage, rounds: int, writers: int) -> None:
     source = stage.source
     chance = random.Random(SEED)  # noqa: S311 - moments, not secrets
     load = LongTransactions(source.dsn, writers)
-    settings = environment(
-        source,
-        CDC_KAFKA__BOOTSTRAP_SERVERS=stage.kafka,
-        CDC_OUTBOX__TOPIC=stage.topic,
-        CDC_STATUS_INTERVAL_S="1",
-    )
+    stage.overrides["CDC_STATUS_INTERVAL_S"] = "1"
+    settings = stage.settings()
     expected: set[str] = set()
     async with load.running():
         for number in range(rounds):
-            async with stage.process(CDC_STATUS_INTERVAL_S="1") as relay:
+            async with stage.process() as relay:
                 await relay.streaming()
                 await load.grown_by(writers * 4)
                 assert await relay.stop() == 0
@@ -226,6 +222,11 @@ async def test_every_row_arrives_through_a_crash_and_a_prepared_transaction(
     recovery: Stage,
 ) -> None:
     await lost_and_found(recovery, 2, 40)
+
+
+@pytest.mark.slow
+async def test_every_row_arrives_exactly_once_without_a_crash(recovery: Stage) -> None:
+    await lost_and_found(recovery, 1, 40)
 
 
 @pytest.mark.slow

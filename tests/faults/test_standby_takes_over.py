@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.faults.load import Load, outcome
+from tests.faults.stage import SENDER_TIMEOUT_S
 from tests.relays.process import RelayProcess, one_leads
 from tests.waiting import eventually
 
@@ -25,9 +26,6 @@ if TYPE_CHECKING:
     from tests.servers.proxy import Proxy
 
 pytestmark = [pytest.mark.faults, pytest.mark.postgres, pytest.mark.kafka]
-
-SENDER_TIMEOUT_S = 2.0
-"""The ``wal_sender_timeout`` of the ``impatient`` fixture's server."""
 
 SLACK_S = 10.0
 """Allows for a busy machine; the log shows the actual times."""
@@ -53,13 +51,15 @@ async def takes_over(relay: RelayProcess, since: float, deadline_s: float) -> fl
     ids=["SIGTERM", "SIGKILL", "SIGSTOP"],
 )
 async def test_standby_takes_over_when_the_leader_stops_dies_or_freezes(
-    impatient: Stage, ending: signal.Signals, limit_s: float
+    shared_stage: Stage, ending: signal.Signals, limit_s: float
 ) -> None:
-    load = Load(impatient.source.dsn)
+    if ending is signal.SIGSTOP:
+        await shared_stage.shorten_sender_timeout()
+    load = Load(shared_stage.source.dsn)
     async with AsyncExitStack() as relays:
-        leader = await relays.enter_async_context(impatient.process())
+        leader = await relays.enter_async_context(shared_stage.process())
         await leader.streaming()
-        standby = await relays.enter_async_context(impatient.process())
+        standby = await relays.enter_async_context(shared_stage.process())
         await standby.standing_by()
         async with load.running():
             await load.grown_by(400)
@@ -71,8 +71,8 @@ async def test_standby_takes_over_when_the_leader_stops_dies_or_freezes(
             if ending is signal.SIGSTOP:
                 leader.signal(signal.SIGCONT)
                 await leader.standing_by()
-            await impatient.caught_up()
-        found = await outcome(load, impatient.topics, impatient.topic)
+            await shared_stage.caught_up()
+        found = await outcome(load, shared_stage.topics, shared_stage.topic)
         assert await standby.stop() == 0
     assert "Traceback" not in standby.stderr
     if ending is signal.SIGTERM:
@@ -80,15 +80,15 @@ async def test_standby_takes_over_when_the_leader_stops_dies_or_freezes(
 
 
 async def test_standby_takes_over_when_the_leader_is_cut_off(
-    impatient: Stage, proxy: Callable[..., Awaitable[Proxy]]
+    shared_stage: Stage, proxy: Callable[..., Awaitable[Proxy]]
 ) -> None:
     """The old leader returns as its successor's standby."""
-    between = await proxy(*impatient.source.host_and_port)
-    load = Load(impatient.source.dsn)
-    dsn = impatient.source.dsn_through(between)
-    async with impatient.process(CDC_POSTGRES__DSN=dsn) as leader:
+    between = await proxy(*shared_stage.source.host_and_port)
+    load = Load(shared_stage.source.dsn)
+    dsn = shared_stage.source.dsn_through(between)
+    async with shared_stage.process(CDC_POSTGRES__DSN=dsn) as leader:
         await leader.streaming()
-        async with impatient.process() as standby:
+        async with shared_stage.process() as standby:
             await standby.standing_by()
             async with load.running():
                 await load.grown_by(400)
@@ -98,8 +98,8 @@ async def test_standby_takes_over_when_the_leader_is_cut_off(
                 await load.grown_by(400)
                 await between.restore()
                 await leader.standing_by()
-                await impatient.caught_up()
-            await outcome(load, impatient.topics, impatient.topic)
+                await shared_stage.caught_up()
+            await outcome(load, shared_stage.topics, shared_stage.topic)
             assert await standby.stop() == 0
         await leader.streaming()
         assert await leader.stop() == 0
@@ -115,10 +115,12 @@ async def test_rolling_update_always_leaves_a_leader(
         for ready in (RelayProcess.streaming, RelayProcess.standing_by):
             old.append(await relays.enter_async_context(shared_stage.process()))
             await ready(old[-1])
-        for before in old:
+        while old:
             new.append(await relays.enter_async_context(shared_stage.process()))
             await new[-1].standing_by()
-            assert await before.stop() == 0
+            assert await old.pop(0).stop() == 0
+            # Otherwise the next relay to start could take the lock before the standbys.
+            await one_leads(*old, *new)
             await load.grown_by(200)
         await shared_stage.caught_up()
         await one_leads(*new)
