@@ -68,8 +68,10 @@ KAFKA_VERSION = os.environ.get("WALFERRY_TEST_KAFKA_VERSION", DEFAULT_KAFKA_VERS
 os.environ.setdefault(
     "JDK_JAVA_OPTIONS", f"-XX:TieredStopAtLevel=1 {java_options(KAFKA_VERSION)}"
 )
-# Test data need not survive a machine crash. All else is as in production.
-TEST_SETTINGS = {"fsync": "off"}
+# Test data need not survive a machine crash. Autovacuum would take a transaction id, a
+# snapshot or a lock at a random moment, and so hold back a horizon that a test asserts
+# on. All else is as in production.
+TEST_SETTINGS = {"fsync": "off", "autovacuum": "off"}
 SHARED_KAFKA = {
     # Writing no-op records to the metadata log is half of an idle broker's work.
     "metadata.max.idle.interval.ms": "0",

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from cdc.local import LocalPostgres
     from tests.servers.postgres import Source
 
-SETTINGS = {"fsync": "off", "max_prepared_transactions": "5"}
+SETTINGS = {"fsync": "off", "autovacuum": "off", "max_prepared_transactions": "5"}
 TRACKING = SETTINGS | {"track_commit_timestamp": "on"}
 
 
