@@ -57,9 +57,7 @@ async def test_replay_runs_from_cron(shop: FileRelay) -> None:
 @pytest.mark.parametrize("by", ["a script", "a person"])
 async def test_moved_slot_remedy_works_as_printed(shop: FileRelay, by: str) -> None:
     await shop.source.insert_event()
-    await shop.source.execute(
-        "SELECT pg_replication_slot_advance(%s, pg_current_wal_lsn())", shop.source.slot
-    )
+    await shop.source.advance_slot()
     remedy = f"cdc adopt --accept-gap {accepted_gap(await shop.refuses())}"
 
     if by == "a script":

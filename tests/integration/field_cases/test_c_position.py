@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING
 
 import pytest
@@ -120,6 +121,8 @@ async def test_c03_an_idle_relay_writes_no_wal(
     async with running(relay_source(source, status_interval_s=0.2), sink):
         await source.insert_event()
         await sink.wait_for(1)
+        # Otherwise the records of the set-up might be counted during the wait.
+        await source.execute("SELECT pg_stat_force_next_flush()")
         before = await source.value("SELECT wal_records FROM pg_stat_wal")
         # Wait ten status intervals: only elapsed time can show that nothing is written.
         await asyncio.sleep(2.0)
@@ -184,23 +187,14 @@ async def test_c07_a_slot_in_use_is_waited_for_and_taken_over(
         CDC_BACKOFF__MAX_S="1",
     )
 
-    async with RelayProcess(settings) as waiting:
+    async with AsyncExitStack() as stack:
         async with running(relay_source(source), first):
-            line = None
-
-            def waits() -> bool:
-                nonlocal line
-                line = next(
-                    (e for e in waiting.log if e.get("event") == "waiting"), None
-                )
-                return line is not None
-
-            # If it connected first, it has nothing to wait for.
-            await eventually(waits, 20.0, what="the second relay waits")
+            waiting = await stack.enter_async_context(RelayProcess(settings))
+            line = await waiting.logged(event="waiting")
             row = await source.slot_row()
             assert row is not None
-            assert str(row["active_pid"]) in line["reason"]  # type: ignore[index]
-            assert "walferry" in line["reason"]  # type: ignore[index]
+            assert str(row["active_pid"]) in line["reason"]
+            assert "walferry" in line["reason"]
             assert (await waiting.get("/readyz"))[0] == 503
             assert await waiting.metric("walferry_leader") == 0.0
         await waiting.streaming(10.0)

@@ -22,6 +22,11 @@ if TYPE_CHECKING:
     from tests.servers.postgres import Source
     from tests.servers.proxy import Proxy
 
+IS_SENT = """
+SELECT sent_lsn >= %s::pg_lsn FROM pg_stat_replication
+  JOIN pg_replication_slots ON active_pid = pid WHERE slot_name = %s
+"""
+
 
 @pytest.fixture
 async def outbox(source_of: Callable[..., Awaitable[Source]]) -> Source:
@@ -298,15 +303,23 @@ async def test_e01_stop_drains_and_confirms_the_last_position(
         await relay.streaming()
         await outbox.insert_event("order", "warm")
         await relay.shows("walferry_events_published_total", 1)
-        kafka_proxy.delay(1.5)
+        kafka_proxy.stall()
+        # The transaction must arrive in one read, because the relay stops reading once
+        # a few batches are unacknowledged.
+        relay.signal(signal.SIGSTOP)
         await outbox.execute(
             "INSERT INTO outbox (aggregatetype, aggregateid, type)"
             " SELECT 'o', 'k', 't' FROM generate_series(1, 200)"
         )
         end = Lsn.parse(await outbox.value("SELECT pg_current_wal_lsn()::text"))
+        await eventually(lambda: outbox.value(IS_SENT, str(end), outbox.slot))
+        relay.signal(signal.SIGCONT)
         await in_flight(relay, 200)
 
         relay.signal(signal.SIGTERM)
+        await relay.logged(event="state", state="draining")
+        kafka_proxy.delay(0.1)
+        kafka_proxy.resume()
 
         assert await relay.exited(25.0) == 0, relay.stderr
         assert await confirmed(outbox) >= end

@@ -20,6 +20,8 @@ class Shop(Relay):
     topic: str
 
     async def run(self, command, code=0):
+        # Without seq, a resnapshot waits ten seconds for an idle session's statistics.
+        await self.source.disconnect()
         return await self.output(*shlex.split(command), code=code)
 
     async def insert(self, key):

@@ -167,6 +167,7 @@ async def test_approximate_order_does_not_overtake_a_parked_event(shop):
         (bad,) = await stream(shop, (BAD, "k"), **PARK)
         late = (await (await slow.execute(insert, ["k"])).fetchone())["id"]
     await shop.source.drop_slot()
+    await shop.source.disconnect()  # or the resnapshot waits for its statistics
 
     await run(shop, "resnapshot --yes", **PARK)
 

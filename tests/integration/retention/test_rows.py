@@ -327,7 +327,8 @@ async def test_commit_timestamps_replace_the_age_column(
         " FROM outbox WHERE aggregateid = 'young'"
     )
 
-    done = await pruned(source, position, Retention(keep_s=age_s + 1.0))
+    # The cutoff moves toward the young row until pruning starts, so it begins far away.
+    done = await pruned(source, position, Retention(keep_s=age_s + 1.99))
 
     assert done.deleted == 2
     assert await source.value("SELECT aggregateid FROM outbox") == "young"

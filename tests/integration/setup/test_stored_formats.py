@@ -63,8 +63,7 @@ async def settings(sink, stored, project, topics, topic, kafka):
 
 async def restore_topics(stored, topics, topic, kafka):
     for name, records in stored.items():
-        await topics.create(f"{topic}.{name}", partitions=1)
-        await topics.configure(f"{topic}.{name}", cleanup_policy="compact")
+        await topics.create(f"{topic}.{name}", configs={"cleanup.policy": "compact"})
         async with AIOKafkaProducer(
             bootstrap_servers=kafka.bootstrap_servers
         ) as writer:

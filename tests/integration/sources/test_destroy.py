@@ -110,6 +110,8 @@ async def test_kafka_position_is_removed_even_if_the_database_is_gone(
     await relay.succeeds("init", **settings)
     async with relay.process(**settings) as running:
         await running.streaming()
+        # A killed relay's last write could arrive later, and look like a heartbeat.
+        assert await running.stop() == 0
     settings["CDC_POSTGRES__DSN"] = make_conninfo(relay.source.dsn, dbname="dropped")
 
     assert "removed its stored" in (await relay.cdc("destroy", "--yes", **settings))[1]

@@ -201,9 +201,7 @@ async def test_automatic_resnapshot_is_refused_if_a_restart_could_be_a_restore(
     await relay.run_once(1)
     # This is also what a backup from before that event looks like.
     await relay.source.execute("DELETE FROM outbox")
-    await relay.source.execute(
-        f"SELECT pg_drop_replication_slot('{relay.source.slot}')"
-    )
+    await relay.source.drop_slot()
     await relay.source.disconnect()
     await asyncio.to_thread(server.restart)
 

@@ -60,8 +60,12 @@ async def _rows_read(connection, work):
 
 
 @pytest.mark.parametrize("version", ["15", "18"])
-async def test_catalog_queries_read_few_rows_per_table(source_of, version):
-    source, tables = await source_of(version), tenants(1000)
+async def test_catalog_queries_read_few_rows_per_table(
+    private_postgres, source_of, version
+):
+    # In a reused database, the plans would depend on the tests that ran before.
+    source = await source_of(version, server=private_postgres(version))
+    tables = tenants(1000)
     config = SourceConfig(
         slot=source.slot,
         plugin="pgoutput",

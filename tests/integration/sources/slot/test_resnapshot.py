@@ -405,6 +405,7 @@ async def test_row_is_published_even_if_another_table_had_the_same_id(
         await sink.wait_for(1)
     await source.drop_slot()
     await source.execute(insert.format("bills_outbox", "missed"))
+    await source.disconnect()  # or the resnapshot waits for its statistics
 
     await resnapshot_of(relay, sink, store).run()
 

@@ -69,6 +69,7 @@ async def test_commit_timestamp_of_a_txid_counts_only_in_its_own_table(
         await insert(slow, "a1")
         await tracking.insert_event("order", "b1")
     await tracking.execute("UPDATE outbox SET type = type")
+    await tracking.execute("SELECT pg_stat_force_next_flush()")
     updates = "SELECT pg_stat_get_tuples_updated('outbox'::regclass)"
     await eventually(lambda: tracking.value(updates), what="the update is counted")
     if is_restored:
