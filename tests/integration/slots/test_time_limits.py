@@ -51,10 +51,14 @@ async def test_lock_wait_yields_to_migration_before_its_deadlock_check(
     locked: Source,
 ) -> None:
     async with await connect(target_of(locked)) as connection:
-        async with asyncio.timeout(DEADLOCK_TIMEOUT_S):
-            with pytest.raises(QueryInterrupted) as caught, translated():
-                await connection.execute("SELECT FROM public.locked")
+        with (
+            Stopwatch() as waited,
+            pytest.raises(QueryInterrupted) as caught,
+            translated(),
+        ):
+            await connection.execute("SELECT FROM public.locked")
 
+    assert waited.seconds < DEADLOCK_TIMEOUT_S
     assert caught.value.retryable
 
 
