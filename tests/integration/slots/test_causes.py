@@ -153,23 +153,22 @@ async def test_slot_being_created_lists_its_blockers(
     stage: Stage, slots: Command
 ) -> None:
     session = await stage.begin_write()
-    maker = await stage.session()
-    making = catalog.create_slot(maker, "orders", timeout_s=1)
-
-    async def looks() -> None:
-        async def is_there() -> bool:
-            return await catalog.get_slot(stage.admin, "orders") is not None
-
-        await eventually(is_there)
-        causes = await slots.why(stage.target, "orders")
-        assert "still being created" in causes["creation"]["text"]
-
-    async with asyncio.TaskGroup() as group:
-        group.create_task(looks())
-        with pytest.raises(SlotNotReady, match="within 1 s"):
-            await making
+    with pytest.raises(SlotNotReady, match="within 1 s"):
+        await catalog.create_slot(await stage.session(), "orders", timeout_s=1)
     assert await catalog.get_slot(stage.admin, "orders") is None
     assert not session.closed
+
+    async def is_there() -> bool:
+        return await catalog.get_slot(stage.admin, "orders") is not None
+
+    maker = await stage.session()
+    async with asyncio.TaskGroup() as group:
+        group.create_task(catalog.create_slot(maker, "orders", timeout_s=60))
+        await eventually(is_there)
+        causes = await slots.why(stage.target, "orders")
+        await stage.end_writes()
+
+    assert "still being created" in causes["creation"]["text"]
 
 
 async def test_names_in_another_encoding_are_tolerated(
