@@ -142,7 +142,8 @@ async def test_replay_does_not_overwrite_events_streamed_before_a_source_switch(
     await shop.skip("k")
     (newest,) = await shop.stream("k")
     await shop.prune(newest)
-    await shop.run("switch polling --yes")
+    # Whether that has also deleted the last event's row depends on the relay's timing.
+    await shop.run("switch polling --force --yes")
     shop.overrides["CDC_SOURCE"] = "polling"
 
     await shop.run("replay --unproven --yes")

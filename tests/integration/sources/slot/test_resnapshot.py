@@ -390,6 +390,8 @@ async def test_row_is_published_even_if_another_table_had_the_same_id(
             f"CREATE TABLE {name} (id bigserial PRIMARY KEY, aggregatetype text,"
             " aggregateid text, type text, payload jsonb)"
         )
+        # Otherwise the resnapshot waits ten seconds for statistics on deleted rows.
+        await source.execute(f"TRUNCATE {name}")
     await source.execute(
         f"CREATE PUBLICATION {source.publication} FOR TABLE orders_outbox, bills_outbox"
     )
@@ -405,7 +407,6 @@ async def test_row_is_published_even_if_another_table_had_the_same_id(
         await sink.wait_for(1)
     await source.drop_slot()
     await source.execute(insert.format("bills_outbox", "missed"))
-    await source.disconnect()  # or the resnapshot waits for its statistics
 
     await resnapshot_of(relay, sink, store).run()
 
