@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
+from cdc.position.record import KnownLosses
 from cdc.relay_states import OPERATOR, State
 from slots.lsn import ZERO, Lsn
 
 if TYPE_CHECKING:
-    from cdc.position import DeletedRows, Outage
     from cdc.position.window import SentBatch, Window
 
 
@@ -129,8 +129,8 @@ class RelayMetrics:
         )
         self._deleted_rows = gauge(
             "walferry_rows_deleted_unpolled",
-            "Outbox rows that were deleted before a poll saw them, at least; 0 again"
-            " an hour after the last.",
+            "Outbox rows that were deleted before a poll saw them, at least; 0 once"
+            " accepted",
         )
         self._outage = gauge(
             "walferry_outage_seconds",
@@ -164,8 +164,7 @@ class RelayMetrics:
         self.halt: Halt | None = None
         self.oldest_unread_at_s: float | None = None  # Unix time
         self.confirmed_lsn: Lsn = ZERO
-        self.outage: Outage | None = None
-        self.deleted_rows: DeletedRows | None = None
+        self.losses = KnownLosses()
         self.parked_events = 0
         self.state(State.STARTING)
 
@@ -177,6 +176,7 @@ class RelayMetrics:
         self._leader.set(float(is_leader))
         if current is State.STANDBY:
             self._left_since_s = None  # the leader publishes those events
+            self.show_losses(KnownLosses())
         if current in (State.STREAMING, State.STANDBY):
             self.halt = self.oldest_unread_at_s = None
         elif current in (State.RETRYING, State.STUCK, State.RESNAPSHOT, *OPERATOR):
@@ -195,17 +195,13 @@ class RelayMetrics:
         self.confirmed_lsn = position
         self._confirmed.set(float(position))
 
-    def show_outage(self, outage: Outage | None) -> None:
-        """Report the last period without a slot; None clears it."""
-        self.outage = outage
+    def show_losses(self, losses: KnownLosses) -> None:
+        """Report the losses in the stored position."""
+        self.losses, outage, rows = losses, losses.outage, losses.deleted_rows
         # Report at least 1 ms, since 0 means no outage.
         lasted_ms = 0 if outage is None else max(1, outage.until_ms - outage.since_ms)
         self._outage.set(lasted_ms / _MS)
-
-    def show_deleted_rows(self, loss: DeletedRows | None) -> None:
-        """Report the rows that were deleted before a poll saw them; None clears it."""
-        self.deleted_rows = loss
-        self._deleted_rows.set(loss.rows if loss else 0)
+        self._deleted_rows.set(rows.rows if rows else 0)
 
     def show_backlog(self, events: float, age_s: float) -> None:
         """Show the backlog of a polling relay; NaN if it cannot be measured."""

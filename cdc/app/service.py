@@ -6,7 +6,7 @@ import asyncio
 import signal
 import time
 from contextlib import AsyncExitStack
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Final
@@ -308,14 +308,11 @@ class Service:
             # Whatever this process remembers from its time as the leader is out of
             # date.
             return assess(Evidence(state=state))
-        position = self._session.trusted_position if self._session else None
-        now_ms = time.time_ns() // _NS_PER_MS
+        topics = lost_topics(metrics.losses, self._sink.lost_topics)
         evidence = Evidence(
             state=state,
             obstacles=self._readiness().obstacles("the relay"),
-            outage=metrics.outage,
-            deleted_rows=metrics.deleted_rows,
-            lost_topics=lost_topics(position, self._sink.lost_topics, now_ms),
+            losses=replace(metrics.losses, lost_topics=topics),
             parked=metrics.parked_events,
             alarms=watch.findings() if watch else (),
         )
@@ -329,7 +326,7 @@ class Service:
     def status(self) -> dict[str, object]:
         """Return the answer to /status."""
         found, problems = self._readiness(), self.health().problems
-        session = self._session
+        session, outage = self._session, self._metrics.losses.outage
         return {
             "name": self._config.name,
             "source": self._settings.source,
@@ -348,7 +345,7 @@ class Service:
             "troubles": list(self._sink.troubles),
             "confirmed_lsn": str(self._metrics.confirmed_lsn),
             "screen": self.screen(),
-            "outage": "" if self._metrics.outage is None else self._metrics.outage.text,
+            "outage": "" if outage is None else outage.text,
             "parked_events": self._metrics.parked_events,
             "oldest_unacked_s": self._metrics.oldest_unacked_s(),
             "window_full_s": self._metrics.window_full_s(),

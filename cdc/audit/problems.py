@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
 from cdc.errors import CdcError
-from cdc.position.losses import known_losses
 from cdc.relay.health import Problem
 from slots.errors import SlotError
 from slots.redaction import redacted
@@ -24,8 +22,7 @@ __all__ = ["Problem", "losses_of", "reporting"]
 
 def losses_of(position: Position) -> list[Problem]:
     """Return the event losses that are recorded in the relay's stored position."""
-    losses = known_losses(position, time.time() * 1000)
-    return [Problem(one.text, one.remedy) for one in losses]
+    return [Problem(one.text, one.remedy) for one in position.losses.listed]
 
 
 @asynccontextmanager

@@ -17,7 +17,7 @@ from cdc.errors import MappingError
 from cdc.parking.entry import Outcome
 from cdc.position import UNCHANGED, read_back_from_ms
 from cdc.position.gaps import NO_END
-from cdc.position.horizon import passed_below
+from cdc.position.horizon import Passed, passed
 from cdc.position.record import Latest
 from cdc.retention import unpublished_in
 from cdc.table.catalog.row_transactions import COMMIT_TIME, ROW_XID
@@ -97,7 +97,7 @@ class RowReader:
         self._selection = selection
         self._mapping = mapping
         self._outcomes = outcomes
-        self._passed_below = 0
+        self._passed = Passed()
         self._has_updates = True
         self._records_inserts = False
         self._alterations: Collection[int] = ()
@@ -118,9 +118,12 @@ class RowReader:
         self._records_inserts = bool(table.time_column or table.traits.is_sequenced)
         if position is not None:
             still_open = {xid for (xid,) in await connection.rows(_OPEN_TRANSACTIONS)}
-            self._passed_below = passed_below(position, still_open)
+            self._passed = passed(position, still_open)
         in_gap = _gap_conditions(table, gaps, position)
-        facts = ROW_XID, self._time_ms(table), *in_gap, in_a_gap(table, {}, position)
+        is_polled = position is not None and position.polling.poll is not None
+        txid = sql.SQL("txid" if is_polled and table.traits.is_sequenced else "NULL")
+        copied = in_a_gap(table, {}, position)
+        facts = ROW_XID, txid, self._time_ms(table), *in_gap, copied
         query = sql.SQL("SELECT {} FROM {} {}").format(
             sql.SQL(", ").join([*columns, *facts]),
             selected_rows(table, self._selection),
@@ -132,7 +135,8 @@ class RowReader:
                 yield [self._mapped(mapper, values) for values in rows]
 
     def _mapped(self, mapper: RowMapper, values: Values) -> TableRow:
-        mapped, (digits, time_ms, by_time, by_xid, copied) = values[:-5], values[-5:]
+        mapped = values[:-6]
+        digits, txid, time_ms, by_time, by_xid, copied = values[-6:]
         try:
             event = mapper.replayed(mapped, run_id="audit", now_ms=0)
             event_id, key = event.event_id, event.key
@@ -148,8 +152,9 @@ class RowReader:
             and (self._has_updates or xids.truncated(xid) in self._alterations)
         )
         is_in_gap = (by_time if is_dated or may_be_updated else by_xid) == b"t"
+        is_passed = self._passed.includes(xid, int(txid or 0))
         outcome = self._outcomes.of(
-            event_id, key, xid=xid, is_in_gap=is_in_gap, passed_below=self._passed_below
+            event_id, key, xid=xid, is_in_gap=is_in_gap, is_passed=is_passed
         )
         if_absent = _IF_ABSENT[outcome]
         if event is None and outcome is Outcome.PUBLISHED:

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from cdc.audit.heartbeat import INTERVAL_S, STALE_S, read_heartbeats
 from cdc.audit.problems import reporting
 from cdc.parking.store import ParkingStore
-from cdc.position.losses import lost_topics
+from cdc.position.record import KnownLosses
 from cdc.relay.health import Evidence, Problem, Readiness, assess
 from cdc.relay.leadership import stored_position
 from cdc.relay.lock import lock_holder
@@ -132,9 +131,7 @@ async def read_status(
     evidence = Evidence(
         state=status.state,
         obstacles=[*processes, *errors, *obstacles],
-        outage=position.recovery.outage if position else None,
-        deleted_rows=position.polling.deleted_rows if position else None,
-        lost_topics=lost_topics(position, {}, time.time() * 1000),
+        losses=position.losses if position else KnownLosses(),
         parked=status.parked or 0,
         parked_reason=status.parked_reason,
         alarms=alarms,

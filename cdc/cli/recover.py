@@ -62,6 +62,13 @@ def adopt(
             " events before it.",
         ),
     ] = None,
+    accept_losses: Annotated[
+        bool,
+        typer.Option(
+            "--accept-losses",
+            help="Only clear the alarms for lost events, once they are dealt with.",
+        ),
+    ] = False,
     yes: Yes = False,
 ) -> None:
     """Switch to a new server, or skip events (--accept-gap).
@@ -71,17 +78,26 @@ def adopt(
     from cdc.sources.registry import source_of
     from cdc.wiring import relay_name, sink_of
 
+    if accept_losses and accept_gap is not None:
+        raise SettingsError("--accept-gap and --accept-losses cannot be combined")
     settings = load_settings_and_warn()
     lsn = None if accept_gap is None else _lsn(accept_gap)
     relay = f"Relay {relay_name(settings)}"
-    if lsn is None:
+    if accept_losses:
+        ask(f"{relay}: Clear the alarms for lost events?", yes=yes)
+    elif lsn is None:
         ask(f"{relay}: Continue on this server?", yes=yes)
     else:
         # The relay's error suggests this command without --yes, so do not require it.
         ask(f"{relay}: Skip the events before {lsn}?", yes=yes)
     configure_logging(settings, only_errors=True)
-    for line in run_to_end(source_of(settings).adopt(sink_of(settings).positions, lsn)):
-        echo(line)
+    source, positions = source_of(settings), sink_of(settings).positions
+    for line in run_to_end(
+        source.accept_losses(positions)
+        if accept_losses
+        else source.adopt(positions, lsn)
+    ):
+        echo(printable(line))
 
 
 @commands.command(

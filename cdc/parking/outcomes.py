@@ -104,18 +104,18 @@ class Outcomes:
         *,
         xid: int,
         is_in_gap: bool,
-        passed_below: int = 0,
+        is_passed: bool = False,
     ) -> Outcome:
         """Return the outcome of a row, given its full transaction id.
 
-        A row is pending unless its xid is below the stored horizon or ``passed_below``,
-        a bound that is valid only for the rows of one snapshot.
+        A row is pending unless its xid is below the stored horizon, or the caller knows
+        that it ``is_passed``.
         """
         if entry := self.entry_of(event_id, key):
             return entry.outcome
         if self.position is None:
             return Outcome.UNKNOWN
-        if xid >= passed_below and xid >= (self.position.coverage.horizon or 0):
+        if not is_passed and xid >= (self.position.coverage.horizon or 0):
             return Outcome.PENDING
         since_xid = self._unlisted_since()
         may_be_parked = since_xid is not None and xid >= since_xid

@@ -9,7 +9,7 @@ bounds the rows to examine; it does not say which of them are missing.
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cdc.position.record import Running
 
@@ -43,7 +43,8 @@ def acknowledged(position: Position, end_lsn: Lsn) -> Position:
         if sample.lsn <= end_lsn:
             horizon = max(horizon or 0, sample.xmin)
             if sample.running:
-                running = Running(sample.lsn, sample.running[:_MAX_RUNNING])
+                oldest = sample.running[:_MAX_RUNNING]
+                running = Running(sample.lsn, oldest, sample.savepoints)
     if running is not None and running.xids[0] != horizon:
         running = None
     overlap = position.recovery.overlap
@@ -57,25 +58,55 @@ def acknowledged(position: Position, end_lsn: Lsn) -> Position:
     )
 
 
-def passed_below(position: Position, still_open: Collection[int]) -> int:
-    """Return the xid below which the relay has passed every committed transaction.
+class Passed(NamedTuple):
+    """The committed transactions that the relay has passed.
 
-    An open transaction holds the horizon back, but has no visible rows. So the result
-    skips the transactions that are ``still_open``, and stops at the first one that may
-    have committed since the snapshot was sampled. Subtransactions need no check,
-    because their ids are higher than their parent's.
+    Attributes:
+        below: all with a lower xid.
+        listed_below: also those with a lower xid that are not in ``unfinished``.
+        unfinished: the transactions and subtransactions that were open when the relay
+            took its last acknowledged sample.
+
+    """
+
+    below: int = 0
+    listed_below: int = 0
+    unfinished: frozenset[int] = frozenset()
+
+    def includes(self, xid: int, txid: int = 0) -> bool:
+        """Return whether a row was passed; ``txid`` is required for a polled row."""
+        return xid < self.below or (
+            xid < self.listed_below and self.unfinished.isdisjoint((xid, txid))
+        )
+
+
+def passed(position: Position, still_open: Collection[int]) -> Passed:
+    """Return what the relay has passed, given the transactions that are open now.
+
+    An open transaction holds the horizon back, but has no visible rows. Once it has
+    committed, any higher xid could be one of its savepoints. A polled row's ``txid``
+    tells whether it is; with a slot, the sample lists the savepoints.
     """
     coverage = position.coverage
     horizon, running = coverage.horizon or 0, coverage.running
     if running is None or running.xids[:1] != (horizon,):
-        return horizon
+        return Passed(horizon)
     # The sample is gone if the relay has moved to another WAL history or source.
     limits = [one.xmax for one in coverage.samples if one.lsn == running.lsn]
     if not limits or running.lsn > position.end_lsn:
-        return horizon
+        return Passed(horizon)
     if len(running.xids) == _MAX_RUNNING:
         limits.append(running.xids[-1])
-    return min(limits + [xid for xid in running.xids if xid not in still_open])
+    below = min(limits + [xid for xid in running.xids if xid not in still_open])
+    if position.polling.poll is None:
+        limits.append(running.savepoints.below)
+    unfinished = frozenset((*running.xids, *running.savepoints.xids))
+    return Passed(below, min(limits), unfinished)
+
+
+def passed_below(position: Position, still_open: Collection[int]) -> int:
+    """Return the xid below which the relay has passed every committed transaction."""
+    return passed(position, still_open).below
 
 
 def horizon_at(position: Position, lsn: Lsn) -> int | None:

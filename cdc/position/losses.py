@@ -1,63 +1,51 @@
-"""The events that a relay knows, or must assume, to be lost."""
+"""Updates the losses in a position.
+
+A loss is stored until an operator accepts it, or a resnapshot proves that nothing was
+lost. Code that replaces a position with a fresh one must call :func:`inherit_losses`.
+"""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, Protocol
+from dataclasses import replace
+from operator import itemgetter
+from typing import TYPE_CHECKING, Final
 
 from cdc.position.record import LostTopic
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from cdc.position.record import Position
+    from cdc.position.record import KnownLosses, Position
 
-LOST_TOPIC_ALARM_MS: Final = 86_400_000
-"""The relay cannot detect that a lost topic was refilled, so the alarm expires."""
-
-
-class Loss(Protocol):
-    """A stored record of events that may never reach their consumers."""
-
-    @property
-    def text(self) -> str:
-        """What may be lost."""
-        ...
-
-    @property
-    def remedy(self) -> str:
-        """What to do, and how the alarm is cleared."""
-        ...
+MAX_LOST_TOPICS: Final = 100
+"""Only the newest ones are listed, which keeps the position small."""
 
 
 def lost_topics(
-    position: Position | None, noticed: Mapping[str, int], now_ms: float
+    known: KnownLosses, noticed: Mapping[str, int]
 ) -> tuple[LostTopic, ...]:
-    """Return the stored and the newly noticed lost topics whose alarm is active."""
-    stored = position.recovery.lost_topics if position else ()
-    return tuple(
-        LostTopic(topic, at_ms)
-        for topic, at_ms in sorted({**dict(stored), **noticed}.items())
-        if now_ms - at_ms < LOST_TOPIC_ALARM_MS
-    )
+    """Return the stored and the newly noticed lost topics, sorted by name."""
+    by_time = sorted({**dict(known.lost_topics), **noticed}.items(), key=itemgetter(1))
+    return tuple(sorted(LostTopic(*one) for one in by_time[-MAX_LOST_TOPICS:]))
 
 
-def with_lost_topics(
-    position: Position, noticed: Mapping[str, int], now_ms: float
+def with_lost_topics(position: Position, noticed: Mapping[str, int]) -> Position:
+    """Return the position with the topics that its sink has found to be lost."""
+    return position.with_losses(lost_topics=lost_topics(position.losses, noticed))
+
+
+def inherit_losses(
+    new: Position, old: Position, *, is_same_history: bool = False
 ) -> Position:
-    """Return the position with new lost-topic alarms, and without expired ones."""
-    return position.with_recovery(lost_topics=lost_topics(position, noticed, now_ms))
+    """Return a fresh position with the evidence of losses from the one it replaces.
 
-
-def inherit_lost_topics(new: Position, old: Position) -> Position:
-    """Return a new epoch's first position, with the previous one's lost-topic alarms.
-
-    They describe the sink, so a change of source or server does not resolve them.
+    That includes the record of parked events, by which a lost parking store is noticed.
     """
-    return new.with_recovery(lost_topics=old.recovery.lost_topics)
-
-
-def known_losses(position: Position, now_ms: float) -> list[Loss]:
-    """Return the losses whose alarms have not been cleared."""
-    losses = position.recovery.outage, position.polling.deleted_rows
-    current: list[Loss] = [one for one in losses if one is not None]
-    return [*current, *lost_topics(position, {}, now_ms)]
+    outage = old.losses.outage
+    if outage is not None and not is_same_history:
+        outage = outage._replace(since_lsn=None)
+    if outage is not None and new.polling.poll is None:
+        # The remedy passes this LSN to `cdc adopt --accept-gap`. One from another
+        # cluster could lie ahead of the slot, where that command skips events.
+        outage = outage._replace(until_lsn=min(outage.until_lsn, new.end_lsn))
+    return replace(new, losses=replace(old.losses, outage=outage), parking=old.parking)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import time
 from abc import ABC, abstractmethod
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
@@ -161,7 +160,7 @@ class Attempt(ABC):
     def _annotated(self, position: Position) -> Position:
         position = self._with_guarantee(self._parking.annotate(position))
         return replace(
-            with_lost_topics(position, self._sink.lost_topics, time.time() * 1000),
+            with_lost_topics(position, self._sink.lost_topics),
             last_stop=summarized(position.last_stop),
         )
 
@@ -185,7 +184,7 @@ class Attempt(ABC):
         if position is None or not checkpointer.is_up_to_date:
             return
         stop = stop_of(exc, position.term, self.stop_signal)
-        position = with_lost_topics(position, self._sink.lost_topics, stop.at_ms)
+        position = with_lost_topics(position, self._sink.lost_topics)
         self.has_recorded_stop = True
         with suppress(TimeoutError):
             async with asyncio.timeout(_STOP_WRITE_S):

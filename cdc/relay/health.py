@@ -8,17 +8,16 @@ page, the alarms and ``walferry_healthy``.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from cdc.position.record import KnownLosses
 from cdc.relay_states import OPERATOR, State
 from slots.state import Finding, Kind, Level
 from slots.text import counted
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
-
-    from cdc.position.record import DeletedRows, LostTopic, Outage
 
 UNREADY_AFTER_S: Final = 60.0
 """A relay is not ready once a batch has been unacknowledged for this long."""
@@ -133,9 +132,7 @@ class Evidence:
 
     state: str
     obstacles: Sequence[Problem] = ()
-    outage: Outage | None = None
-    deleted_rows: DeletedRows | None = None
-    lost_topics: Sequence[LostTopic] = ()
+    losses: KnownLosses = field(default_factory=KnownLosses)
     parked: int = 0
     parked_reason: str = ""
     alarms: Sequence[Finding] = ()
@@ -193,11 +190,11 @@ def assess(evidence: Evidence) -> Health:
 
 
 def _undelivered(evidence: Evidence) -> Iterator[Finding]:
-    if outage := evidence.outage:
+    if outage := evidence.losses.outage:
         yield Finding(Kind.OUTAGE, Level.WARNING, outage.text, outage.remedy)
-    if rows := evidence.deleted_rows:
+    if rows := evidence.losses.deleted_rows:
         yield Finding(Kind.ROWS_DELETED, Level.CRITICAL, rows.text, rows.remedy)
-    if topics := evidence.lost_topics:
+    if topics := evidence.losses.lost_topics:
         text = "; ".join(one.text for one in topics)
         yield Finding(Kind.TOPIC_LOST, Level.CRITICAL, text, topics[0].remedy)
     if evidence.parked:

@@ -87,7 +87,7 @@ async def record_late_stop(
         async with asyncio.timeout(_LATE_WRITE_S), positions:
             position = await stored_position(positions, name)
             if position is not None and position.term == stop.term:
-                position = with_lost_topics(position, lost, stop.at_ms)
+                position = with_lost_topics(position, lost)
                 document = replace(position, last_stop=stop).document()
                 await positions.write(StoredPosition(name, stop.term, document))
     except (CdcError, SlotError, TimeoutError) as exc:

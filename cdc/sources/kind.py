@@ -65,6 +65,10 @@ class SourceKind(ABC):
         """Run ``cdc adopt``, and return a line for each action."""
 
     @abstractmethod
+    async def accept_losses(self, positions: PositionStore) -> list[str]:
+        """Run ``cdc adopt --accept-losses`` under the relay's lock."""
+
+    @abstractmethod
     async def replay_unproven(self, run: RowPublisher) -> Progress:
         """Publish the rows that are not proven to be published."""
 

@@ -15,13 +15,13 @@ from psycopg import sql
 
 from cdc.errors import CdcError, RequirementMissing
 from cdc.position import Position, first_position
-from cdc.position.losses import inherit_lost_topics
+from cdc.position.losses import inherit_losses
 from cdc.position.record import Overlap
 from cdc.relay.leadership import STOP_ALL, RelayConfig, stored_position
 from cdc.relay.ownership import name_taken, other_tables
 from cdc.sources.cutoff import CutoffFilter
-from cdc.sources.drain import drain
 from cdc.sources.polling import poll_table
+from cdc.sources.polling.drain import drain
 from cdc.sources.polling.lease import PollLease, locked
 from cdc.sources.polling.poll_table import PollTable
 from cdc.sources.polling.requirements import has_slot
@@ -143,16 +143,13 @@ async def _hand_over_to_slot(
     position = await lease.write(
         _successor_position(stored, first.with_recovery(overlap=overlap))
     )
-    done = [f"slot {source.slot} is ready", f"epoch {position.epoch} begins"]
-    if loss := stored.polling.deleted_rows:
-        done.append(f"this alarm ends now, so reconcile your consumers: {loss.text}")
-    return done
+    return [f"slot {source.slot} is ready", f"epoch {position.epoch} begins"]
 
 
 def _successor_position(old: Position, new: Position) -> Position:
     """Return the new source's first position, keeping source-independent state."""
     return replace(
-        inherit_lost_topics(new, old).with_recovery(outage=old.recovery.outage),
+        inherit_losses(new, old, is_same_history=True),
         term=old.term + 1,
         epoch=old.epoch + 1,
         coverage=replace(
@@ -161,7 +158,6 @@ def _successor_position(old: Position, new: Position) -> Position:
             samples=(),
             switch_epochs=(*old.own_epochs, old.epoch + 1),
         ),
-        parking=old.parking,
     )
 
 

@@ -259,8 +259,6 @@ async def delete_unpolled_rows(system):
         async with _observed(system):
             await system.database.sql(_INSERT_AND_DELETE.format(table=table, id=new_id))
             system.due_alarms.add("rows_deleted")
-        system.due_alarms.remove("rows_deleted")  # a new position does not inherit it
-        system.allowed_alarms.add("rows_deleted")
 
 
 @step("loss", sink=("kafka", "rabbitmq", "stream", "http", "redis"))

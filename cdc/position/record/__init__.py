@@ -5,8 +5,8 @@ The record is one flat JSON object in a Kafka topic, a file or a table; the grou
 relay can read an older record. ``flat_json`` reads the annotations at runtime.
 
 Start at ``position``. Each group has its own module: ``identity``, ``coverage``,
-``parking``, ``recovery`` and ``polling``. The docstring of ``cdc.position`` defines
-horizon, gap, history, epoch and term.
+``parking``, ``recovery``, ``losses`` and ``polling``. The docstring of ``cdc.position``
+defines horizon, gap, history, epoch and term.
 """
 
 from cdc.position.record.coverage import (
@@ -17,10 +17,11 @@ from cdc.position.record.coverage import (
     Latest,
     PastResnapshot,
     Running,
+    Savepoints,
     TransactionSample,
 )
 from cdc.position.record.identity import Identity, TableIdentity
-from cdc.position.record.losses import DeletedRows, LostTopic, Outage
+from cdc.position.record.losses import DeletedRows, KnownLosses, LostTopic, Outage
 from cdc.position.record.parking import ParkingState
 from cdc.position.record.polling import PollId, PollingState, Tally, WriteCounters
 from cdc.position.record.position import (
@@ -45,6 +46,7 @@ __all__ = [
     "FailedTransaction",
     "Gap",
     "Identity",
+    "KnownLosses",
     "LastStop",
     "LastTransaction",
     "Latest",
@@ -58,6 +60,7 @@ __all__ = [
     "Position",
     "RecoveryState",
     "Running",
+    "Savepoints",
     "TableIdentity",
     "Tally",
     "TransactionSample",

@@ -8,13 +8,20 @@ from typing import NamedTuple
 from slots.lsn import Lsn
 
 
+class Savepoints(NamedTuple):
+    """The subtransactions of open transactions, complete for all ids below a bound."""
+
+    below: int = 0
+    xids: tuple[int, ...] = ()
+
+
 class TransactionSample(NamedTuple):
-    """The server's snapshot bounds and WAL insert position, read in one statement.
+    """The server's snapshot bounds, and its WAL insert position right afterwards.
 
     Every transaction below ``xmin`` committed before ``lsn``. No transaction at or
     above ``xmax`` had begun at ``at_ms`` (Unix milliseconds). ``running`` lists the
-    open transactions between the two in ascending order, if they are known; that list
-    is not stored with the sample.
+    open transactions between the two in ascending order, if they are known. Neither it
+    nor ``savepoints`` is stored with the sample.
     """
 
     xmin: int
@@ -22,6 +29,7 @@ class TransactionSample(NamedTuple):
     lsn: Lsn
     at_ms: int
     running: tuple[int, ...] = ()
+    savepoints: Savepoints = Savepoints()
 
 
 class Running(NamedTuple):
@@ -29,6 +37,7 @@ class Running(NamedTuple):
 
     lsn: Lsn
     xids: tuple[int, ...]
+    savepoints: Savepoints = Savepoints()
 
 
 class Latest(NamedTuple):

@@ -9,6 +9,7 @@ from typing import Any, Final, get_args, get_origin, get_type_hints
 
 from cdc.position.record.coverage import Coverage, TransactionSample
 from cdc.position.record.identity import Identity
+from cdc.position.record.losses import KnownLosses
 from cdc.position.record.parking import ParkingState
 from cdc.position.record.polling import PollingState
 from cdc.position.record.recovery import RecoveryState, Unfinished
@@ -17,7 +18,14 @@ from slots.lsn import Lsn
 _OLD_NAMES: Final = {"last_transaction": "anchor"}
 """Renamed fields, which are still stored under their original name."""
 
-_GROUPS: Final = (Identity, Coverage, ParkingState, RecoveryState, PollingState)
+_GROUPS: Final = (
+    Identity,
+    Coverage,
+    ParkingState,
+    RecoveryState,
+    KnownLosses,
+    PollingState,
+)
 
 
 def members_of(record: Any) -> dict[str, Any]:
@@ -37,7 +45,7 @@ def _plain(value: Any) -> Any:
     if isinstance(value, Lsn):
         return str(value)
     if isinstance(value, TransactionSample):
-        value = value[:-1]  # older releases read exactly four members
+        value = value[:4]  # older releases read exactly four members
     if isinstance(value, tuple):
         return [_plain(one) for one in value]
     if isinstance(value, Unfinished):
@@ -74,7 +82,7 @@ def _value(kind: Any, found: Any) -> Any:
     if kind is Unfinished:
         return record_of(kind, _value(dict, found))
     if kind is TransactionSample:
-        found = [*_value(list, found), []]
+        found = [*_value(list, found), [], [0, []]]
     if issubclass(kind, tuple):
         types = _hints(kind).values()
         members = zip(types, _value(list, found), strict=True)

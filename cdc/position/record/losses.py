@@ -1,10 +1,13 @@
 """Records of events that may be lost, each with its alarm's text and remedy."""
 
+from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from slots.lsn import Lsn
 from slots.text import counted
+
+_ACCEPT: Final = "stop the relay and clear this alarm with `cdc adopt --accept-losses`"
 
 
 class DeletedRows(NamedTuple):
@@ -37,13 +40,13 @@ class DeletedRows(NamedTuple):
         """Say what an operator can do."""
         if not self.rows:
             return (
-                "reconcile your consumers; for rows that were copied to the new table,"
-                " stop the relay and run: cdc replay --unproven --yes"
+                f"reconcile your consumers, then {_ACCEPT}; for rows that were copied"
+                " to the new table, also run: cdc replay --unproven --yes"
             )
         return (
-            "reconcile your consumers, and let only walferry delete outbox rows"
-            " (CDC_RETENTION__KEEP_S); if the application must delete them, stop the"
-            " relay and run: cdc switch slot"
+            f"reconcile your consumers, then {_ACCEPT}; let only walferry delete outbox"
+            " rows (CDC_RETENTION__KEEP_S), or if the application must delete them,"
+            " use a slot: cdc switch slot"
         )
 
 
@@ -80,11 +83,11 @@ class LostTopic(NamedTuple):
         if " " in self.topic:
             return (
                 "recreate it, then republish with `cdc replay --since TIME`, from the"
-                " last event that was consumed; this alarm ends after 24 hours"
+                f" last event that was consumed; afterwards, {_ACCEPT}"
             )
         return (
             "`cdc audit` lists those that are still in the outbox, and prints the"
-            " command that publishes them again; this alarm ends after 24 hours"
+            f" command that publishes them again; afterwards, {_ACCEPT}"
         )
 
 
@@ -121,6 +124,21 @@ class Outage(NamedTuple):
         since, until = _utc(self.since_ms), _utc(self.until_ms)
         begins = "an unknown position" if self.since_lsn is None else self.since_lsn
         return f"{begins}, {since}, and {self.until_lsn}, {until}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KnownLosses:
+    """The losses that no operator has accepted yet; see :mod:`cdc.position.losses`."""
+
+    outage: Outage | None = None
+    deleted_rows: DeletedRows | None = None
+    lost_topics: tuple[LostTopic, ...] = ()
+
+    @property
+    def listed(self) -> list[Outage | DeletedRows | LostTopic]:
+        """Every loss, each with its ``text`` and ``remedy``."""
+        found = self.outage, self.deleted_rows, *self.lost_topics
+        return [one for one in found if one is not None]
 
 
 def _utc(at_ms: int) -> str:

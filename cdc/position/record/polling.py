@@ -3,8 +3,6 @@
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from cdc.position.record.losses import DeletedRows
-
 
 class PollId(NamedTuple):
     """Identifies a stored poll. After a restore its number may recur, not its time."""
@@ -60,11 +58,9 @@ class PollingState:
         recounts: how often deleted rows have shifted the numbers within a poll.
         tally: the comparison of polled rows with the server's insert count; None until
             the relay has run.
-        deleted_rows: a recent loss; None if there was none.
 
     """
 
     poll: PollId | None = None
     recounts: int = 0
     tally: Tally | None = None
-    deleted_rows: DeletedRows | None = None

@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple, Self
 from cdc.position.record.coverage import Coverage
 from cdc.position.record.flat_json import members_of, record_of
 from cdc.position.record.identity import Identity
+from cdc.position.record.losses import KnownLosses
 from cdc.position.record.parking import ParkingState
 from cdc.position.record.polling import PollingState
 from cdc.position.record.recovery import RecoveryState
@@ -80,6 +81,7 @@ class Position:
     coverage: Coverage = field(default_factory=Coverage)
     parking: ParkingState = field(default_factory=ParkingState)
     recovery: RecoveryState = field(default_factory=RecoveryState)
+    losses: KnownLosses = field(default_factory=KnownLosses)
     polling: PollingState = field(default_factory=PollingState)
 
     def with_identity(self, **changes: Any) -> Self:
@@ -97,6 +99,10 @@ class Position:
     def with_recovery(self, **changes: Any) -> Self:
         """Return a copy with these fields of ``recovery`` replaced."""
         return replace(self, recovery=replace(self.recovery, **changes))
+
+    def with_losses(self, **changes: Any) -> Self:
+        """Return a copy with these fields of ``losses`` replaced."""
+        return replace(self, losses=replace(self.losses, **changes))
 
     def with_polling(self, **changes: Any) -> Self:
         """Return a copy with these fields of ``polling`` replaced."""

@@ -4,7 +4,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple, Self
 
-from cdc.position.record.losses import LostTopic, Outage
 from cdc.wal import xids
 from slots.lsn import ZERO, Lsn
 
@@ -83,8 +82,6 @@ class RecoveryState:
         recovered: causes of slot loss that were recovered from automatically.
         failed: the transaction that stopped the last session, if one did.
         skipped: commit LSNs of the transactions that an operator has skipped.
-        outage: the last period without a slot, until an operator accepts it.
-        lost_topics: topics that were recently found deleted or truncated.
 
     """
 
@@ -95,5 +92,3 @@ class RecoveryState:
     recovered: tuple[str, ...] = ()
     failed: FailedTransaction | None = None
     skipped: tuple[Lsn, ...] = ()
-    outage: Outage | None = None
-    lost_topics: tuple[LostTopic, ...] = ()

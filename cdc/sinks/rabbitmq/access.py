@@ -72,8 +72,9 @@ class Broker:
         # After one row's exchange is denied, each exchange is tested in a transaction.
         self._refuses_exchanges = False
         self.refuses_routes = False
-        self.losses = Losses()
         self.virtual_host = self._address.vhost
+        kind = "stream" if settings.stream else "exchange"
+        self.losses = Losses(f"{kind} {self.exchange!r} in {self.virtual_host!r}")
         self.where = self._address.shown
 
     async def connect(self) -> Connection:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar
+import asyncio
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import structlog
 
@@ -12,6 +13,7 @@ from cdc.outbox.headers_column import PREBUILT_HEADER
 from cdc.sinks.interface import Sink
 from cdc.sinks.rabbitmq.access import Broker
 from cdc.sinks.rabbitmq.kind import naming_of
+from cdc.sinks.rabbitmq.losses import RabbitmqPositions
 from cdc.sinks.rabbitmq.message import RAISE_LIMIT
 from cdc.sinks.rabbitmq.scope import OrderScopes
 from cdc.sinks.stores.source_table import setup_sql_of
@@ -22,7 +24,10 @@ if TYPE_CHECKING:
     from cdc.errors import CdcError, RecordRefused
     from cdc.outbox import Event
     from cdc.sinks.interface import ParkingPlace, PositionStore, Taken
+    from cdc.sinks.rabbitmq.link import Link
     from cdc.sinks.rabbitmq.settings import RabbitmqSettings
+
+_STORE_LOSSES_S: Final = 0.5
 
 _Encoded = TypeVar("_Encoded")
 _log = structlog.get_logger("cdc.sinks.rabbitmq")
@@ -36,6 +41,7 @@ class BrokerSink(Sink):
     """
 
     orders_across_topics = True
+    _connection: Link
 
     def __init__(
         self,
@@ -52,6 +58,31 @@ class BrokerSink(Sink):
         self.max_event_bytes = settings.max_message_bytes
         self.taken: dict[str, Taken] = {}
         self.lost_topics = self._broker.losses.found
+        self._receipts = positions if isinstance(positions, RabbitmqPositions) else None
+        if self._receipts is not None:
+            self._receipts.losses = self._broker.losses.found
+
+    async def until_lost(self) -> None:
+        """Raise the error that ends the connection; store new losses meanwhile."""
+        ended = asyncio.create_task(self._connection.until_lost(), name="rabbitmq-end")
+        try:
+            while not ended.done():
+                await self._store_losses()
+                await asyncio.wait([ended], timeout=_STORE_LOSSES_S)
+            await ended
+        finally:
+            ended.cancel()
+            await asyncio.gather(ended, return_exceptions=True)
+
+    def _restore_receipt(self) -> None:
+        """Continue from what earlier leaders have published, if this is the leader."""
+        if self._receipts is not None and self.is_leader:
+            self._broker.losses.restore(self._receipts.receipt)
+            self._receipts.next_receipt = self._broker.losses.receipt
+
+    async def _store_losses(self) -> None:
+        if self._receipts is not None and self.is_leader:
+            await self._receipts.store_losses()
 
     def order_scope(
         self, topic: str, headers: Sequence[tuple[str, bytes | None]]

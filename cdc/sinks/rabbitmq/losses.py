@@ -1,27 +1,55 @@
 """Records the queues and streams that disappear after events were published to them.
 
 A publisher cannot see the queues behind an exchange. Its only evidence is that the
-broker returns a message on a route that used to lead to a queue.
+broker returns a message on a route that used to lead to a queue. A stream reports each
+publisher's last publishing id, which it forgets when it is recreated. Both facts are
+stored with the position as a receipt, so that they outlast the process.
 """
 
 from __future__ import annotations
 
 import time
+from dataclasses import dataclass
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 import structlog
 
 from cdc.position.record import LostTopic
 from cdc.sinks.rabbitmq.destination import described, named_exchange
+from cdc.sinks.stores.receipts import ReceiptPositions
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
 _MAX_ROUTES: Final = 10_000
+_MAX_STORED_ROUTES: Final = 100
 _MAX_LOSSES: Final = 20
 """Losses are stored with the position, and one queue may have had many routes."""
 
 _log = structlog.get_logger("cdc.sinks.rabbitmq")
+
+
+@dataclass(frozen=True, slots=True)
+class Receipt:
+    """What RabbitMQ has confirmed.
+
+    Attributes:
+        destination: the virtual host, and the exchange or stream.
+        routes: the newest routes on which a queue has accepted a message, oldest first.
+        last_confirm: a stream's latest named publisher, and its last publishing id.
+
+    """
+
+    destination: str = ""
+    routes: tuple[str, ...] = ()
+    last_confirm: tuple[str, int] | None = None
+
+
+class RabbitmqPositions(ReceiptPositions[Receipt]):
+    """Stores the position in Postgres, with the evidence for :class:`Losses`."""
+
+    member = "rabbitmq"
 
 
 class Losses:
@@ -29,23 +57,39 @@ class Losses:
 
     Attributes:
         found: when each loss was noticed, in Unix milliseconds, by its description.
+        last_confirm: see :class:`Receipt`; the stream sink maintains it.
 
     """
 
-    def __init__(self) -> None:
+    def __init__(self, destination: str) -> None:
         self.found: dict[str, int] = {}
-        self._routed: set[str] = set()
+        self.last_confirm: tuple[str, int] | None = None
+        self._destination = destination
+        self._routed: dict[str, None] = {}
+
+    def restore(self, receipt: Receipt) -> None:
+        """Add the stored evidence, unless it is about another exchange or stream."""
+        if receipt.destination == self._destination:
+            self.routed(receipt.routes)
+            self.last_confirm = self.last_confirm or receipt.last_confirm
+
+    async def receipt(self) -> Receipt:
+        """Return the evidence to store."""
+        # Postgres cannot store a NUL character in jsonb.
+        storable = (route for route in reversed(self._routed) if "\0" not in route)
+        newest = tuple(islice(storable, _MAX_STORED_ROUTES))
+        return Receipt(self._destination, newest[::-1], self.last_confirm)
 
     def routed(self, routes: Iterable[str]) -> None:
         """Note routes on which a queue has accepted a message."""
         if len(self._routed) >= _MAX_ROUTES:
-            self._routed.clear()
-        self._routed.update(routes)
+            self._routed = dict.fromkeys([*self._routed][-_MAX_STORED_ROUTES:])
+        self._routed.update(dict.fromkeys(routes))
 
     def returned(self, route: str) -> None:
         """Report an unroutable message, if its route had a queue before."""
         if route in self._routed:
-            self._routed.remove(route)
+            del self._routed[route]
             is_queue = named_exchange(route) == ""
             self.report(("" if is_queue else "the queue for ") + described(route))
 

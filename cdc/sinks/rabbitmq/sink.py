@@ -16,13 +16,13 @@ from cdc.sinks.rabbitmq.broker_sink import BrokerSink, without_headers
 from cdc.sinks.rabbitmq.checks import check_broker
 from cdc.sinks.rabbitmq.dry_run import first_rejected
 from cdc.sinks.rabbitmq.fence import Fence, queue_of
+from cdc.sinks.rabbitmq.losses import RabbitmqPositions, Receipt
 from cdc.sinks.rabbitmq.message import MessageEncoder
 from cdc.sinks.rabbitmq.names import MAX_SHORT
 from cdc.sinks.rabbitmq.publisher import Publisher
 from cdc.sinks.rabbitmq.queues import check_queue, make_queue
 from cdc.sinks.rabbitmq.stream.sink import StreamSink
 from cdc.sinks.stores.parking_table import TableParking
-from cdc.sinks.stores.position_table import TablePositions
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Sequence
@@ -63,7 +63,7 @@ def from_settings(
             hint=f"use a name of at most {MAX_SHORT - len(queue_of(''))} bytes",
         )
     kept = (
-        TablePositions(source, fallbacks=schemas),
+        RabbitmqPositions(source, schemas, relay, Receipt()),
         TableParking(source, fallbacks=schemas),
     )
     if settings.stream:
@@ -110,6 +110,7 @@ class RabbitmqSink(BrokerSink):
         self._stripped: dict[str, None] = {}
 
     async def __aenter__(self) -> Self:
+        self._restore_receipt()
         connection = await self._broker.connect()
         try:
             if found := await first_rejected(self._broker, self._suspects):
@@ -160,10 +161,6 @@ class RabbitmqSink(BrokerSink):
             await asyncio.wait([delivery.done], timeout=RESPONSE_GRACE_S)
             raise refused
         return delivery.done
-
-    async def until_lost(self) -> None:
-        """Raise the error that ends the connection."""
-        await self._connection.until_lost()
 
     @property
     def troubles(self) -> Sequence[str]:

@@ -6,44 +6,25 @@ acknowledged. Comparing it with Redis' own count reveals lost writes.
 
 from __future__ import annotations
 
-import asyncio
-import json
 import secrets
-import time
-from contextlib import suppress
-from dataclasses import asdict
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
-from pydantic import TypeAdapter, ValidationError
-
-from cdc.position import parse
-from cdc.position.losses import lost_topics
 from cdc.sinks.redis.connection import connect
 from cdc.sinks.redis.keys import keys_of, state_key
 from cdc.sinks.redis.receipt import Receipt
-from cdc.sinks.stores.position_table import TablePositions
+from cdc.sinks.stores.receipts import ReceiptPositions
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Sequence
 
-    from cdc.sinks import StoredPosition
     from cdc.sinks.redis.settings import RedisSettings
     from slots.postgres import Target
 
-_MEMBER: Final = "redis"
-_RECEIPT: Final = TypeAdapter(Receipt)
 
+class RedisPositions(ReceiptPositions[Receipt]):
+    """The position store. The leader's ``next_receipt`` waits for durability."""
 
-class RedisPositions(TablePositions):
-    """Adds the receipt to the relay's position, so that one write stores both.
-
-    Attributes:
-        receipt: the receipt that was last read or stored.
-        make_durable: set while this relay is the active instance. Waits until the
-            appends are durable, and returns the receipt to store.
-        losses: when each topic was found to have lost events, in Unix milliseconds.
-
-    """
+    member = "redis"
 
     def __init__(
         self,
@@ -52,55 +33,8 @@ class RedisPositions(TablePositions):
         settings: RedisSettings,
         relay: str,
     ) -> None:
-        super().__init__(source, fallbacks=schemas)
+        super().__init__(source, schemas, relay, Receipt(state_id=secrets.token_hex(4)))
         self._settings = settings
-        self._relay = relay
-        self._last: StoredPosition | None = None
-        self._stored_losses: dict[str, int] = {}
-        self._turn = asyncio.Lock()
-        self.receipt = Receipt(state_id=secrets.token_hex(4))
-        self.make_durable: Callable[[], Awaitable[Receipt]] | None = None
-        self.losses: dict[str, int] = {}
-
-    async def read(self, name: str) -> StoredPosition | None:
-        stored = await super().read(name)
-        if name == self._relay:
-            self._last = stored
-            members = json.loads(stored.document) if stored else None
-            # Another sink's position has no receipt.
-            if isinstance(members, dict):
-                with suppress(ValidationError):
-                    self.receipt = _RECEIPT.validate_python(members.get(_MEMBER))
-        return stored
-
-    async def write(self, kept: StoredPosition) -> None:
-        """Wait until the appended events are durable, and then store the position."""
-        async with self._turn:
-            await (self._store if kept.name == self._relay else super().write)(kept)
-
-    async def store_losses(self) -> None:
-        """Store newly detected losses immediately.
-
-        An idle relay writes no position, so a crash would otherwise erase them.
-        """
-        async with self._turn:
-            if self._last is not None and self.losses != self._stored_losses:
-                await self._store(self._last)
-
-    async def _store(self, kept: StoredPosition) -> None:
-        receipt = await self.make_durable() if self.make_durable else self.receipt
-        document, losses = kept.document, dict(self.losses)
-        if losses:
-            # The new receipt no longer shows that writes were lost, so record the loss
-            # in the same write.
-            with suppress(ValueError):  # the relay reports an unreadable position
-                position = parse(document)
-                lost = lost_topics(position, losses, time.time() * 1000)
-                document = position.with_recovery(lost_topics=lost).document()
-        members = {**json.loads(document), _MEMBER: asdict(receipt)}
-        self._last = None  # store_losses() must not undo a write of unknown outcome
-        await super().write(kept._replace(document=json.dumps(members).encode()))
-        self._last, self.receipt, self._stored_losses = kept, receipt, losses
 
     async def newest_published(self) -> str:
         async with connect(self._settings) as connection:

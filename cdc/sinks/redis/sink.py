@@ -175,7 +175,7 @@ class RedisSink(Sink):
                     "redis_not_durable", reason=found.detail, remedy=found.remedy
                 )
             lost = await session.claim(self.history)
-            positions.make_durable = session.make_durable
+            positions.next_receipt = session.make_durable
             self._note_lost(lost)
             await positions.store_losses()
         self._session, self._barrier = session, barrier
@@ -186,7 +186,7 @@ class RedisSink(Sink):
         if self._session is not None and self.is_leader:
             # Recovery stores its position after it has closed the sink.
             self._positions.receipt = self._session.durable
-        self._session = self._appending = self._positions.make_durable = None
+        self._session = self._appending = self._positions.next_receipt = None
         self.is_leader, self.before_send, self.durability = False, None, ""
 
     async def _append(self, session: Session, batch: EventBatch, chunk: Chunk) -> None:

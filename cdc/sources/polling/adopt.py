@@ -136,7 +136,7 @@ async def _accept_outage(
     async with locked(config, positions) as (connection, lock):
         state = await load_state(connection, config, positions)
         stored, server = state.stored, state.server
-        outage = stored.recovery.outage if stored else None
+        outage = stored.losses.outage if stored else None
         if stored is None or outage is None or outage.until_lsn != lsn:
             raise SettingsError(
                 "--accept-gap moves a slot, and this relay polls",
@@ -145,7 +145,7 @@ async def _accept_outage(
         await require_stopped(
             positions, stored, database=server.database, started_us=server.started_us
         )
-        accepted = replace(stored, term=stored.term + 1).with_recovery(outage=None)
+        accepted = replace(stored, term=stored.term + 1).with_losses(outage=None)
         await PollLease(state, lock, positions).write(accepted)
         return [f"accepted: {outage.text}"]
 

@@ -6,8 +6,10 @@ from typing import TYPE_CHECKING
 
 from typing_extensions import override
 
+from cdc.relay.accept_losses import accept_losses
 from cdc.sources.kind import SourceKind
 from cdc.sources.polling.adopt import adopt
+from cdc.sources.polling.lease import lead
 from cdc.sources.polling.probe import PollingProbe
 from cdc.sources.polling.replay import replay_unproven
 from cdc.sources.polling.session import PollSession
@@ -63,6 +65,11 @@ class PollingSource(SourceKind):
         self, positions: PositionStore, accept_gap: Lsn | None
     ) -> list[str]:
         return await adopt(self.config, positions, accept_gap=accept_gap)
+
+    @override
+    async def accept_losses(self, positions: PositionStore) -> list[str]:
+        async with lead(self.config, positions) as lease:
+            return await accept_losses(lease, positions, lease.state.stored)
 
     @override
     async def replay_unproven(self, run: RowPublisher) -> Progress:

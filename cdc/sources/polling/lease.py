@@ -131,8 +131,8 @@ class PollLease(LeaderLease):
             remedy="for rows that were copied: cdc replay --unproven --yes",
         )
         now_ms = time.time_ns() // 1_000_000
-        known = position.polling.deleted_rows or DeletedRows(0, last.at_us // 1000, 0)
-        return position.with_polling(deleted_rows=known._replace(until_ms=now_ms))
+        known = position.losses.deleted_rows or DeletedRows(0, last.at_us // 1000, 0)
+        return position.with_losses(deleted_rows=known._replace(until_ms=now_ms))
 
     async def _add_tables(self, last: Poll) -> Poll:
         """Record a poll for the existing rows of newly configured tables."""

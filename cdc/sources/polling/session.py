@@ -23,6 +23,7 @@ from cdc.wal import pgoutput
 
 if TYPE_CHECKING:
     from cdc.metrics import RelayMetrics
+    from cdc.position import TransactionSample
     from cdc.relay.source import LiveSource
     from cdc.sources.polling.poll import Poll
     from cdc.wal.changes import Relation
@@ -73,8 +74,7 @@ class PollSession(Attempt):
             position = await lease.write(position)
             await lease.lock.announce()
             self._metrics.sessions.inc()
-            self._metrics.show_outage(position.recovery.outage)
-            self._metrics.show_deleted_rows(statistics.deleted_rows)
+            self._metrics.show_losses(position.losses)
             self._metrics.confirmed(position.end_lsn)
             stream = PollStream(lease, position.end_lsn, newest, statistics, interval_s)
             mapping = replace(self._config.mapping, epoch=position.epoch)
@@ -146,7 +146,13 @@ class _Checkpointer(Checkpointer):
     ) -> None:
         super().__init__(store, position, source, metrics)
         self._stream = stream
+        self._sample: TransactionSample | None = None
         stream.on_finding = self._changed.set
+
+    @property
+    def position(self) -> Position:
+        """The stored position, with the sample of its poll, which the audit needs."""
+        return sampled(self._stored, self._sample) if self._sample else self._stored
 
     def _pace(self) -> WriteInterval:
         # Storing a position advances the WAL, but not the event number.
@@ -154,7 +160,7 @@ class _Checkpointer(Checkpointer):
 
     def _wait_s(self) -> float | None:
         # Deleted rows are reported even while an undelivered event holds the position.
-        if self._stream.statistics.deleted_rows != self._stored.polling.deleted_rows:
+        if self._stream.statistics.deleted_rows != self._stored.losses.deleted_rows:
             return self._written_at + self._pace().events_s - time.monotonic()
         return super()._wait_s()
 
@@ -162,7 +168,9 @@ class _Checkpointer(Checkpointer):
         newest, samples = self._stream.newest, position.coverage.samples
         if not samples or abs(newest.sample.at_ms - samples[-1].at_ms) >= _SAMPLE_MS:
             self.add_sample(newest.sample, {})
-        position = acknowledged(sampled(position, newest.sample), end_lsn)
-        statistics = self._stream.statistics
-        self._metrics.show_deleted_rows(statistics.deleted_rows)
-        return statistics.annotate(position.with_polling(poll=newest.id))
+        self._sample = newest.sample
+        position = acknowledged(sampled(position, self._sample), end_lsn)
+        position = position.with_polling(poll=newest.id)
+        position = self._stream.statistics.annotate(position)
+        self._metrics.show_losses(position.losses)
+        return position

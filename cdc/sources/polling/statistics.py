@@ -92,7 +92,7 @@ class Statistics:
             credit = await _count_rows(state)
             tally = Tally(reading.counters, int(newest.end), credit, 0, _now_ms())
         self._tally, self._polled = tally, newest.end - tally.number
-        self.deleted_rows = position.polling.deleted_rows
+        self.deleted_rows = position.losses.deleted_rows
         xid = reading.next_xid
         first = Copies(position.epoch, xid, NO_END, xid, 0, reading.updates)
         self._copies = (copies_of(position) or first)._replace(end=NO_END)
@@ -133,8 +133,10 @@ class Statistics:
 
     def annotate(self, position: Position) -> Position:
         """Return the position with the current findings on deleted and copied rows."""
-        return position.with_coverage(copies=self._copies).with_polling(
-            tally=self._tally, deleted_rows=self.deleted_rows
+        return (
+            position.with_coverage(copies=self._copies)
+            .with_polling(tally=self._tally)
+            .with_losses(deleted_rows=self.deleted_rows)
         )
 
     def _note_updates(self, reading: Reading) -> None:

@@ -22,9 +22,6 @@ so credit that is left after one or two periods was for inserts that a reset of 
 counters has hidden.
 """
 
-ALARM_MS: Final = 3_600_000
-"""How long a loss is reported after it was last noticed."""
-
 
 def committed_inserts(before: WriteCounters, after: WriteCounters) -> int:
     """Return a lower bound of the inserts that committed between two readings.
@@ -62,7 +59,8 @@ def tallied(
 
 
 def with_loss(known: DeletedRows | None, lost: int, now_ms: int) -> DeletedRows | None:
-    """Add newly lost rows to the recorded loss, which expires after ``ALARM_MS``."""
-    if known is None or now_ms - known.until_ms >= ALARM_MS:
-        return DeletedRows(lost, now_ms, now_ms) if lost else None
-    return DeletedRows(known.rows + lost, known.since_ms, now_ms) if lost else known
+    """Add newly lost rows to the recorded loss."""
+    if not lost:
+        return known
+    rows, since_ms, _ = known or (0, now_ms, now_ms)
+    return DeletedRows(rows + lost, since_ms, now_ms)

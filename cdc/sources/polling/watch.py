@@ -109,7 +109,6 @@ class BacklogWatch:
         self._alarms, self._backlog, self.latest = Alarms(Limits()), None, None
         self._alarm_metrics.clear()
         self._metrics.show_backlog(0, 0)
-        self._metrics.show_deleted_rows(None)
 
     async def close(self) -> None:
         """Close the connection; the next sample opens another."""

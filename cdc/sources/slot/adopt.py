@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from cdc.errors import OperatorNeeded, RequirementMissing
 from cdc.position import MismatchCause, SourceMismatch, history_end, interrupted, verify
-from cdc.position.losses import inherit_lost_topics
+from cdc.position.losses import inherit_losses
 from cdc.position.publication_changes import complete_until
 from cdc.position.resume import after_lossy_failover
 from cdc.relay.leadership import PREPARED, UnreadablePosition, begun_position
@@ -150,7 +150,7 @@ def _other_server(
     position = _new_epoch(lease, term=known.term, epoch=known.epoch)
     cluster = known.identity.system_id
     ended = f"epoch {known.epoch} ended at {known.end_lsn} on cluster {cluster}"
-    return inherit_lost_topics(position, known), [ended, *_new_epoch_lines(position)]
+    return inherit_losses(position, known), [ended, *_new_epoch_lines(position)]
 
 
 def _has_shared_history(lease: Lease, known: Position, found: SourceMismatch) -> bool:
@@ -232,9 +232,9 @@ def _named(position: Position, lsn: Lsn) -> tuple[Position, list[str]] | None:
 
     The slot is not moved.
     """
-    outage = position.recovery.outage
+    outage = position.losses.outage
     if outage is not None and lsn == outage.until_lsn:
-        return position.with_recovery(outage=None), [f"accepted: {outage.text}"]
+        return position.with_losses(outage=None), [f"accepted: {outage.text}"]
     commit_lsn = _identified_commit(position, lsn)
     if commit_lsn is None:
         return None

@@ -7,9 +7,11 @@ from typing import TYPE_CHECKING
 from typing_extensions import override
 
 from cdc.recovery.progress import ProgressLog
+from cdc.relay.accept_losses import accept_losses
 from cdc.sources.kind import SourceKind
 from cdc.sources.slot.adopt import adopt
 from cdc.sources.slot.automatic_resnapshot import automatic_request
+from cdc.sources.slot.lease import lead
 from cdc.sources.slot.probe import SlotProbe
 from cdc.sources.slot.replay import replay_unproven
 from cdc.sources.slot.resnapshot import Resnapshot
@@ -65,6 +67,11 @@ class SlotSource(SourceKind):
         self, positions: PositionStore, accept_gap: Lsn | None
     ) -> list[str]:
         return await adopt(self.config, positions, accept_gap=accept_gap)
+
+    @override
+    async def accept_losses(self, positions: PositionStore) -> list[str]:
+        async with lead(self.config, positions) as lease:
+            return await accept_losses(lease, positions, lease.position())
 
     @override
     async def replay_unproven(self, run: RowPublisher) -> Progress:

@@ -23,7 +23,7 @@ from slots.postgres import connect
 
 if TYPE_CHECKING:
     from cdc.outbox import TableName
-    from cdc.position import Publication
+    from cdc.position import Publication, TransactionSample
     from cdc.relay.checkpoint import Checkpointer
     from cdc.sources.slot.stream import ReplicationStream
     from cdc.table.catalog.server import Walsender
@@ -68,6 +68,7 @@ class PublicationMonitor:
         self._connection: Connection | None = None
         self._polled_at = time.monotonic()
         self._missing = 0
+        self._previous: TransactionSample | None = None
 
     async def check(
         self, connection: Connection, only: TableName | None = None
@@ -142,7 +143,7 @@ class PublicationMonitor:
     async def _sample(self, connection: Connection) -> None:
         # Sample first: rows below a sample's xmin may count as published only if a
         # later check shows that the publication was still complete.
-        taken = await sample(connection)
+        taken = self._previous = await sample(connection, self._previous)
         now = await self.check(connection)
         if now.outside:
             # Raises, with the statement that fixes the publication.

@@ -243,7 +243,7 @@ class Resnapshot:
         taken = TransactionSample(
             snapshot.xmin, snapshot.xmax, shown_until, snapshot.at_ms
         )
-        outage = position.recovery.outage and position.recovery.outage._replace(
+        outage = position.losses.outage and position.losses.outage._replace(
             until_lsn=begins_at, until_ms=taken.at_ms
         )
         if outage is not None and doubts is not None:
@@ -254,7 +254,8 @@ class Resnapshot:
             replace(
                 republished(position, left_out, next_xid=taken.xmax), end_lsn=begins_at
             )
-            .with_recovery(overlap=overlap, unfinished=None, doubt="", outage=outage)
+            .with_recovery(overlap=overlap, unfinished=None, doubt="")
+            .with_losses(outage=outage)
             .with_coverage(
                 horizon=taken.xmin,
                 samples=(*position.coverage.samples, taken),
@@ -302,13 +303,12 @@ class Resnapshot:
         )
         begun = begun.resumed(plan.bounds_given)
         answered = dict.fromkeys((*known.recovery.recovered, request.answers))
-        outage = known.recovery.outage
+        outage = known.losses.outage
         if outage is None and plan.left_at_ms:
             left = plan.lost_from
             outage = Outage(left, left or ZERO, plan.left_at_ms, begun.began_at_ms)
-        position = known.with_recovery(
+        position = known.with_losses(outage=outage).with_recovery(
             unfinished=begun,
-            outage=outage,
             # A manual resnapshot resets the record of automatic ones.
             recovered=tuple(filter(None, answered)) if request.is_automatic else (),
         )
@@ -390,7 +390,7 @@ def _covers_outage(
 
     That also requires the server to be on the same timeline as before.
     """
-    known, outage = lease.position(), position.recovery.outage
+    known, outage = lease.position(), position.losses.outage
     return (
         known is not None
         and known.identity.timeline == position.identity.timeline

@@ -10,7 +10,7 @@ import structlog
 from cdc.errors import OperatorNeeded, RequirementMissing
 from cdc.position import MismatchCause, Position, SourceMismatch, read_back_from_ms
 from cdc.position.identity import Verdict
-from cdc.position.losses import inherit_lost_topics
+from cdc.position.losses import inherit_losses
 from cdc.recovery.replay import horizon_since
 from cdc.sources.slot.history_check import check_history, missing_proof
 from cdc.sources.slot.requirements import require_tables
@@ -151,13 +151,10 @@ def _unbounded(known: Position, doubt: str, state: RelayState) -> SourceMismatch
 
 def _on_another_history(known: Position, state: RelayState) -> Position:
     return replace(
-        inherit_lost_topics(state.first_position(), known),
+        inherit_losses(state.first_position(), known),
         term=known.term + 1,
         epoch=known.epoch + (known.recovery.unfinished is None),
-    ).with_recovery(
-        outage=known.recovery.outage and known.recovery.outage._replace(since_lsn=None),
-        unfinished=known.recovery.unfinished,
-    )
+    ).with_recovery(unfinished=known.recovery.unfinished)
 
 
 def _plan(position: Position, bounds_given: Mapping[str, str]) -> Plan:

@@ -133,7 +133,7 @@ class Session(Attempt):
             if position is None:
                 # The slot appeared between two queries.
                 raise ServerUnavailable(f"slot {info.slot.name} was just created")
-            self._metrics.show_outage(position.recovery.outage)
+            self._metrics.show_losses(position.losses)
             if info.slot.active:
                 raise slot_in_use(info.slot)
             backfill = Backfill(self._config, self._sink, self._on_state)

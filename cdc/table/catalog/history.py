@@ -20,6 +20,7 @@ from cdc.position import (
 )
 from cdc.position.identity import recorded_tables
 from cdc.position.publication_changes import NAME
+from cdc.position.record import Savepoints
 from cdc.table.catalog.identity import read_catalog
 from cdc.table.catalog.lookup import NAMED_TABLES, index_lookups, names_of
 from cdc.table.catalog.row_transactions import latest_time
@@ -160,6 +161,21 @@ SELECT pg_catalog.pg_snapshot_xmin(s)::text, pg_catalog.pg_snapshot_xmax(s)::tex
        ARRAY(SELECT x::text::int8 FROM pg_catalog.pg_snapshot_xip(s) AS x ORDER BY 1)
   FROM pg_catalog.pg_current_snapshot() AS s
 """
+# A snapshot omits subtransactions, so each id is looked up. The LSN is read afterwards,
+# which places it after the commit of every id that is not in progress.
+_SAVEPOINTS: Final = """
+WITH found AS MATERIALIZED (SELECT ARRAY(
+    SELECT x FROM pg_catalog.unnest(%(known)s::int8[] || ARRAY(
+                      SELECT pg_catalog.generate_series(%(first)s::int8, %(last)s::int8)
+                  )) WITH ORDINALITY AS candidates (x, number)
+     WHERE x <> ALL (%(running)s::int8[])
+       AND pg_catalog.pg_xact_status(x::text::xid8) = 'in progress'
+     ORDER BY number LIMIT %(limit)s) AS xids)
+SELECT xids, pg_catalog.pg_current_wal_insert_lsn()::text FROM found
+"""
+_MAX_SAVEPOINTS: Final = 32
+_MAX_LOOKUPS: Final = 50_000
+"""Bounds the cost of one sample; the next one continues where it has stopped."""
 
 
 async def read_server_state(
@@ -248,12 +264,32 @@ async def read_publication(connection: Connection, config: SourceConfig) -> Publ
     return Publication(parts=parts, tables=tables, outside=[*unlogged, *unlisted])
 
 
-async def sample(connection: Connection) -> TransactionSample | None:
-    """Sample the current snapshot and WAL position; None on a standby."""
+async def sample(
+    connection: Connection, previous: TransactionSample | None = None
+) -> TransactionSample | None:
+    """Sample the current snapshot and WAL position; None on a standby.
+
+    A ``previous`` sample of the same server spares most lookups of savepoints.
+    """
     ((xmin, xmax, lsn, at_ms, running),) = await connection.rows(_SAMPLE)
     if lsn is None:
         return None
-    return TransactionSample(int(xmin), int(xmax), Lsn.parse(lsn), at_ms, (*running,))
+    taken = TransactionSample(int(xmin), int(xmax), Lsn.parse(lsn), at_ms, (*running,))
+    if not running:
+        return taken
+    known = previous.savepoints if previous else Savepoints()
+    first = max(taken.xmin, known.below)
+    end = min(taken.xmax, first + _MAX_LOOKUPS)
+    parameters = {
+        "known": list(known.xids),
+        "first": first,
+        "last": end - 1,
+        "running": running,
+        "limit": _MAX_SAVEPOINTS + 1,
+    }
+    ((found, lsn),) = await connection.rows(_SAVEPOINTS, parameters)
+    below = found.pop() if len(found) > _MAX_SAVEPOINTS else end
+    return taken._replace(lsn=Lsn.parse(lsn), savepoints=Savepoints(below, (*found,)))
 
 
 async def next_transaction(connection: Connection) -> int:

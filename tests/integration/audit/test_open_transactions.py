@@ -4,12 +4,17 @@ import json
 
 import psycopg
 import pytest
+from pydantic import SecretStr
 
+from cdc.table.catalog.history import sample
+from slots.postgres import Target, connect
 from tests.integration.audit.stage import insert, listed
 from tests.relays.to_file import FileRelay
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
+
+XID = "SELECT pg_current_xact_id()::text"
 
 
 @pytest.mark.parametrize("source_kind", ["slot", "polling"])
@@ -27,6 +32,9 @@ async def test_loss_is_found_while_an_older_transaction_is_open(
     async def is_reported():
         # A further event stores a newer sample, in case other tests disturbed the last.
         await insert(shop.source, 1)
+        running = shop.position().coverage.running
+        if source_kind == "slot" and not (running and running.savepoints.below > xid):
+            return False
         return ("missing", lost) in listed((await audit())["findings"])
 
     with psycopg.connect(shop.source.dsn) as older:
@@ -39,11 +47,36 @@ async def test_loss_is_found_while_an_older_transaction_is_open(
                     " VALUES ('order', 'late', 'T')"
                 )
             (lost,) = await insert(shop.source, 1)
+            xid = int(await shop.source.value(XID))
             await relay.shows("walferry_events_published_total", 1)
             shop.path.write_bytes(b"")
             await eventually(is_reported, what="the audit reports the loss")
             await relay.stop()
 
+    # The older transaction has committed, which must not hide the loss again.
     report = await audit()
     assert report["counts"]["pending"] >= 1
-    assert listed(report["findings"]) <= {("missing", lost)}
+    assert listed(report["findings"]) == {("missing", lost)}
+
+
+async def test_sample_lists_every_open_savepoint_below_its_bound(source_of):
+    source = await source_of("15", "pgoutput")
+    await source.execute("CREATE TABLE notes ()")
+    note = "INSERT INTO notes DEFAULT VALUES RETURNING xmin::text::int8"
+    own, committed, taken = set(), set(), None
+
+    with psycopg.connect(source.dsn) as older:
+        older.execute(XID)
+        async with await connect(Target(dsn=SecretStr(source.dsn))) as connection:
+            for _ in range(5):
+                for _ in range(10):
+                    with older.transaction():
+                        own.add(older.execute(note).fetchone()[0])
+                committed.add(await source.value(note))
+
+                taken = await sample(connection, taken)
+
+                below, xids = taken.savepoints
+                assert {xid for xid in own if xid < below} <= set(xids)
+                assert committed.isdisjoint(xids)
+    assert 0 < len(xids) < len(own)

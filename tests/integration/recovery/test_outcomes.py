@@ -213,7 +213,7 @@ async def test_resnapshot_of_a_table_without_seq_warns_if_rows_were_removed(
     is_warned = "not proven complete" in await run(shop, "resnapshot --yes")
     assert (
         is_warned
-        == (shop.position().recovery.outage is not None)
+        == (shop.position().losses.outage is not None)
         == (cleanup != "SELECT")
     )
 

@@ -346,3 +346,40 @@ async def test_deleted_stream_is_still_reported_after_init(rabbitmq, source_of, 
     _, status, _ = await cdc("status", "--json", settings=settings)
     assert f"stream {topic} was found" in status
     assert "cdc replay --since" in status
+
+
+@pytest.mark.parametrize("is_stream", [False, True], ids=["queue", "stream"])
+async def test_deletion_between_two_runs_is_stored_at_once(
+    rabbitmq, source_of, topic, is_stream
+):
+    source = await source_of()
+    settings = environment(
+        source,
+        CDC_SINK="rabbitmq",
+        CDC_RABBITMQ__URL=rabbitmq.stream_url if is_stream else rabbitmq.url,
+        CDC_RABBITMQ__EXCHANGE=topic,
+        CDC_RABBITMQ__STREAM=str(is_stream),
+    )
+    init = ("init",) if is_stream else ("init", "--queue", topic)
+    assert (await cdc(*init, settings=settings))[0] == 0
+    async with RelayProcess(settings) as relay:
+        await relay.streaming()
+        await source.insert_event()
+        await relay.shows("walferry_events_published_total", 1)
+        assert await relay.stop() == 0
+    async with Queues(rabbitmq.url, topic) as queues:
+        await queues.ask(commands.Queue.Delete(queue=topic))
+    if is_stream:
+        assert (await cdc(*init, settings=settings))[0] == 0
+    else:
+        await source.insert_event()
+
+    async def is_reported():
+        _, status, _ = await cdc("status", "--json", settings=settings)
+        return "was found missing or replaced" in status
+
+    async with RelayProcess(settings) as relay:
+        await relay.logged(event="topic_lost")
+        await eventually(is_reported, 60, what="cdc status reports the loss")
+        await relay.kill()
+    assert await is_reported()

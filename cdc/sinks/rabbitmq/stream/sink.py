@@ -80,8 +80,6 @@ class StreamSink(BrokerSink):
         super().__init__(settings, relay, positions, parking)
         self._stream = settings.exchange
         self._relay = relay
-        # The latest confirmed publishing id of each publisher name, across sessions.
-        self._confirmed: dict[str, int] = {}
         self._forget()
 
     def _forget(self) -> None:
@@ -96,6 +94,7 @@ class StreamSink(BrokerSink):
 
     async def __aenter__(self) -> Self:
         self._forget()
+        self._restore_receipt()
         try:
             self._connection = await self._connect()
             try:
@@ -150,10 +149,6 @@ class StreamSink(BrokerSink):
             await asyncio.wait([delivery.done], timeout=RESPONSE_GRACE_S)
             raise refused
         return delivery.done
-
-    async def until_lost(self) -> None:
-        """Raise the error that ends the connection."""
-        await self._connection.until_lost()
 
     @property
     def appends_once(self) -> bool:
@@ -239,25 +234,26 @@ class StreamSink(BrokerSink):
         A loss is reported if the stream lacks events that the broker confirmed on an
         earlier connection.
         """
+        name, number = self._broker.losses.last_confirm or ("", 0)
         try:
             await self._publisher("")
         except RequirementMissing:
-            if self._confirmed:
-                self._report_loss()
+            if number:
+                await self._report_loss()
             raise
-        with suppress(
-            Refused
-        ):  # The query needs the read permission, which the relay may not have.
-            for name in filter(None, self._confirmed):
-                query = text(name) + text(self._stream)
-                last = await self._connection.ask(Command.QUERY_SEQUENCE, query)
-                if int.from_bytes(last, "big") < self._confirmed[name]:
-                    self._report_loss()
-                    return
+        if not name:
+            return  # the broker remembers the ids of named publishers only
+        # The query needs the read permission, which the relay may not have.
+        with suppress(Refused):
+            query = text(name) + text(self._stream)
+            last = await self._connection.ask(Command.QUERY_SEQUENCE, query)
+            if int.from_bytes(last, "big") < number:
+                await self._report_loss()
 
-    def _report_loss(self) -> None:
-        self._confirmed.clear()
+    async def _report_loss(self) -> None:
+        self._broker.losses.last_confirm = None
         self._broker.losses.report(f"stream {self._stream}")
+        await self._store_losses()
 
     async def _number(self, event: Event, *, is_late: bool) -> tuple[int, int]:
         """Return an event's publisher and publishing id.
@@ -368,7 +364,9 @@ class StreamSink(BrokerSink):
         where = f"stream {self._stream} on RabbitMQ at {self._broker.where}"
         if command == Command.CONFIRM:
             publisher, numbers = confirmed(content)
-            self._confirmed[self._names[publisher]] = max(numbers, default=0)
+            name, losses = self._names[publisher], self._broker.losses
+            if name or losses.last_confirm is None:
+                losses.last_confirm = name, max(numbers, default=0)
             for number in numbers:
                 found = self._sent.pop((publisher, number), None)
                 if found is not None:

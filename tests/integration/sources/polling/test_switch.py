@@ -1,5 +1,7 @@
 """`cdc switch` changes the source during writes, with no loss and no duplicate."""
 
+import re
+
 import pytest
 
 from tests.integration.sources.polling.relays import COPY, initialized, writers
@@ -71,20 +73,31 @@ async def test_outage_alarm_outlasts_a_switch_until_it_is_accepted(source, tmp_p
 
     await relay.follow(alarm["remedy"])
 
-    assert relay.position().recovery.outage is None
+    assert relay.position().losses.outage is None
     await relay.run_once(1)
 
 
-async def test_switch_to_a_slot_repeats_the_alarm_that_it_ends(relay):
+async def test_deleted_rows_alarm_outlasts_a_switch_until_it_is_accepted(relay):
     await relay.run_once(1)
     await relay.source.execute(
         "CREATE TABLE rebuilt (LIKE outbox INCLUDING ALL);"
         " DROP TABLE outbox; ALTER TABLE rebuilt RENAME TO outbox"
     )
     await relay.run_once(1)
-    loss = relay.position().polling.deleted_rows
+    slot = {"CDC_SOURCE": "slot"}
 
-    assert loss.text in await relay.succeeds("switch", "slot", "--yes")
+    await relay.succeeds("switch", "slot", "--yes")
+
+    assert "was dropped" in (await relay.cdc("status", **slot))[1]
+    async with relay.process(**slot) as process:
+        alarm = await process.logged(alarm="rows_deleted")
+        assert await process.stop() == 0
+    command = re.search("`(cdc adopt.*?)`", alarm["remedy"])[1]
+    assert "was dropped" in await relay.follow(command, **slot)
+    assert "was dropped" not in (await relay.cdc("status", **slot))[1]
+    assert "nothing to accept" in await relay.follow(command, **slot)
+    async with relay.process(**slot):
+        await relay.has(await relay.source.insert_event())
 
 
 async def test_slot_left_by_an_interrupted_switch_is_reported(relay):

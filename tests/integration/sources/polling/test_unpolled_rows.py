@@ -92,7 +92,9 @@ async def test_deleted_rows_raise_an_alarm_but_rollbacks_and_retention_do_not(re
         assert await process.stop() == 0
 
     # The count is a lower bound.
-    assert 0 < relay.position().polling.deleted_rows.rows <= 3
+    assert 0 < relay.position().losses.deleted_rows.rows <= 3
+    await relay.succeeds("adopt", "--accept-losses")
+    assert not relay.position().losses.listed
 
 
 async def test_rows_from_before_txid_may_reach_the_statistics_late(relay):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from typing import TYPE_CHECKING
 
 import pytest
@@ -220,6 +221,25 @@ async def test_adopting_another_cluster_starts_a_new_epoch(
     assert positions == sorted(positions)
     # Now the first cluster is the foreign one.
     assert "left cluster" in await shop.refuses()
+
+
+async def test_outage_alarm_outlasts_another_cluster_until_it_is_accepted(
+    shop, elsewhere
+):
+    await shop.source.slot_at_rest()
+    await shop.source.execute("SELECT pg_drop_replication_slot(%s)", shop.source.slot)
+    await shop.source.execute("TRUNCATE outbox")
+    await shop.succeeds("resnapshot", "--yes")
+    waiting = await elsewhere.source.insert_event()
+
+    await adopted(elsewhere)
+
+    _, out, _ = await elsewhere.cdc("status", "--json")
+    problems = json.loads(out)["problems"]
+    (remedy,) = [one["remedy"] for one in problems if "was no slot" in one["reason"]]
+    assert "accepted" in await elsewhere.follow(remedy)
+    assert not elsewhere.position().losses.listed
+    await carries(elsewhere, waiting)
 
 
 async def test_another_cluster_without_the_slot_is_not_adopted(

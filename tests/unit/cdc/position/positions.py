@@ -36,7 +36,7 @@ snapshots = st.builds(
     st.lists(numbers, max_size=3),
 )
 latest = st.none() | st.builds(Latest, texts, texts)
-GROUPS = ("identity", "coverage", "parking", "recovery", "polling")
+GROUPS = ("identity", "coverage", "parking", "recovery", "losses", "polling")
 
 
 def changed(base: Position, **changes: Any) -> Position:
@@ -88,7 +88,7 @@ positions = st.builds(
         max_size=3,
     ).map(tuple),
     samples=st.lists(
-        st.builds(TransactionSample, numbers, numbers, lsns, numbers, st.just(())),
+        st.tuples(numbers, numbers, lsns, numbers).map(lambda v: TransactionSample(*v)),
         max_size=3,
     ).map(tuple),
     fingerprint=st.dictionaries(texts, texts, max_size=3),

@@ -18,7 +18,8 @@ from cdc.position import (
     read_back_from_ms,
     sampled,
 )
-from cdc.position.horizon import MAX_SAMPLES, passed_below
+from cdc.position.horizon import MAX_SAMPLES, passed, passed_below
+from cdc.position.record import PollId, Savepoints
 from slots.lsn import Lsn
 from tests.unit.cdc.relay.parts import stored_position
 
@@ -53,8 +54,10 @@ class History:
         tops = [xids[0] for xids in self.open]
         xmin = min(tops, default=self.next_xid)
         self.lsn += 1  # unrelated WAL
+        subs = sorted(xid for xids in self.open for xid in xids[1:])
+        savepoints = Savepoints([*subs[2:], self.next_xid][0], tuple(subs[:2]))
         return TransactionSample(
-            xmin, self.next_xid, Lsn(self.lsn), self.clock_ms, tuple(tops)
+            xmin, self.next_xid, Lsn(self.lsn), self.clock_ms, tuple(tops), savepoints
         )
 
     def _xid(self) -> int:
@@ -103,8 +106,8 @@ def check(history: History, position: Position) -> None:
     waiting = [
         xid for lsn, xids in history.ended if lsn > position.end_lsn for xid in xids
     ]
-    bound = passed_below(parse(position.document()), [one[0] for one in history.open])
-    assert all(xid >= bound for xid in waiting)
+    known = passed(parse(position.document()), [one[0] for one in history.open])
+    assert not any(map(known.includes, waiting))
     waiting += [xid for xids in history.open for xid in xids]
     assert all(xid >= position.coverage.horizon for xid in waiting)
     since_ms = read_back_from_ms(position, position.coverage.horizon)
@@ -190,3 +193,22 @@ def test_open_transaction_does_not_keep_later_ones_from_counting_as_published():
     assert acknowledged(later, Lsn(12)).coverage.running is None
     assert passed_below(acknowledged(later, Lsn(12)), ()) == 99
     assert 50 < passed_below(acknowledged(crowded, Lsn(11)), range(50, 90)) < 90
+
+
+def test_commit_of_an_open_transaction_leaves_only_its_own_rows_pending():
+    sample = TransactionSample(50, 55, Lsn(10), 1, (50,), Savepoints(54, (52,)))
+    position = acknowledged(sampled(stored_position(0), sample), Lsn(10))
+
+    known = passed(parse(position.document()), ())
+
+    assert [xid for xid in range(49, 56) if known.includes(xid)] == [49, 51, 53]
+
+
+def test_txid_tells_whether_a_polled_row_is_from_an_open_transactions_savepoint():
+    sample = TransactionSample(50, 55, Lsn(10), 1, (50,))
+    position = acknowledged(sampled(stored_position(0), sample), Lsn(10))
+
+    known = passed(position.with_polling(poll=PollId(1, 1)), ())
+
+    rows = (50, 50), (52, 50), (52, 51), (53, 53), (55, 51)
+    assert [row for row in rows if known.includes(*row)] == [(52, 51), (53, 53)]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cdc.position.record import DeletedRows, LostTopic, Outage
+from cdc.position.record import DeletedRows, KnownLosses, LostTopic, Outage
 from cdc.relay.health import Activity, Evidence, Problem, assess, readiness
 from cdc.relay_states import OPERATOR, State
 from slots.lsn import ZERO
@@ -53,9 +53,12 @@ def test_blocked_delivery_has_the_same_reason_everywhere(facts):
 @pytest.mark.parametrize(
     ("kind", "evidence"),
     [
-        (Kind.OUTAGE, {"outage": Outage(None, ZERO, 1000, 2000)}),
-        (Kind.ROWS_DELETED, {"deleted_rows": DeletedRows(1, 1000, 2000)}),
-        (Kind.TOPIC_LOST, {"lost_topics": [LostTopic("a", 1), LostTopic("b", 1)]}),
+        (Kind.OUTAGE, {"losses": KnownLosses(outage=Outage(None, ZERO, 1, 2))}),
+        (Kind.ROWS_DELETED, {"losses": KnownLosses(deleted_rows=DeletedRows(1, 1, 2))}),
+        (
+            Kind.TOPIC_LOST,
+            {"losses": KnownLosses(lost_topics=(LostTopic("a", 1), LostTopic("b", 1)))},
+        ),
         (Kind.PARKED, {"parked": 1}),
     ],
 )

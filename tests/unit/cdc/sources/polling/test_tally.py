@@ -3,7 +3,7 @@
 import pytest
 
 from cdc.position.record import DeletedRows, Tally, WriteCounters
-from cdc.sources.polling.tally import ALARM_MS, CREDIT_PERIOD_MS, tallied, with_loss
+from cdc.sources.polling.tally import CREDIT_PERIOD_MS, tallied, with_loss
 
 START = Tally(WriteCounters("a", 100, 10, 50, 160), 1, 0, 0, 0)
 
@@ -43,10 +43,9 @@ def test_late_table_statistics_count_as_loss_only_after_a_grace_period(periods, 
     assert step(tally, inserted=5, deleted=5, committed=10)[1] == lost
 
 
-def test_counts_of_deleted_rows_accumulate_and_expire():
+def test_counts_of_deleted_rows_accumulate():
     loss = with_loss(with_loss(with_loss(None, 0, 1), 1, 2), 3, 5)
 
-    assert loss == with_loss(loss, 0, 4 + ALARM_MS) == DeletedRows(4, 2, 5)
+    assert loss == with_loss(loss, 0, 10**12) == DeletedRows(4, 2, 5)
     assert "4 outbox rows were deleted" in loss.text
     assert "cdc switch slot" in loss.remedy
-    assert with_loss(loss, 0, 5 + ALARM_MS) is None

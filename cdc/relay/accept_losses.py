@@ -1,0 +1,35 @@
+"""``cdc adopt --accept-losses``: clears the alarms for lost events, for any source."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from cdc.errors import OperatorNeeded
+from cdc.position.record import KnownLosses
+from cdc.sinks import StoredPosition
+
+if TYPE_CHECKING:
+    from cdc.position import Position
+    from cdc.relay.lease import LeaderLease
+    from cdc.sinks import PositionStore
+
+
+async def accept_losses(
+    lease: LeaderLease, positions: PositionStore, known: Position | None
+) -> list[str]:
+    """Store the position without its losses; return a line for each of them."""
+    if known is None or not known.losses.listed:
+        return ["no losses are recorded: nothing to accept"]
+    if known.recovery.unfinished is not None:
+        raise OperatorNeeded(
+            "a resnapshot is unfinished, so the losses are not fully known",
+            hint="finish it first: cdc resnapshot --yes",
+        )
+    accepted = replace(known, term=known.term + 1, losses=KnownLosses())
+    await lease.confirm()
+    # Keep the timestamp: if the slot is missing, it marks when that outage began.
+    await positions.write(
+        StoredPosition(accepted.name, accepted.term, accepted.document())
+    )
+    return [f"accepted: {loss.text}" for loss in known.losses.listed]

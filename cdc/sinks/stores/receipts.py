@@ -1,0 +1,96 @@
+"""Stores the position in Postgres together with a receipt from the sink.
+
+A *receipt* records what the broker has acknowledged. Comparing it with the broker's
+state later, even in another process, reveals lost events.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import suppress
+from typing import TYPE_CHECKING, ClassVar, Generic, TypeVar
+
+from pydantic import TypeAdapter, ValidationError
+
+from cdc.position import parse
+from cdc.position.losses import with_lost_topics
+from cdc.sinks.stores.position_table import TablePositions
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Sequence
+
+    from cdc.sinks import StoredPosition
+    from slots.postgres import Target
+
+_Receipt = TypeVar("_Receipt")
+
+
+class ReceiptPositions(TablePositions, Generic[_Receipt]):
+    """Adds a receipt and the sink's losses to the position, so one write stores all.
+
+    Attributes:
+        member: the receipt's name in the stored JSON object.
+        receipt: the receipt, a dataclass, that was last read or stored.
+        next_receipt: returns the receipt to store. While it is None, as in a command
+            that publishes nothing, the stored receipt is kept.
+        losses: when each topic was found to have lost events, in Unix milliseconds.
+
+    """
+
+    member: ClassVar[str]
+
+    def __init__(
+        self, source: Target, schemas: Sequence[str], relay: str, receipt: _Receipt
+    ) -> None:
+        super().__init__(source, fallbacks=schemas)
+        self._relay = relay
+        self._format = TypeAdapter(type(receipt))
+        self._last: StoredPosition | None = None
+        self._stored_losses: dict[str, int] = {}
+        self._turn = asyncio.Lock()
+        self.receipt = receipt
+        self.next_receipt: Callable[[], Awaitable[_Receipt]] | None = None
+        self.losses: dict[str, int] = {}
+
+    async def read(self, name: str) -> StoredPosition | None:
+        stored = await super().read(name)
+        if name == self._relay:
+            self._last = stored
+            members = json.loads(stored.document) if stored else None
+            # Another sink's position has no receipt.
+            if isinstance(members, dict):
+                with suppress(ValidationError):
+                    self.receipt = self._format.validate_python(
+                        members.get(self.member)
+                    )
+        return stored
+
+    async def write(self, kept: StoredPosition) -> None:
+        """Wait for the next receipt, and store the position with it."""
+        async with self._turn:
+            await (self._store if kept.name == self._relay else super().write)(kept)
+
+    async def store_losses(self) -> None:
+        """Store newly detected losses immediately.
+
+        A relay that is idle, or whose events wait, writes no position. `cdc status`
+        would not see the losses, and a crash would erase them.
+        """
+        async with self._turn:
+            if self._last is not None and self.losses != self._stored_losses:
+                await self._store(self._last)
+
+    async def _store(self, kept: StoredPosition) -> None:
+        receipt = await self.next_receipt() if self.next_receipt else self.receipt
+        document, losses = kept.document, dict(self.losses)
+        if losses:
+            # The new receipt no longer shows that events were lost, so record the loss
+            # in the same write.
+            with suppress(ValueError):  # the relay reports an unreadable position
+                document = with_lost_topics(parse(document), losses).document()
+        members = json.loads(document)
+        members[self.member] = self._format.dump_python(receipt)
+        self._last = None  # store_losses() must not undo a write of unknown outcome
+        await super().write(kept._replace(document=json.dumps(members).encode()))
+        self._last, self.receipt, self._stored_losses = kept, receipt, losses
