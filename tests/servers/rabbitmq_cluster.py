@@ -8,8 +8,8 @@ from cdc.local.rabbitmq import NEWEST_RABBITMQ
 
 
 class Node(LocalRabbitmq):
-    def __init__(self, first=None):
-        super().__init__(version=NEWEST_RABBITMQ)
+    def __init__(self, first=None, settings=None):
+        super().__init__(settings, version=NEWEST_RABBITMQ)
         self._first = first or self
         self.name = f"walferry{self.port}@localhost"
         cookie = self.folder / ".erlang.cookie"
@@ -26,10 +26,10 @@ class Node(LocalRabbitmq):
 
 
 @contextmanager
-def rabbitmq_cluster(size=3):
+def rabbitmq_cluster(size=3, settings=None):
     with ExitStack() as stack:
-        first = stack.enter_context(Node())
-        others = [stack.enter_context(Node(first)) for _ in range(size - 1)]
+        first = stack.enter_context(Node(None, settings))
+        others = [stack.enter_context(Node(first, settings)) for _ in range(size - 1)]
         for node in others:
             node.control("join_cluster", first.name)
         yield [first, *others]
