@@ -24,6 +24,9 @@ if TYPE_CHECKING:
 HEAD: Final = ("source", "relays", "connections", "idle % CPU", "% CPU under load")
 _COMMITS_PER_S: Final = 200
 _DEADLINE_S: Final = 60.0
+_SETTLED_S: Final = 5.0
+"""A relay opens some connections only when it first needs them, after it is ready."""
+
 _BACKENDS: Final = """
 SELECT pid FROM pg_stat_activity
  WHERE datname LIKE 'relay%' AND backend_type IN ('client backend', 'walsender')
@@ -53,7 +56,7 @@ def measure(source: str, count: int, seconds: float) -> list[str]:
             connection.execute(f"CREATE DATABASE {name}")
             folder = stack.enter_context(fresh_folder())
             _start(server.dsn(name), name, source, folder, stack)
-        pids = [pid for (pid,) in connection.execute(_BACKENDS)]
+        pids = _settled_backends(connection)
         shares = []
         for is_loaded in (False, True):
             before, began = _cpu_s(pids), time.monotonic()
@@ -84,6 +87,20 @@ def _start(dsn: str, name: str, source: str, folder: Path, stack: ExitStack) -> 
         if not relay.is_running or time.monotonic() - began > _DEADLINE_S:
             raise RuntimeError(f"the relay did not start: {relay.last_words()}")
         time.sleep(0.02)
+
+
+def _settled_backends(connection: psycopg.Connection) -> list[int]:
+    """Return the relays' backends, once none has come or gone for a while."""
+    began = changed_at = time.monotonic()
+    pids: list[int] = []
+    while (now := time.monotonic()) - changed_at < _SETTLED_S:
+        if now - began > _DEADLINE_S:
+            raise RuntimeError("the relays keep opening and closing connections")
+        found = sorted(pid for (pid,) in connection.execute(_BACKENDS))
+        if found != pids:
+            pids, changed_at = found, now
+        time.sleep(0.1)
+    return pids
 
 
 def _cpu_s(pids: list[int]) -> dict[int, float]:
