@@ -6,12 +6,16 @@ has no ``txid`` column to identify that transaction, all later rows are kept too
 
 from __future__ import annotations
 
+from collections import Counter
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from psycopg import sql
 
 from cdc.outbox import TableName
 from cdc.parking.entry import Outcome
+from cdc.retention.blocks import scan
+from cdc.table.catalog.partitions import read_partitions
 from cdc.table.catalog.row_transactions import ROW_XID, has_txid
 
 if TYPE_CHECKING:
@@ -26,10 +30,14 @@ _NAMES: Final = """
 SELECT n.nspname::text, c.relname::text FROM pg_catalog.pg_class c
   JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace WHERE c.oid = ANY (%s::oid[])
 """
+# A row that is updated during the scan may move to another block. Only the versions
+# that existed at the start are counted, so that no row is counted twice.
 _STILL_NULL: Final = sql.SQL("""
 SELECT xid, pg_catalog.count(*)
-  FROM (SELECT ({writer})::text::int8 AS xid FROM {table}
-         WHERE pg_catalog.concat({id}) = '') AS found
+  FROM (SELECT ({writer})::text::int8 AS xid FROM ONLY {table}
+         WHERE {blocks} AND pg_catalog.concat({id}) = ''
+           AND pg_catalog.pg_visible_in_snapshot({version}::text::xid8, {start})
+       ) AS found
  WHERE xid = ANY ({xids}::int8[]) GROUP BY xid
 """)
 # Rows that predate the column have 0, and `cdc adopt` gives restored rows 0 or 1.
@@ -49,14 +57,27 @@ async def changed_in(
     others = {str(TableName(*name)) for name in await connection.rows(_NAMES, [oids])}
     ours = [one for one in held if one.first.table not in others]
     writer = sql.SQL("CASE WHEN {} THEN txid::xid ELSE xmin END").format(_HAS_TXID)
-    query = _STILL_NULL.format(
-        writer=writer if has_txid(table) else sql.SQL("xmin"),
-        table=sql.Identifier(table.schema, table.name),
-        id=sql.Identifier(id_column),
-        xids=[one.first.xid for one in ours],
-    )
-    found: dict[int, int] = dict(await connection.rows(query)) if ours else {}
-    return [one for one in ours if found.get(one.first.xid, 0) < one.rows]
+    if not ours:
+        return []
+    ((start,),) = await connection.rows("SELECT pg_catalog.pg_current_snapshot()::text")
+
+    def query(partition: TableName, blocks: sql.Composed) -> sql.Composed:
+        return _STILL_NULL.format(
+            writer=writer if has_txid(table) else sql.SQL("xmin"),
+            table=sql.Identifier(partition.schema, partition.name),
+            blocks=blocks,
+            id=sql.Identifier(id_column),
+            version=ROW_XID,
+            start=start,
+            xids=[one.first.xid for one in ours],
+        )
+
+    found: Counter[int] = Counter()
+    for partition in await read_partitions(connection, table.oid or 0):
+        counting = partial(query, partition.table_name)
+        async for xid, rows in scan(connection, partition.oid, counting):
+            found[xid] += rows
+    return [one for one in ours if found[one.first.xid] < one.rows]
 
 
 def may_be_one_of(changed: Sequence[NullIds], table: Table) -> sql.Composable:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 from psycopg import errors as pg_errors
 from psycopg import sql
 
+from cdc.retention.blocks import scan
 from cdc.retention.rows import HAS_UNPUBLISHED
 from cdc.table.catalog.statements import statement
 from cdc.table.catalog.time_zones import ANY_ZONE
@@ -48,7 +49,16 @@ async def may_be_dropped(connection: Connection, rows: Rows) -> bool:
     zones = () if upper.endswith("+00") else rows.zones or ANY_ZONE
     query = sql.SQL("SELECT {}::timestamptz < {}").format(upper, rows.cutoff(zones))
     ((is_past,),) = await connection.rows(query)
-    return is_past and not await _has_unpublished(connection, rows)
+    if not is_past:
+        return False
+    async for (has_unpublished,) in scan(
+        connection,
+        rows.partition.oid,
+        lambda blocks: rows.query(HAS_UNPUBLISHED, blocks=blocks),
+    ):
+        if has_unpublished:
+            return False
+    return True
 
 
 async def drop_partition(connection: Connection, rows: Rows) -> str | None:
@@ -78,7 +88,7 @@ async def drop_partition(connection: Connection, rows: Rows) -> str | None:
 
 async def _drop(connection: Connection, rows: Rows) -> str | None:
     table = sql.Identifier(rows.partition.schema, rows.partition.name)
-    async with connection.within(None), connection.transaction():
+    async with connection.within(None), connection.transaction("dropping"):
         await connection.run(
             sql.SQL("SET LOCAL statement_timeout = {}").format(_FINAL_CHECK_TIMEOUT_MS)
         )
@@ -86,12 +96,8 @@ async def _drop(connection: Connection, rows: Rows) -> str | None:
             sql.SQL("LOCK TABLE {} IN ACCESS EXCLUSIVE MODE").format(table)
         )
         # The snapshot is taken after the lock: nothing can be added any more.
-        if await _has_unpublished(connection, rows):
+        whole = rows.query(HAS_UNPUBLISHED, blocks=sql.SQL("true"))
+        if await connection.row(whole) != (False,):
             return "it has a new row that may not be published"
         await connection.run(sql.SQL("DROP TABLE {}").format(table))
     return None
-
-
-async def _has_unpublished(connection: Connection, rows: Rows) -> bool:
-    ((has_unpublished,),) = await connection.rows(rows.query(HAS_UNPUBLISHED))
-    return bool(has_unpublished)

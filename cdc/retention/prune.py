@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import time
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from psycopg import errors as pg_errors
@@ -19,6 +20,7 @@ from psycopg import sql
 
 from cdc.errors import OperatorNeeded, RequirementMissing
 from cdc.position import gaps_of
+from cdc.retention.blocks import count_blocks, in_blocks, scan
 from cdc.retention.null_ids import changed_in, may_be_one_of, warning_for
 from cdc.retention.other_relays import OtherRelay, other_relays
 from cdc.retention.partitions import LOCK_LIMIT_S, drop_partition, may_be_dropped
@@ -38,7 +40,8 @@ from cdc.table.catalog.tables import TIME_TYPES, read_tables, require_privileges
 from cdc.table.catalog.time_zones import read_zones
 from cdc.table.catalog.xid_sql import SNAPSHOT_XMAX
 from slots.errors import QueryInterrupted, ServerUnavailable
-from slots.postgres import statement_limit
+from slots.postgres.connection import configured
+from slots.postgres.steps import SHORT_TRANSACTIONS, Steps, is_timeout
 from slots.text import counted
 
 if TYPE_CHECKING:
@@ -57,7 +60,7 @@ PAUSES: Final = 9
 That leaves most of the server's time to the application and the relay.
 """
 
-_ANSWER_LIMIT_S: Final = 300.0
+_LIMITS: Final = SHORT_TRANSACTIONS | {"lock_timeout": f"{LOCK_LIMIT_S * 1000:g}ms"}
 _BIG_TABLE_ROWS: Final = 100_000
 _MAX_PAUSE_S: Final = 1.0
 _BLOCKS: Final = 64
@@ -79,10 +82,6 @@ SELECT EXISTS (
         ON a.attrelid = i.indrelid AND a.attnum = i.indkey[0]
      WHERE i.indrelid = %s::oid AND a.attname = %s AND m.amname = 'btree'
        AND i.indisvalid AND i.indpred IS NULL)
-"""
-_BLOCK_COUNT: Final = """
-SELECT pg_catalog.pg_relation_size(%s::oid)
-       / pg_catalog.current_setting('block_size')::int8
 """
 
 
@@ -129,7 +128,7 @@ async def prune(
             references the rows, or the server is unavailable.
 
     """
-    async with statement_limit(connection, _ANSWER_LIMIT_S, lock_s=LOCK_LIMIT_S):
+    async with configured(connection, _LIMITS):
         return [
             await _TablePruner(connection, table, held).run(
                 retention, position, dry_run=dry_run
@@ -203,12 +202,8 @@ class _TablePruner:
             if await self._drop(rows, dry_run=dry_run):
                 continue
             if dry_run:
-                ((deleted, *kept),) = await self._connection.rows(rows.query(COUNT_ALL))
-                self._done.deleted += deleted
-                self._done.add_kept(*kept)
-            elif await self._has_index(rows):
-                await self._delete_by_index(rows)
-            else:
+                self._done.deleted += await self._count_by_blocks(rows)
+            elif not (await self._has_index(rows) and await self._try_by_index(rows)):
                 await self._delete_by_blocks(rows)
         if self._done.ageless:
             stay = counted(
@@ -315,6 +310,32 @@ class _TablePruner:
             )
         return bool(has_index)
 
+    async def _try_by_index(self, rows: Rows) -> bool:
+        """Prune through the index; return False if a statement timed out.
+
+        A batch passes over all older rows that must stay, however many there are. Only
+        a scan by blocks can divide those, since millions may have the same age.
+        """
+        try:
+            await self._delete_by_index(rows)
+        except QueryInterrupted as exc:
+            if not is_timeout(exc):
+                raise
+            return False
+        return True
+
+    async def _count_by_blocks(self, rows: Rows) -> int:
+        """Count the rows that stay; return how many others there are."""
+        deletable = 0
+        async for count, *kept in scan(
+            self._connection,
+            rows.partition.oid,
+            lambda blocks: rows.query(COUNT_ALL, blocks=blocks),
+        ):
+            deletable += count
+            self._done.add_kept(*kept)
+        return deletable
+
     async def _delete_by_index(self, rows: Rows) -> None:
         """Delete the oldest first.
 
@@ -335,17 +356,22 @@ class _TablePruner:
 
     async def _delete_by_blocks(self, rows: Rows) -> None:
         """Scan the table once, a few blocks at a time, up to its current end."""
-        oid = rows.partition.oid
-        ((blocks,),) = await self._connection.rows(_BLOCK_COUNT, [oid])
-        block = 0
-        while block < (blocks or 0):
-            first, end = f"({block},0)", f"({block + _BLOCKS},0)"
-            row = await self._batch(rows, DELETE_IN_BLOCKS, first=first, end=end)
+        blocks = await count_blocks(self._connection, rows.partition.oid)
+        steps, block = Steps(rows.limit), 0
+
+        async def delete(first: int, limit: int) -> Any:
+            condition = in_blocks(first, first + _BLOCKS)
+            return await self._batch(
+                rows, DELETE_IN_BLOCKS, blocks=condition, limit=limit
+            )
+
+        while block < blocks:
+            row, limit = await steps.run(self._connection, partial(delete, block))
             if row is None:
                 block += _BLOCKS
                 continue
             deleted, found, *kept = row
-            if found < rows.limit or deleted == 0:
+            if found < limit or deleted == 0:
                 block += _BLOCKS
                 self._done.add_kept(*kept)
 

@@ -47,11 +47,10 @@ WITH {held}, seen AS MATERIALIZED (
     SELECT {age} AS at, {is_shown} AS is_shown, {is_over} AS is_over,
            {is_published} AS is_published, {is_unproven} AS is_unproven,
            {is_held} AS is_held
-      FROM ONLY {table} WHERE ctid >= {first}::tid AND ctid < {end}::tid),
+      FROM ONLY {table} WHERE {blocks}),
 going AS MATERIALIZED (
     SELECT ctid AS place FROM ONLY {table}
-     WHERE ctid >= {first}::tid AND ctid < {end}::tid
-       AND {is_over} AND {is_published}
+     WHERE {blocks} AND {is_over} AND {is_published}
      LIMIT {limit} {locking}),
 gone AS (
     DELETE FROM ONLY {table}
@@ -94,14 +93,15 @@ SELECT pg_catalog.count(*) FILTER (WHERE {is_over} AND {is_published}),
        pg_catalog.count(*) FILTER (WHERE {age} IS NULL),
        (pg_catalog.min({age}) FILTER (
            WHERE {is_shown} AND NOT ({is_over} AND {is_published})))::timestamptz
-  FROM ONLY {table}
+  FROM ONLY {table} WHERE {blocks}
 """)
 """Returns how many rows would be deleted, and what would be kept."""
 
-HAS_UNPUBLISHED: Final = sql.SQL(
-    "WITH {held}"
-    " SELECT NOT {is_ours} OR EXISTS (SELECT FROM {table} WHERE NOT {is_published})"
-)
+HAS_UNPUBLISHED: Final = sql.SQL("""
+WITH {held}
+SELECT NOT {is_ours}
+       OR EXISTS (SELECT FROM {table} WHERE {blocks} AND NOT {is_published})
+""")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -167,9 +167,8 @@ class Rows:
             is_held=is_held,
             held=self._held_ids,
             is_ours=is_ours,
-            limit=self.limit,
             locking=sql.SQL("FOR UPDATE SKIP LOCKED" if skips_locked else ""),
-            **bounds,
+            **{"limit": self.limit} | bounds,
         )
 
     def cutoff(self, zones: tuple[str, ...]) -> sql.Composable:

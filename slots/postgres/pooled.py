@@ -3,13 +3,16 @@
 PgBouncer in transaction mode rejects or ignores start-up options, and hands a server
 session to other clients between two transactions. So our settings are applied with
 ``SET LOCAL``, and a single statement gets a transaction of its own to carry them.
+
+``BEGIN`` and the settings travel in one message. Otherwise a client that froze between
+them would leave a transaction open that has no timeout.
 """
 
 from __future__ import annotations
 
 import asyncio
 import re
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, Self
 
 import psycopg
@@ -18,9 +21,11 @@ from psycopg.pq import TransactionStatus
 
 from slots.errors import ServerUnavailable
 from slots.postgres.connection import Connection
+from slots.postgres.steps import IDLE_LIMIT
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Mapping
+    from contextlib import AbstractAsyncContextManager
 
     from psycopg.rows import TupleRow
 
@@ -30,6 +35,10 @@ _NOT_TRANSACTIONAL: Final = re.compile(
     rb"|ALTER TABLE .* CONCURRENTLY\s*$)",
     re.IGNORECASE | re.DOTALL,
 )
+_READ_COMMITTED: Final = b"BEGIN ISOLATION LEVEL READ COMMITTED;"
+_SETTINGS_RESULTS: Final = 2
+"""How many results precede those of the query in ``with_settings``."""
+
 _POOLER_REMEDY: Final = (
     "with a pooler, check that it is not paused and has a free server connection"
     f" (PgBouncer: SHOW DATABASES, SHOW POOLS); otherwise {ServerUnavailable.hint}"
@@ -51,12 +60,7 @@ class PooledConnection(Connection):
         before = {name: self._settings.get(name, "") for name in settings}
         self._settings |= settings
         # Not set_config(): SET TRANSACTION SNAPSHOT must come before any query.
-        self._set_local = b"".join(
-            sql.SQL("SET LOCAL {} = {};")
-            .format(sql.Identifier(name), value)
-            .as_bytes(self)
-            for name, value in self._settings.items()
-        )
+        self._set_local = _set_local(self._settings, self)
         # One statement is cheaper, which matters for a query that runs all the time.
         self._set_config = b"SELECT %b;" % b",".join(
             sql.SQL("pg_catalog.set_config({}, {}, true)")
@@ -65,7 +69,8 @@ class PooledConnection(Connection):
             for name, value in self._settings.items()
         )
         async with self.turn, self.within(None):
-            await self.apply_settings()
+            if self.pgconn.transaction_status == TransactionStatus.INTRANS:
+                await self._send(self._set_local)
         return before
 
     @asynccontextmanager
@@ -79,10 +84,9 @@ class PooledConnection(Connection):
                 exc.hint = _POOLER_REMEDY
             raise
 
-    async def apply_settings(self) -> None:
-        """Apply the settings to the open transaction, if there is one."""
-        if self.pgconn.transaction_status == TransactionStatus.INTRANS:
-            await self._send(self._set_local)
+    def beginning(self, begin: bytes) -> bytes:
+        """Return a ``BEGIN`` statement, followed by the settings."""
+        return begin + b"\n;" + self._set_local
 
     def with_settings(self, query: bytes) -> bytes:
         """Return a simple query that runs as one transaction with the settings."""
@@ -97,19 +101,32 @@ class PooledConnection(Connection):
             return await cursor.fetchall()
 
     @asynccontextmanager
-    async def transaction(
-        self, *args: Any, **kwargs: Any
-    ) -> AsyncIterator[psycopg.AsyncTransaction]:
-        """Open a transaction block with the settings applied."""
-        async with super().transaction(*args, **kwargs) as block:
-            await self.apply_settings()
-            yield block
+    async def transaction(  # type: ignore[override]
+        self, savepoint_name: str | None = None
+    ) -> AsyncIterator[None]:
+        """Open a transaction block with the settings applied.
+
+        An error undoes the settings, including the timeout for an idle transaction,
+        unless it happens after a savepoint. Name one if errors are to be expected.
+        """
+        async with AsyncExitStack() as stack:
+            is_outermost = self.pgconn.transaction_status == TransactionStatus.IDLE
+            if is_outermost:
+                await stack.enter_async_context(self._block(self._set_local))
+            if savepoint_name or not is_outermost:
+                await stack.enter_async_context(super().transaction(savepoint_name))
+            yield
+
+    def single_statement(self) -> AbstractAsyncContextManager[None]:
+        """Emulate autocommit for the statement that runs in the block."""
+        # The savepoint keeps the idle timeout in force if the statement fails.
+        idle_limit = _set_local(IDLE_LIMIT, self)
+        return self._block(self._set_local + idle_limit + b"SAVEPOINT settings")
 
     @asynccontextmanager
-    async def single_statement(self) -> AsyncIterator[None]:
-        """Emulate autocommit for the statement that runs in the block."""
-        await self._send(b"BEGIN ISOLATION LEVEL READ COMMITTED;" + self._set_local)
+    async def _block(self, preamble: bytes) -> AsyncIterator[None]:
         try:
+            await self._send(_READ_COMMITTED + preamble)
             yield
         except BaseException:
             with suppress(psycopg.Error):
@@ -134,12 +151,25 @@ class _Cursor(psycopg.AsyncCursor[Any]):
             if not is_idle or _NOT_TRANSACTIONAL.match(text):
                 await super().execute(text, params, **options)
             elif _BEGIN.match(text):
-                await super().execute(text, params, **options)
-                await connection.apply_settings()
+                await super().execute(connection.beginning(text), params, **options)
+            elif params is None and not (self.format or options.get("binary")):
+                # As one message, the transaction never waits for the client.
+                await super().execute(connection.with_settings(text), **options)
+                for _ in range(_SETTINGS_RESULTS):
+                    self.nextset()
             else:
                 async with connection.single_statement():
                     await super().execute(text, params, **options)
         return self
+
+
+def _set_local(settings: Mapping[str, str], connection: Connection) -> bytes:
+    return b"".join(
+        sql.SQL("SET LOCAL {} = {};")
+        .format(sql.Identifier(name), value)
+        .as_bytes(connection)
+        for name, value in settings.items()
+    )
 
 
 def _as_bytes(query: str | bytes | sql.Composable, connection: Connection) -> bytes:

@@ -17,6 +17,7 @@ from cdc.check_result import failure, ok
 from cdc.errors import RequirementMissing
 from slots.errors import PermissionDenied, ServerUnavailable, SlotError
 from slots.postgres import address, connect
+from slots.postgres.steps import IDLE_LIMIT
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _LIMIT_S: Final = 10.0
-_SETTINGS: Final = {
+_SETTINGS: Final = IDLE_LIMIT | {
     "statement_timeout": "8s",
     "lock_timeout": "3s",
     "synchronous_commit": "on",
@@ -299,7 +300,7 @@ class SourceTable:
         """Like :meth:`_change`, for a write that takes several statements."""
 
         async def guarded(connection: Connection) -> bool:
-            async with connection.transaction():
+            async with connection.transaction("writing"):
                 ((started_us,),) = await connection.rows(f"SELECT {_STARTED}".encode())
                 if started_us != self._started_us:
                     return False

@@ -21,6 +21,7 @@ from cdc.errors import StreamLost
 from cdc.relay.lock import key_of
 from cdc.relay.slot_ownership import HeldSlot
 from slots.errors import ServerUnavailable, SlotError
+from slots.postgres.steps import SHORT_S, SHORT_TRANSACTIONS
 
 if TYPE_CHECKING:
     from slots.postgres.pooled import PooledConnection
@@ -46,7 +47,10 @@ _ONLY_SHARE: Final = b"ROLLBACK TO exclusive"
 
 
 class TransactionLock:
-    """An advisory lock that Postgres releases if its holder is idle for ``lease_s``."""
+    """An advisory lock that Postgres releases if its holder is idle for ``lease_s``.
+
+    The lease is an open transaction, so it is never longer than ``SHORT_S``.
+    """
 
     _held: HeldSlot
 
@@ -56,7 +60,7 @@ class TransactionLock:
         self._holder, self._spare = one, other
         self._key = key_of(name)
         self._share = _SHARE % self._key
-        self._lease_s = lease_s
+        self._lease_s = min(lease_s, SHORT_S)
         self._wait_s = _ANSWER_LIMIT_S
         self._mutex = asyncio.Lock()
         self._loss = ""
@@ -65,9 +69,9 @@ class TransactionLock:
     async def take(self, wait_s: float) -> bool:
         """Try for up to ``wait_s``; tell whether the lock was acquired."""
         deadline = time.monotonic() + wait_s
-        limit = f"{round(self._lease_s * 1000)}ms"
+        lease = {"idle_in_transaction_session_timeout": f"{self._lease_s * 1000:.0f}ms"}
         for connection in (self._holder, self._spare):
-            await connection.configure({"idle_in_transaction_session_timeout": limit})
+            await connection.configure(SHORT_TRANSACTIONS | lease)
         while not await self._try():
             await self._holder.run("ROLLBACK")
             # Alternate the connections, so that the server closes neither as idle.
@@ -120,7 +124,7 @@ class TransactionLock:
         except StreamLost as exc:
             raise StreamLost(
                 "this relay has lost its lock: the connection was closed, or silent"
-                f" for {self._lease_s:g} s (CDC_POLLING__LEASE_S)"
+                f" for {self._lease_s:g} s"
             ) from exc
 
     async def _try(self) -> bool:

@@ -8,7 +8,7 @@ Postgres manual; an event number takes the place of each LSN.
 from __future__ import annotations
 
 import struct
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cdc.errors import PollMismatch
 from slots.text import counted
@@ -22,12 +22,12 @@ if TYPE_CHECKING:
 ROW_HEAD: Final = struct.Struct("!6xqqq4xI")
 """What precedes the Insert message in a row of binary COPY.
 
-It holds the number of events in the poll, the number up to the end of the row's
-transaction, the number in that transaction, and the transaction's id.
+It holds the number of events that the query selects, the number up to the end of the
+row's transaction, the number in that transaction, and the transaction's id.
 """
 
 _LEAD: Final = struct.Struct("!30xI")
-"""The field of ``ROW_HEAD`` with the largest ``xmin - txid`` of the whole poll."""
+"""The field of ``ROW_HEAD`` with the largest ``xmin - txid`` of the whole query."""
 
 _BEGIN: Final = struct.Struct("!cQqI")
 _COMMIT: Final = struct.Struct("!cxQQq")
@@ -62,6 +62,22 @@ def rows_changed(poll: Poll, found: int) -> PollMismatch:
     )
 
 
+class Span(NamedTuple):
+    """The consecutive events of a poll that one query selects.
+
+    Attributes:
+        start: how many events of the poll precede them.
+        before: if they are a slice of a transaction, how many of its events precede.
+        after: how many events of that transaction follow.
+
+    """
+
+    start: int
+    events: int
+    before: int = 0
+    after: int = 0
+
+
 class Framer:
     """Wraps the rows of one poll in Begin and Commit messages.
 
@@ -76,22 +92,24 @@ class Framer:
         self.done = max(0, start - poll.first)
         self.savepoint_lead = 0
         self._index: int | None = None
+        self._span = Span(0, poll.events)
 
-    def restart(self) -> None:
+    def restart(self, span: Span) -> None:
         """Expect a new query, which begins with the first unfinished transaction."""
-        self._index = None
+        self._index, self._span = None, span
 
     def frames(self, rows: Iterable[memoryview]) -> list[bytes]:
         """Return the next rows' messages; raise PollMismatch on a wrong count."""
         poll, index, frames = self._poll, self._index, []
         first, at_us = poll.first, poll.at_us - _POSTGRES_EPOCH_US
+        start, expected, before, after = self._span
         for row in rows:
-            total, end, events, xid = ROW_HEAD.unpack_from(row)
-            begin = end - events
+            total, upto, events, xid = ROW_HEAD.unpack_from(row)
+            begin, end = start + upto - events - before, start + upto + after
             if index is None:
-                if total != poll.events:
-                    raise rows_changed(poll, total)
-                index = begin
+                if total != expected:
+                    raise rows_changed(poll, poll.events - expected + total)
+                index = begin + before
                 (self.savepoint_lead,) = _LEAD.unpack_from(row)
             index += 1
             if index <= self.done:

@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from psycopg import sql
 
-from slots.postgres import SCAN_LIMIT_S, Connection, statement_limit
+from cdc.sources.polling.survey import STEP_ROWS, survey
+from slots.errors import SlotError
+from slots.postgres.steps import is_timeout
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -15,6 +17,7 @@ if TYPE_CHECKING:
     from cdc.outbox import TableName
     from cdc.sources.polling.poll import Poll, Visibility
     from cdc.table.catalog.tables import Table
+    from slots.postgres import Connection
 
 CURRENT_SNAPSHOT: Final = sql.SQL("(SELECT pg_current_snapshot())")
 
@@ -23,6 +26,9 @@ PLANNER: Final = {"enable_seqscan": "off"}
 
 The column only grows, and is 0 in rows that predate it.
 """
+
+ONE_QUERY_ROWS: Final = 5 * STEP_ROWS
+"""A larger poll is counted and read in steps."""
 
 GROUP: Final = 32
 """How many tables are planned together."""
@@ -176,23 +182,38 @@ def union_all(queries: Sequence[sql.Composable]) -> sql.Composable:
     )
 
 
-def rows_between(
-    tables: Iterable[PolledTable], prev: Visibility, now: sql.Composable
-) -> sql.Composable:
-    """Return a query for the rows that committed between two snapshots.
+def rows_where(conditions: Iterable[tuple[PolledTable, str]]) -> sql.Composable:
+    """Return a query for each table's rows that meet its SQL condition.
 
     It selects ``txid``, ``seq``, ``xmin`` and ``relid``.
     """
-    condition = committed_between(prev, now).as_string()
     return union_all(
         [
             sql.SQL(
                 f"SELECT txid, seq, xmin, {table.oid}::int8 AS relid"  # noqa: S608
                 f" FROM {table.source.as_string()} WHERE {condition}"
             )
-            for table in tables
+            for table, condition in conditions
         ]
     )
+
+
+def rows_between(
+    tables: Iterable[PolledTable], prev: Visibility, now: sql.Composable
+) -> sql.Composable:
+    """Return the query of :func:`rows_where` for the rows between two snapshots."""
+    condition = committed_between(prev, now).as_string()
+    return rows_where((table, condition) for table in tables)
+
+
+def capped_count(rows: sql.Composable) -> sql.Composed:
+    """Return a query for the number of rows and their highest seq.
+
+    It stops counting once there are more than ``ONE_QUERY_ROWS``.
+    """
+    return sql.SQL(
+        "SELECT count(*), coalesce(max(seq), 0) FROM ({} LIMIT {}) AS polled"
+    ).format(rows, ONE_QUERY_ROWS + 1)
 
 
 async def count_between(
@@ -204,11 +225,29 @@ async def count_between(
     """Return how many rows committed between two snapshots, and their highest seq."""
     if not tables:
         return 0, 0
-    query = sql.SQL("SELECT count(*), coalesce(max(seq), 0) FROM ({}) AS polled")
-    async with statement_limit(connection, SCAN_LIMIT_S):
-        ((count, max_seq),) = await connection.rows(
-            query.format(rows_between(tables, prev, snapshot(now)))
-        )
+    query = capped_count(rows_between(tables, prev, snapshot(now)))
+    try:
+        ((count, max_seq),) = await connection.rows(query)
+    except SlotError as exc:
+        if not is_timeout(exc):
+            raise
+    else:
+        if count <= ONE_QUERY_ROWS:
+            return count, max_seq
+    return await count_in_steps(connection, tables, prev, now)
+
+
+async def count_in_steps(
+    connection: Connection,
+    tables: Sequence[PolledTable],
+    prev: Visibility,
+    now: Visibility,
+) -> tuple[int, int]:
+    """Like :func:`count_between`, for rows that are too many for one query."""
+    count = max_seq = 0
+    async for parts in survey(connection, tables, prev, now):
+        count += sum(part.events for part in parts)
+        max_seq = max([max_seq, *(part.max_seq for part in parts)])
     return count, max_seq
 
 

@@ -15,15 +15,20 @@ from cdc.errors import StreamLost, TableAltered
 from cdc.outbox import TableName
 from cdc.sources.polling.outbox import (
     CURRENT_SNAPSHOT,
+    ONE_QUERY_ROWS,
     Outbox,
+    capped_count,
+    count_in_steps,
     identifier,
     oids_by_name,
     rows_between,
     snapshot,
 )
 from cdc.sources.polling.poll import Poll, Visibility
+from slots.errors import SlotError
 from slots.postgres import SCAN_LIMIT_S, Connection
 from slots.postgres.connection import client_limit
+from slots.postgres.steps import is_timeout
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Sequence
@@ -66,21 +71,25 @@ _FIELDS: Final = """first, events, prev::text, now::text, tables, max_seq, timel
 
 # The primary key stops two relays from appending after the same poll. A relay that was
 # paused until the other's poll was deleted finds that its own last poll is gone too.
+# A snapshot that was taken earlier must be this server's; a pooler can hide a failover.
 _APPEND: Final = """
-SET LOCAL statement_timeout = {limit_ms};
 WITH found AS (
-    SELECT count(*) AS events, greatest(max(seq), {max_seq}) AS max_seq,
+    SELECT events, greatest(highest, {max_seq}) AS max_seq,
            {is_unchanged} AS is_unchanged,
-           EXISTS (SELECT FROM {table}
-                    WHERE name = {name} AND first = {last}) AS is_ours
-      FROM ({rows}) AS polled),
+           EXISTS (SELECT FROM {table} WHERE name = {name} AND first = {last})
+           AND pg_postmaster_start_time() = {started} AS is_ours
+      FROM ({count}) AS counted (events, highest)),
 added AS (
     INSERT INTO {table}
-    SELECT {name}, {first}, events, {prev}, pg_current_snapshot(), {tables}, max_seq,
-           {timeline}
+    SELECT {name}, {first}, events, {prev}, {now}, {tables}, max_seq, {timeline}, {at}
       FROM found WHERE is_ours AND is_unchanged AND (events > 0 OR {even_empty})
+       AND events <= {most}
         ON CONFLICT DO NOTHING RETURNING {fields})
 SELECT is_unchanged, found.events, added.* FROM found LEFT JOIN added ON true
+"""
+_NOW: Final = """
+SELECT pg_current_snapshot()::text, statement_timestamp()::text,
+       pg_postmaster_start_time()::text
 """
 _CONFIRM: Final = """
 WITH deleted AS (
@@ -187,21 +196,42 @@ class PollTable:
 
         Raises TableAltered, or StreamLost if ``last`` is no longer the newest.
         """
-        query = self._query(
-            _APPEND,
-            limit_ms=round(SCAN_LIMIT_S * 1000),
-            rows=rows_between(outbox.tables, last.now, CURRENT_SNAPSHOT),
-            is_unchanged=outbox.is_unchanged,
-            last=last.first,
-            first=last.next_number(timeline),
-            prev=snapshot(last.now),
-            tables=json.dumps(oids_by_name(outbox.tables)),
-            max_seq=last.max_seq,
-            timeline=timeline,
-            even_empty=even_empty,
-        )
-        with client_limit(self.connection, SCAN_LIMIT_S):
-            ((is_unchanged, events, *added),) = await self.connection.script(query)
+
+        async def record(**counted: Any) -> Sequence[Any]:
+            query = self._query(
+                _APPEND,
+                is_unchanged=outbox.is_unchanged,
+                last=last.first,
+                first=last.next_number(timeline),
+                prev=snapshot(last.now),
+                tables=json.dumps(oids_by_name(outbox.tables)),
+                max_seq=last.max_seq,
+                timeline=timeline,
+                even_empty=even_empty,
+                **counted,
+            )
+            # The commit may wait for a synchronous standby.
+            with client_limit(self.connection, SCAN_LIMIT_S):
+                (row,) = await self.connection.script(query)
+            return row
+
+        try:
+            is_unchanged, events, *added = await record(
+                count=capped_count(
+                    rows_between(outbox.tables, last.now, CURRENT_SNAPSHOT)
+                ),
+                now=sql.SQL("pg_current_snapshot()"),
+                at=sql.SQL("statement_timestamp()"),
+                started=sql.SQL("pg_postmaster_start_time()"),
+                most=ONE_QUERY_ROWS,
+            )
+        except SlotError as exc:
+            if not is_timeout(exc):
+                raise
+            is_unchanged, events, added = True, ONE_QUERY_ROWS + 1, []
+        if events > ONE_QUERY_ROWS:
+            counted = await self._count_backlog(last, outbox)
+            is_unchanged, events, *added = await record(**counted)
         if not is_unchanged:
             raise TableAltered("an outbox table was altered; reading its columns again")
         if added[0] is not None:
@@ -209,6 +239,21 @@ class PollTable:
         if events or even_empty:
             raise StreamLost(f"another process has changed table {self.table}")
         return None
+
+    async def _count_backlog(self, last: Poll, outbox: Outbox) -> dict[str, Any]:
+        """Count in steps what has committed; return the values for ``_APPEND``."""
+        ((text, at, started),) = await self.connection.rows(_NOW)
+        now = Visibility.parse(text)
+        events, max_seq = await count_in_steps(
+            self.connection, outbox.tables, last.now, now
+        )
+        return {
+            "count": sql.SQL("SELECT {}::int8, {}::int8").format(events, max_seq),
+            "now": snapshot(now),
+            "at": sql.SQL("{}::timestamptz").format(at),
+            "started": started,
+            "most": events,
+        }
 
     async def insert(self, poll: Poll) -> Poll:
         """Record a poll whose snapshots are already known; return it as stored."""

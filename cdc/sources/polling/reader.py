@@ -1,4 +1,4 @@
-"""Reads the rows of a poll in order, with one COPY and in bounded memory."""
+"""Reads the rows of a page in order, with one COPY and in bounded memory."""
 
 from __future__ import annotations
 
@@ -8,29 +8,26 @@ from psycopg import generators, pq, sql
 from psycopg.errors import error_from_result
 
 from cdc.sources.polling.messages import insert_prefix
-from cdc.sources.polling.outbox import (
-    GROUP,
-    PLANNER,
-    PolledTable,
-    rows_between,
-    snapshot,
-    union_all,
-)
+from cdc.sources.polling.outbox import GROUP, PLANNER, PolledTable, union_all
 from slots.postgres import SCAN_LIMIT_S, Target, translated
 from slots.postgres.connecting import connect_pooled
+from slots.postgres.steps import LONG_STATEMENTS, SHORT_S, SHORT_TRANSACTIONS
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Sequence
 
     from psycopg.pq.abc import PGresult
 
-    from cdc.sources.polling.poll import Poll
+    from cdc.sources.polling.pages import Page
     from slots.postgres.pooled import PooledConnection
 
 PIECE_BYTES: Final = 256 << 10
 
 _FEW_TABLES: Final = 8
 """With more tables, first ask which have new rows, to save planning time."""
+
+_STALLED: Final = {"tcp_user_timeout": f"{SHORT_S:g}s"}
+"""Ends a COPY whose rows nobody reads; no other timeout interrupts a blocked write."""
 
 _FILE_HEADER_BYTES: Final = 19
 _TRAILER_BYTES: Final = 2
@@ -43,10 +40,10 @@ _READ: Final = """
 SELECT FROM ({tables}) AS locked LIMIT 0;
 COPY (
 SELECT t.head || o.message
-  FROM (SELECT txid, last, relids,
+  FROM (SELECT txid, first, last, relids,
                int8send(total::int8) || int8send(upto::int8) || int8send(events)
                || int4send(lead) || xidsend(txid::xid) AS head
-          FROM (SELECT txid, max(seq) AS last, count(*) AS events,
+          FROM (SELECT txid, min(seq) AS first, max(seq) AS last, count(*) AS events,
                        {relids} AS relids,
                        sum(count(*)) OVER (ORDER BY max(seq), txid) AS upto,
                        sum(count(*)) OVER () AS total,
@@ -64,8 +61,9 @@ _MESSAGES: Final = """
 SELECT seq, {message} AS message
   FROM (SELECT r.seq, {values} FROM {table} AS r
          WHERE r.txid = t.txid AND (t.relids IS NULL OR {oid} = ANY (t.relids))
-        OFFSET 0) AS v
+           AND {in_page} OFFSET 0) AS v
 """
+_IN_SLICE: Final = "r.seq BETWEEN t.first AND t.last"
 # With several tables, a transaction's rows are only looked up in those that it wrote.
 _RELIDS: Final = sql.SQL("array_agg(DISTINCT relid)")
 _ONLY_TABLE: Final = sql.SQL("NULL::int8[]")
@@ -84,29 +82,32 @@ class PollReader:
     def __init__(self, target: Target) -> None:
         self._target = target
         self._connection: PooledConnection | None = None
-        self._messages: dict[int, sql.SQL] = {}
+        self._messages: dict[tuple[int, str], sql.SQL] = {}
 
     async def rows(
-        self, poll: Poll, tables: Sequence[PolledTable], done: int
+        self, page: Page, done: int, *, is_slow: bool = False
     ) -> AsyncGenerator[list[memoryview], None]:
-        """Yield a poll's rows in chunks, resuming after its first ``done`` events.
+        """Yield a page's rows in chunks, resuming after ``done`` events of its poll.
 
         Only whole transactions are skipped, and never the last one, so the caller must
         drop the remaining duplicates. The server holds a snapshot and table locks until
-        the generator is exhausted or closed.
+        the generator is exhausted or closed. ``is_slow`` lifts the statement timeout.
         """
-        connection = await self._connected()
+        connection, tables, span = await self._connected(), page.tables, page.span
+        if is_slow:
+            await connection.configure(LONG_STATEMENTS)
         if len(tables) > _FEW_TABLES:
-            rows = rows_between(tables, poll.prev, snapshot(poll.now))
-            found = await connection.script(_WRITTEN.format(rows).as_bytes(connection))
-            written = {oid for (oid,) in found}
+            query = _WRITTEN.format(page.rows(tables))
+            written = {oid for (oid,) in await connection.rows(query)}
             tables = [table for table in tables if table.oid in written] or tables[:1]
         query = sql.SQL(_READ).format(
             relids=_RELIDS if len(tables) > 1 else _ONLY_TABLE,
             tables=union_all([_LOCK.format(table.source) for table in tables]),
-            rows=rows_between(tables, poll.prev, snapshot(poll.now)),
-            done=done,
-            messages=self._all_messages(tables),
+            rows=page.rows(tables),
+            done=done - span.start,
+            messages=self._all_messages(
+                tables, _IN_SLICE if span.before or span.after else "true"
+            ),
         )
         pgconn = connection.pgconn
         try:
@@ -119,7 +120,7 @@ class PollReader:
                     header = 0
                     yield piece
         finally:
-            if pgconn.transaction_status != pq.TransactionStatus.IDLE:
+            if is_slow or pgconn.transaction_status != pq.TransactionStatus.IDLE:
                 await self.close()
 
     async def close(self) -> None:
@@ -132,27 +133,31 @@ class PollReader:
         if self._connection is None:
             self._connection = await connect_pooled(self._target)
             self._connection.limit_s = SCAN_LIMIT_S
-            limit = {"statement_timeout": f"{SCAN_LIMIT_S:g}s"}
-            await self._connection.configure(PLANNER | limit)
+            await self._connection.configure(PLANNER | SHORT_TRANSACTIONS | _STALLED)
         return self._connection
 
-    def _all_messages(self, tables: Sequence[PolledTable]) -> sql.Composable:
+    def _all_messages(
+        self, tables: Sequence[PolledTable], in_page: str
+    ) -> sql.Composable:
         if len(tables) <= GROUP:
-            return union_all([self._messages_of(table) for table in tables])
+            return union_all([self._messages_of(table, in_page) for table in tables])
         groups = [tables[at : at + GROUP] for at in range(0, len(tables), GROUP)]
         return sql.SQL(" UNION ALL ").join(
-            _GROUPED.format(self._all_messages(group), [table.oid for table in group])
+            _GROUPED.format(
+                self._all_messages(group, in_page), [table.oid for table in group]
+            )
             for group in groups
         )
 
-    def _messages_of(self, table: PolledTable) -> sql.SQL:
-        if table.oid not in self._messages:
-            text = _insert_messages(table).as_string(self._connection)
-            self._messages[table.oid] = sql.SQL(text)
-        return self._messages[table.oid]
+    def _messages_of(self, table: PolledTable, in_page: str) -> sql.SQL:
+        key = table.oid, in_page
+        if key not in self._messages:
+            text = _insert_messages(table, in_page).as_string(self._connection)
+            self._messages[key] = sql.SQL(text)
+        return self._messages[key]
 
 
-def _insert_messages(table: PolledTable) -> sql.Composed:
+def _insert_messages(table: PolledTable, in_page: str) -> sql.Composed:
     """Return the query that encodes one transaction's rows as Insert messages."""
     names = [
         (sql.Identifier(name), sql.Identifier(f"c{index}"))
@@ -165,6 +170,7 @@ def _insert_messages(table: PolledTable) -> sql.Composed:
         values=sql.SQL(", ").join(sql.SQL(_VALUE).format(*pair) for pair in names),
         table=table.source,
         oid=table.oid,
+        in_page=sql.SQL(in_page),
     )
 
 

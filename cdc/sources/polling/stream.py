@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from contextlib import aclosing, suppress
+from contextlib import aclosing, closing, suppress
 from typing import TYPE_CHECKING, Final
 
 from psycopg import errors as pg_errors
@@ -17,10 +17,13 @@ from psycopg import sql
 from cdc.errors import CdcError, StreamLost
 from cdc.sources.polling.messages import Framer, relation_message, rows_changed
 from cdc.sources.polling.outbox import CURRENT_SNAPSHOT, rows_between
+from cdc.sources.polling.pages import Page, Pages
 from cdc.sources.polling.reader import PollReader
 from cdc.sources.polling.spool import spooled
 from cdc.wal.frames import Frame, Keepalive
 from slots.errors import SlotError
+from slots.postgres.connection import configured
+from slots.postgres.steps import SHORT_TRANSACTIONS, is_timeout
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
@@ -132,11 +135,14 @@ class PollStream:
         An error ends the stream, and is raised by :meth:`read`.
         """
         try:
-            async with aclosing(self._state.polls.after(self.confirmed)) as recorded:
-                async for poll in recorded:
-                    await self._emit(poll)
-            if self._interval_s is not None:
-                await self._keep_polling(self._interval_s)
+            async with configured(self._state.connection, SHORT_TRANSACTIONS):
+                async with aclosing(
+                    self._state.polls.after(self.confirmed)
+                ) as recorded:
+                    async for poll in recorded:
+                        await self._emit(poll)
+                if self._interval_s is not None:
+                    await self._keep_polling(self._interval_s)
         except (CdcError, SlotError) as exc:
             # If the cause persists, the checks on reconnecting report it with a remedy.
             self.failure = (
@@ -202,7 +208,7 @@ class PollStream:
         """Record a poll if there are new rows; while idle, check read-only first."""
         state, last, settles = self._state, self.newest, self._must_store
         if self._probe and not settles:
-            ((has_rows, have_ended),) = await state.connection.script(self._probe)
+            has_rows, have_ended = await self._probed()
             # Events that overlapped with other transactions are not below their poll's
             # xmin. One empty poll fixes that, so that retention and audits count them
             # as published.
@@ -219,32 +225,65 @@ class PollStream:
             self._probe = probe.as_bytes(state.connection)
         return poll
 
+    async def _probed(self) -> tuple[bool, bool]:
+        """Return whether there may be new rows, and whether open writers have ended."""
+        try:
+            ((has_rows, have_ended),) = await self._state.connection.script(self._probe)
+        except SlotError as exc:
+            if not is_timeout(exc):
+                raise
+            return True, False
+        return has_rows, have_ended
+
     async def _emit(self, poll: Poll) -> None:
-        framer = Framer(poll, self.confirmed)
-        while framer.done < poll.events:
-            await self._taken.wait()
-            try:
-                await self._read(poll, framer)
-            except SlotError as exc:
-                _unless_locked(exc)
+        framer, state = Framer(poll, self.confirmed), self._state
+        with closing(Pages(state.connection, poll, state.outbox.of(poll))) as pages:
+            while framer.done < poll.events:
+                await self._taken.wait()
+                try:
+                    await self._emit_page(poll, pages, framer)
+                except SlotError as exc:
+                    _unless_locked(exc)
         self._read_at = time.monotonic()
         if not poll.events:
             self._frames.append(Keepalive(poll.end, 0, reply_requested=False))
             self._arrived.set()
 
-    async def _read(self, poll: Poll, framer: Framer) -> None:
-        """Emit a poll's remaining rows, or as many as one short query returns."""
-        framer.restart()
-        if tables := self._state.outbox.of(poll):
-            async with aclosing(self._reader.rows(poll, tables, framer.done)) as pieces:
+    async def _emit_page(self, poll: Poll, pages: Pages, framer: Framer) -> None:
+        """Emit the next page; if it times out before a new row, try a smaller one."""
+        done = framer.done
+        page = await pages.after(done)
+        try:
+            await self._read(poll, page, framer)
+        except SlotError as exc:
+            if not is_timeout(exc):
+                raise
+            if framer.done > done:
+                return
+            if min(page.span.events, pages.steps.size) > 1:
+                pages.shrink(page)
+                return
+            # One event cannot be divided, so it gets the time that it needs.
+            await self._read(poll, page, framer, is_slow=True)
+        pages.steps.grow()
+
+    async def _read(
+        self, poll: Poll, page: Page, framer: Framer, *, is_slow: bool = False
+    ) -> None:
+        """Emit a page's remaining rows, or as many as one short query returns."""
+        span = page.span
+        framer.restart(span)
+        if page.tables:
+            reading = self._reader.rows(page, framer.done, is_slow=is_slow)
+            async with aclosing(reading) as pieces:
                 if not await self._stream_directly(pieces, framer):
                     async with aclosing(spooled(pieces)) as rest:
                         async for rows in rest:
                             await self._taken.wait()
                             self._enqueue_rows(rows, framer)
                     return
-        if framer.done < poll.events:
-            raise rows_changed(poll, 0)
+        if framer.done < span.start + span.events:
+            raise rows_changed(poll, poll.events - span.events)
 
     async def _stream_directly(
         self, pieces: AsyncIterator[list[memoryview]], framer: Framer
@@ -270,8 +309,10 @@ class PollStream:
         self._frames += framer.frames(rows)
         self.statistics.note_lead(framer.savepoint_lead)
         rows.clear()
-        self._taken.clear()
-        self._arrived.set()
+        # After duplicates only, the query has no deadline yet, so it must not wait.
+        if self._frames:
+            self._taken.clear()
+            self._arrived.set()
 
     async def _record_confirmed(self) -> None:
         if (confirmed := self.confirmed) > self._recorded:

@@ -16,6 +16,7 @@ from cdc.sources.cutoff import CutoffFilter
 from cdc.sources.polling.messages import (
     ROW_HEAD,
     Framer,
+    Span,
     insert_prefix,
     relation_message,
 )
@@ -117,10 +118,29 @@ def test_abandoned_query_resumes_at_the_next_row(sizes, read):
     framer = Framer(poll, 0)
 
     frames = framer.frames(rows_of(sizes)[:read])
-    framer.restart()
+    framer.restart(Span(0, poll.events))
     frames += framer.frames(rows_of(sizes, framer.done))
 
     assert frames == Framer(poll, 0).frames(rows_of(sizes))
+
+
+def test_pages_and_slices_yield_the_frames_of_the_whole_poll():
+    poll = replace(POLL, events=8)
+    framer, frames = Framer(poll, 0), []
+    pages = {
+        Span(0, 3): [2, 1],
+        Span(3, 2, after=3): [2],
+        Span(5, 2, before=2, after=1): [2],
+        Span(7, 1, before=4): [1],
+    }
+
+    for span, sizes in pages.items():
+        framer.restart(span)
+        frames += framer.frames(rows_of(sizes))
+
+    # A Begin message ends with the transaction's id, which rows_of() invents.
+    whole = Framer(poll, 0).frames(rows_of([2, 1, 5]))
+    assert [frame[:17] for frame in frames] == [frame[:17] for frame in whole]
 
 
 def test_changed_row_count_stops_the_poll_before_its_first_row():

@@ -1,0 +1,116 @@
+"""Lists the transactions that committed between two snapshots, in short queries.
+
+A row's ``txid`` decides whether it is selected, so the queries need no common snapshot.
+Each reads one range of the index on ``(txid, seq)``, which makes the total cost linear.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from psycopg import sql
+
+from slots.postgres.steps import Steps
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Iterable, Sequence
+
+    from cdc.sources.polling.outbox import PolledTable
+    from cdc.sources.polling.poll import Visibility
+    from slots.postgres import Connection
+
+STEP_ROWS: Final = 50_000
+
+# WITH TIES, because the next step begins after the last seq of this one.
+_STEP: Final = sql.SQL("""
+SELECT step.txid::text::int8, count(*), max(seq), {oid}::int8
+  FROM (SELECT txid, seq FROM {table} WHERE {condition}
+         ORDER BY txid, seq FETCH FIRST {size} ROWS WITH TIES) AS step
+ GROUP BY step.txid ORDER BY step.txid
+""")
+
+
+class Part(NamedTuple):
+    """Rows that one transaction wrote to one table; there may be several such parts."""
+
+    txid: int
+    events: int
+    max_seq: int
+    table: int
+
+
+def written_by(txids: Iterable[int]) -> sql.Composed:
+    """Return the condition for the rows of these transactions."""
+    return sql.SQL("txid = ANY ({}::xid8[])").format(f"{{{','.join(map(str, txids))}}}")
+
+
+async def survey(
+    connection: Connection,
+    tables: Sequence[PolledTable],
+    prev: Visibility,
+    now: Visibility,
+) -> AsyncIterator[list[Part]]:
+    """Yield the rows that only the later snapshot shows, summarized by transaction."""
+    steps = Steps(STEP_ROWS)
+
+    async def step(
+        table: PolledTable, condition: sql.Composable
+    ) -> tuple[list[Part], bool]:
+        """Return the first rows that match, and whether more may follow."""
+        read = partial(_read, connection, table, condition)
+        parts, size = await steps.run(connection, read)
+        return parts, sum(part.events for part in parts) >= size
+
+    for table in tables:
+        for txids in _ended_between(prev, now):
+            left, has_more = txids, True
+            while left and has_more:
+                parts, has_more = await step(table, _among(left))
+                yield parts
+                # The step may have ended inside a transaction.
+                is_cut = has_more
+                while is_cut:
+                    last = parts[-1]
+                    left = _after(left, last.txid)
+                    rest = sql.SQL("txid = {} AND seq > {}")
+                    parts, is_cut = await step(
+                        table, rest.format(str(last.txid), last.max_seq)
+                    )
+                    yield parts
+
+
+async def _read(
+    connection: Connection, table: PolledTable, condition: sql.Composable, size: int
+) -> list[Part]:
+    query = _STEP.format(
+        oid=table.oid, table=table.source, condition=condition, size=size
+    )
+    return [Part(*row) for row in await connection.rows(query)]
+
+
+def _ended_between(prev: Visibility, now: Visibility) -> list[Sequence[int]]:
+    """Return the ids that only the later snapshot shows: a list, and then ranges.
+
+    The ranges omit open transactions, which may have millions of invisible rows.
+    """
+    still_open = set(now.running)
+    ends = sorted(txid for txid in still_open if txid >= prev.xmax)
+    starts = [prev.xmax, *(txid + 1 for txid in ends)]
+    return [
+        [txid for txid in prev.running if txid < now.xmax and txid not in still_open],
+        *map(range, starts, [*ends, now.xmax]),
+    ]
+
+
+def _among(txids: Sequence[int]) -> sql.Composed:
+    if isinstance(txids, range):
+        between = sql.SQL("txid >= {} AND txid < {}")
+        return between.format(str(txids.start), str(txids.stop))
+    return written_by(txids)
+
+
+def _after(txids: Sequence[int], last: int) -> Sequence[int]:
+    if isinstance(txids, range):
+        return range(last + 1, txids.stop)
+    return [txid for txid in txids if txid > last]

@@ -1,0 +1,151 @@
+"""A backlog is counted and read in steps, in the order of one large query."""
+
+from contextlib import closing
+
+import pytest
+from pydantic import SecretStr
+
+from cdc.outbox import TableName
+from cdc.sources.polling.messages import Framer
+from cdc.sources.polling.outbox import ONE_QUERY_ROWS, count_in_steps, describe
+from cdc.sources.polling.pages import Pages
+from cdc.sources.polling.poll import Poll, Visibility
+from cdc.sources.polling.reader import PollReader
+from cdc.sources.polling.survey import STEP_ROWS
+from cdc.table.catalog.tables import read_tables
+from slots.postgres import Target
+from slots.postgres.connecting import connect_pooled
+from tests.integration.sources.polling.relays import initialized, insert
+from tests.servers.postgres import connect
+from tests.waiting import eventually
+
+pytestmark = pytest.mark.postgres
+
+SNAPSHOT = "SELECT pg_current_snapshot()::text"
+BULK = """
+INSERT INTO {} (aggregatetype, aggregateid, type)
+SELECT 'order', 'bulk', 'created' FROM generate_series(1, {})
+"""
+IN_ORDER = """
+SELECT string_agg(id::text, ' ' ORDER BY last, seq)
+  FROM (SELECT id, seq, max(seq) OVER (PARTITION BY txid) AS last
+          FROM (TABLE outbox UNION ALL TABLE more.outbox) AS events) AS ranked
+"""
+MOST_ROWS = """
+SELECT max(rows / calls) FROM pg_stat_statements WHERE query LIKE 'COPY%%'
+"""
+
+
+@pytest.mark.parametrize("version", ["15", "18"])
+async def test_pages_yield_the_frames_of_one_query(
+    source_of, tmp_path, monkeypatch, version
+):
+    monkeypatch.setattr("cdc.sources.polling.survey.STEP_ROWS", 3)
+    source = await source_of(version)
+    await source.execute("CREATE SCHEMA more")
+    names = [TableName("public", "outbox"), TableName("more", "outbox")]
+    await initialized(source, tmp_path, CDC_OUTBOX__TABLES=",".join(map(str, names)))
+    target = Target(dsn=SecretStr(source.dsn))
+    async with (
+        await connect(source.dsn) as early,
+        await connect(source.dsn) as late,
+        await connect_pooled(target) as connection,
+    ):
+
+        async def snapshot():
+            return Visibility.parse(await source.value(SNAPSHOT))
+
+        # One transaction is open at the first snapshot, and another at the second.
+        await early.execute("BEGIN")
+        await insert(early, 7)
+        await source.insert_event()
+        prev = await snapshot()
+        await source.execute(BULK.format("outbox", 2))
+        await late.execute("BEGIN")
+        await insert(late, 4)
+        for table, rows in ("outbox", 1), ("more.outbox", 3), ("outbox", 2):
+            await source.execute(BULK.format(table, rows))
+        await source.execute(";".join(BULK.format(name, 4) for name in names * 2))
+        await insert(early)
+        await early.execute("COMMIT")
+        now = await snapshot()
+        await late.execute("COMMIT")
+
+        found = await read_tables(connection, names, "")
+        tables = (await describe(connection, found)).tables
+        events, max_seq = await count_in_steps(connection, tables, prev, now)
+        poll = Poll(
+            first=1, events=events, prev=prev, now=now, tables={}, max_seq=0, timeline=1
+        )
+
+        async def read(page_rows):
+            framer, frames, reader = Framer(poll, 0), [], PollReader(target)
+            with closing(Pages(connection, poll, tables)) as pages:
+                if page_rows:
+                    pages.shrink(await pages.after(0))
+                    pages.steps.size = page_rows
+                while framer.done < events:
+                    page = await pages.after(framer.done)
+                    assert page.span.events <= (page_rows or events)
+                    framer.restart(page.span)
+                    async for rows in reader.rows(page, framer.done):
+                        frames += framer.frames(rows)
+            await reader.close()
+            return frames
+
+        assert events == 32
+        assert max_seq == await source.value("SELECT max(seq) FROM outbox")
+        assert await read(1) == await read(3) == await read(10) == await read(None)
+
+
+@pytest.mark.slow
+async def test_backlog_is_published_in_order_by_small_queries(
+    source_of, private_postgres, tmp_path
+):
+    counting = {"shared_preload_libraries": "pg_stat_statements"}
+    source = await source_of(server=private_postgres(settings=counting))
+    await source.execute("CREATE EXTENSION pg_stat_statements; CREATE SCHEMA more")
+    tables = {"CDC_OUTBOX__TABLES": "public.outbox,more.outbox"}
+    async with await connect(source.dsn) as early, await connect(source.dsn) as late:
+        relay = await initialized(source, tmp_path, **tables)
+        # The transaction with the lowest id commits last, and another stays open.
+        await early.execute("BEGIN")
+        await insert(early)
+        await source.execute(BULK.format("outbox", STEP_ROWS - 1))
+        await late.execute("BEGIN")
+        await insert(late)
+        for table in ("outbox", "more.outbox", "outbox"):
+            await source.execute(BULK.format(table, 2))
+        await source.execute(
+            BULK.format("outbox", ONE_QUERY_ROWS - 2 * STEP_ROWS + 7)
+            + ";"
+            + BULK.format("more.outbox", STEP_ROWS)
+        )
+        await insert(early)
+        await early.execute("COMMIT")
+        expected = (await source.value(IN_ORDER)).split()
+
+        async with relay.process(**tables) as process:
+            await process.streaming()
+
+            async def is_published():
+                count = await process.metric("walferry_events_published_total")
+                return count >= len(expected)
+
+            await eventually(is_published, 120, what="the backlog is published")
+            expected += await insert(late)
+            expected.insert(-1, await _first_of(late))
+            await late.execute("COMMIT")
+            await eventually(is_published, 20, what="the open transaction follows")
+
+    events = relay.events()
+    headers = [dict(event["headers"]) for event in events]
+    positions = [one["cdc.position"] for one in headers]
+    assert [event["id"] for event in events] == expected
+    assert positions == sorted(set(positions))
+    assert await source.value(MOST_ROWS) <= STEP_ROWS
+
+
+async def _first_of(writer):
+    query = "SELECT id::text FROM outbox WHERE txid = pg_current_xact_id() ORDER BY seq"
+    return (await (await writer.execute(query)).fetchone())["id"]
