@@ -7,7 +7,7 @@ Each reads one range of the index on ``(txid, seq)``, which makes the total cost
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from psycopg import sql
 
@@ -16,7 +16,6 @@ from slots.postgres.steps import Steps
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable, Sequence
 
-    from cdc.sources.polling.outbox import PolledTable
     from cdc.sources.polling.poll import Visibility
     from slots.postgres import Connection
 
@@ -29,6 +28,16 @@ SELECT step.txid::text::int8, count(*), max(seq), {oid}::int8
          ORDER BY txid, seq FETCH FIRST {size} ROWS WITH TIES) AS step
  GROUP BY step.txid ORDER BY step.txid
 """)
+
+
+class Table(Protocol):
+    """An outbox table: its oid, and its name in a FROM clause."""
+
+    @property
+    def oid(self) -> int: ...
+
+    @property
+    def source(self) -> sql.Composed: ...
 
 
 class Part(NamedTuple):
@@ -47,16 +56,14 @@ def written_by(txids: Iterable[int]) -> sql.Composed:
 
 async def survey(
     connection: Connection,
-    tables: Sequence[PolledTable],
+    tables: Sequence[Table],
     prev: Visibility,
     now: Visibility,
 ) -> AsyncIterator[list[Part]]:
     """Yield the rows that only the later snapshot shows, summarized by transaction."""
     steps = Steps(STEP_ROWS)
 
-    async def step(
-        table: PolledTable, condition: sql.Composable
-    ) -> tuple[list[Part], bool]:
+    async def step(table: Table, condition: sql.Composable) -> tuple[list[Part], bool]:
         """Return the first rows that match, and whether more may follow."""
         read = partial(_read, connection, table, condition)
         parts, size = await steps.run(connection, read)
@@ -81,7 +88,7 @@ async def survey(
 
 
 async def _read(
-    connection: Connection, table: PolledTable, condition: sql.Composable, size: int
+    connection: Connection, table: Table, condition: sql.Composable, size: int
 ) -> list[Part]:
     query = _STEP.format(
         oid=table.oid, table=table.source, condition=condition, size=size
