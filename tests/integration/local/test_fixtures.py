@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import signal
+import socket
 import sys
 import threading
 import time
@@ -142,6 +144,22 @@ async def test_cut_proxy_closes_and_refuses_connections(
     await line.restore()
     async with await psycopg.AsyncConnection.connect(dsn) as again:
         assert await (await again.execute("SELECT 1")).fetchone() == (1,)
+
+
+@pytest.mark.parametrize("iterations", range(5))
+async def test_cut_proxy_closes_a_connection_that_it_is_just_accepting(
+    proxy: Callable[..., Awaitable[Proxy]], iterations: int
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        line = await proxy(*server.getsockname())
+        with socket.create_connection((line.host, line.port), timeout=30) as client:
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+
+            await line.cut()
+
+            with contextlib.suppress(ConnectionResetError):
+                assert await asyncio.to_thread(client.recv, 1) == b""
 
 
 async def test_stalled_proxy_keeps_connections_but_forwards_nothing(
