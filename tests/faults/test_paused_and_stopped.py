@@ -66,10 +66,11 @@ async def test_paused_connection_is_not_considered_dead(
         await connect(target, replication=True),
         publication="walferry",
         status_interval_s=0.1,
-        silence_timeout_s=0.5,
     ) as stream:
         await stream.start(source.slot, pgoutput.options("walferry"), at=ZERO)
         await eventually(lambda: is_paused(stream), 10.0, what="reading is paused")
+        # Any earlier, a walsender that starts slowly would count as silent.
+        stream._silence_timeout_s = 0.5
         paused_at = time.monotonic()
 
         def was_paused_for_long() -> bool:
