@@ -131,10 +131,8 @@ class RowPublisher:
 
     async def reconnect(self) -> None:
         """Close and reopen the sink, which is unusable after a rejection."""
-        before_send = self.sink.before_send
         await self._connected.aclose()
         await self._connected.enter_async_context(self.leading(self.sink))
-        self.sink.before_send = before_send
 
     def accounted(self, position: Position) -> Position:
         """Return the position, adjusted if the parking store was lost.

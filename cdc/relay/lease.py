@@ -6,6 +6,8 @@ from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from cdc.position import Position
     from cdc.sinks import Sink
 
@@ -32,8 +34,15 @@ class LeaderLease(ABC):
     async def write(self, position: Position) -> Position:
         """Store a position; return it as stored."""
 
-    def leading(self, sink: Sink) -> Sink:
-        """Return the sink, ready to be opened as this relay's only publisher."""
+    def leading(
+        self, sink: Sink, before_send: Callable[[], None] | None = None
+    ) -> Sink:
+        """Return the sink, ready to be opened as this relay's only publisher.
+
+        A sink outlives its sessions, so this replaces whatever an earlier one has set.
+        ``before_send`` raises if the lock may be lost; see :class:`cdc.sinks.Sink`.
+        """
         sink.is_leader = True
         sink.history = self.history
+        sink.before_send = before_send
         return sink

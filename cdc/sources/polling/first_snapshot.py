@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 from cdc.position import covering
@@ -28,10 +29,12 @@ async def publish_existing_rows(lease: PollLease, sink: Sink) -> PollLease:
         return lease
     await refuse_restored_rows(state.connection, state.config.source.tables)
     run = RowPublisher(
-        config=state.config, sink=sink, on_progress=ProgressLog(), leading=lease.leading
+        config=state.config,
+        sink=sink,
+        on_progress=ProgressLog(),
+        leading=partial(lease.leading, before_send=lease.lock.check),
     )
     async with run, open_snapshot(state.connection, None) as snapshot:
-        sink.before_send = lease.lock.check
         present = await state.present()
         start = state.position_at(present.first, present)
         await run.publish(snapshot, Bounds(), Handover(start, start.end_lsn))

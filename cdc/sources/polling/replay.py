@@ -56,7 +56,6 @@ async def replay_unproven(run: RowPublisher) -> Progress:
     )
     async with lead(run.config, run.sink.positions) as lease:
         await drain(lease, run.sink)
-    run.sink.before_send = None  # it checks the lock, which was released
     async with lead(run.config, run.sink.positions) as lease:
         position, newest = await lease.next_position()
         passed = await _passed(lease.state, position.end_lsn, newest)

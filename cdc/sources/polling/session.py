@@ -66,8 +66,10 @@ class PollSession(Attempt):
         newest: Poll,
         interval_s: float | None,
     ) -> None:
-        async with lease.leading(self._sink), self._parking.for_history(lease.history):
-            self._sink.before_send = lease.lock.check
+        async with (
+            lease.leading(self._sink, lease.lock.check),
+            self._parking.for_history(lease.history),
+        ):
             self._parking.check_before_writing(lease.lock.check)
             statistics = await Statistics.resume(lease.state, position, newest)
             position = self._with_guarantee(statistics.annotate(position))

@@ -45,7 +45,6 @@ async def replay_unproven(run: RowPublisher) -> Progress:
             " their keys, and are published first",
         )
         await SlotDrain(run.config, run.sink, CutoffAfter(commit_lsn)).drain()
-        run.sink.before_send = None  # it checks the stream, which has ended
     async with _leading(run) as (lease, info, position):
         connection = lease.connection
         backlog = partial(read_backlog, connection, run.config, info, position)

@@ -120,6 +120,7 @@ class Session(Attempt):
 
     async def run(self) -> None:
         """Relay events until stopped, or raise the error that ends the attempt."""
+        self.stream = None  # a drain runs the same session again
         async with (
             remedies_of(self._sink),
             hold_leadership(
@@ -142,10 +143,18 @@ class Session(Attempt):
             # Open the sink before the slot. If the broker is unavailable, the slot is
             # never acquired, and another relay can take the lock during the backoff.
             async with (
-                lease.leading(self._sink),
+                lease.leading(self._sink, self._check_held),
                 self._parking.for_history(lease.history),
             ):
                 await self._stream(leader, position, info)
+
+    def _check_held(self) -> None:
+        """Raise StreamLost if another relay may have the slot by now.
+
+        The sink is opened before the stream, and gets no event until that has started.
+        """
+        if self.stream is not None:
+            self.stream.check_held()
 
     async def _stream(self, lease: Lease, position: Position, info: SourceInfo) -> None:
         config, source = self._config, self._config.source
@@ -168,7 +177,6 @@ class Session(Attempt):
                 stream.before_rows = partial(
                     require_same_tables, lease.connection, source, info
                 )
-            self._sink.before_send = stream.check_held
             self._parking.check_before_writing(stream.check_held)
             async with replication.within(QUERY_TIMEOUT_S):
                 walsender = await own_walsender(replication)
