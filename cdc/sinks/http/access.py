@@ -10,9 +10,9 @@ import ssl
 import time
 from typing import TYPE_CHECKING, Final
 
-from cdc.errors import SettingsError, SinkUnavailable
+from cdc.errors import SinkUnavailable
 from cdc.sinks.http.settings import check_header_value
-from slots.tls import FILES_REMEDY, UnusableFile, certificate_remedy, client_context
+from slots.tls import certificate_remedy
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -63,19 +63,6 @@ def _read(path: Path) -> str:
         raise ValueError("is empty")
     check_header_value(value)
     return value if " " in value else f"Bearer {value}"
-
-
-def tls_context(settings: HttpSinkSettings) -> ssl.SSLContext:
-    """Load the certificates; raise SettingsError if that fails."""
-    try:
-        return client_context(
-            cafile=settings.cafile,
-            certfile=settings.certfile,
-            keyfile=settings.keyfile,
-            key_password=settings.key_password,
-        )
-    except UnusableFile as exc:
-        raise SettingsError(f"CDC_HTTP_SINK__{exc}", hint=FILES_REMEDY) from None
 
 
 async def probe(endpoint: Endpoint, tls: ssl.SSLContext | None) -> None:

@@ -24,6 +24,7 @@ from cdc.sinks.sender import Sender
 from cdc.sinks.stores.parking_table import TableParking
 from cdc.sinks.stores.position_table import TablePositions
 from cdc.sinks.stores.source_table import setup_sql_of
+from cdc.sinks.tls import tls_context
 
 if TYPE_CHECKING:
     import ssl
@@ -121,7 +122,11 @@ class HttpSink(Sender):
 
     async def _probe(self) -> ssl.SSLContext | None:
         # Loaded for each session, so that a renewed certificate is picked up.
-        tls = access.tls_context(self._settings) if self._endpoint.is_tls else None
+        tls = (
+            tls_context(self._settings, "CDC_HTTP_SINK__")
+            if self._endpoint.is_tls
+            else None
+        )
         await self._authorization.current()
         await access.probe(self._endpoint, tls)
         return tls

@@ -24,7 +24,7 @@ from cdc.sinks.rabbitmq.address import PORTS, STREAM_PORTS, parse_url
 from cdc.sinks.rabbitmq.connection import ChannelClosed, connect, request
 from cdc.sinks.rabbitmq.destination import parts_of
 from cdc.sinks.rabbitmq.losses import Losses
-from slots.tls import FILES_REMEDY, UnusableFile, client_context
+from cdc.sinks.tls import tls_context
 
 if TYPE_CHECKING:
     import ssl
@@ -105,7 +105,9 @@ class Broker:
                     hint="name a file that this user may read",
                 ) from exc
             address = replace(address, password=text.rstrip("\r\n"))
-        return address, _tls(self._settings) if address.is_tls else None
+        if not address.is_tls:
+            return address, None
+        return address, tls_context(self._settings, "CDC_RABBITMQ__", SinkDenied)
 
     async def require_exchange(self, connection: Connection) -> None:
         """Raise RequirementMissing unless the exchange exists.
@@ -281,15 +283,3 @@ class Broker:
         words = ["rabbitmqctl", "set_permissions", "-p", self._address.vhost]
         words += [self._address.user, f"^({configured})$", f"^{written}$"]
         return shlex.join([*words, f"^{read}$"])
-
-
-def _tls(settings: RabbitmqSettings) -> ssl.SSLContext:
-    try:
-        return client_context(
-            cafile=settings.cafile,
-            certfile=settings.certfile,
-            keyfile=settings.keyfile,
-            key_password=settings.key_password,
-        )
-    except UnusableFile as exc:
-        raise SinkDenied(f"CDC_RABBITMQ__{exc}", hint=FILES_REMEDY) from exc

@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Any, Final
 from redis import exceptions
 from redis.asyncio import connection as client
 
-from cdc.errors import SettingsError, SinkDenied, SinkUnavailable
+from cdc.errors import SinkDenied, SinkUnavailable
 from cdc.sinks.redis.address import parse_url
 from cdc.sinks.redis.server import INFO, Server
-from slots.tls import FILES_REMEDY, UnusableFile, certificate_remedy, client_context
+from cdc.sinks.tls import tls_context
+from slots.tls import certificate_remedy
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -105,15 +106,7 @@ def _link(settings: RedisSettings) -> client.Connection:
     if not address.is_tls:
         return client.Connection(**options)
     link = client.SSLConnection(**options)
-    try:
-        link.ssl_context.context = client_context(
-            cafile=settings.cafile,
-            certfile=settings.certfile,
-            keyfile=settings.keyfile,
-            key_password=settings.key_password,
-        )
-    except UnusableFile as exc:
-        raise SettingsError(f"CDC_REDIS__{exc}", hint=FILES_REMEDY) from None
+    link.ssl_context.context = tls_context(settings, "CDC_REDIS__")
     return link
 
 

@@ -14,8 +14,8 @@ from aiokafka.errors import AuthenticationFailedError
 from cdc.errors import SettingsError
 from cdc.sinks.kafka.client.errors import COMPRESSION_REMEDY
 from cdc.sinks.kafka.settings import oauth_extensions
+from cdc.sinks.tls import tls_context
 from slots.postgres.target import is_loopback
-from slots.tls import FILES_REMEDY, UnusableFile, client_context
 
 if TYPE_CHECKING:
     import ssl
@@ -103,17 +103,8 @@ def principal_of(settings: KafkaSettings) -> str:
 
 
 def _ssl_context(settings: KafkaSettings) -> ssl.SSLContext:
-    files = settings.ssl
-    try:
-        context = client_context(
-            cafile=files.cafile,
-            certfile=files.certfile,
-            keyfile=files.keyfile,
-            key_password=files.key_password,
-        )
-    except UnusableFile as exc:
-        raise SettingsError(f"CDC_KAFKA__SSL__{exc}", hint=FILES_REMEDY) from None
-    context.check_hostname = files.check_hostname
+    context = tls_context(settings.ssl, "CDC_KAFKA__SSL__")
+    context.check_hostname = settings.ssl.check_hostname
     return context
 
 
