@@ -9,7 +9,7 @@ from cdc import outbox
 from cdc.errors import SettingsError
 from cdc.outbox import Columns, EventMapping, Template, parse_tables
 from cdc.outbox.mapping import Encoding
-from cdc.relay.leadership import PollingConfig, RelayConfig
+from cdc.relay.leadership import RelayConfig
 from cdc.retention import Retention
 from cdc.settings import column_names
 from cdc.settings.redacted import by_name
@@ -20,7 +20,6 @@ from cdc.table.catalog.source_config import NO_PLUGIN, SourceConfig
 from slots.errors import BadConnectionSettings
 from slots.postgres import Target
 from slots.postgres.target import defaults, is_whole_dsn, parse
-from slots.state.limits import parse_age_threshold
 
 if TYPE_CHECKING:
     from cdc.settings import Settings
@@ -93,11 +92,7 @@ def relay_of(settings: Settings) -> RelayConfig:
         grace_s=settings.grace_s,
         on_refused=settings.on_refused,
         parks_key=settings.park_key,
-        polling=PollingConfig(
-            interval_s=settings.polling.interval_s,
-            lease_s=settings.polling.lease_s,
-            backlog_age=parse_age_threshold(settings.polling.backlog_age),
-        ),
+        polling=settings.polling,
     )
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import enum
 from typing import Annotated
 
 import typer
@@ -14,16 +13,10 @@ from cdc.cli.startup import (
     load_settings_and_warn,
     run_to_end,
 )
+from cdc.source_names import SourceName  # noqa: TC001 - typer reads it at runtime
 from slots.program import echo
 
 commands = typer.Typer()
-
-
-class SourceName(enum.StrEnum):
-    """The values of ``CDC_SOURCE``."""
-
-    SLOT = "slot"
-    POLLING = "polling"
 
 
 @commands.command(
@@ -46,7 +39,7 @@ def switch(
     yes: Yes = False,
 ) -> None:
     """Switch a relay between a replication slot and polling."""
-    from cdc.sources.registry import switch_source
+    from cdc.sources.switch import switch_source
     from cdc.wiring import relay_name
 
     settings = load_settings_and_warn()

@@ -24,9 +24,9 @@ from cdc.position import (
 )
 from cdc.relay.lock import lock_holder
 from cdc.relay_states import State
+from cdc.settings.polling import PollingSettings
 from cdc.sinks import StoredPosition
 from slots.errors import SlotBusy
-from slots.state import Threshold
 
 if TYPE_CHECKING:
     from cdc.outbox import EventMapping
@@ -59,15 +59,6 @@ _log = structlog.get_logger("cdc.relay")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PollingConfig:
-    """The time between polls, the lock's lease, and the backlog's alarm thresholds."""
-
-    interval_s: float = 0.1
-    lease_s: float = 30.0
-    backlog_age: Threshold = field(default_factory=Threshold)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class RelayConfig:
     """A relay's identity, source and limits.
 
@@ -95,7 +86,7 @@ class RelayConfig:
     grace_s: float = 10.0
     on_refused: Policy = "stop"
     parks_key: bool = True
-    polling: PollingConfig = field(default_factory=PollingConfig)
+    polling: PollingSettings = field(default_factory=PollingSettings)
 
     @property
     def parking(self) -> ParkingSettings:

@@ -7,6 +7,27 @@ from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
+    from contextlib import AsyncExitStack
+
+    from cdc.position import Position
+    from slots.postgres.pooled import PooledConnection
+
+
+class StoppedRelay(NamedTuple):
+    """What a source needs to find its part of a relay.
+
+    Attributes:
+        source: the value of ``CDC_SOURCE``.
+        position: None unless the stored position describes this database.
+        connection: works for every role, and through a pooler.
+        resources: stays open until the removals have run.
+
+    """
+
+    source: str
+    position: Position | None
+    connection: PooledConnection
+    resources: AsyncExitStack
 
 
 class Removal(NamedTuple):

@@ -48,6 +48,7 @@ from cdc.setting_types import (
 )
 from cdc.settings.polling import PollingSettings
 from cdc.sinks.registry import BUILT_IN, sink_kinds
+from cdc.source_names import SourceName
 from slots.settings_files import PREFIX
 from slots.state import LIMIT_NAMES, Limits
 
@@ -318,8 +319,10 @@ class LogSettings(Group):
 
 
 if TYPE_CHECKING:
+    _SourceValue = str
     _SinkGroups = Group
 else:
+    _SourceValue = Literal[tuple(name.value for name in SourceName)]
     _SinkGroups = create_model(
         "SinkGroups",
         __base__=Group,
@@ -344,7 +347,7 @@ class Settings(BaseSettings, _SinkGroups):
         " stored position and its lock. Independent relays need different names",
     )
     postgres: PostgresSettings = PostgresSettings()
-    source: Literal["slot", "polling"] = Field(
+    source: _SourceValue = Field(
         "slot",
         description="how the outbox is read: from a logical replication `slot`, or by"
         " `polling`. For an existing relay, run `cdc switch` first",

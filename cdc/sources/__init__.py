@@ -1,7 +1,8 @@
 """The sources of events: a replication slot, and polling.
 
-``kind`` defines what a source provides, and ``registry`` selects one by ``CDC_SOURCE``.
-Each source is a folder with the same entry points: ``kind``, ``session``, ``lease``,
-``setup``, ``watch``, ``probe``, ``adopt`` and ``replay``. Sources do not import each
-other; only ``switch``, which moves a relay between them, knows both.
+``kind`` defines what a source provides, and ``registry`` loads the one that
+``CDC_SOURCE`` names. Each source is a folder with the same entry points: ``kind``,
+``session``, ``lease``, ``setup``, ``watch``, ``probe``, ``adopt``, ``replay`` and
+``destroy``. Sources do not import each other; only ``switch``, which moves a relay
+between them, knows both.
 """

@@ -15,19 +15,17 @@ from cdc.position.identity import Verdict, compare, recorded_tables
 from cdc.relay.leadership import STOP_ALL, UnreadablePosition, parse_stored
 from cdc.relay.lock import lock_holder
 from cdc.relay.ownership import refuse_foreign, require_stopped
-from cdc.relay.teardown import Removal, Teardown
+from cdc.relay.teardown import Removal, StoppedRelay, Teardown
 from cdc.sinks import remedies_of
 from cdc.sinks.stores.source_table import SourceTable
-from cdc.sources.polling import destroy as polling_part
+from cdc.source_names import SourceName
 from cdc.sources.polling.lease import locked
 from cdc.sources.polling.requirements import identify
 from cdc.sources.polling.state import open_connection
-from cdc.sources.slot import destroy as slot_part
-from cdc.sources.slot.added_tables import additions_name
+from cdc.sources.registry import source_named
 from cdc.table.catalog.identity import read_catalog
-from cdc.wiring import relay_of, sink_of
-from slots.errors import DatabaseMissing, PermissionDenied, ServerUnavailable, SlotBusy
-from slots.postgres import connect
+from cdc.wiring import sink_of
+from slots.errors import DatabaseMissing, ServerUnavailable, SlotBusy
 from slots.text import counted
 
 if TYPE_CHECKING:
@@ -52,11 +50,12 @@ class Destroy:
     """Finds and removes the slot, publication, polls and stored state of one relay."""
 
     def __init__(self, settings: Settings) -> None:
-        self._reads_slot = settings.source == "slot"
-        self._slot, self._polling = (
-            relay_of(settings.model_copy(update={"source": name}))
-            for name in ("slot", "polling")
-        )
+        self._configured = settings.source
+        sources = {name: source_named(name, settings) for name in SourceName}
+        # The default source comes last, and so sees what the others have found.
+        self._sources = list(reversed(sources.values()))
+        self._slot = sources[SourceName.SLOT].config
+        self._polling = sources[SourceName.POLLING].config
         self._name = self._slot.name
         self._sink = sink_of(settings)
         self._seen_stopped: Position | None = None
@@ -124,10 +123,10 @@ class Destroy:
         self, teardown: Teardown
     ) -> tuple[list[Removal], Position | None]:
         positions, removals, position = self._sink.positions, [], None
-        names = {
-            additions_name(self._name): "its record of added tables",
-            self._name: "its stored position",
-        }
+        names: dict[str, str] = {}
+        for source in self._sources:
+            names.update(source.extra_records())
+        names[self._name] = "its stored position"
         for name, what in names.items():
             stored = None
             with suppress(RequirementMissing):  # the store itself does not exist
@@ -153,23 +152,9 @@ class Destroy:
             connection, position, teardown
         ):
             position = None
-        has_polls = False
-        try:
-            has_polls = await polling_part.plan_removal(
-                connection, self._polling, teardown
-            )
-        except PermissionDenied:
-            # This role needs no access to another relay's poll table.
-            if position.polling.poll if position else not self._reads_slot:
-                raise
-        # A polling relay's settings still name a slot, which is not its own.
-        if (
-            position.polling.poll is None
-            if position
-            else self._reads_slot and not has_polls
-        ):
-            direct = await stack.enter_async_context(await connect(self._slot.target))
-            await slot_part.plan_removal(direct, self._slot, position, teardown)
+        relay = StoppedRelay(self._configured, position, connection, stack)
+        for source in self._sources:
+            await source.plan_removal(relay, teardown)
 
     async def _describes_this_database(
         self, connection: PooledConnection, position: Position, teardown: Teardown

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from cdc.wiring import relay_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
     from cdc.metrics import RelayMetrics
     from cdc.parking.delivery import Parking
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from cdc.relay.source_probe import SourceProbe
     from cdc.relay.source_setup import SourceSetup
     from cdc.relay.supervisor import Recovery
+    from cdc.relay.teardown import StoppedRelay, Teardown
     from cdc.relay_states import State
     from cdc.settings import Settings
     from cdc.sinks import PositionStore, Sink
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 class SourceKind(ABC):
     """Creates everything that depends on how the outbox is read.
 
-    To add a source, subclass this in a new folder and list the class in ``registry``.
+    To add a source, subclass this in a new folder and see ``registry``.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -71,6 +72,17 @@ class SourceKind(ABC):
     @abstractmethod
     async def replay_unproven(self, run: RowPublisher) -> Progress:
         """Publish the rows that are not proven to be published."""
+
+    @abstractmethod
+    async def plan_removal(self, relay: StoppedRelay, teardown: Teardown) -> None:
+        """Add what the relay has created for this source to ``cdc destroy``.
+
+        Every source is asked, because a relay may have used several.
+        """
+
+    def extra_records(self) -> Mapping[str, str]:
+        """Describe this source's own records in the position store, by their key."""
+        return {}
 
     def automatic_recovery(self, sink: Sink, failure: Exception) -> Recovery | None:
         """Return the recovery that may run without an operator, if there is one."""

@@ -9,16 +9,19 @@ after it only cleanup remains.
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, assert_never
 
 from psycopg import sql
 
-from cdc.errors import CdcError, RequirementMissing
+from cdc.errors import CdcError, RequirementMissing, SettingsError
 from cdc.position import Position, first_position
 from cdc.position.losses import inherit_losses
 from cdc.position.record import Overlap
 from cdc.relay.leadership import STOP_ALL, RelayConfig, stored_position
 from cdc.relay.ownership import name_taken, other_tables
+from cdc.sinks import remedies_of
+from cdc.sinks.stores.no_positions import NoPositions
+from cdc.source_names import SourceName
 from cdc.sources.cutoff import CutoffFilter
 from cdc.sources.polling import poll_table
 from cdc.sources.polling.drain import drain
@@ -28,6 +31,7 @@ from cdc.sources.polling.requirements import has_slot
 from cdc.sources.polling.restored_rows import refuse_restored_rows
 from cdc.sources.polling.setup import NO_DELETES, prepare_tables
 from cdc.sources.polling.state import load_state, read_state
+from cdc.sources.registry import source_named
 from cdc.sources.slot.drain import SlotDrain
 from cdc.sources.slot.init import init
 from cdc.sources.slot.lease import Lease, slot_in_use
@@ -35,6 +39,7 @@ from cdc.sources.slot.requirements import require
 from cdc.table.catalog.history import read_server_state
 from cdc.table.catalog.open_transactions import await_open_transactions
 from cdc.table.catalog.tables import read_tables
+from cdc.wiring import sink_of
 from slots.catalog import drop_slot
 from slots.errors import ServerRefused, SlotBusy
 from slots.lsn import Lsn
@@ -42,6 +47,7 @@ from slots.postgres import SCAN_LIMIT_S, Connection, connect, statement_limit
 
 if TYPE_CHECKING:
     from cdc.outbox import TableName
+    from cdc.settings import Settings
     from cdc.sinks import Sink
     from cdc.table.catalog.source_config import SourceInfo
 
@@ -49,7 +55,27 @@ if TYPE_CHECKING:
 _CUT: Final = "SELECT pg_current_snapshot()::text, pg_current_wal_insert_lsn()::text"
 
 
-async def to_polling(
+async def switch_source(
+    settings: Settings, source: SourceName, *, force: bool = False
+) -> list[str]:
+    """Switch to ``source``, regardless of ``CDC_SOURCE``; return what was done."""
+    sink = sink_of(settings)
+    if isinstance(sink.positions, NoPositions):
+        raise SettingsError(
+            "this sink stores no position, which a switch needs",
+            hint="write to a file with CDC_JSONL__PATH=events.jsonl",
+        )
+    slot = source_named(SourceName.SLOT, settings).config
+    polling = source_named(SourceName.POLLING, settings).config
+    async with remedies_of(sink):
+        if source is SourceName.SLOT:
+            return await _to_slot(slot, polling, sink)
+        if source is SourceName.POLLING:
+            return await _to_polling(slot, polling, sink, force=force)
+        assert_never(source)
+
+
+async def _to_polling(
     slot: RelayConfig, polling: RelayConfig, sink: Sink, *, force: bool = False
 ) -> list[str]:
     """Switch to polling and drop the slot; return what was done.
@@ -96,7 +122,7 @@ async def to_polling(
         ]
 
 
-async def to_slot(slot: RelayConfig, polling: RelayConfig, sink: Sink) -> list[str]:
+async def _to_slot(slot: RelayConfig, polling: RelayConfig, sink: Sink) -> list[str]:
     """Create publication and slot, and switch to them; return what was done."""
     async with locked(polling, sink.positions) as (connection, lock):
         stored = await stored_position(sink.positions, polling.name)

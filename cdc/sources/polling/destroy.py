@@ -9,25 +9,37 @@ from cdc.relay.teardown import Removal
 from cdc.sources.polling import poll_table
 from cdc.sources.polling.backlog import measure
 from cdc.sources.polling.state import read_state
-from slots.errors import SlotError
+from slots.errors import PermissionDenied, SlotError
 from slots.text import counted
 
 if TYPE_CHECKING:
     from cdc.relay.leadership import RelayConfig
-    from cdc.relay.teardown import Teardown
+    from cdc.relay.teardown import StoppedRelay, Teardown
     from slots.postgres.pooled import PooledConnection
 
 
 async def plan_removal(
+    config: RelayConfig, relay: StoppedRelay, teardown: Teardown
+) -> None:
+    """Add the relay's polls to a plan, if it has any."""
+    try:
+        await _plan_polls(relay.connection, config, teardown)
+    except PermissionDenied:
+        # A relay that does not poll needs no access to the poll table.
+        position = relay.position
+        if position.polling.poll if position else relay.source == "polling":
+            raise
+
+
+async def _plan_polls(
     connection: PooledConnection, config: RelayConfig, teardown: Teardown
-) -> bool:
-    """Add the relay's polls to a plan; return whether it has any."""
+) -> None:
     table = await poll_table.find(connection, config)
     if table is None:
-        return False
+        return
     polls = poll_table.PollTable(connection, table, config.name)
     if await polls.ends() is None:
-        return False
+        return
     try:
         backlog = await measure(await read_state(connection, config, None))
     except (CdcError, SlotError) as exc:
@@ -37,4 +49,3 @@ async def plan_removal(
             pending = counted(backlog.events, "event is", "events are")
             teardown.obstacles.append(f"{pending} pending")
     teardown.removals.append(Removal(f"its rows in table {table}", polls.clear))
-    return True

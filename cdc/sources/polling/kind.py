@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from typing_extensions import override
 
 from cdc.relay.accept_losses import accept_losses
 from cdc.sources.kind import SourceKind
 from cdc.sources.polling.adopt import adopt
+from cdc.sources.polling.destroy import plan_removal
 from cdc.sources.polling.lease import lead
 from cdc.sources.polling.probe import PollingProbe
 from cdc.sources.polling.replay import replay_unproven
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from cdc.relay.monitoring import Monitoring, SourceWatch
     from cdc.relay.source_probe import SourceProbe
     from cdc.relay.source_setup import SourceSetup
+    from cdc.relay.teardown import StoppedRelay, Teardown
     from cdc.relay_states import State
     from cdc.sinks import PositionStore, Sink
     from slots.lsn import Lsn
@@ -74,3 +76,10 @@ class PollingSource(SourceKind):
     @override
     async def replay_unproven(self, run: RowPublisher) -> Progress:
         return await replay_unproven(run)
+
+    @override
+    async def plan_removal(self, relay: StoppedRelay, teardown: Teardown) -> None:
+        await plan_removal(self.config, relay, teardown)
+
+
+KIND: Final = PollingSource

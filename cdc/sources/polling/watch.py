@@ -19,7 +19,7 @@ from slots.metrics import SlotMetrics
 from slots.page import Figure, Section
 from slots.postgres import address
 from slots.state import Finding, History, Kind, Level, Limits
-from slots.state.limits import show_seconds
+from slots.state.limits import parse_age_threshold, show_seconds
 from slots.text import counted
 from slots.watch import View
 
@@ -33,7 +33,8 @@ async def findings(
 ) -> list[Finding]:
     """Return the alarms for a backlog, and for a slot that was left behind."""
     found = []
-    level = state.config.polling.backlog_age.level(backlog.age_s, was)
+    threshold = parse_age_threshold(state.config.polling.backlog_age)
+    level = threshold.level(backlog.age_s, was)
     if level is not Level.OK:
         age = show_seconds(backlog.age_s)
         waiting = counted(backlog.events, "event is", "events are")

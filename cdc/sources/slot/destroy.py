@@ -22,14 +22,14 @@ from cdc.table.catalog.tables import read_tables
 from cdc.table.requirements.init import run_ddl
 from slots.catalog import drop_slot, get_slot
 from slots.errors import SlotBusy, SlotError
-from slots.postgres import SCAN_LIMIT_S, statement_limit
+from slots.postgres import SCAN_LIMIT_S, connect, statement_limit
 from slots.state.causes import describe_consumer
 from slots.text import counted
 
 if TYPE_CHECKING:
     from cdc.position import Position
     from cdc.relay.leadership import RelayConfig
-    from cdc.relay.teardown import Teardown
+    from cdc.relay.teardown import StoppedRelay, Teardown
     from slots.postgres import Connection
 
 # A slot does not record its publication, so any other pgoutput slot may be using ours,
@@ -49,15 +49,29 @@ SELECT p.puballtables OR EXISTS (
 
 
 async def plan_removal(
+    config: RelayConfig, relay: StoppedRelay, teardown: Teardown
+) -> None:
+    """Add the slot and the publication to a plan; raise SlotBusy for a slot in use."""
+    position = relay.position
+    # Every relay's settings name a slot, even if it reads none. Without a position, the
+    # slot is the relay's only if no other source has found anything to remove.
+    if (
+        position.polling.poll is None
+        if position
+        else relay.source == "slot" and not teardown.removals
+    ):
+        direct = await relay.resources.enter_async_context(await connect(config.target))
+        await _plan_slot(direct, config, position, teardown)
+        if config.source.uses_publication:
+            await _plan_publication(direct, config, teardown)
+
+
+async def _plan_slot(
     connection: Connection,
     config: RelayConfig,
     position: Position | None,
     teardown: Teardown,
 ) -> None:
-    """Add the slot and the publication to a plan; raise SlotBusy for a slot in use.
-
-    ``position`` is None unless it describes this database.
-    """
     name = config.source.slot
     slot = await get_slot(connection, name)
     if slot is not None and slot.database != connection.info.dbname:
@@ -82,8 +96,6 @@ async def plan_removal(
             )
         drop = partial(drop_slot, connection, name)
         teardown.removals.append(Removal(f"slot {name}", drop))
-    if config.source.uses_publication:
-        await _plan_publication(connection, config, teardown)
 
 
 async def _pending(

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from typing_extensions import override
 
 from cdc.recovery.progress import ProgressLog
 from cdc.relay.accept_losses import accept_losses
 from cdc.sources.kind import SourceKind
+from cdc.sources.slot.added_tables import additions_name
 from cdc.sources.slot.adopt import adopt
 from cdc.sources.slot.automatic_resnapshot import automatic_request
+from cdc.sources.slot.destroy import plan_removal
 from cdc.sources.slot.lease import lead
 from cdc.sources.slot.probe import SlotProbe
 from cdc.sources.slot.replay import replay_unproven
@@ -20,7 +22,7 @@ from cdc.sources.slot.setup import ReplicationSetup
 from cdc.sources.slot.watch import SlotWatch
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
     from cdc.metrics import RelayMetrics
     from cdc.parking.delivery import Parking
@@ -31,6 +33,7 @@ if TYPE_CHECKING:
     from cdc.relay.source_probe import SourceProbe
     from cdc.relay.source_setup import SourceSetup
     from cdc.relay.supervisor import Recovery
+    from cdc.relay.teardown import StoppedRelay, Teardown
     from cdc.relay_states import State
     from cdc.sinks import PositionStore, Sink
     from slots.lsn import Lsn
@@ -78,8 +81,19 @@ class SlotSource(SourceKind):
         return await replay_unproven(run)
 
     @override
+    async def plan_removal(self, relay: StoppedRelay, teardown: Teardown) -> None:
+        await plan_removal(self.config, relay, teardown)
+
+    @override
+    def extra_records(self) -> Mapping[str, str]:
+        return {additions_name(self.config.name): "its record of added tables"}
+
+    @override
     def automatic_recovery(self, sink: Sink, failure: Exception) -> Recovery | None:
         request = automatic_request(self.settings, failure)
         if request is None:
             return None
         return Resnapshot(self.config, sink, request, ProgressLog())
+
+
+KIND: Final = SlotSource
