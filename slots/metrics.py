@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from prometheus_client import CollectorRegistry
 
-    from slots.alarms import Alarm
+    from slots.alarm_tracker import Alarm
     from slots.state import Diagnosis, History, Limits, Reading, Slot
 
 

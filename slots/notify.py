@@ -18,7 +18,7 @@ from urllib.parse import quote, unquote_to_bytes, urlsplit
 
 import structlog
 
-from slots.alarms import AlarmState
+from slots.alarm_tracker import AlarmState
 from slots.errors import BadWebhook, runbook
 from slots.state import Level
 from slots.tls import client_context
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from pydantic import SecretStr
 
-    from slots.alarms import Change
+    from slots.alarm_tracker import Change
 
 QUEUE_LIMIT: Final = 100
 """The most alarm changes to queue. Further ones are dropped and counted, because the

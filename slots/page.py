@@ -26,7 +26,7 @@ from slots.state.limits import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
 
-    from slots.alarms import Alarm
+    from slots.alarm_tracker import Alarm
     from slots.state import Diagnosis, History, Limits
     from slots.view import View
 

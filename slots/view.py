@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from slots.alarms import Alarm
+    from slots.alarm_tracker import Alarm
     from slots.errors import SlotError
     from slots.state import History, Reading
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from slots import catalog
-from slots.alarms import Alarms
+from slots.alarm_tracker import Alarms
 from slots.errors import SlotError
 from slots.postgres import address, connect
 from slots.state import History, Limits

@@ -13,7 +13,7 @@ from cdc.sources.polling.backlog import Backlog, measure
 from cdc.sources.polling.requirements import has_slot
 from cdc.sources.polling.setup import unused_slot
 from cdc.sources.polling.state import PollState, open_connection, read_state
-from slots.alarms import Alarms
+from slots.alarm_tracker import Alarms
 from slots.errors import SlotError
 from slots.metrics import SlotMetrics
 from slots.page import Figure, Section

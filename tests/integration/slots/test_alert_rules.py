@@ -21,7 +21,7 @@ from tests.waiting import eventually
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from slots.alarms import Alarm
+    from slots.alarm_tracker import Alarm
     from tests.integration.slots.stage import Stage
 
 pytestmark = pytest.mark.postgres

@@ -11,7 +11,7 @@ import pytest
 from pydantic import SecretStr
 
 from slots import notify
-from slots.alarms import Alarm, AlarmState, Change
+from slots.alarm_tracker import Alarm, AlarmState, Change
 from slots.errors import BadWebhook
 from slots.notify import AlarmLog, Webhook, sentence
 from slots.state import Kind, Level

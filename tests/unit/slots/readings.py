@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from slots.alarms import Alarms
+from slots.alarm_tracker import Alarms
 from slots.lsn import Lsn
 from slots.state import Blocker, History, Limits, Reading, Server, Slot, WalStatus
 from slots.state.limits import GB, MB

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 
-from slots.alarms import Alarms
+from slots.alarm_tracker import Alarms
 from slots.metrics import SlotMetrics
 from slots.state import History, Kind, Limits
 from tests.unit.slots.readings import BEGIN, idle, reading

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from prometheus_client import CollectorRegistry, generate_latest
 
-from slots.alarms import Alarms
+from slots.alarm_tracker import Alarms
 from slots.lsn import Lsn
 from slots.metrics import SlotMetrics
 from slots.state import History, Limits, Reading, WalStatus

@@ -13,7 +13,7 @@ from cdc.relay.health import Evidence, Readiness, assess
 from cdc.relay_states import OPERATOR, State
 from cdc.sinks import Taken
 from cdc.sources.slot.watch import own_slot
-from slots.alarms import Alarms
+from slots.alarm_tracker import Alarms
 from slots.errors import ServerUnavailable
 from slots.state import Finding, History, Limits, WalStatus
 from slots.state.limits import MB

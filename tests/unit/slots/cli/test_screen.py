@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from rich.console import Console
 
-from slots.alarms import Alarms
+from slots.alarm_tracker import Alarms
 from slots.cli import render
 from slots.errors import ServerUnavailable
 from slots.state import History, Limits, Reading, Trend, WalStatus, diagnose

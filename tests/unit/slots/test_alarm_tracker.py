@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from slots.alarms import Alarms, AlarmState, Change
+from slots.alarm_tracker import Alarms, AlarmState, Change
 from slots.state import Finding, History, Kind, Level, Limits, Reading, WalStatus
 from slots.state.limits import GB, MB
 from tests.unit.slots.readings import at, behind, idle, reading, slot

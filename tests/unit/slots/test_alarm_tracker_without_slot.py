@@ -1,6 +1,6 @@
 from datetime import UTC, datetime
 
-from slots.alarms import Alarms, AlarmState
+from slots.alarm_tracker import Alarms, AlarmState
 from slots.state import Finding, Kind, Level, Limits
 
 
