@@ -32,8 +32,11 @@ SECRET_OPTIONS: Final = frozenset(
 )
 """The libpq options whose values are never shown."""
 
+_EXAMPLE: Final = r"://user:password@host:[^\s@]*(?!\S)"
+"""How messages show the format of a URL."""
+
 # Match up to the last @, since an unencoded password may contain one.
-_URL_PASSWORD: Final = re.compile(r"(://[^\s/?#:@]*:)\S*@")
+_URL_PASSWORD: Final = re.compile(rf"(?!{_EXAMPLE})(://[^\s/?#:@]*:)\S*@")
 _OPTION: Final = rf"\b((?:{'|'.join(sorted(SECRET_OPTIONS))})\s*=\s*)"
 _QUOTED: Final = re.compile(_OPTION + r"'(?:[^'\\]|\\.)*'")
 _UNQUOTED: Final = re.compile(_OPTION + r"(?!')(?:[^\s&\\]|\\.)+")
