@@ -79,6 +79,11 @@ class Checkpointer:
         """The stored position, plus the samples that await the next write."""
         return self._stored
 
+    @property
+    def write_s(self) -> float:
+        """How long a healthy write may take; 0 if it is only a round trip."""
+        return self._store.pace.write_s
+
     def acknowledge(
         self,
         end_lsn: Lsn,

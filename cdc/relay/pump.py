@@ -364,6 +364,7 @@ class Relay:
                     reason = await self._run_pump()
                     self._set_deadline(grace_s)
                 watcher.cancel()
+                self._leave_time_for_write()
                 self._checkpointer.close()
         except TimeoutError:
             reason = reason or self._reason or self._source.failure
@@ -381,12 +382,20 @@ class Relay:
         if reason is not None:
             raise reason
 
+    def _leave_time_for_write(self) -> None:
+        """On a stop, move the deadline so that a slow store can finish its write."""
+        limit = self._limit
+        if self._is_stopping and limit is not None and not limit.expired():
+            due_at = asyncio.get_running_loop().time() + self._checkpointer.write_s
+            limit.reschedule(max(due_at, limit.when() or due_at))
+
     def _last_write_s(self) -> float:
         """Return the time limit of the final write; on a stop, the remaining grace."""
         deadline = None if self._limit is None else self._limit.when()
         if not self._is_stopping or deadline is None:
             return LAST_WRITE_S
-        return max(MIN_LAST_WRITE_S, deadline - asyncio.get_running_loop().time())
+        left_s = deadline - asyncio.get_running_loop().time()
+        return max(MIN_LAST_WRITE_S, self._checkpointer.write_s, left_s)
 
     async def _store_last(
         self, reason: Exception | None, limit_s: float

@@ -356,6 +356,8 @@ class WriteInterval:
         heartbeat_s: an idle relay rewrites its position this often, so that commands on
             other servers can tell that it is alive; 0 for never. Only useful for stores
             that several servers can reach.
+        write_s: how long a healthy write may take, if it waits for more than a round
+            trip. A stop allows this time even if its grace period is shorter.
 
     """
 
@@ -363,6 +365,7 @@ class WriteInterval:
     idle_s: float
     idle_bytes: int
     heartbeat_s: float = 0.0
+    write_s: float = 0.0
 
 
 class PositionStore(Connectable, Protocol):

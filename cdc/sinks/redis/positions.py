@@ -7,8 +7,10 @@ acknowledged. Comparing it with Redis' own count reveals lost writes.
 from __future__ import annotations
 
 import secrets
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from cdc.sinks.redis.barrier import FSYNC_DELAY_S
 from cdc.sinks.redis.connection import connect
 from cdc.sinks.redis.keys import keys_of, state_key
 from cdc.sinks.redis.receipt import Receipt
@@ -25,6 +27,8 @@ class RedisPositions(ReceiptPositions[Receipt]):
     """The position store. The leader's ``next_receipt`` waits for durability."""
 
     member = "redis"
+    # The longest wait for durability, and as much again for a busy machine.
+    pace = replace(ReceiptPositions.pace, write_s=2 * FSYNC_DELAY_S)
 
     def __init__(
         self,

@@ -130,6 +130,18 @@ async def test_status_reports_the_durability_level(
     assert ("redis_not_durable" in relay.stderr) == (durability == "memory")
 
 
+async def test_stop_waits_for_durability_beyond_a_short_grace_period(shop_on):
+    shop = await shop_on("valkey")  # each wait for its fsync takes two seconds
+    async with shop.process(CDC_GRACE_S="1") as relay:
+        await relay.streaming()
+        for count in (3, 6):  # one write is under way, and another has to follow
+            await shop.commit(3)
+            await relay.shows(PUBLISHED, count)
+        assert await relay.stop() == 0, relay.stderr
+
+    assert await shop.stored_events() == 6
+
+
 async def test_events_lost_before_their_fsync_are_resent(shop_on, tmp_path):
     """The relay cannot see that the server never syncs, so it waits for that."""
     shop = await shop_on("redis", {"rename-command": 'CONFIG ""'})
