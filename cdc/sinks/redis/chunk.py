@@ -14,6 +14,7 @@ from cdc.outbox.event_position import POSITION
 from cdc.outbox.headers_column import PREBUILT_HEADER
 from cdc.sinks.redis.address import parse_url
 from cdc.sinks.redis.entry import MAX_HEADERS, xadd
+from cdc.sinks.redis.read_back import forget_old_tasks, remember_task
 from cdc.sinks.redis.task import Task
 
 if TYPE_CHECKING:
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from cdc.outbox import Event
     from cdc.sinks.redis.connection import Connection
     from cdc.sinks.redis.entry import Command
+    from cdc.sinks.redis.keys import Keys
     from cdc.sinks.redis.read_back import ReadBack
     from cdc.sinks.redis.settings import RedisSettings
 
@@ -42,9 +44,11 @@ class Chunk:
         self,
         connection: Connection,
         settings: RedisSettings,
+        keys: Keys,
         read_back: ReadBack | None,
     ) -> None:
         self._connection = connection
+        self._sent = keys.sent
         self._read_back = read_back
         self._settings = settings
         self._commands: list[Command] = []
@@ -66,10 +70,10 @@ class Chunk:
                         continue
                 if event.size_bytes > most or len(event.headers) > MAX_HEADERS:
                     event = self._within_limits(event)  # noqa: PLW2901
+                if read_back and position and await read_back.has(event, position):
+                    continue
                 if PREBUILT_HEADER in headers:
                     await self._add_task(event, position)
-                    continue
-                if read_back and position and await read_back.has(event, position):
                     continue
                 self._commands.append(xadd(event))
                 self._positions.append(position)
@@ -99,6 +103,10 @@ class Chunk:
             ) from None
         if not task.is_for_redis:
             _warn_of_another_broker()
+        if position:
+            commands.append(remember_task(self._sent, event))
+        if not self._task_topics:  # once per chunk
+            commands.insert(0, forget_old_tasks(self._sent))
         self._task_topics.add(event.topic)
         for command in commands:
             self._commands.append(command)

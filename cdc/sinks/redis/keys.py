@@ -15,6 +15,8 @@ class Keys(NamedTuple):
     Attributes:
         streams: a set of the streams that the relay has appended to.
         tasks: a set of the topics whose rows were tasks.
+        sent: a list with the digests of the most recent tasks, which cannot be read
+            back from their queues.
         deleted: a set of the streams that a command such as ``cdc replay`` found
             deleted, until the relay reports them.
         barrier: a key with an expiry that is written before each ``WAIT`` or
@@ -24,6 +26,7 @@ class Keys(NamedTuple):
 
     streams: str
     tasks: str
+    sent: str
     deleted: str
     barrier: str
 

@@ -2,6 +2,7 @@
 
 After a restart, Postgres may be running on a restored disk, where a position can belong
 to another event. An event is then omitted only if its stream has that very event.
+Workers remove tasks from their queues, so each task's digest is kept in a list instead.
 """
 
 from __future__ import annotations
@@ -10,16 +11,31 @@ import hashlib
 from typing import TYPE_CHECKING, Final
 
 from cdc.outbox.event_position import POSITION
+from cdc.outbox.headers_column import PREBUILT_HEADER
 from cdc.sinks.redis.entry import FIRST_COUNT, next_count, record_of
 
 if TYPE_CHECKING:
     from cdc.outbox import Event
     from cdc.sinks.reader import Record
     from cdc.sinks.redis.connection import Connection
+    from cdc.sinks.redis.entry import Command
 
 _COMMITTED: Final = "cdc.committed"
 _MAX_ENTRIES: Final = 250_000
 """Their digests take about 25 MB."""
+
+_MAX_TASKS: Final = 100_000
+"""Their digests take about 2 MB in Redis."""
+
+
+def remember_task(sent: str, task: Event) -> Command:
+    """Return the command that adds a task to the list ``sent``."""
+    return ["RPUSH", sent, _digest(task)]
+
+
+def forget_old_tasks(sent: str) -> Command:
+    """Return the command that bounds the list ``sent``."""
+    return ["LTRIM", sent, str(-_MAX_TASKS), "-1"]
 
 
 class ReadBack:
@@ -27,25 +43,33 @@ class ReadBack:
 
     Args:
         last: the position of the last event that was appended in the earlier history.
+        sent: the key of the list of recent tasks.
 
     Attributes:
         is_done: the relay has passed that position.
 
     """
 
-    def __init__(self, connection: Connection, last: bytes) -> None:
+    def __init__(self, connection: Connection, last: bytes, sent: str) -> None:
         self._connection = connection
         self._last = last
+        self._sent = sent
+        self._tasks: set[bytes] | None = None
         self._digests: dict[str, set[bytes]] = {}
         self._budget = _MAX_ENTRIES
         self.is_done = False
 
     async def has(self, event: Event, position: bytes) -> bool:
-        """Return whether an event is in its stream. Call it in order of position."""
+        """Return whether an event was appended. Call it in order of position."""
         if position > self._last:
             self.is_done = True
             self._digests.clear()
+            self._tasks = None
             return False
+        if PREBUILT_HEADER in dict(event.headers):
+            if self._tasks is None:
+                self._tasks = {*await self._connection.ask("LRANGE", self._sent, 0, -1)}
+            return _digest(event) in self._tasks
         if event.topic not in self._digests:
             self._digests[event.topic] = await self._read_back_to(event)
         digests = self._digests[event.topic]

@@ -86,7 +86,7 @@ class Session:
         if last_history == history.encode():
             self._appended = position
         elif position:
-            self._read_back = ReadBack(self._connection, position)
+            self._read_back = ReadBack(self._connection, position, self._keys.sent)
         serial = int(count or 0)
         lost = self.receipt.lost_topics(serial)
         self.durable = self.receipt.rewound(serial)
@@ -110,7 +110,7 @@ class Session:
         """Encode the events that are not appended yet."""
         if self._read_back is not None and self._read_back.is_done:
             self._read_back = None
-        chunk = Chunk(self._connection, self._settings, self._read_back)
+        chunk = Chunk(self._connection, self._settings, self._keys, self._read_back)
         is_streamed = self.is_streamed(batch)
         await chunk.fill(batch.events, self._appended if is_streamed else None)
         if chunk.refusal and not is_streamed:

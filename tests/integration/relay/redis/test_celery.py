@@ -1,5 +1,6 @@
 """Celery workers on Redis get the same tasks through the relay as directly."""
 
+import asyncio
 import json
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -29,6 +30,10 @@ SENDS = [
 
 @pytest.fixture
 async def shop(shop):
+    return await with_current_outbox(shop)
+
+
+async def with_current_outbox(shop):
     await shop.source.execute("DROP TABLE outbox")
     await shop.source.drop_slot()
     await shop.source.execute(create_table())
@@ -42,9 +47,11 @@ def send(shop, app, *arguments, **options):
 
 
 async def take_messages(client):
-    """Remove and return the messages of every list, and forget all bindings."""
+    """Remove and return the messages of every queue, and forget all bindings."""
     found = {}
     async for key in client.scan_iter(_type="list"):
+        if key.startswith(b"walferry:"):
+            continue
         found[key] = [json.loads(one) for one in await client.lrange(key, 0, -1)]
         for message in found[key]:
             assert message["properties"].pop("delivery_tag")
@@ -109,6 +116,38 @@ async def test_worker_runs_priorities_eta_and_chains_once(shop, tmp_path):
     assert await done("eta", "topic") == [0, 0]
     assert await shop.source.value("SELECT at FROM done WHERE sent_by = 'eta'") >= eta
     assert (await shop.ask("audit"))["counts"]["missing"] == 0
+
+
+@pytest.mark.parametrize(
+    "source", ["slot", pytest.param("polling", marks=pytest.mark.slow)]
+)
+async def test_postgres_restart_repeats_no_task(shop_on, private_postgres, source):
+    postgres = private_postgres()
+    shop = await with_current_outbox(await shop_on(postgres=postgres))
+    if source == "polling":
+        await shop.output("switch", source)
+        shop.overrides["CDC_SOURCE"] = source
+
+    async def last_is_queued():
+        newest = await shop.client.lindex("celery", 0)
+        return newest and json.loads(newest)["headers"]["id"] == "last"
+
+    with make_redis_app(shop.server.url, {}) as app:
+        # The missing replica keeps the position from being stored.
+        async with shop.process(CDC_REDIS__MIN_REPLICAS="1") as relay:
+            await relay.streaming()
+            for number in range(3):
+                send(shop, app, "before", number)
+            await relay.shows("walferry_events_published_total", 3)
+        assert len(await shop.client.rpop("celery", 2)) == 2  # as a worker does
+
+        await shop.source.disconnect()
+        await asyncio.to_thread(postgres.restart)
+        send(shop, app, "after", 0, task_id="last")
+    async with shop.process():
+        await eventually(last_is_queued, 60)
+
+    assert await shop.client.llen("celery") == 2
 
 
 async def test_row_for_rabbitmq_is_delivered_and_another_database_is_refused(shop):
