@@ -24,7 +24,13 @@ from cdc.relay.leadership import (
 from cdc.relay.ownership import confirmed_move, other_tables, require_stopped
 from cdc.sources.polling.lease import PollLease, locked
 from cdc.sources.polling.outbox import snapshot
-from cdc.sources.polling.poll import BEFORE_ALL, TIMELINE_STEP, Poll, Visibility
+from cdc.sources.polling.poll import (
+    BEFORE_ALL,
+    REQUEUED,
+    TIMELINE_STEP,
+    Poll,
+    Visibility,
+)
 from cdc.sources.polling.requirements import grant, identify
 from cdc.sources.polling.state import (
     PollState,
@@ -45,8 +51,6 @@ if TYPE_CHECKING:
 _UNPROVEN: Final = (
     "to publish older rows that the sink lacks: cdc replay --unproven --yes"
 )
-_REQUEUED: Final = Visibility(2, 2)
-"""A snapshot that sees the unused txid 1, which marks restored rows as unpublished."""
 
 # A row written since the restore has a higher seq, and its xmin is not that of a
 # restoring transaction. A published row is only rewritten if this cluster's xid counter
@@ -205,14 +209,13 @@ async def _continue_in_place(lease: PollLease) -> list[str]:
             start = min(start, poll.first)
             shrunk.append(found)
     async with state.connection.within(None), state.connection.transaction():
-        for poll in shrunk:
-            await state.polls.shrink(poll)
+        is_unordered = state.comparison.verdict is Verdict.UNORDERED
+        await _lower_counts(state, shrunk, is_replayed=is_unordered)
         first, timeline = _unused_number(state, newest.end), state.server.timeline
         last = await state.polls.insert(
             replace(newest, first=first, events=0, prev=newest.now, timeline=timeline)
         )
         position, lines = state.position_at(start, last), ["polling continues"]
-        is_unordered = state.comparison.verdict is Verdict.UNORDERED
         if oldest.confirmed > stored.end_lsn or is_unordered:
             position, lines = interrupted(position), [*lines, _UNPROVEN]
         # Store the position before committing: the old one would skip events of a poll
@@ -224,6 +227,21 @@ async def _continue_in_place(lease: PollLease) -> list[str]:
             .with_recovery(failed=None)
         )
     return lines
+
+
+async def _lower_counts(
+    state: PollState, shrunk: list[Poll], *, is_replayed: bool
+) -> None:
+    """Store the new counts of polls that have lost rows.
+
+    That renumbers their other events, so the sink no longer recognizes them. If a
+    replay has to follow anyway, all polled events are left to it: it compares ids.
+    """
+    if is_replayed and shrunk:
+        await state.polls.clear()
+        return
+    for poll in shrunk:
+        await state.polls.shrink(poll)
 
 
 def _unused_number(state: PollState, above: int) -> int:
@@ -243,7 +261,7 @@ async def _rebuild(state: PollState) -> tuple[Position, list[str]]:
     if newest.is_restored:
         published = waiting[0].prev if waiting else newest.now
         await _requeue(state, published, newest.max_seq, present.now)
-        waiting, last = [replace(present, prev=BEFORE_ALL, now=_REQUEUED)], present
+        waiting, last = [replace(present, prev=BEFORE_ALL, now=REQUEUED)], present
     else:
         last = replace(newest, prev=newest.now, events=0)
     waiting = [await state.recounted(poll) for poll in waiting]

@@ -49,6 +49,12 @@ BEFORE_ALL: Final = Visibility(1, 1)
 Those rows are never polled.
 """
 
+REQUEUED_TXID: Final = 1
+"""An unused txid, which ``cdc adopt`` gives to the unacknowledged rows of a dump."""
+
+REQUEUED: Final = Visibility(REQUEUED_TXID + 1, REQUEUED_TXID + 1)
+"""The snapshot of the poll that queues those rows again."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Poll:

@@ -77,6 +77,7 @@ class Bounds:
         skipped: ids of further rows that pass the ``gaps`` filter.
         ids: only rows with these ids; an empty string stands for NULL.
         polled: only rows whose ``txid`` is visible in this ``pg_snapshot``.
+        txid: only rows with this value in the column ``txid``.
         any_zone: if the zone of a time column is unknown, allow for every zone, not
             just for UTC and the server's defaults.
 
@@ -91,6 +92,7 @@ class Bounds:
     skipped: Collection[str] = ()
     ids: Collection[str] | None = None
     polled: str | None = None
+    txid: int | None = None
     any_zone: bool = False
 
     @property

@@ -298,15 +298,21 @@ def _bounds(table: OutboxTable, selection: Selection) -> Iterator[sql.Composable
         )
     if bounds.ids is not None:
         yield _of_ids(table, bounds.ids)
-    if bounds.polled is not None:
-        visible = "pg_catalog.pg_visible_in_snapshot(txid, {}::pg_snapshot)"
-        yield sql.SQL(visible).format(bounds.polled)
+    yield from _by_txid(bounds)
     if bounds.key is not None:
         yield _of_key(table, bounds.key)
     if bounds.since is not None:
         yield _side(table, selection, bounds.since, selection.since, ">=")
     if bounds.until is not None:
         yield _side(table, selection, bounds.until, selection.until, "<=")
+
+
+def _by_txid(bounds: Bounds) -> Iterator[sql.Composable]:
+    if bounds.polled is not None:
+        visible = "pg_catalog.pg_visible_in_snapshot(txid, {}::pg_snapshot)"
+        yield sql.SQL(visible).format(bounds.polled)
+    if bounds.txid is not None:
+        yield sql.SQL("txid = {}::xid8").format(str(bounds.txid))
 
 
 def in_a_gap(
