@@ -18,6 +18,7 @@ from slots.errors import SlotError
 from slots.metrics import SlotMetrics
 from slots.page import Figure, Section
 from slots.postgres import address
+from slots.postgres.steps import SHORT_TRANSACTIONS
 from slots.state import Finding, History, Kind, Level, Limits
 from slots.state.limits import parse_age_threshold, show_seconds
 from slots.text import counted
@@ -122,6 +123,7 @@ class BacklogWatch:
                 open_connection(self._config)
             )
             self._state = await read_state(connection, self._config, None)
+            await connection.configure(SHORT_TRANSACTIONS)
         backlog, now = await measure(self._state), time.monotonic()
         # A long transaction commits old rows; they were not waiting at the last sample.
         self._published_until = max(self._published_until, now - backlog.age_s)
