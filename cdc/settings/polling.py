@@ -19,7 +19,7 @@ class PollingSettings(Group):
     lease_s: Annotated[PositiveSeconds, Field(ge=1, le=86400)] = Field(
         30.0,
         description="how long a frozen or unreachable leader keeps its lock before a"
-        " standby takes over; values above 5 count as 5",
+        " standby takes over",
     )
     backlog_age: str = Field(
         "5m:30m",

@@ -17,7 +17,8 @@ from tests.waiting import eventually
 pytestmark = [pytest.mark.postgres, pytest.mark.faults, pytest.mark.slow]
 
 PATIENCE_S = 15
-"""Three times the limit, and half of CDC_POLLING__LEASE_S."""
+"""Three times the limit."""
+LEASE = {"CDC_POLLING__LEASE_S": "5"}
 
 OPEN = """
 SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()
@@ -61,7 +62,7 @@ async def test_frozen_leader_does_not_block_a_pgbouncer_pause(source_of, tmp_pat
     relay = await initialized(await source_of("18"), tmp_path)
     async with (
         pgbouncer(relay.source.dsn) as dsn,
-        relay.process(CDC_POSTGRES__DSN=dsn) as leader,
+        relay.process(CDC_POSTGRES__DSN=dsn, **LEASE) as leader,
         await console_of(dsn) as admin,
     ):
         await leader.streaming()
@@ -96,7 +97,7 @@ async def test_server_ends_the_query_of_a_leader_frozen_while_reading(
         await admin.execute("SET tcp_user_timeout = 5000")
         writer = await stack.enter_async_context(await connect(source.dsn))
         leader = await stack.enter_async_context(
-            relay.process(CDC_POSTGRES__DSN=dsn if is_pooled else source.dsn)
+            relay.process(CDC_POSTGRES__DSN=dsn if is_pooled else source.dsn, **LEASE)
         )
         await leader.streaming()
         async with writer.transaction():

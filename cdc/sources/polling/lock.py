@@ -21,7 +21,7 @@ from cdc.errors import StreamLost
 from cdc.relay.lock import key_of
 from cdc.relay.slot_ownership import HeldSlot
 from slots.errors import ServerUnavailable, SlotError
-from slots.postgres.steps import SHORT_S, SHORT_TRANSACTIONS
+from slots.postgres.steps import SHORT_TRANSACTIONS
 
 if TYPE_CHECKING:
     from slots.postgres.pooled import PooledConnection
@@ -47,10 +47,7 @@ _ONLY_SHARE: Final = b"ROLLBACK TO exclusive"
 
 
 class TransactionLock:
-    """An advisory lock that Postgres releases if its holder is idle for ``lease_s``.
-
-    The lease is an open transaction, so it is never longer than ``SHORT_S``.
-    """
+    """An advisory lock that Postgres releases if its holder is idle for ``lease_s``."""
 
     _held: HeldSlot
 
@@ -60,7 +57,7 @@ class TransactionLock:
         self._holder, self._spare = one, other
         self._key = key_of(name)
         self._share = _SHARE % self._key
-        self._lease_s = min(lease_s, SHORT_S)
+        self._lease_s = lease_s
         self._wait_s = _ANSWER_LIMIT_S
         self._mutex = asyncio.Lock()
         self._loss = ""
@@ -124,7 +121,7 @@ class TransactionLock:
         except StreamLost as exc:
             raise StreamLost(
                 "this relay has lost its lock: the connection was closed, or silent"
-                f" for {self._lease_s:g} s"
+                f" for {self._lease_s:g} s (CDC_POLLING__LEASE_S)"
             ) from exc
 
     async def _try(self) -> bool:
