@@ -375,12 +375,6 @@ def headers_in(members: dict[str, Any]) -> list[tuple[str, bytes | None]]:
     return [(name, from_json(value)) for name, value in members["headers"]]
 
 
-def id_in(document: bytes) -> str:
-    """Return the id of the event in a document; empty for none."""
-    members = orjson.loads(document)
-    return str(members.get("id") or "") if isinstance(members, dict) else ""
-
-
 def event_in(document: bytes, mapping: EventMapping, *, now_ms: int) -> Event:
     """Rebuild a parked event for a retry.
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -13,7 +14,7 @@ from cdc.errors import (
 )
 from cdc.metrics import RelayMetrics
 from cdc.parking.delivery import Parking
-from cdc.parking.log import ParkedLog, id_in
+from cdc.parking.log import ParkedLog
 from cdc.parking.policy import ParkingSettings
 from cdc.testing import FaultScript, MemoryParking, MemorySink
 from slots.lsn import Lsn
@@ -100,7 +101,7 @@ class Shop:
     def parked(self) -> list[str | None]:
         documents = dict(self.place.records)
         live = [documents[self.log.key_of(position)] for position in self.log.events]
-        return [id_in(document or b"{}") or None for document in live]
+        return [_id_in(document) for document in live]
 
     async def has_parked(self, count: int) -> None:
         await eventually(lambda: len(self.parked()) == count, what=f"{count} parked")
@@ -140,3 +141,8 @@ async def parked_shop(*rows: bytes, **changes: Any) -> Shop:
         stream.play(*transaction(1000, relation(), *rows))
         await eventually(lambda: stream.confirmed == 1000 + COMMIT_SIZE)
     return shop
+
+
+def _id_in(document):
+    members = json.loads(document or b"{}")
+    return (members.get("id") or None) if isinstance(members, dict) else None
