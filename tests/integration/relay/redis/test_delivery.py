@@ -130,6 +130,7 @@ async def test_status_reports_the_durability_level(
     assert ("redis_not_durable" in relay.stderr) == (durability == "memory")
 
 
+@slow
 async def test_stop_waits_for_durability_beyond_a_short_grace_period(shop_on):
     shop = await shop_on("valkey")  # each wait for its fsync takes two seconds
     async with shop.process(CDC_GRACE_S="1") as relay:

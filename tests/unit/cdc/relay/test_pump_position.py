@@ -240,6 +240,27 @@ async def test_final_write_times_out() -> None:
     assert stream.confirmations == []
 
 
+async def test_stop_gives_a_slow_store_its_time_despite_a_short_grace() -> None:
+    class Slow(MemoryPositions):
+        async def write(self, kept: StoredPosition) -> None:
+            await asyncio.sleep(2)
+            await super().write(kept)
+
+    stream, sink = ScriptedStream(Lsn(100)), MemorySink()
+    store = Slow(WriteInterval(events_s=3.0, idle_s=3.0, idle_bytes=0, write_s=3.0))
+    subject = relay(stream, sink, store=store)
+    run = asyncio.create_task(subject.run(grace_s=1))
+    for number in (1, 2):  # one write is under way, and another has to follow
+        stream.play(*transaction(number * 1000, relation(), event(number)))
+        await sink.wait_for(number)
+        await asyncio.sleep(0.1)
+
+    subject.stop(grace_s=1)
+
+    await run
+    assert stream.confirmations == [1000 + COMMIT_SIZE, 2000 + COMMIT_SIZE]
+
+
 async def test_lagging_slot_causes_no_duplicates() -> None:
     stream, sink = ScriptedStream(Lsn(500)), MemorySink()
     subject = relay(stream, sink, resume_filter=resume_filter(2000, 2500, start=500))
