@@ -87,3 +87,12 @@ def test_invalid_values_are_rejected(parse: Callable[[str], float], text: str) -
 )
 def test_values_are_formatted(shown: str, text: str) -> None:
     assert shown == text
+
+
+@pytest.mark.parametrize(
+    ("text", "levels"), [(" 5m:30m ", (300, 1800)), ("off", (None, None))]
+)
+def test_age_threshold_has_a_warning_and_a_critical_level(text, levels):
+    threshold = units.parse_age_threshold(text)
+
+    assert (threshold.warning, threshold.critical) == levels
