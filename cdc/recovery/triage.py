@@ -7,8 +7,8 @@ so it is parked or skipped under an unused position just before the point where 
 stream resumes.
 
 Parked events are retried in the order of their positions. An event that the stream
-parked after the stored position is therefore moved to such a position too, if it would
-otherwise be out of order with the rows of its key.
+parked after the stored position, or before a restore, is therefore moved to such a
+position too, if it would otherwise be out of order with the rows of its key.
 """
 
 from __future__ import annotations
@@ -134,6 +134,7 @@ class Triage:
         self._outcomes = outcomes
         self._retries = retries
         self._positions = handover and _free_positions(store, handover)
+        self._handover = handover
         self._passed = "" if handover is None else handover.passed
         self._resumes = "" if handover is None else handover.resumes
         self._blocked = Keys(are_ordered=settings.parks_key)
@@ -249,11 +250,19 @@ class Triage:
         event may also get its position. Before that point, it would precede the earlier
         rows of its key that were parked from the table. An interrupted attempt may have
         left them in that order, so its events are moved as well.
+
+        An event from before a restore or failover may follow rows that the stream never
+        handled. It moves only behind such a row, because its successors cannot move if
+        the new server lacks their rows. It also moves only to a position after the
+        stored one, where the next attempt can finish what a crash has interrupted.
         """
-        if entry.outcome is not Outcome.PARKED or entry.position < self._passed:
+        if entry.outcome is not Outcome.PARKED or self._handover is None:
             return False
-        is_ahead = entry.position >= self._resumes
-        return is_ahead or entry.is_recovered or self._parked_from_table.has(head)
+        follows_row = self._parked_from_table.has(head)
+        if entry.position < self._passed:
+            can_resume = self._passed < self._resumes
+            return follows_row and can_resume and not self._handover.has_passed(entry)
+        return follows_row or entry.is_recovered or entry.position >= self._resumes
 
     def _fault(self, row: Candidate) -> str:
         event, entry = row.event, row.entry

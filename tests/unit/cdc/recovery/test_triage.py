@@ -18,6 +18,7 @@ from tests.unit.cdc.relay.parts import MAPPING, stored_position
 
 SETTINGS = ParkingSettings("shop", MAPPING, "park")
 STORED = stored_position(100, horizon=5, covered=(Covered(1, 0, ()),))
+RESTORED = stored_position(50, epoch=1, covered=STORED.coverage.covered)
 
 
 def row(name):
@@ -30,18 +31,18 @@ async def park_from_stream(sink, name, lsn):
         await store.keep([refuse(row(name)._replace(headers=headers), "too large")])
 
 
-async def recover(sink, names, *, stream_at, rejected=""):
+async def recover(sink, names, *, stream_at, rejected="", stored=STORED):
     """Recover rows one chunk at a time; return the parked ids in retry order."""
     async with ParkingStore(sink, "shop") as store:
-        handover = Handover(STORED, Lsn(stream_at))
-        triage = Triage(store, SETTINGS, Outcomes(STORED, store.log), handover)
+        handover = Handover(stored, Lsn(stream_at))
+        triage = Triage(store, SETTINGS, Outcomes(stored, store.log), handover)
         for name in names:
             event = row(name)
             await triage.select(
                 piece_of([refuse(event, "bad") if name in rejected else event])
             )
             await triage.record()
-        return [entry.event_id for entry in Outcomes(STORED, store.log).entries]
+        return [entry.event_id for entry in Outcomes(stored, store.log).entries]
 
 
 @pytest.mark.parametrize("stream_at", [100, 200])
@@ -75,3 +76,34 @@ async def test_crash_while_an_event_is_moved_does_not_park_it_twice():
         await recover(sink, "abc", stream_at=200, rejected="a")
 
     assert await recover(sink, "abc", stream_at=300, rejected="a") == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize("first_attempt", ["", "a", "ab", "abcd"])
+async def test_row_is_parked_before_its_successors_of_an_earlier_epoch(first_attempt):
+    sink = MemorySink()
+    await park_from_stream(sink, "b", 120)
+    await park_from_stream(sink, "c", 128)
+    await recover(sink, first_attempt, stream_at=60, rejected="a", stored=RESTORED)
+
+    parked = await recover(sink, "abcd", stream_at=70, rejected="a", stored=RESTORED)
+
+    assert parked == ["a", "b", "c", "d"]
+
+
+async def test_event_stays_before_a_successor_that_the_backup_lacks():
+    sink = MemorySink()
+    await park_from_stream(sink, "a", 120)
+    await park_from_stream(sink, "b", 128)
+
+    assert await recover(sink, "a", stream_at=60, stored=RESTORED) == ["a", "b"]
+
+
+async def test_interrupted_replay_keeps_the_order_of_an_earlier_epoch():
+    """A replay leaves the position as it is, and nothing forces it to be repeated."""
+    sink = MemorySink()
+    await park_from_stream(sink, "b", 120)
+    await park_from_stream(sink, "c", 128)
+
+    parked = await recover(sink, "ab", stream_at=50, rejected="a", stored=RESTORED)
+
+    assert parked.index("b") < parked.index("c")
