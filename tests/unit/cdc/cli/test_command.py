@@ -134,6 +134,13 @@ def test_ambiguous_duration_is_rejected(
     assert done.stderr.startswith(f"cdc: {said}")
 
 
+def test_adopt_refuses_to_accept_a_gap_and_losses_together(folder: Path) -> None:
+    done = cdc(folder, "adopt", "--accept-losses", "--accept-gap", "0/1", "--yes")
+
+    assert done.returncode == 2
+    assert "--accept-gap and --accept-losses" in done.stderr
+
+
 @pytest.mark.parametrize("command", ["init", "check", "run", "config"])
 def test_invalid_settings_print_one_line_each_and_exit_2(
     folder: Path, command: str
