@@ -66,7 +66,7 @@ async def _losing(system):
     async with _observed(system):
         await _deliver_new_events(system)
         yield loss
-        history.unmatchable |= await _absent(system, loss)
+        history.unmatchable |= await _absent(system, loss, only_streamed=True)
         if system.application.open_transaction or system.missing_topics:
             await _audit(system, loss)  # a loss may still be pending
             await system.unblock()
@@ -97,11 +97,17 @@ async def _deliver_new_events(system):
     await system.operate_until(have_arrived, "the new events arrive")
 
 
-async def _absent(system, loss):
-    """Return the rows whose event was published, but is not in its topic now."""
+async def _absent(system, loss, *, only_streamed=False):
+    """Return the rows whose event was published, but is not in its topic now.
+
+    ``only_streamed`` ignores the remaining copies from a resnapshot or replay.
+    """
     rows, records = await system.application.rows(), await system.broker.records()
     published = loss.strays | {one.number for one in records}
-    return rows & published - {one.number for one in records if not one.is_erased}
+    held = [one for one in records if not one.is_erased]
+    return rows & published - {
+        one.number for one in held if not (only_streamed and one.run)
+    }
 
 
 async def _excuses(system, loss, numbers):
