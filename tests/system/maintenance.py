@@ -101,6 +101,7 @@ async def drop_ordering_columns(system):
     for event in history.committed.values():
         event.has_sequence = False
     history.note_rewrite()
+    history.unproven |= history.polled  # only txid proved that polling selected them
     await system.init(upgrade=True)
     await _restart(system)
     system.may_stop = system.source == "polling"

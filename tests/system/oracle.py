@@ -87,6 +87,10 @@ class History:
     in_skipped_gap: set[int] = field(default_factory=set)
     # Committed before a gap ended, so the relay may have no proof of their delivery.
     unproven: set[int] = field(default_factory=set)
+    # Committed before the first switch to polling.
+    before_polling: set[int] = field(default_factory=set)
+    # Committed from the start of polling to the last switch to a slot.
+    polled: set[int] = field(default_factory=set)
     # The stored position may not have passed them when their topic lost records.
     unreadable: set[int] = field(default_factory=set)
     late_recoveries: set[str] = field(default_factory=set)

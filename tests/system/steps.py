@@ -425,8 +425,13 @@ async def switch(system):
     await system.stop_relays(system.rng.choice([signal.SIGTERM, signal.SIGKILL]))
     await system.database.forget_slot_copy()
     await system.unblock()
+    history = system.history
+    if target == "polling" and not history.polled:
+        history.before_polling = set(history.committed)
     async with system.under_load():
         await remedies.run_to_end(system, "switch", target, may_crash=True)
+    if target == "slot":
+        history.polled = history.committed.keys() - history.before_polling
     system.source = target
     system.application.has_sequence = True
 
