@@ -3,12 +3,14 @@
 The policy ``stop`` is the first half of ``skip``: a session that ends at the event.
 """
 
+import asyncio
 from itertools import product
 
 import pytest
 
 from tests.faults.test_memory import peak_bytes
 from tests.relays.harness import Relay
+from tests.servers.rabbitmq import Queues
 
 pytestmark = [pytest.mark.faults, pytest.mark.postgres]
 
@@ -121,14 +123,18 @@ async def test_memory_is_bounded_for_a_large_event_sent_to_kafka(
     ("plugin", "outcome"), cases(("pgoutput", "deliver"), ("polling", "park"))
 )
 async def test_memory_is_bounded_for_a_large_event_sent_to_rabbitmq(
-    check, outcome, rabbitmq, queues, topic
+    check, outcome, private_rabbitmq, topic
 ):
-    await queues.create(topic, arguments={})
+    # RabbitMQ 4 accepts only 16 MiB by default.
+    broker = await asyncio.to_thread(private_rabbitmq, {"max_message_size": LIMIT})
     settings = {
         "CDC_SINK": "rabbitmq",
-        "CDC_RABBITMQ__URL": rabbitmq.url,
+        "CDC_RABBITMQ__URL": broker.url,
         "CDC_RABBITMQ__EXCHANGE": topic,
     }
     if outcome == "deliver":
         settings["CDC_RABBITMQ__MAX_MESSAGE_BYTES"] = LIMIT
-    await check(settings)
+    async with Queues(broker.url, topic) as queues:
+        await queues.create_exchange()
+        await queues.create(topic, arguments={})
+        await check(settings)
