@@ -1,4 +1,4 @@
-"""Builds the relay's status page. Pure: it runs no queries."""
+"""Builds the relay's status page. Runs no queries."""
 
 from __future__ import annotations
 

@@ -102,7 +102,10 @@ def replay_command(ids: Iterator[str], table: str | None) -> str | None:
 
 
 def _write_ids(ids: Iterator[str]) -> tuple[Path, list[str]]:
-    """Write one id per line to a file; return it and the ids unfit for a line."""
+    """Write one id per line to a file; return its path, and the ids left out.
+
+    An id is left out if it is empty, unprintable, or begins or ends with a space.
+    """
     unfit, digest = [], hashlib.sha256()
     with tempfile.NamedTemporaryFile(prefix="walferry-missing-", delete=False) as file:
         for event_id in ids:

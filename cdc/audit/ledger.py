@@ -199,7 +199,7 @@ class Ledger:
         self._database.execute(f"DELETE FROM copies WHERE topic IN ({listed})")  # noqa: S608 - numbers
 
     def unusual(self) -> Iterator[tuple[list[Row], list[Copy]]]:
-        """Start a comparison: yield the rows and records of each id that needs judging.
+        """Start a comparison: yield the rows and records of each id that may be faulty.
 
         Every other row has exactly one record, which matches it and is in order.
         """

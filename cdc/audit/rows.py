@@ -187,7 +187,7 @@ class RowReader:
 def _gap_conditions(
     table: OutboxTable, gaps: Mapping[int, tuple[Gap, ...]], position: Position | None
 ) -> tuple[sql.Composable, sql.Composable]:
-    """Return two SQL conditions for a row being in a gap.
+    """Return two SQL conditions for a row in a gap, which the relay may have missed.
 
     The first also matches rows of the gap that were updated later. The second goes by
     transaction id alone.

@@ -25,7 +25,7 @@ _HEADERS: Final = Column("headers", ColumnType.JSON)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Columns:
-    """The outbox table's columns by role.
+    """The outbox table's columns, by their role in an event: id, key, payload, etc.
 
     Each role lists alternative names, and the first that exists is used. This covers a
     renamed column whose old name is still in the WAL. An empty role is unused.

@@ -262,7 +262,7 @@ class RowMapper:
         return _new(self._with_headers if own else Event, fields)
 
     def _read(self, values: Sequence[Value]) -> Any:
-        """Return the value of each role."""
+        """Return a row's id, key, payload and so on, in the order of ``Fields``."""
         picked: Any = self._pick((*values, None))  # an unmapped role has index -1
         if self._converted:
             picked = list(picked)

@@ -58,7 +58,7 @@ NO_LATEST_TIMES: Final[Mapping[int, Latest]] = {}
 def gaps_of(
     position: Position, table: int, *, attached: int = 0, is_changed: bool = False
 ) -> tuple[Gap, ...]:
-    """Return the gaps of a table, or of one of its partitions.
+    """Return the xid ranges in which a table or partition may have unpublished rows.
 
     Args:
         position: the stored position.
@@ -88,7 +88,10 @@ def copies_of(position: Position) -> Copies | None:
 
 
 def uncovered_tables(position: Position, tables: Iterable[int]) -> list[int]:
-    """Return the tables that are not covered yet, or whose last gap is still open."""
+    """Return the tables whose new rows are not yet recorded as being published.
+
+    Such a table is unknown to the position, or its last gap has no end yet.
+    """
     return [
         table
         for table in tables
@@ -104,7 +107,7 @@ def covering(
     next_xid: int,
     latest: Mapping[int, Latest] = NO_LATEST_TIMES,
 ) -> Position:
-    """Return a position that covers exactly these tables from now on.
+    """Return a position in which exactly these tables are published from now on.
 
     Coverage of other tables is dropped, since their new rows go unpublished.
 

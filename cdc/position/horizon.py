@@ -26,7 +26,7 @@ _MAX_RUNNING: Final = 16
 
 
 def sampled(position: Position, sample: TransactionSample) -> Position:
-    """Append a sample, unless it is not newer than the last one."""
+    """Add a snapshot sample to the position, unless its LSN is not the newest."""
     if position.coverage.samples and sample.lsn <= position.coverage.samples[-1].lsn:
         return position
     samples = (*position.coverage.samples, sample)
@@ -59,11 +59,11 @@ def acknowledged(position: Position, end_lsn: Lsn) -> Position:
 
 
 class Passed(NamedTuple):
-    """The committed transactions that the relay has passed.
+    """The committed transactions that the relay has passed: none is still to be read.
 
     Attributes:
-        below: all with a lower xid.
-        listed_below: also those with a lower xid that are not in ``unfinished``.
+        below: every transaction with a lower xid is passed.
+        listed_below: so is every one with a lower xid that is not in ``unfinished``.
         unfinished: the transactions and subtransactions that were open when the relay
             took its last acknowledged sample.
 

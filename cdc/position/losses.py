@@ -1,4 +1,4 @@
-"""Updates the losses in a position.
+"""Updates the stored position's record of events that may have been lost.
 
 A loss is stored until an operator accepts it, or a resnapshot proves that nothing was
 lost. Code that replaces a position with a fresh one must call :func:`inherit_losses`.

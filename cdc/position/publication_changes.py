@@ -65,7 +65,7 @@ class Publication:
 def changed_parts(
     before: Mapping[str, str], now: Publication, *, horizon: int | None = None
 ) -> list[str]:
-    """Return the parts whose changes may have omitted rows.
+    """Return the catalog entries ("parts") whose changes may have omitted rows.
 
     Args:
         before: the parts at the last check.
@@ -114,7 +114,7 @@ def renamed_tables(before: Mapping[str, str], now: Publication) -> list[str]:
 
 
 def changed_since(now: Publication, xid: int) -> list[str]:
-    """Return the parts changed from ``xid`` on, which may have omitted rows.
+    """Return the catalog entries changed from ``xid`` on, which may have omitted rows.
 
     For use when no earlier fingerprint is known.
     """
@@ -137,7 +137,7 @@ def _is_older(version: str, horizon: int | None) -> bool:
 
 
 def remembered(before: Mapping[str, str], now: Publication) -> Mapping[str, str]:
-    """Return the parts to compare with next time.
+    """Return the versions of the catalog entries to compare with at the next check.
 
     While a table is outside the publication, the old parts are kept, so that a change
     is detected when the table is added back.

@@ -50,7 +50,7 @@ class Relations(Protocol):
     mappers: dict[Relation, RowMapper | None]
 
     def is_outbox(self, relation: Relation | None) -> bool:
-        """Tell whether a relation is an outbox table."""
+        """Return whether a relation is an outbox table."""
         ...
 
 

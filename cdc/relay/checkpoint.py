@@ -116,7 +116,7 @@ class Checkpointer:
     def add_sample(
         self, sample: TransactionSample, fingerprint: Mapping[str, str]
     ) -> None:
-        """Include a sample, and the publication's fingerprint, in the next write.
+        """Include a snapshot sample and the publication's state in the next write.
 
         This triggers a write only if it moves the horizon past the last event.
         """

@@ -79,7 +79,7 @@ class Readiness(NamedTuple):
 
     @property
     def cause(self) -> str:
-        """The reason without the state that precedes it."""
+        """``reason`` without the leading state name; empty if nothing follows it."""
         if self.reason == self.state:
             return ""
         return self.reason.removeprefix(f"{self.state}: ")
@@ -205,7 +205,7 @@ def _undelivered(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _new_alarms(evidence: Evidence) -> Iterable[Finding]:
-    """Return the source's alarms, except those that repeat an obstacle."""
+    """Return the source's alarms, except those that repeat the relay's own problems."""
     ignored = _OWN_KINDS | SERVER_KINDS
     if evidence.state in _MISMATCHED:
         ignored |= {Kind.LOST, Kind.MISSING}

@@ -65,7 +65,7 @@ def _with_process(reason: str, process: str) -> str:
 
 
 def summarized(stop: LastStop | None) -> LastStop | None:
-    """Shorten a past stop, which is stored again with every position."""
+    """Shorten the record of the last stop, since every position write repeats it."""
     if stop is None:
         return None
     reason, bracket, process = stop.reason.rpartition(" (")

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class StoppedRelay(NamedTuple):
-    """What a source needs to find its part of a relay.
+    """What a source needs to find the objects that a stopped relay has left behind.
 
     Attributes:
         source: the value of ``CDC_SOURCE``.

@@ -41,7 +41,7 @@ _BETWEEN_ATTEMPTS_S: Final = 0.5
 
 
 async def may_be_dropped(connection: Connection, rows: Rows) -> bool:
-    """Tell whether a partition is old enough and all its rows are published."""
+    """Return whether a partition is old enough and all its rows are published."""
     upper = rows.partition.upper
     if upper is None:
         return False

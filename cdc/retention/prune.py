@@ -152,7 +152,10 @@ async def require_same_server(connection: Connection, position: Position) -> Non
 async def unpublished_in(
     connection: Connection, position: Position, tables: Iterable[int]
 ) -> dict[int, tuple[Gap, ...]]:
-    """Return the gaps of tables, by the oid of each partition that has any."""
+    """Return the xid ranges (gaps) whose rows may be unpublished, by partition oid.
+
+    Partitions without a gap are omitted.
+    """
     found = {
         partition.oid: _gaps(position, partition)
         for table in tables
@@ -325,7 +328,7 @@ class _TablePruner:
         return True
 
     async def _count_by_blocks(self, rows: Rows) -> int:
-        """Count the rows that stay; return how many others there are."""
+        """Record how many rows must be kept, and return how many could be deleted."""
         deletable = 0
         async for count, *kept in scan(
             self._connection,
@@ -337,7 +340,7 @@ class _TablePruner:
         return deletable
 
     async def _delete_by_index(self, rows: Rows) -> None:
-        """Delete the oldest first.
+        """Delete rows in batches, oldest first, using the index on the age column.
 
         Each batch begins at the age where the last one ended: index entries of deleted
         rows stay until a vacuum, and would be walked over again and again.

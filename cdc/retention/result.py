@@ -52,7 +52,7 @@ class TablePruned:
         ageless: int,
         oldest: datetime | None,
     ) -> None:
-        """Count rows that stay."""
+        """Add to the counts of rows that were not deleted, by reason."""
         self.unacknowledged += unacknowledged
         self.unproven += unproven
         self.held += held

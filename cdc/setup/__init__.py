@@ -1,1 +1,6 @@
-"""``cdc check`` and ``cdc init``. Start at ``check`` and ``init``."""
+"""Verifies and creates what a relay needs: ``cdc check`` and ``cdc init``.
+
+Start at ``check`` and ``init``; ``plan`` assembles the steps that ``init`` executes.
+``existing_table`` and ``debezium`` derive settings from an application's own outbox
+table and from a Debezium connector.
+"""

@@ -206,7 +206,7 @@ def _roles(
 
 
 def _value(role: str, column: str) -> str:
-    """Format a column name as the value of its role's setting."""
+    """Format a column name as the value of the setting that maps it to ``role``."""
     if role == "topic":
         return f"{{{column}}}"
     if role != "age" and re.search('[",]', column):

@@ -75,13 +75,13 @@ class SourceKind(ABC):
 
     @abstractmethod
     async def plan_removal(self, relay: StoppedRelay, teardown: Teardown) -> None:
-        """Add what the relay has created for this source to ``cdc destroy``.
+        """Add this source's objects, such as a slot, to what ``cdc destroy`` removes.
 
         Every source is asked, because a relay may have used several.
         """
 
     def extra_records(self) -> Mapping[str, str]:
-        """Describe this source's own records in the position store, by their key."""
+        """Describe each extra key that this source writes to the position store."""
         return {}
 
     def automatic_recovery(self, sink: Sink, failure: Exception) -> Recovery | None:

@@ -1,4 +1,5 @@
-"""The outbox table: its catalog entries, requirements, and snapshots of its rows.
+"""The outbox table in Postgres, independently of how its changes are read.
 
-Start at ``catalog.tables``.
+``catalog`` reads the table's definition, ``requirements`` checks and creates what every
+source needs, and ``snapshot`` reads its rows. Start at ``catalog.tables``.
 """

@@ -112,7 +112,10 @@ async def _create(replication: Connection, query: sql.Composed) -> Exported:
 
 
 async def _blockers(connection: Connection, began_at: float) -> str:
-    """Describe the transactions that predate the wait, or whose age is hidden."""
+    """Describe the open transactions that began before the wait, or may have.
+
+    Without pg_monitor, the start time of another role's transaction is unknown.
+    """
     # Measure the wait before querying the transactions' ages, so that a borderline
     # transaction is listed.
     waited_s = time.monotonic() - began_at

@@ -260,7 +260,10 @@ def _of_gap(reading: Reading, slot: Slot) -> Iterator[Cause]:
 
 
 def _blocking(reading: Reading, gap: int | None) -> Iterator[Cause]:
-    """Yield the oldest transactions, including those whose age is hidden."""
+    """Yield a cause for each of the oldest open write transactions.
+
+    A transaction counts as old if the role may not see when it began.
+    """
     old = [
         one for one in reading.blockers if one.open_s is None or one.open_s >= _SHORT_S
     ]

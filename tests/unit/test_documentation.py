@@ -67,13 +67,13 @@ def anchors(document: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=names(PAGES))
-def test_generated_lists_are_current(page: Path) -> None:
+def test_generated_reference_sections_are_up_to_date(page: Path) -> None:
     text = page.read_text("utf-8")
 
     assert text == with_lists(text), "run `make docs` and commit what it changes"
 
 
-def test_every_list_is_on_a_page() -> None:
+def test_every_generated_reference_section_is_on_one_page() -> None:
     marked = [found[2] for page in PAGES for found in MARKED.finditer(page.read_text())]
 
     assert sorted(marked) == sorted(LISTS)

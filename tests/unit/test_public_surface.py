@@ -30,7 +30,7 @@ def promises(text):
 
 
 def accepts(old, new):
-    """Tell whether every call that fits the old parameters fits the new ones."""
+    """Return whether every call that fits the old parameters fits the new ones."""
     before, now = ([word.rstrip("=") for word in [*words, "*"]] for words in (old, new))
     positional = before[: before.index("*")]
     required = {word for word in new if word[-1] not in "=*"}

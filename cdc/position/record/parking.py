@@ -1,11 +1,11 @@
-"""The part of a position that describes the parking store."""
+"""The fields of the stored position that summarize parked (dead-lettered) events."""
 
 from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ParkingState:
-    """Enough about the parking store to notice that it was lost.
+    """A summary of the parked events, by which the loss of their store is detected.
 
     Attributes:
         has_parked: events were parked when the position was written.

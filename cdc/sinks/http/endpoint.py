@@ -1,4 +1,4 @@
-"""The configured URL, and the path that an event is sent to. Pure."""
+"""The configured URL, and the path that an event is sent to. Does no I/O."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The headers and signatures of an event's request. Pure."""
+"""The headers and signatures of an event's request. Does no I/O."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def headers_of(
 
 
 def is_oversized(headers: Sequence[tuple[str, str]]) -> bool:
-    """Tell whether a server with default limits may refuse these headers."""
+    """Return whether a server with default limits may refuse these headers."""
     size = len("".join(chain.from_iterable(headers))) + len(": \r\n") * len(headers)
     return len(headers) > MAX_HEADERS or size > MAX_HEADER_BYTES
 

@@ -1,4 +1,4 @@
-"""Parses the broker's AMQP URL. Pure."""
+"""Parses the broker's AMQP URL. Does no I/O."""
 
 from __future__ import annotations
 

@@ -136,7 +136,7 @@ class Backlog:
         self._stall_if_held(successor)
 
     def wake(self, route: str) -> None:
-        """Have :meth:`next` look at a route again."""
+        """Make a route's first waiting message a candidate for :meth:`next` again."""
         if line := self.by_route.get(route):
             heappush(self._candidates, (line[0], route))
 

@@ -75,7 +75,7 @@ class BrokerSink(Sink):
             await asyncio.gather(ended, return_exceptions=True)
 
     def _restore_receipt(self) -> None:
-        """Continue from what earlier leaders have published, if this is the leader."""
+        """If this is the leader, load what RabbitMQ confirmed to earlier leaders."""
         if self._receipts is not None and self.is_leader:
             self._broker.losses.restore(self._receipts.receipt)
             self._receipts.next_receipt = self._broker.losses.receipt

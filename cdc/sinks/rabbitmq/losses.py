@@ -32,7 +32,7 @@ _log = structlog.get_logger("cdc.sinks.rabbitmq")
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """What RabbitMQ has confirmed.
+    """What RabbitMQ has confirmed, stored to detect a deleted queue or stream later.
 
     Attributes:
         destination: the virtual host, and the exchange or stream.
@@ -47,7 +47,7 @@ class Receipt:
 
 
 class RabbitmqPositions(ReceiptPositions[Receipt]):
-    """Stores the position in Postgres, with the evidence for :class:`Losses`."""
+    """Stores the position in Postgres, together with a :class:`Receipt`."""
 
     member = "rabbitmq"
 
@@ -68,13 +68,13 @@ class Losses:
         self._routed: dict[str, None] = {}
 
     def restore(self, receipt: Receipt) -> None:
-        """Add the stored evidence, unless it is about another exchange or stream."""
+        """Merge in a stored receipt, unless it is for another exchange or stream."""
         if receipt.destination == self._destination:
             self.routed(receipt.routes)
             self.last_confirm = self.last_confirm or receipt.last_confirm
 
     async def receipt(self) -> Receipt:
-        """Return the evidence to store."""
+        """Return what RabbitMQ has confirmed so far, to be stored with the position."""
         # Postgres cannot store a NUL character in jsonb.
         storable = (route for route in reversed(self._routed) if "\0" not in route)
         newest = tuple(islice(storable, _MAX_STORED_ROUTES))

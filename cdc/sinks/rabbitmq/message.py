@@ -1,4 +1,4 @@
-"""Encodes an event as the frames of AMQP's ``basic.publish``. Pure.
+"""Encodes an event as the frames of AMQP's ``basic.publish``. Does no I/O.
 
 This runs for every event, and a library's encoder costs twenty times as much. The C
 extension ``_frames.c`` encodes ordinary events if it was built.

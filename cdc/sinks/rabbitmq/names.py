@@ -1,4 +1,4 @@
-"""RabbitMQ's rules for the names of exchanges and routing keys. Pure."""
+"""RabbitMQ's rules for the names of exchanges and routing keys. Does no I/O."""
 
 from __future__ import annotations
 

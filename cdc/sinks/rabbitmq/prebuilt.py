@@ -1,4 +1,4 @@
-"""Encodes prebuilt AMQP messages, such as Celery tasks, from outbox rows. Pure.
+"""Encodes prebuilt AMQP messages, such as Celery tasks, from rows. Does no I/O.
 
 The payload is the message body, and the row's ``amqp.message`` header holds everything
 else. A Celery worker cannot distinguish the result from a task that was sent directly.

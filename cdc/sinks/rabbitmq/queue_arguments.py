@@ -1,4 +1,4 @@
-"""Which queue arguments are safe, and which can lose messages. Pure.
+"""Which queue arguments are safe, and which can lose messages. Does no I/O.
 
 AMQP cannot read a queue's arguments. However, the broker rejects a declaration that
 differs from the existing queue and names one difference, so repeated attempts reveal
@@ -36,7 +36,10 @@ class QueueSettings:
     arguments: dict[str, Any] = field(default_factory=dict)
 
     def corrected(self, refusal: str) -> QueueSettings | None:
-        """Apply the difference that the broker's error names; None if it names none."""
+        """Return these settings with the queue's actual value from a declare error.
+
+        Returns None if the error names no option that differs.
+        """
         found = _DIFFERS.search(refusal)
         if found is None:
             return None

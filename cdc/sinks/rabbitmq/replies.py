@@ -1,4 +1,4 @@
-"""Decodes the broker's frames that can contain text from a row. Pure.
+"""Decodes the broker's frames that can contain text from a row. Does no I/O.
 
 pamqp rejects some of what RabbitMQ sends: a reply text that is cut in the middle of a
 character, or a returned message with unusual properties. That would end the connection

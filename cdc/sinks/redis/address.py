@@ -1,4 +1,4 @@
-"""Parses the server's URL. Pure."""
+"""Parses the server's URL. Does no I/O."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The names of the relay's own keys. Pure."""
+"""The names of the relay's own keys. Does no I/O."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ _PREFIX: Final = "walferry:"
 
 
 class Keys(NamedTuple):
-    """One relay's keys.
+    """The names of the Redis keys in which one relay keeps its own state.
 
     Attributes:
         streams: a set of the streams that the relay has appended to.
-        tasks: a set of the topics whose rows were tasks.
+        tasks: a set of the topics that carry Celery tasks, and so are not streams.
         sent: a list with the digests of the most recent tasks, which cannot be read
             back from their queues.
         deleted: a set of the streams that a command such as ``cdc replay`` found

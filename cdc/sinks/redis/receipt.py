@@ -32,7 +32,7 @@ class Receipt:
     topics: dict[str, int] = field(default_factory=dict)
 
     def after(self, serial: int, topics: Iterable[str]) -> Receipt:
-        """Return the receipt that includes another append."""
+        """Return this receipt, extended by append number ``serial`` to these topics."""
         known = self.topics | dict.fromkeys(topics, serial)
         if len(known) > _MAX_TOPICS:
             known = dict(sorted(known.items(), key=lambda one: one[1])[-_MAX_TOPICS:])

@@ -1,4 +1,4 @@
-"""What a server's ``INFO`` means for the relay. Pure."""
+"""Interprets Redis' ``INFO``: is the server usable, and how durable? Does no I/O."""
 
 from __future__ import annotations
 
@@ -59,7 +59,11 @@ class Server:
         return int(found[0]) if found else 0
 
     def require_usable(self) -> None:
-        """Raise RequirementMissing, or SinkUnavailable for a replica."""
+        """Raise unless this is a standalone primary that is safe to append to.
+
+        Cluster or Sentinel mode, an old version, or a policy that evicts streams raises
+        RequirementMissing. A replica raises SinkUnavailable, since it may be promoted.
+        """
         mode = self.fields.get("server_mode") or self.fields.get("redis_mode")
         if mode in ("cluster", "sentinel"):
             raise RequirementMissing(

@@ -38,7 +38,7 @@ _TYPED: Final[dict[str, Callable[[Any], tuple[str, str]]]] = {
 
 
 class Transport(BaseModel):
-    """The ``redis`` object; the defaults are kombu's.
+    """kombu's transport options, from a row's ``redis`` object, with its defaults.
 
     Attributes:
         bindings: the (routing key, pattern, queue) bindings that the sending service
@@ -66,7 +66,9 @@ class _Header(BaseModel):
 
 
 class Task:
-    """A decoded task row. Raises ValueError, which says what is wrong with the row.
+    """A Celery task, decoded from its outbox row.
+
+    The constructor raises ValueError, which says what is wrong with the row.
 
     Args:
         event: an event with the header of a prebuilt message.

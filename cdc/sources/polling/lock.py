@@ -64,7 +64,7 @@ class TransactionLock:
         self._remedy: str | None = None
 
     async def take(self, wait_s: float) -> bool:
-        """Try for up to ``wait_s``; tell whether the lock was acquired."""
+        """Try for up to ``wait_s``; return whether the lock was acquired."""
         deadline = time.monotonic() + wait_s
         lease = {"idle_in_transaction_session_timeout": f"{self._lease_s * 1000:.0f}ms"}
         for connection in (self._holder, self._spare):

@@ -1,4 +1,4 @@
-"""Presents polled rows as pgoutput messages. Pure.
+"""Presents polled rows as pgoutput messages. Does no I/O.
 
 Polling can then share the rest of the pipeline with the replication stream, including
 the C extension. The layout is that of "Logical Replication Message Formats" in the
@@ -95,7 +95,10 @@ class Framer:
         self._span = Span(0, poll.events)
 
     def restart(self, span: Span) -> None:
-        """Expect a new query, which begins with the first unfinished transaction."""
+        """Prepare for the rows of a new query, which selects the events in ``span``.
+
+        The query begins with the first transaction that was not read completely.
+        """
         self._index, self._span = None, span
 
     def frames(self, rows: Iterable[memoryview]) -> list[bytes]:

@@ -117,7 +117,7 @@ class Outbox:
         )
 
     def of(self, poll: Poll) -> list[PolledTable]:
-        """Return the tables that a poll has counted."""
+        """Return the tables that were part of a poll."""
         return [one for one in self.tables if poll.covers(str(one.name), one.oid)]
 
 
@@ -254,7 +254,7 @@ async def count_in_steps(
 async def has_rows_in(
     connection: Connection, table: PolledTable, visibility: Visibility
 ) -> bool:
-    """Tell whether a snapshot shows any row of a table."""
+    """Return whether a snapshot shows any row of a table."""
     query = sql.SQL(
         "SELECT FROM {} WHERE txid < {} AND pg_visible_in_snapshot(txid, {}) LIMIT 1"
     ).format(table.source, str(visibility.xmax), snapshot(visibility))

@@ -272,7 +272,7 @@ class PollTable:
         await self.connection.script(self._query(_CONFIRM, at=int(number)))
 
     async def shrink(self, poll: Poll) -> None:
-        """Store a poll's lower count; all its events count as unacknowledged."""
+        """Store a poll's reduced event count, and mark its events unacknowledged."""
         query = self._query(
             "UPDATE {table} SET events = {events}, confirmed = 0, txid = DEFAULT"
             " WHERE name = {name} AND first = {first}",

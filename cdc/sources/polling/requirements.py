@@ -69,7 +69,7 @@ async def identify(connection: Connection) -> ServerIdentity:
 
 
 async def has_slot(connection: Connection, config: RelayConfig) -> bool:
-    """Tell whether the slot that this relay would read exists in this database."""
+    """Return whether the slot that this relay would read exists in this database."""
     return bool(await connection.rows(_SLOT, [config.source.slot]))
 
 

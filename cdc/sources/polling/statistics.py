@@ -58,10 +58,13 @@ class Reading(NamedTuple):
 
 
 class Statistics:
-    """Tracks deleted and copied rows from the statistics, for the stored position.
+    """Uses table statistics to detect outbox rows that polling has missed.
+
+    Such a row was deleted before a poll saw it, or was copied in with an old ``txid``.
+    The findings are stored with the position.
 
     Attributes:
-        deleted_rows: the current loss, if any.
+        deleted_rows: the rows known to have been deleted before a poll, if any.
 
     """
 
@@ -157,7 +160,10 @@ class Statistics:
 
 
 async def _count_rows(state: PollState) -> int:
-    """Count the existing rows; even those from before ``txid`` may be seconds old."""
+    """Count the existing rows, which the statistics may not include yet.
+
+    Even rows that predate the ``txid`` column may be only seconds old.
+    """
     rows = sql.SQL(" UNION ALL ").join(
         sql.SQL("SELECT FROM {}").format(table.source) for table in state.outbox.tables
     )

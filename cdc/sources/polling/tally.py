@@ -1,4 +1,4 @@
-"""Detects rows that were deleted before a poll saw them. Pure.
+"""Detects rows that were deleted before a poll saw them. Does no I/O.
 
 Such a row leaves no trace in the table, but the server's statistics count its insert.
 Committed inserts in excess of the polled rows are therefore lost events. The result is
@@ -40,7 +40,7 @@ def committed_inserts(before: WriteCounters, after: WriteCounters) -> int:
 def tallied(
     tally: Tally, counters: WriteCounters, *, polled: int, number: int, now_ms: int
 ) -> tuple[Tally, int]:
-    """Return the next tally, and how many rows were lost since the previous one.
+    """Compare polled rows with counted inserts; return the tally and newly lost rows.
 
     Args:
         tally: the previous one.

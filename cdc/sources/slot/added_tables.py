@@ -73,7 +73,7 @@ async def record_additions(
 
 
 def warn_of_earlier_rows(position: Position, new: Mapping[TableName, int]) -> None:
-    """Warn if a table that the position now covers already had rows."""
+    """Warn if a table that is new to the relay has rows that it may never stream."""
     for name, oid in new.items():
         if gaps_of(position, oid):
             reason = (

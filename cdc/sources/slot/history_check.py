@@ -188,7 +188,7 @@ async def check_horizon(
 async def _last_row_exists(
     connection: Connection, last: LastTransaction, config: RelayConfig
 ) -> bool:
-    """Tell whether the row of the last event is in one of the tables."""
+    """Return whether the row of the last event is in one of the tables."""
     if not is_unique(last.event_id):
         return False
     source = config.source

@@ -92,7 +92,7 @@ async def create_new_slot(
 
 
 async def overlap_of(connection: Connection) -> Overlap:
-    """Return the overlap between the open snapshot and the start of the stream.
+    """Return the transactions that the open snapshot shows and the slot will stream.
 
     The stream repeats those transactions, and the relay drops them.
     """

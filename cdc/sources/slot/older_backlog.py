@@ -1,4 +1,4 @@
-"""Finds the events in a slot that must be published before the unproven rows.
+"""Finds the events in a slot that must precede a replay of possibly missed rows.
 
 A gap can lie in the middle of the backlog, for example if a table left the publication
 while the relay was stopped. Publishing the gap's rows first would put them ahead of
@@ -58,9 +58,10 @@ class CutoffAfter:
 async def last_older_commit(
     run: RowPublisher, connection: Connection, info: SourceInfo, position: Position
 ) -> Lsn | None:
-    """Return the commit LSN of the last pending event older than a gap row of its key.
+    """Return the LSN to stream up to before possibly missed rows are replayed.
 
-    Returns None if there is no such event.
+    That is the commit of the last pending event that is older than such a row of the
+    same key. Returns None if there is no such event.
     """
     gaps = await unpublished_in(connection, position, info.tables.values())
     if not gaps:
@@ -107,7 +108,7 @@ async def _note_newest_rows(
                 is_pending = known.take((piece.table, event.event_id, event.key))
                 if is_pending or event.key is None or event.event_id in skipped:
                     continue
-                # A row outside the gaps was updated, so its xid does not tell its age.
+                # A row outside the gaps was updated, so its xid does not show its age.
                 if any(gap.first <= xid < gap.end for gap in ranges):
                     newest = "newest", event.key
                     known.set(newest, max(xid, known.count(newest)))

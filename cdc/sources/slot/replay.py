@@ -75,7 +75,7 @@ async def _older_backlog(run: RowPublisher) -> Lsn | None:
 async def _leading(
     run: RowPublisher,
 ) -> AsyncIterator[tuple[Lease, SourceInfo, Position]]:
-    """Hold the relay's lock; yield the verified position, which covers all tables."""
+    """Hold the relay's lock; yield the verified position, with all tables recorded."""
     async with lead(run.config, run.sink.positions) as lease:
         position = await _verified(lease)
         info = await require(lease.connection, run.config.source)

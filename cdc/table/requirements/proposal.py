@@ -1,4 +1,7 @@
-"""Infers the column mapping of an existing outbox table from names and types."""
+"""Infers the column mapping of an existing outbox table from names and types.
+
+A column's *role* is what it is used for, such as the event's id, key or payload.
+"""
 
 from __future__ import annotations
 
@@ -104,13 +107,13 @@ def propose(
     *,
     with_optional: bool = True,
 ) -> dict[str, str]:
-    """Return the column of each role that has one.
+    """Return the column to use for each role (id, key, payload...) that has one.
 
     Args:
-        types: the table's columns.
+        types: the type of each of the table's columns, by name.
         decided: roles that the user has mapped already, possibly to "".
         choose: picks one of the candidates for a role, or returns "".
-        with_optional: also apply the optional rules.
+        with_optional: also apply the rules marked ``is_optional``.
 
     """
     roles = dict(decided)
@@ -124,7 +127,7 @@ def propose(
 
 
 def candidates(role: str, types: Mapping[str, str]) -> list[str]:
-    """Return the columns that clearly fit a role."""
+    """Return the columns that clearly fit a role, such as ``key`` or ``payload``."""
     rules = (rule for rule in _RULES if rule.role == role and not rule.is_guess)
     return next(filter(None, (_matches(rule, types) for rule in rules)), [])
 

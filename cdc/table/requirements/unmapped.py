@@ -79,7 +79,10 @@ def unmapped_columns(
 def _own_setting(
     name: str, kind: str, mapping: EventMapping, topic_setting: str
 ) -> tuple[str, str]:
-    """Return the setting and value for a column with a special role, or blanks."""
+    """Return the setting and value that map a partition, topic or headers column.
+
+    Both are empty for any other column.
+    """
     plain = normalized_name(name)
     if _PARTITION.fullmatch(plain) and kind in _INTEGERS:
         return "CDC_OUTBOX__COLUMNS__PARTITION", name

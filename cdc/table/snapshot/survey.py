@@ -45,7 +45,7 @@ _NO_ROWS_LATEST: Final = "0001-01-02 00:00:00+00"
 
 
 class Group(NamedTuple):
-    """The rows of a table that agree in the first three attributes.
+    """A summary of rows with equal ``is_published``, ``is_in_bounds``, ``is_recent``.
 
     Attributes:
         is_published: the publication's row filter passes them.
@@ -81,7 +81,7 @@ class Group(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TableSummary:
-    """A table's groups of rows. Outside a census, there is only the selected one."""
+    """A table's rows in groups; only a :class:`Census` includes unselected rows."""
 
     table: OutboxTable
     groups: Sequence[Group]
@@ -146,7 +146,7 @@ class Survey(NamedTuple):
 
 
 class Census(NamedTuple):
-    """A survey, its selection, and a summary of all rows of each table, by oid."""
+    """A summary of the selected rows, and of all rows of each table, by oid."""
 
     survey: Survey
     selection: Selection

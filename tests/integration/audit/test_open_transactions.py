@@ -59,7 +59,9 @@ async def test_loss_is_found_while_an_older_transaction_is_open(
     assert listed(report["findings"]) == {("missing", lost)}
 
 
-async def test_sample_lists_every_open_savepoint_below_its_bound(source_of):
+async def test_snapshot_sample_lists_every_open_subtransaction_below_its_xid_limit(
+    source_of,
+):
     source = await source_of("15", "pgoutput")
     await source.execute("CREATE TABLE notes ()")
     note = "INSERT INTO notes DEFAULT VALUES RETURNING xmin::text::int8"

@@ -44,7 +44,7 @@ async def test_leader_standby_takeover_and_kill_are_shown_without_http(shop):
 
 
 @pytest.mark.parametrize("source_kind", ["slot", "polling"])
-async def test_guarantee_is_stored_before_the_first_event(
+async def test_delivery_guarantee_is_stored_before_the_first_event(
     source_of, tmp_path, source_kind
 ):
     shop = FileRelay(

@@ -8,7 +8,7 @@ from walferry.inbox import tables
 pytestmark = pytest.mark.postgres
 
 
-async def test_key_shows_each_event_with_its_state(shop):
+async def test_trace_by_key_shows_each_event_with_its_state(shop):
     published, lost = await insert(shop.source, 2)
     parked = await shop.source.insert_event("not a topic", "k0")
     await shop.source.insert_event(key="other")

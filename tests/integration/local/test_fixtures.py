@@ -211,7 +211,7 @@ print(watch.seconds, time.monotonic() - began)
 """
 
 
-async def test_stopwatch_pauses_while_process_is_starved() -> None:
+async def test_stopwatch_excludes_time_in_which_the_process_did_not_run() -> None:
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-c", MEASURED),
         stdin=asyncio.subprocess.PIPE,

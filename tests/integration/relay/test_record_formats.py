@@ -24,7 +24,9 @@ def content(record):
     return record.key, record.value, record.partition, record.timestamp, own
 
 
-async def test_records_are_the_same_on_every_path(source, kafka, topics, topic):
+async def test_records_are_the_same_when_streamed_retried_or_resnapshotted(
+    source, kafka, topics, topic
+):
     await topics.create(topic, partitions=2, configs={"retention.ms": "-1"})
     await source.create_outbox(TABLE)
     settings = environment(

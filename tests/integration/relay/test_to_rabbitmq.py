@@ -305,7 +305,7 @@ async def test_oversized_event_blocks_its_key_until_the_limit_is_raised(
     async with Queues(rabbitmq.url, topic) as queues:
 
         async def arrived(ids: list[str]) -> bool:
-            """Tell whether these have come, some perhaps twice."""
+            """Return whether these have come, some perhaps twice."""
             found = await queues.read_to_end(topic, 10.0)
             return [*dict.fromkeys(one.properties.message_id for one in found)] == ids
 
@@ -349,7 +349,7 @@ async def test_deleted_stream_is_still_reported_after_init(rabbitmq, source_of, 
 
 
 @pytest.mark.parametrize("is_stream", [False, True], ids=["queue", "stream"])
-async def test_deletion_between_two_runs_is_stored_at_once(
+async def test_queue_or_stream_deleted_between_two_runs_is_recorded_at_once(
     rabbitmq, source_of, topic, is_stream
 ):
     source = await source_of()

@@ -76,7 +76,9 @@ async def test_server_without_slots_is_reported(stage: Stage, slots: Command) ->
     assert slots.out == "SLOTS OK - there are no replication slots\n"
 
 
-async def test_show_prints_details_and_verdict(stage: Stage, slots: Command) -> None:
+async def test_show_prints_details_and_overall_severity(
+    stage: Stage, slots: Command
+) -> None:
     assert await slots(stage.target, "show", "orders", "--limit", "lag=1MB:2MB") == 0
 
     for shown in ("wal_status", "restart_lsn", "transaction gap", "verdict: critical"):

@@ -55,7 +55,9 @@ def taken(server: LocalPostgres) -> Iterator[None]:
         yield
 
 
-async def test_exhausted_limit_is_retryable_and_named(small: LocalPostgres) -> None:
+async def test_too_many_connections_is_retryable_and_names_the_settings(
+    small: LocalPostgres,
+) -> None:
     is_german = small.version == "15"
     async with await connect(target_of(small), replication=True):
         with pytest.raises(ServerUnavailable) as no_walsender:

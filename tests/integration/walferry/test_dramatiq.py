@@ -90,7 +90,9 @@ async def test_strict_broker_needs_a_transaction_or_the_outbox_option(
     broker.close()
 
 
-async def test_strict_worker_still_retries_failed_messages(rabbitmq, topic) -> None:
+async def test_retries_work_although_strict_mode_requires_a_transaction(
+    rabbitmq, topic
+) -> None:
     broker = OutboxBroker(url=rabbitmq.url, strict=True)
     attempts = []
 

@@ -316,7 +316,9 @@ VALUES
 """
 
 
-async def test_stranded_row_survives_pruning_and_is_retried_in_order(consumer) -> None:
+async def test_failure_left_by_0_1_0_survives_pruning_and_is_retried_in_order(
+    consumer,
+) -> None:
     await consumer.database.execute(STRANDED)
     async with opened("asyncpg", consumer.database.dsn, begin=False) as connection:
         await BILLING.prune(connection)

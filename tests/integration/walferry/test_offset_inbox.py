@@ -161,7 +161,7 @@ async def test_record_from_before_a_rebalance_only_needs_a_restart(
     assert await again.take(record(8))
 
 
-async def test_nothing_is_skipped_once_applied_records_expire(
+async def test_reading_resumes_at_the_log_start_if_only_applied_records_expired(
     database: Source,
 ) -> None:
     reader = Reader(database)

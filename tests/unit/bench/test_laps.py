@@ -107,7 +107,7 @@ def test_warm_up_is_excluded_from_rate_and_cpu_time():
     assert (run.rate, run.cpu_us, run.drift) == (500, 1000, 1)
 
 
-def test_run_that_was_still_warming_up_shows_its_drift():
+def test_run_that_was_still_warming_up_reports_its_change_in_rate():
     assert warmed(way((0, 0), (10, 500), (12, 750), (13, 1000)), 0.5).drift == 2
 
 

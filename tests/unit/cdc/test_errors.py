@@ -29,7 +29,7 @@ from slots.errors import AuthenticationRefused, ServerUnavailable
         (KeyError("unknown"), Disposition.STOP, Disposition.STOP),
     ],
 )
-def test_every_error_class_has_its_handling(
+def test_each_error_has_the_expected_disposition_before_and_after_streaming(
     error: Exception, at_start: Disposition, later: Disposition
 ) -> None:
     assert disposition(error, has_streamed=False) is at_start

@@ -91,7 +91,7 @@ def test_lost_slot_has_no_sizes_or_xmin_age() -> None:
     assert shown.value("walferry_slot_alarm", alarm="lost", level="critical") == 1
 
 
-def test_physical_slot_has_no_database_or_gap() -> None:
+def test_physical_slot_has_no_database_or_transaction_gap() -> None:
     shown = Shown()
     one = slot(
         slot_type="physical",

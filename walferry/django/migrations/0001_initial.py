@@ -8,7 +8,7 @@ from walferry.django.schema import CreateTables
 
 
 class Migration(migrations.Migration):
-    """Existing tables are left unchanged."""
+    """Creates the missing tables, and leaves existing ones unchanged."""
 
     initial = True
     dependencies = []

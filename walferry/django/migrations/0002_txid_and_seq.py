@@ -6,7 +6,10 @@ from walferry.django.schema import UpgradeOutbox
 
 
 class Migration(migrations.Migration):
-    """The model does not map the columns, so it works before and after."""
+    """Adds ``txid`` and ``seq``.
+
+    The model does not map these columns, so it works with or without them.
+    """
 
     atomic = False  # the index is built concurrently
     dependencies = [("walferry", "0001_initial")]

@@ -42,7 +42,7 @@ _NO_LEADER: Final = -1
 
 
 class ReadBack:
-    """Reads partitions from given offsets up to the fence's marker.
+    """Reads each partition up to the transaction marker that fenced older producers.
 
     Args:
         producer_ids: this relay's earlier producer ids.

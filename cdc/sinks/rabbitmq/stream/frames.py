@@ -1,4 +1,4 @@
-"""The frames of RabbitMQ's stream protocol. Pure."""
+"""The frames of RabbitMQ's stream protocol. Does no I/O."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Encodes stream messages and the publishing ids that deduplicate them. Pure.
+"""Encodes stream messages and the publishing ids that deduplicate them. Does no I/O.
 
 Streams store messages in AMQP 1.0 format. AMQP 0.9.1 consumers see the same properties
 and headers as :mod:`cdc.sinks.rabbitmq.message` produces.

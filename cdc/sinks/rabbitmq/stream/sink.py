@@ -157,7 +157,7 @@ class StreamSink(BrokerSink):
 
     @property
     def troubles(self) -> Sequence[str]:
-        """Only a lost connection is reported."""
+        """The error that broke the connection, if any; no other delay is reported."""
         return [] if self._broken is None else [str(self._broken)]
 
     async def check(self, constant_topics: Sequence[str]) -> list[CheckResult]:

@@ -223,7 +223,7 @@ async def test_no_request_lets_a_broker_recreate_a_topic(gateway, topics, topic)
     assert allowed == {0}
 
 
-async def test_many_missing_topics_give_a_bounded_status(kafka, topic):
+async def test_status_lists_a_limited_number_of_missing_topics(kafka, topic):
     async with KafkaSink(options(kafka.bootstrap_servers)) as sink:
         await sink.publish(batch([event(f"{topic}.{n}", n) for n in range(500)]))
 

@@ -214,7 +214,7 @@ async def test_topic_limit_shrinks_batches_without_a_rejection(
 async def test_oversized_batch_is_resent_in_smaller_ones(
     topics: Topics, topic: str, produce_proxy: KafkaProxy, code: int
 ) -> None:
-    """D03: errors 10 and 18 split a batch, down to a single record."""
+    """Field case D03: errors 10 and 18 split a batch, down to a single record."""
     await topics.create(topic)
     sink = KafkaSink(options(produce_proxy.address))
     given = events(topic, 8)

@@ -60,7 +60,7 @@ async def test_wal_level_replica_is_rejected_before_any_change(
     assert await stage.unmet() == []
 
 
-async def test_exhausted_limits_are_reported_with_remedy(
+async def test_exhausted_slots_and_walsenders_are_reported_with_a_remedy(
     private_postgres: MakePostgres, source_of: MakeSource
 ) -> None:
     server = await asyncio.to_thread(

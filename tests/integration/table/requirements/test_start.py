@@ -35,7 +35,7 @@ async def test_source_info_matches_server(stage: Stage) -> None:
     assert facts.wal_sender_timeout_s == 60.0
 
 
-async def test_role_level_timeout_takes_precedence(
+async def test_database_level_wal_sender_timeout_overrides_the_servers(
     stage: Stage,
 ) -> None:
     await stage.run(
@@ -162,7 +162,7 @@ async def test_a15_partitions_resolve_to_their_root(stage: Stage) -> None:
         assert detached[0] == TableName("public", "outbox_b")
 
 
-async def test_a11_unusual_names_match_exactly(stage: Stage) -> None:
+async def test_a11_unusual_table_names_match_exactly(stage: Stage) -> None:
     """Field case A11: dots, commas, spaces, capitals, and a lower-case namesake."""
     await stage.run(
         'CREATE SCHEMA "We.ird Sch"; CREATE SCHEMA "we.ird sch";'

@@ -208,7 +208,7 @@ async def test_unknown_event_id_is_reported_and_the_snapshot_stays_usable(
         assert keys(await events_of(snapshot, relay, Bounds())) == ["k"]
 
 
-async def test_event_id_bound_applies_to_other_tables_by_transaction(
+async def test_since_an_event_selects_rows_of_other_tables_by_transaction(
     plain: Source,
 ) -> None:
     await plain.execute("CREATE TABLE public.second (LIKE outbox INCLUDING ALL)")
@@ -229,7 +229,7 @@ async def test_event_id_bound_applies_to_other_tables_by_transaction(
     assert keys(events) == ["second-new", "here", "new"]
 
 
-async def test_event_id_bound_includes_rows_of_the_same_statement_in_other_tables(
+async def test_since_and_until_an_event_include_its_statements_rows_in_other_tables(
     plain: Source,
 ) -> None:
     """Physical locations in different tables say nothing about the rows' order."""
@@ -274,7 +274,9 @@ async def test_rows_without_commit_time_come_first_by_column_time(
         assert keys(await replayed(relay, Bounds(since=since))) == expected
 
 
-async def test_key_is_compared_in_column_type(plain: Source) -> None:
+async def test_key_filter_is_compared_in_the_type_of_the_key_column(
+    plain: Source,
+) -> None:
     await plain.execute("ALTER TABLE outbox ADD number bigint")
     for name in ("a", "b", "a"):
         await plain.insert_event("order", name)

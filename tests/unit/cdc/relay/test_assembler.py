@@ -337,7 +337,7 @@ CUTS = st.lists(st.lists(st.booleans(), min_size=1, max_size=6), max_size=12)
 
 
 @given(CUTS)
-def test_events_come_once_in_order_and_only_the_last_is_marked(
+def test_events_are_batched_once_in_order_with_cdc_last_on_each_final_one(
     transactions: list[list[bool]],
 ) -> None:
     """All but the newest event are released, however large the transaction."""

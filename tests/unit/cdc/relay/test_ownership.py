@@ -29,6 +29,6 @@ async def test_killed_relay_counts_as_stopped_once_it_misses_its_heartbeats():
     await check_from_elsewhere(KNOWN, heartbeat_s=0.01)
 
 
-async def test_relay_that_rewrites_its_position_is_still_running():
+async def test_relay_counts_as_running_while_it_keeps_storing_its_position():
     with pytest.raises(NameTaken, match="is running on another server"):
         await check_from_elsewhere(replace(KNOWN, stored_at_ms=2000), heartbeat_s=10)

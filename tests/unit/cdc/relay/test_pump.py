@@ -74,7 +74,7 @@ async def test_transaction_is_confirmed_at_its_end_lsn_and_not_its_commit_lsn() 
     assert stream.is_finished
 
 
-async def test_only_the_last_event_of_a_transaction_is_marked() -> None:
+async def test_only_the_last_event_of_a_transaction_has_the_cdc_last_header() -> None:
     stream, sink = ScriptedStream(), MemorySink()
 
     async with running(relay(stream, sink)):

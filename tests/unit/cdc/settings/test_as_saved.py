@@ -49,7 +49,7 @@ def test_bom_and_line_endings_do_not_matter(tmp_path, name, encoding, newline):
         ('retention.keep_s = "3m"', "RETENTION__KEEP_S", 180),
     ],
 )
-def test_other_spellings_give_the_clean_value(tmp_path, toml, name, value):
+def test_alternative_toml_spellings_are_normalized(tmp_path, toml, name, value):
     (tmp_path / "cdc.toml").write_text(toml)
 
     assert effective(load_settings())[f"CDC_{name}"] == value

@@ -163,7 +163,7 @@ def test_invalid_value_error_gives_name_and_allowed_values(
         ("CDC_KAFKA__BATCH_BYTES", "256kB", 262_144),
     ],
 )
-def test_unit_is_optional_and_defaults_to_that_of_the_name(
+def test_bare_number_has_the_unit_in_the_settings_name(
     monkeypatch: pytest.MonkeyPatch, name: str, value: str, means: float
 ) -> None:
     monkeypatch.setenv(name, value)

@@ -60,7 +60,7 @@ def test_short_interval_is_never_exceeded() -> None:
     assert schedule.wait_s(now=0.0) == 0.05
 
 
-def test_continuous_reply_requests_are_timed_until_they_stop() -> None:
+def test_duration_of_nonstop_reply_requests_resets_after_a_pause() -> None:
     schedule = StatusSchedule(10.0, now=0.0)
     assert schedule.reply_requested_for_s(now=0.0) == 0.0
 

@@ -110,7 +110,7 @@ def test_plain_output_has_one_line_per_slot() -> None:
     assert len(list(render.plain_lines(view, LIMITS, ("a",)))) == 1
 
 
-def test_slot_details_include_the_verdict() -> None:
+def test_slot_details_include_the_overall_severity() -> None:
     console = Console(width=100, color_system=None)
     for one in (behind(900 * MB, synced=True, failover=True), slot(temporary=True)):
         found = diagnose(reading(one), one, Trend(), LIMITS)

@@ -155,7 +155,7 @@ def test_time_to_loss_follows_the_growth_rate() -> None:
     assert Kind.TIME_TO_LOSS not in found(one)
 
 
-def test_configured_disk_size_is_a_budget() -> None:
+def test_slot_that_nears_the_configured_disk_size_is_critical() -> None:
     one = replace(behind(900 * MB), safe_wal_bytes=None)
 
     finding = found(one, GROWING, Limits(disk=1 * GB))[Kind.BUDGET]

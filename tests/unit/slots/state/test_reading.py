@@ -24,7 +24,7 @@ def test_physical_slot_has_lag_but_no_transaction_gap() -> None:
     assert reading(one).lag_bytes(one) == 5
 
 
-def test_lost_slot_has_unknown_distances() -> None:
+def test_lag_and_retained_wal_of_a_lost_slot_are_unknown() -> None:
     one = behind(30 * MB, wal_status=WalStatus.LOST)
     look = reading(one)
 
@@ -44,7 +44,7 @@ def test_slot_ahead_of_the_wal_retains_nothing() -> None:
     assert reading(one, is_in_recovery=True).ahead_bytes(one) == 0
 
 
-def test_distances_are_unknown_before_a_standby_replays() -> None:
+def test_lag_and_retained_wal_are_unknown_before_a_standby_replays() -> None:
     one = behind(30 * MB)
     look = reading(one, wal=None)
 

@@ -243,7 +243,7 @@ def test_consumer_that_confirms_is_not_stuck() -> None:
     assert history.trend(writes(history, idle(), 21)).stuck_s is None
 
 
-def test_server_budget_is_safe_wal_size() -> None:
+def test_remaining_wal_budget_is_the_servers_safe_wal_size() -> None:
     one = behind(250 * MB)
 
     left = budget(reading(one), one, Limits(disk=1))
@@ -253,7 +253,7 @@ def test_server_budget_is_safe_wal_size() -> None:
     )
 
 
-def test_budget_can_be_exceeded() -> None:
+def test_used_share_of_the_wal_budget_can_exceed_one() -> None:
     one = replace(behind(100 * MB), safe_wal_bytes=-20 * MB)
     empty = replace(slot(), safe_wal_bytes=0)
 

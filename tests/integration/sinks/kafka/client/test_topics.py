@@ -35,7 +35,7 @@ pytestmark = pytest.mark.kafka
 async def test_missing_topic_waits_while_others_flow(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """D05."""
+    """Field case D05."""
     order, ordr = f"{topic}.order", f"{topic}.ordr"
     await topics.create(order)
 
@@ -65,7 +65,7 @@ async def test_missing_topic_waits_while_others_flow(
     assert values(await topics.read(ordr, 4)) == [b"0", b"1", b"2", b"3"]
 
 
-async def test_waiting_events_outlive_the_delivery_timeout(
+async def test_events_waiting_for_a_missing_topic_do_not_time_out(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
     sink = KafkaSink(options(kafka.bootstrap_servers, delivery_timeout_s=0.5))
@@ -79,7 +79,9 @@ async def test_waiting_events_outlive_the_delivery_timeout(
             await delivery
 
 
-async def test_waiting_events_fail_when_the_sink_closes(kafka: Any, topic: str) -> None:
+async def test_events_waiting_for_a_missing_topic_fail_when_the_sink_closes(
+    kafka: Any, topic: str
+) -> None:
     sink = KafkaSink(options(kafka.bootstrap_servers))
 
     async with entered(sink):
@@ -161,7 +163,7 @@ async def test_slow_topic_creation_delays_no_other_topic(
 
 
 async def test_illegal_topic_name_is_rejected_locally(kafka: Any) -> None:
-    """D05."""
+    """Field case D05."""
     async with entered(KafkaSink(options(kafka.bootstrap_servers))) as sink:
         with pytest.raises(RecordRefused, match="bad topic"):
             await sink.publish(batch(event("bad topic/!")))

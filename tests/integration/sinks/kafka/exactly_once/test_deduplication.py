@@ -193,7 +193,7 @@ async def test_at_least_once_events_are_not_read_back(
     assert values(await topics.read_to_end(topic)) == [b"100", b"200", b"300"]
 
 
-async def test_topic_is_stored_before_first_event_despite_a_race(
+async def test_topic_offsets_are_stored_before_the_first_event_despite_a_race(
     settings: KafkaSettings,
     topics: Topics,
     topic: str,

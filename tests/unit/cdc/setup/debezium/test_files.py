@@ -165,6 +165,6 @@ def aliases(kind):
     ],
     ids=range(4),
 )
-def test_file_beyond_the_limits_is_rejected(text, cause):
+def test_file_with_too_many_connectors_aliases_or_objects_is_rejected(text, cause):
     with pytest.raises(SettingsError, match=cause):
         translate(text)

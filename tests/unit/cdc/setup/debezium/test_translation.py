@@ -420,7 +420,7 @@ def test_key_schema_is_not_guessed(others):
         pytest.param("#" * 1_000_001, "1 MB", id="large"),
     ],
 )
-def test_other_file_is_rejected_with_its_cause(text, cause):
+def test_file_without_a_valid_outbox_connector_is_rejected_with_the_cause(text, cause):
     with pytest.raises(SettingsError, match=cause) as error:
         translate(text)
 

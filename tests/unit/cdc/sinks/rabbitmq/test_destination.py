@@ -71,7 +71,7 @@ def test_name_that_rabbitmq_does_not_allow_is_rejected(
         topic_of(exchange, routing_key, value)
 
 
-def test_default_rule_accepts_every_name_but_the_empty_one():
+def test_default_naming_rule_accepts_every_name_but_the_empty_one():
     assert any_name("order:created /") is None
     assert any_name("") == "it is empty"
 

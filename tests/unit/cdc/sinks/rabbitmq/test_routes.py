@@ -325,7 +325,7 @@ def test_returned_message_is_held_with_the_reason(route: str, reason: str) -> No
     assert routes.held[route].startswith(reason)
 
 
-def test_after_a_denial_each_routing_key_waits_for_its_check() -> None:
+def test_after_a_denial_each_routing_key_waits_for_a_permission_check() -> None:
     routes = added("a1", "b1", "a2", routes=Routes(ask_for_each=True))
 
     assert routes.take(0.0) == []

@@ -54,7 +54,7 @@ def keys(one, bindings=()):
     ("priority", "suffix"),
     [(None, ""), (2, ""), (3, "\x06\x163"), (8, "\x06\x166"), (255, "\x06\x169")],
 )
-def test_priority_selects_the_list(priority, suffix):
+def test_task_priority_selects_the_redis_list(priority, suffix):
     one = task(properties={"priority": priority})
 
     assert keys(one) == [f"old:celery{suffix}"]

@@ -102,7 +102,7 @@ def test_rows_cannot_write_to_the_relays_own_redis_keys():
     assert check_key("orders:{eu} ü") is None
 
 
-def test_receipt_names_the_topics_of_lost_appends_once():
+def test_topics_of_appends_that_redis_lost_are_reported_once():
     receipt = Receipt(state_id="a").after(1, ["old", "both"]).after(2, ["both"])
 
     assert receipt.lost_topics(2) == []
@@ -111,7 +111,7 @@ def test_receipt_names_the_topics_of_lost_appends_once():
     assert receipt.rewound(1).lost_topics(1) == []
 
 
-def test_receipt_keeps_the_most_recent_topics():
+def test_record_of_appends_keeps_only_the_most_recent_topics():
     receipt = Receipt(state_id="a")
     for serial in range(1, 200):
         receipt = receipt.after(serial, ["busy", str(serial)])

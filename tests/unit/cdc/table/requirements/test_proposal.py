@@ -44,7 +44,7 @@ def test_optional_columns_are_not_proposed_for_an_already_mapped_table():
     assert not {"topic", "headers"} & roles.keys()
 
 
-def test_counter_is_never_offered_as_the_id():
+def test_retry_counter_is_never_offered_as_the_id_column():
     types = {"payload": "jsonb", "attempts": "integer", "retry_count": "bigint"}
 
     assert "id" not in propose(types, {}, lambda _, names: names[0])
