@@ -5,6 +5,7 @@ Each function that makes a copy returns a server that has not been started yet.
 
 from __future__ import annotations
 
+import subprocess
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -63,6 +64,18 @@ def promote(standby: LocalPostgres) -> None:
     """Promote a standby, and wait until it is a primary."""
     argv = [standby._path("pg_ctl"), "promote", "-w", "-D", str(standby.data_dir)]
     run(argv, account=standby._account)
+
+
+def dump(server: LocalPostgres, dsn: str) -> bytes:
+    """Return the output of ``pg_dump`` for one of the server's databases."""
+    command = [server._path("pg_dump"), dsn]
+    return subprocess.run(command, check=True, capture_output=True, timeout=60).stdout
+
+
+def restore(server: LocalPostgres, dsn: str, script: bytes) -> None:
+    """Load a dump into one of the server's databases."""
+    command = [server._path("psql"), "-q", dsn]
+    subprocess.run(command, input=script, check=True, capture_output=True, timeout=60)
 
 
 def _copied_by(command: Sequence[str], server: LocalPostgres) -> LocalPostgres:

@@ -96,16 +96,19 @@ async def _accept_other_history(system, failure):
 
 async def _accept_new_cluster(system, remedy):
     if system.source == "polling" and _ADOPT.search(remedy):
-        await _adopt(system)
+        await _adopt(system, starts_first=system.rng.random() < 0.5)
     elif "cdc resnapshot --since TIME (or --all)" in remedy:
         await resnapshot(system, "--all")
     else:
         raise Violation("no remedy", remedy)
 
 
-async def _adopt(system):
+async def _adopt(system, *, starts_first=False):
     result = await system.cdc("adopt")
     await _note_reset_txids(system)
+    if starts_first:
+        await system.settle()
+        await system.stop_relays()
     if _UNPROVEN in result.out:
         await run_to_end(system, "replay", "--unproven")
 

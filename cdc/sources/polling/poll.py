@@ -1,4 +1,4 @@
-"""A poll: the events that committed between two snapshots, and their numbers. Pure."""
+"""A poll: the events that committed between two snapshots, and their numbers."""
 
 from __future__ import annotations
 

@@ -11,13 +11,13 @@ from psycopg import sql
 
 from cdc.parking.entry import Outcome
 from cdc.position import copies_of
-from cdc.recovery.triage import Handover
 from cdc.recovery.unproven import publish_unproven
 from cdc.retention import unpublished_in
 from cdc.sources.polling.drain import drain
 from cdc.sources.polling.lease import PollLease, lead
 from cdc.sources.polling.outbox import count_between, rows_between, snapshot
-from cdc.sources.polling.poll import REQUEUED, REQUEUED_TXID, Poll, Visibility
+from cdc.sources.polling.poll import Poll, Visibility
+from cdc.sources.polling.requeued import publish_requeued
 from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.reader import open_snapshot
 from slots.postgres import SCAN_LIMIT_S, statement_limit
@@ -84,30 +84,10 @@ async def _publish(
         )
         if not with_copies:
             proven = proven.with_coverage(copies=position.coverage.copies)
-        if poll := await _requeued_poll(lease, leader, position):
-            handover = Handover(proven, poll.end)
-            async with open_snapshot(state.connection, None) as view:
-                requeued = Bounds(txid=REQUEUED_TXID)
-                progress = progress.plus(await leader.publish(view, requeued, handover))
-            proven = leader.annotate(replace(proven, end_lsn=poll.end))
+        proven, requeued = await publish_requeued(lease, leader, proven)
         if not run.dry_run:
             await lease.write(proven)
-    return progress
-
-
-async def _requeued_poll(
-    lease: PollLease, run: RowPublisher, position: Position
-) -> Poll | None:
-    """Return the pending poll of a dump's rows, if the sink may hold some of them.
-
-    They have new event numbers, so the relay would send or park them again. A replay
-    recognizes them by their ids.
-    """
-    poll = await lease.state.polls.at(position.end_lsn)
-    if poll is None or poll.now != REQUEUED or poll.end <= position.end_lsn:
-        return None
-    is_readable = bool(run.sink.record_reader or run.sink.published_ids)
-    return poll if is_readable and poll.events else None
+    return progress.plus(requeued)
 
 
 async def _has_new_copies(state: PollState, position: Position, newest: Poll) -> bool:

@@ -17,6 +17,7 @@ from cdc.relay.checkpoint import Checkpointer
 from cdc.sinks import PositionStore, WriteInterval, remedies_of
 from cdc.sources.polling.first_snapshot import publish_existing_rows
 from cdc.sources.polling.lease import PollLease, lead
+from cdc.sources.polling.requeued import recover_requeued
 from cdc.sources.polling.statistics import Statistics
 from cdc.sources.polling.stream import PollStream
 from cdc.wal import pgoutput
@@ -66,6 +67,7 @@ class PollSession(Attempt):
         newest: Poll,
         interval_s: float | None,
     ) -> None:
+        position = await recover_requeued(lease, self._sink, position, self._on_state)
         async with (
             lease.leading(self._sink, lease.lock.check),
             self._parking.for_history(lease.history),

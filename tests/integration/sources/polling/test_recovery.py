@@ -1,7 +1,7 @@
 """After a crash, a failover or a restore, polling continues or names the remedy."""
 
 import asyncio
-import subprocess
+import json
 from contextlib import closing
 from dataclasses import replace
 
@@ -13,8 +13,9 @@ from cdc.sinks.stores.position_table import TablePositions
 from slots.errors import ServerUnavailable
 from slots.postgres import Target
 from tests.integration.sources.polling.relays import initialized, insert
+from tests.relays.harness import Relay
 from tests.servers.pgbouncer import pgbouncer
-from tests.servers.postgres_copies import promote, standby_of
+from tests.servers.postgres_copies import dump, promote, restore, standby_of
 
 pytestmark = pytest.mark.postgres
 
@@ -100,12 +101,8 @@ async def test_restored_dump_publishes_exactly_the_unpublished_rows(
     if sequence == "restarted":
         await source.execute("ALTER TABLE outbox ALTER seq RESTART")
     ids += await insert(await source.open(), 2)
-    dump = tmp_path / "dump.sql"
-    for command in (
-        [old._path("pg_dump"), "-f", dump, source.dsn],
-        [new._path("psql"), "-qf", dump, target.dsn],
-    ):
-        await asyncio.to_thread(subprocess.run, command, check=True, timeout=60)
+    script = await asyncio.to_thread(dump, old, source.dsn)
+    await asyncio.to_thread(restore, new, target.dsn, script)
     moved = replace(relay, source=target)
     writer = await target.open()
     async with writer.transaction(), writer.transaction():  # the second is a savepoint
@@ -119,7 +116,87 @@ async def test_restored_dump_publishes_exactly_the_unpublished_rows(
 
     assert "restored from a dump" in reason
     assert relay.ids() == ids
-    assert relay.positions_increase()
+    positions = relay.headers("cdc.position")
+    streamed = positions[:40] + positions[-80:]
+    assert streamed == sorted(set(streamed))
+    assert all(relay.headers("cdc.replay")[40:-80])
+
+
+@pytest.mark.parametrize("next_step", ["run", "switch"])
+async def test_events_published_after_the_dump_are_not_sent_or_parked_again(
+    private_postgres, source_of, tmp_path, next_step
+):
+    server, park = private_postgres("15"), {"CDC_ON_REFUSED": "park"}
+    source, target = [await source_of("15", server=server) for _ in range(2)]
+    relay = await initialized(source, tmp_path)
+    ids = await relay.run_once(1)
+    bad = await source.insert_event("not a topic", "bad")
+    ids += await insert(await source.open(), 2)
+    script = await asyncio.to_thread(dump, server, source.dsn)
+    ids += await relay.run_once(1, **park)
+    await asyncio.to_thread(restore, server, target.dsn, script)
+    moved = replace(relay, source=target)
+    ids.append(await target.insert_event())
+
+    await moved.succeeds("adopt")
+    if next_step == "switch":
+        await moved.succeeds("switch", "slot", "--yes", **park)
+        moved.overrides = {}
+    ids += await moved.run_once(1, **park)
+
+    assert relay.ids() == ids
+    parked = json.loads(await moved.succeeds("parked", "--json"))
+    assert [one["id"] for one in parked] == [bad]
+
+
+@pytest.mark.rabbitmq
+async def test_restored_event_is_not_parked_again_if_the_sink_cannot_be_read(
+    private_postgres, source_of, rabbitmq, queues, topic
+):
+    server = private_postgres("15")
+    source, target = [await source_of("15", server=server) for _ in range(2)]
+    await queues.create(topic, arguments={})
+    settings = {
+        "CDC_NAME": "shop",
+        "CDC_SOURCE": "polling",
+        "CDC_ON_REFUSED": "park",
+        "CDC_SINK": "rabbitmq",
+        "CDC_RABBITMQ__URL": rabbitmq.url,
+        "CDC_RABBITMQ__EXCHANGE": topic,
+        "CDC_OUTBOX__COLUMNS__HEADERS": "headers",
+    }
+
+    async def publish_one(relay):
+        async with relay.process() as process:
+            await process.streaming()
+            await relay.source.insert_event(key="good")
+            await process.shows("walferry_events_published_total", 1)
+            assert await process.stop() == 0
+
+    relay = Relay(source=source, overrides=settings)
+    await relay.succeeds("init")
+    await publish_one(relay)
+    await source.execute(
+        "CREATE TABLE polls AS TABLE walferry_poll;"
+        "CREATE TABLE positions AS TABLE walferry_position"
+    )
+    bad = await source.insert_event(key="bad", headers=["not an object"])
+    await publish_one(relay)
+    # As if the dump had been taken between parking the event and storing the position.
+    await source.execute(
+        "TRUNCATE walferry_poll, walferry_position;"
+        "INSERT INTO walferry_poll TABLE polls;"
+        "INSERT INTO walferry_position TABLE positions"
+    )
+    script = await asyncio.to_thread(dump, server, source.dsn)
+    await asyncio.to_thread(restore, server, target.dsn, script)
+    moved = replace(relay, source=target)
+
+    await moved.succeeds("adopt")
+    await publish_one(moved)
+
+    parked = json.loads(await moved.succeeds("parked", "--json"))
+    assert [one["id"] for one in parked] == [bad]
 
 
 async def test_row_deleted_from_an_unfinished_poll_stops_the_relay_with_a_remedy(relay):

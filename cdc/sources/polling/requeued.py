@@ -1,0 +1,87 @@
+"""Publishes the rows that ``cdc adopt`` has queued again after a restored dump.
+
+The sink or the parking store may already hold their events, under event numbers of the
+previous epoch. The stream recognizes an event only by its number, and would send or
+park it again. Recovery compares ids, so it publishes these rows instead of the stream.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from cdc.errors import SinkDenied
+from cdc.recovery.progress import Progress, ProgressLog
+from cdc.recovery.publisher import RowPublisher, suggesting_park
+from cdc.recovery.triage import Handover
+from cdc.relay_states import State
+from cdc.sources.polling.poll import REQUEUED, REQUEUED_TXID
+from cdc.table.snapshot.bounds import Bounds
+from cdc.table.snapshot.reader import open_snapshot
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from cdc.position import Position
+    from cdc.sinks import Sink
+    from cdc.sources.polling.lease import PollLease
+    from cdc.sources.polling.poll import Poll
+
+
+async def recover_requeued(
+    lease: PollLease,
+    sink: Sink,
+    position: Position,
+    on_state: Callable[[State, str], None],
+) -> Position:
+    """Publish the requeued rows, if there are any; return where the stream begins."""
+    if await _pending_poll(lease, position) is None:
+        return position
+    on_state(State.RESNAPSHOT, "publishing the rows of a restored dump")
+    run = RowPublisher(
+        config=lease.state.config,
+        sink=sink,
+        on_progress=ProgressLog(),
+        leading=partial(lease.leading, before_send=lease.lock.check),
+    )
+    with suggesting_park("cdc replay --unproven --yes"):
+        async with run:
+            run.store.verify(position)
+            try:
+                position, _ = await publish_requeued(lease, run, position)
+            except SinkDenied:
+                # At-least-once delivery must work without read access to the sink.
+                if sink.appends_once:
+                    raise
+    on_state(State.STARTING, "")
+    return await lease.write(position)
+
+
+async def publish_requeued(
+    lease: PollLease, run: RowPublisher, position: Position
+) -> tuple[Position, Progress]:
+    """Publish the requeued rows with an open publisher; return the position after them.
+
+    If there is nothing to compare their ids with, the rows are left to the stream,
+    which can resume halfway after a crash.
+    """
+    poll, log = await _pending_poll(lease, position), run.store.log
+    if poll is None:
+        return position, Progress()
+    has_outcomes = log.events or log.skipped or log.settled
+    is_readable = run.sink.record_reader or run.sink.published_ids
+    if not (is_readable or (has_outcomes and position.end_lsn <= poll.first)):
+        return position, Progress()
+    async with open_snapshot(lease.state.connection, None) as snapshot:
+        progress = await run.publish(
+            snapshot, Bounds(txid=REQUEUED_TXID), Handover(position, poll.end)
+        )
+    return run.annotate(replace(position, end_lsn=poll.end)), progress
+
+
+async def _pending_poll(lease: PollLease, position: Position) -> Poll | None:
+    poll = await lease.state.polls.at(position.end_lsn)
+    if poll is None or poll.now != REQUEUED or poll.end <= position.end_lsn:
+        return None
+    return poll if poll.events else None
