@@ -40,7 +40,8 @@ class Entry(NamedTuple):
         event_id: empty for a row without one.
         topic: None for a row that could not be mapped.
         at_ms: when it committed, or when it was discarded; Unix time.
-        xid: the lower 32 bits of its transaction id.
+        xid: the lower 32 bits of its transaction id; 0 if the event was moved out of
+            the epoch in which that id was valid.
         is_behind: it is only blocked by an earlier event with its key.
         table: known for a row that could not be mapped, otherwise empty.
         checksum: of the payload; None for a row that could not be mapped.
@@ -60,6 +61,10 @@ class Entry(NamedTuple):
     table: str = ""
     checksum: int | None = None
     is_recovered: bool = False
+
+    def is_from(self, epoch: int) -> bool:
+        """Return whether the event was read in this epoch, with its xid and row."""
+        return bool(self.xid) and epoch_of(self.position) == epoch
 
     def facts(self) -> dict[str, Any]:
         """Return the entry as JSON members."""
@@ -150,7 +155,7 @@ class XidRange(NamedTuple):
         first, last = (
             xids.full_at_or_before(xid, top) for xid in (self.first, self.last)
         )
-        is_ours = epoch_of(self.position) == stored.epoch
+        is_ours = self.first and epoch_of(self.position) == stored.epoch
         return max(first, 0) if is_ours else 0, last
 
 
@@ -159,9 +164,13 @@ def including(known: XidRange | None, entry: Entry) -> XidRange:
     xid = entry.xid
     if known is None:
         return XidRange(entry.position, xid, xid)
+    position = min(known.position, entry.position)
+    # An unknown xid (0) may be older than any other.
+    if not (xid and known.last):
+        return XidRange(position, 0, xid or known.last)
     return XidRange(
-        min(known.position, entry.position),
-        xid if _precedes(xid, known.first) else known.first,
+        position,
+        xid if known.first and _precedes(xid, known.first) else known.first,
         xid if _precedes(known.last, xid) else known.last,
     )
 

@@ -50,7 +50,7 @@ class LiveRejections:
         self._lock = asyncio.Lock()
 
     def accepts(self, event: Event) -> bool:
-        """Tell whether the relay may continue without this event."""
+        """Return whether the relay may continue without this event."""
         is_retry = position_of(event.headers) in self._release.in_flight
         return is_retry or self._settings.policy != "stop"
 

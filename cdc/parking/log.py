@@ -22,6 +22,7 @@ from cdc.parking.entry import (
     Outcome,
     XidRange,
     checksum_of,
+    epoch_of,
     including,
     parked_entry,
     settled_entry,
@@ -362,6 +363,25 @@ def document_of(refused: RefusedEvent) -> bytes:
             for column, value in zip(row.columns, row.values, strict=True)
         ]
     return dumps(members)
+
+
+def moved_document(document: bytes, position: str, run_id: bytes | None) -> bytes:
+    """Return the document of a parked event that a recovery moves to a new position.
+
+    The event loses its transaction id if it changes epoch, because that id could then
+    be mistaken for one of the current server.
+    """
+    members = orjson.loads(document)
+    replaced = {"cdc.position", "cdc.replay"}
+    if epoch_of(members["position"]) != epoch_of(position):
+        replaced.add("cdc.xid")
+    members["position"] = position
+    members["headers"] = [
+        *(pair for pair in members["headers"] if pair[0] not in replaced),
+        ("cdc.replay", as_json(run_id)),
+        ("cdc.position", position),
+    ]
+    return orjson.dumps(members)
 
 
 def _without_value(document: bytes) -> Any:

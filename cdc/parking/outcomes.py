@@ -10,7 +10,7 @@ from collections import Counter
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from cdc.parking.entry import Outcome, checksum_of, epoch_of, including
+from cdc.parking.entry import Outcome, checksum_of, including
 from cdc.parking.log import RefusedEvent
 from cdc.wal import xids
 
@@ -30,7 +30,7 @@ _HELD: Final = (Outcome.PARKED, Outcome.SKIPPED)
 
 
 def is_unique(event_id: str) -> bool:
-    """Tell whether an id identifies an event by itself.
+    """Return whether an id identifies an event by itself.
 
     A restored sequence repeats its numbers, and other tables have the same ones.
     """
@@ -169,7 +169,7 @@ class Outcomes:
 
     def _is_same(self, entry: Entry, event: Event, table: str, xid: int) -> bool:
         # A restored server reuses ids.
-        is_ours = self.position and epoch_of(entry.position) == self.position.epoch
+        is_ours = self.position and entry.is_from(self.position.epoch)
         has_key = entry.key == event.key
         is_its_row = entry.xid == xids.truncated(xid) or (
             has_key and entry.outcome in _HELD

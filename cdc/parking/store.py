@@ -24,7 +24,7 @@ from cdc.position.gaps import unproven_between
 from slots.text import counted
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Collection, Iterable, Sequence
+    from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
     from typing import Self
 
     from cdc.parking.entry import Entry, XidRange
@@ -159,7 +159,7 @@ class ParkingStore:
             )
 
     def annotate(self, position: Position, time_column: str) -> Position:
-        """Add the parked and skipped events to a position before it is stored."""
+        """Return the position with a summary of the parked and skipped events."""
         log = self.log
         if self._unrecorded is not None:
             first, last = self._unrecorded.full(position)
@@ -192,14 +192,23 @@ class ParkingStore:
             self.log.take(key, document)
 
     async def keep(
-        self, refused: Sequence[RefusedEvent], replaced: Collection[str] = ()
+        self,
+        refused: Sequence[RefusedEvent],
+        replaced: Collection[str] = (),
+        moved: Iterable[tuple[str, bytes]] = (),
     ) -> None:
         """Park rejected events, or record that they are skipped; log each of them.
 
-        The same write removes the parked events at the positions in ``replaced``, so
-        that a crash does not leave an event parked twice.
+        The same write parks the documents in ``moved`` at their new positions, and
+        removes the parked events at the positions in ``replaced``. A crash therefore
+        leaves no event parked twice.
         """
-        await self._park([one for one in refused if not one.is_skipped], replaced)
+        parked = {
+            position_of(one.headers): document_of(one)
+            for one in refused
+            if not one.is_skipped
+        }
+        await self._park(dict(sorted([*parked.items(), *moved])), replaced)
         await self._skip([one.entry() for one in refused if one.is_skipped])
         for event in refused:
             if not event.is_behind:
@@ -236,18 +245,15 @@ class ParkingStore:
             await self.write([(REMOVED, orjson.dumps(marker))])
         await self.write(self._removal([SETTLED + entry.position for entry in old]))
 
-    async def _park(
-        self, events: Sequence[RefusedEvent], replaced: Collection[str]
-    ) -> None:
+    async def _park(self, new: Mapping[str, bytes], replaced: Collection[str]) -> None:
         log = self.log
-        if not events:
+        if not new:
             return
-        if len(log.events) + len(events) - len(replaced) > self._limit:
+        if len(log.events) + len(new) - len(replaced) > self._limit:
             raise TooManyParked(
                 f"{counted(len(log.events), 'event is', 'events are')} parked:"
                 " that is the limit"
             )
-        new = {position_of(event.headers): document_of(event) for event in events}
         fulfilled = [
             (name, None)
             for name, positions in log.wanted("park").items()

@@ -9,7 +9,7 @@ from psycopg import sql
 
 from cdc.errors import MappingError
 from cdc.outbox.json_values import from_json
-from cdc.parking.entry import epoch_of, parked_entry
+from cdc.parking.entry import parked_entry
 from cdc.parking.log import document_of, headers_in, refuse_row
 from cdc.parking.outcomes import is_unique
 from cdc.table.snapshot.bounds import Bounds
@@ -51,9 +51,7 @@ async def corrections_of(
         ]
         # A numeric id may belong to another event in another table, or after a restore.
         has_table = bool(entry.table) or len(config.source.tables) == 1
-        is_certain = is_unique(entry.event_id) or (
-            has_table and epoch_of(entry.position) == epoch
-        )
+        is_certain = is_unique(entry.event_id) or (has_table and entry.is_from(epoch))
         if len(found) != 1 or not is_certain:
             unknown[entry.position] = "no single row of the outbox has its id"
             continue
@@ -73,7 +71,7 @@ def _is_erased(
     values: Sequence[bytes | None],
     payload: Sequence[str],
 ) -> bool:
-    """Tell whether a payload was cleared: a cleanup must not publish tombstones."""
+    """Return whether a payload was cleared: a cleanup must not publish tombstones."""
     before = [value for name, _, value in members.get("row", ()) if name in payload]
     now = zip(mapper.columns, values, strict=True)
     return any(one is not None for one in (*before, members.get("value"))) and all(

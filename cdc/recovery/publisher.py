@@ -8,6 +8,7 @@ import time
 from contextlib import AsyncExitStack, aclosing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
+from itertools import filterfalse
 from typing import TYPE_CHECKING, Final
 
 import structlog
@@ -43,7 +44,6 @@ if TYPE_CHECKING:
     from typing import Self
 
     from cdc.outbox import Event, EventBatch
-    from cdc.parking.entry import Entry
     from cdc.position import LastTransaction, Position
     from cdc.position.window import SentBatch
     from cdc.recovery.triage import Handover
@@ -199,10 +199,7 @@ class RowPublisher:
         reader = self.sink.record_reader or self.sink.published_ids
         async with AsyncExitStack() as stack:
             if handover is not None:
-                triage.block(await self._parked_elsewhere(snapshot, bounds, outcomes))
-                if survey.disorder:
-                    # Their rows may sort after rows that committed later.
-                    triage.block(filter(handover.has_passed, self._parked(outcomes)))
+                await self._order_parked(triage, snapshot, bounds, handover, survey)
             if reader is not None:
                 await stack.enter_async_context(reader)
             if reader is not None and handover is not None:
@@ -251,7 +248,7 @@ class RowPublisher:
         return published
 
     async def send(self, pieces: AsyncGenerator[Piece, None], triage: Triage) -> None:
-        """Send the events that a triage selects; return when all are acknowledged.
+        """Send the rows that ``triage`` does not withhold; await their delivery.
 
         Raises what a delivery raises. The pieces are closed in every case.
         """
@@ -398,30 +395,36 @@ class RowPublisher:
             async for piece in pieces:
                 yield piece
 
-    def _parked(self, outcomes: Outcomes) -> list[Entry]:
-        parked = self.store.log.events
-        return [one for one in outcomes.entries if one.position in parked]
+    async def _order_parked(
+        self,
+        triage: Triage,
+        snapshot: Snapshot,
+        bounds: Bounds,
+        handover: Handover,
+        survey: Survey,
+    ) -> None:
+        """Tell the triage which parked events it will not meet among the rows.
 
-    async def _parked_elsewhere(
-        self, snapshot: Snapshot, bounds: Bounds, outcomes: Outcomes
-    ) -> list[Entry]:
-        """Return the parked events that block their key from the first row on.
-
-        A parked event whose row is selected blocks only the rows after that one.
+        If such an event is the first of its key, it blocks that key from the first row
+        on. An event whose row is selected blocks only the rows after that one.
         """
         heads = self.store.log.events
-        parked = self._parked(outcomes)
-        firsts = {heads[one.position][:2]: one for one in reversed(parked)}
-        absent = set(firsts.values())
-        if absent:
-            unclaimed = Outcomes(outcomes.position, self.store.log)
-            among = replace(bounds, ids={one.event_id for one in absent})
+        outcomes = Outcomes(handover.position, self.store.log)
+        parked = [one for one in outcomes.entries if one.position in heads]
+        firsts = {heads[one.position][:2]: one for one in reversed(parked)}.values()
+        unread = {*firsts, *filterfalse(handover.has_passed, parked)}
+        if unread:
+            among = replace(bounds, ids={one.event_id for one in unread})
             async for piece in self.pieces(snapshot, among):
-                absent -= {
-                    unclaimed.claim(event, piece.table, xid)
+                unread -= {
+                    outcomes.claim(event, piece.table, xid)
                     for event, xid in zip(piece, piece.xids, strict=True)
                 }
-        return list(absent)
+        triage.block(unread.intersection(firsts))
+        triage.note_unread([one.position for one in unread])
+        if survey.disorder:
+            # Their rows may sort after rows that committed later.
+            triage.block(filter(handover.has_passed, parked))
 
 
 class _Batches:

@@ -8,7 +8,8 @@ stream resumes.
 
 Parked events are retried in the order of their positions. An event that the stream
 parked after the stored position, or before a restore, is therefore moved to such a
-position too, if it would otherwise be out of order with the rows of its key.
+position too, if it would otherwise be out of order with the rows of its key. The
+later parked events of that key follow it, even if they have no row.
 """
 
 from __future__ import annotations
@@ -24,10 +25,11 @@ from cdc.errors import MappingError
 from cdc.outbox.event import reference_of
 from cdc.outbox.event_position import EventPosition
 from cdc.parking.entry import Outcome, epoch_of
-from cdc.parking.log import RefusedEvent, refuse
+from cdc.parking.log import RefusedEvent, moved_document, refuse
 from cdc.parking.order import Keys, ParkedHead
 from cdc.parking.policy import BEHIND
 from cdc.parking.rejections import Rejections
+from cdc.recovery.unread_events import UnreadEvents
 from cdc.wal import xids
 
 if TYPE_CHECKING:
@@ -139,6 +141,7 @@ class Triage:
         self._resumes = "" if handover is None else handover.resumes
         self._blocked = Keys(are_ordered=settings.parks_key)
         self._parked_from_table = Keys(are_ordered=settings.parks_key)
+        self._unread = UnreadEvents({})
         self._rejections = Rejections()
         self._rows: list[Candidate] = []
         self.backlog: DiskSet | None = None
@@ -148,9 +151,13 @@ class Triage:
         self.recovered: list[Entry] = []
 
     def block(self, parked: Iterable[Entry]) -> None:
-        """Block the keys of parked events whose rows are not among those read."""
+        """Block the keys of these parked events from the first row on."""
         for entry in parked:
             self._blocked.add(self._store.log.events[entry.position])
+
+    def note_unread(self, positions: Collection[str]) -> None:
+        """Name the parked events without a row, which move with their predecessors."""
+        self._unread = UnreadEvents(self._store.log.events, positions)
 
     async def select(self, piece: Piece) -> list[Event]:
         """Return the events of a chunk to send; call :meth:`record` afterwards.
@@ -190,7 +197,7 @@ class Triage:
         return True
 
     def reject(self, refusal: RecordRefused) -> list[Event] | None:
-        """Withhold what the sink has rejected, and return the piece's other events.
+        """Withhold the rejected events; return the rest of the current chunk.
 
         Returns None if the rejection names no new event, so that a retry would fail.
         """
@@ -220,27 +227,51 @@ class Triage:
         rows = [row for row in self._rows if row.reason or row.entry]
         self._rows = []
         self.recovered += [row.entry for row in rows if row.entry and not row.reason]
-        refused, moved = [], []
+        refused, moved, followers = [], [], dict[str, str]()
         for row in (one for one in rows if one.reason):
             outcome, entry, head = self._outcome(row), row.entry, self._head(row)
-            is_recorded = entry is not None or self._positions is not None
-            self.withheld[outcome.value if is_recorded else "rejected"] += 1
+            self._count_withheld(row, outcome)
             if outcome is Outcome.PARKED:
                 self._blocked.add(head)
-            if not is_recorded:
-                _log.warning(
-                    "row_not_replayed", event_id=row.event.event_id, reason=row.reason
-                )
             if self._positions is None or (entry and not self._must_move(entry, head)):
                 continue
             refused.append(_refused(row, next(self._positions), outcome))
-            moved += [entry.position] if entry else []
             if outcome is Outcome.PARKED:
                 self._parked_from_table.add(head)
+            if entry is not None:
+                moved.append(entry.position)
+                followers |= zip(self._followers(entry), self._positions, strict=False)
         if not all(one.is_skipped for one in refused):
             await self._store.create()
-        await self._store.keep(refused, replaced=moved)
+        documents = await self._moved(followers, refused[0]) if followers else []
+        await self._store.keep(refused, replaced=[*moved, *followers], moved=documents)
         self._rejections.reasons.clear()
+
+    def _count_withheld(self, row: Candidate, outcome: Outcome) -> None:
+        is_recorded = row.entry is not None or self._positions is not None
+        self.withheld[outcome.value if is_recorded else "rejected"] += 1
+        if not is_recorded:
+            _log.warning(
+                "row_not_replayed", event_id=row.event.event_id, reason=row.reason
+            )
+
+    def _followers(self, moved: Entry) -> Iterator[str]:
+        """Yield the positions of the unread events that would now precede this one."""
+        unread = self._unread.after(moved.position, self._parked_from_table)
+        return (position for position in unread if position < self._resumes)
+
+    async def _moved(
+        self, positions: Mapping[str, str], recovered: Event
+    ) -> list[tuple[str, bytes]]:
+        """Return the new position and document of each event, given by its old one."""
+        run_id = dict(recovered.headers).get("cdc.replay")
+        found = {
+            positions[old]: moved_document(document, positions[old], run_id)
+            async for documents in self._store.documents()
+            for old, document in documents
+            if old in positions
+        }
+        return list(found.items())
 
     def _must_move(self, entry: Entry, head: ParkedHead) -> bool:
         """Return whether a parked event has to be parked again at an unused position.
@@ -252,8 +283,7 @@ class Triage:
         left them in that order, so its events are moved as well.
 
         An event from before a restore or failover may follow rows that the stream never
-        handled. It moves only behind such a row, because its successors cannot move if
-        the new server lacks their rows. It also moves only to a position after the
+        handled. It moves only behind such a row, and only to a position after the
         stored one, where the next attempt can finish what a crash has interrupted.
         """
         if entry.outcome is not Outcome.PARKED or self._handover is None:

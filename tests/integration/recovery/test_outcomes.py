@@ -1,5 +1,6 @@
 """Retention, resnapshot, replay and parking agree on what became of each event."""
 
+import asyncio
 import json
 import re
 import shlex
@@ -10,6 +11,8 @@ import pytest
 from tests.relays.process import RelayProcess, cdc, environment
 from tests.relays.to_file import FileRelay
 from tests.servers.postgres import connect
+from tests.servers.postgres_copies import dump, restore
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
 
@@ -155,6 +158,37 @@ async def test_resnapshot_honours_parked_and_discarded_events(shop):
     assert (of_key(shop, "k"), of_key(shop, "d")) == ([first], [free])
     assert await parked(shop) == [bad, blocked, *new]
     assert len(shop.ids()) == len({*shop.ids()})
+
+
+async def test_parked_event_keeps_its_place_after_a_restore_has_lost_its_row(
+    private_postgres, source_of, tmp_path
+):
+    server = private_postgres("15")
+    source, target = [await source_of("15", server=server) for _ in range(2)]
+    await source.create_outbox(TABLE.format("bigserial"))
+    shop = FileRelay(source=source, path=tmp_path / "events")
+    await source.drop_slot()
+    unread = await source.insert_event(BAD, "k")
+    await run(shop, "init")
+    (kept,) = await stream(shop, (BAD, "k"), **PARK)
+    script = await asyncio.to_thread(dump, server, source.dsn)
+    (lost,) = await stream(shop, ("order", "k"), **PARK)
+    await asyncio.to_thread(restore, server, target.dsn, script)
+    shop.source = target
+
+    await run(shop, "resnapshot --all --yes", **PARK)
+    assert await parked(shop) == [unread, kept, lost]
+
+    # The restored sequence gives the same id to another event.
+    await target.drop_slot()
+    assert await target.insert_event("order", "k", payload={"is_new": True}) == lost
+    await run(shop, "resnapshot --all --yes", **PARK)
+    async with shop.process(**PARK) as relay:
+        await relay.streaming()
+        await run(shop, f"parked discard {unread} {kept} --yes")
+        await eventually(lambda: len(of_key(shop, "k")) == 2, what="both events")
+    values = [one["value"] for one in shop.events() if one["key"] == "k"]
+    assert ["is_new" in str(value) for value in values] == [False, True]
 
 
 async def test_approximate_order_does_not_overtake_a_parked_event(shop):

@@ -12,7 +12,15 @@ from hypothesis import strategies as st
 
 from cdc.errors import MappingError
 from cdc.outbox import Columns, Event, Template, mark_last
-from cdc.parking.log import ParkedLog, RefusedEvent, document_of, event_in, refuse
+from cdc.parking.entry import parked_entry
+from cdc.parking.log import (
+    ParkedLog,
+    RefusedEvent,
+    document_of,
+    event_in,
+    moved_document,
+    refuse,
+)
 from cdc.parking.order import ParkedHead, RetrySchedule
 from cdc.parking.policy import Refusals
 from cdc.wal.changes import UNCHANGED
@@ -54,6 +62,27 @@ def test_parked_event_round_trips(
     size_bytes = found.size_bytes
     assert found == event._replace(timestamp_ms=NOW_MS, size_bytes=size_bytes)
     assert size_bytes >= len(key or b"") + len(value or b"")
+
+
+@pytest.mark.parametrize(("epoch", "has_xid"), [(0, True), (1, False)])
+def test_moved_event_keeps_its_contents_but_its_xid_only_within_the_epoch(
+    epoch, has_xid
+):
+    event = make(PLAIN)._replace(value=b"\xff")
+    position = f"{epoch:04X}-00000000000000FF-00000001"
+
+    document = moved_document(document_of(refuse(event, "no")), position, b"run")
+
+    found = event_in(document, PLAIN, now_ms=NOW_MS)
+    expected = dict(event.headers) | {
+        "cdc.position": position.encode(),
+        "cdc.replay": b"run",
+    }
+    if not has_xid:
+        del expected["cdc.xid"]
+    assert sorted(found.headers) == sorted(expected.items())
+    assert (found.event_id, found.value) == (event.event_id, event.value)
+    assert parked_entry(orjson.loads(document)).is_from(epoch) == has_xid
 
 
 def test_parked_row_is_mapped_with_the_current_settings() -> None:

@@ -126,6 +126,15 @@ def test_transaction_range_survives_wraparound_but_not_a_new_epoch():
     assert span.full(replace(position, epoch=1))[0] == 0
 
 
+@pytest.mark.parametrize("order", [(0, 8, 9), (9, 0, 8), (8, 9, 0)])
+def test_transaction_range_has_no_lower_bound_if_an_xid_is_unknown(order):
+    span = None
+    for xid in order:
+        span = including(span, rejected(1).entry()._replace(xid=xid))
+
+    assert span.full(stored_position(horizon=(5 << 32) + 9)) == (0, (5 << 32) + 9)
+
+
 @pytest.mark.parametrize("obstacle", ["no store", "denied", "read-only", "full"])
 async def test_skip_that_cannot_be_recorded_is_stored_as_an_undelivered_xid_range(
     obstacle, monkeypatch

@@ -6,11 +6,13 @@ from cdc.errors import SinkUncertain
 from cdc.outbox import Event
 from cdc.outbox.event_position import EventPosition
 from cdc.parking.log import refuse
+from cdc.parking.order import Keys, ParkedHead
 from cdc.parking.outcomes import Outcomes
 from cdc.parking.policy import ParkingSettings
 from cdc.parking.store import ParkingStore
 from cdc.position import Covered
 from cdc.recovery.triage import Handover, Triage
+from cdc.recovery.unread_events import UnreadEvents
 from cdc.testing import MemorySink
 from slots.lsn import Lsn
 from tests.unit.cdc.recovery.test_publisher import piece_of
@@ -26,16 +28,19 @@ def row(name):
 
 
 async def park_from_stream(sink, name, lsn):
-    headers = [("cdc.position", str(EventPosition(0, lsn, 0)).encode())]
+    position = str(EventPosition(0, lsn, 0)).encode()
+    headers = [("cdc.position", position), ("cdc.xid", b"7")]
+    event = row(name)._replace(headers=headers)
     async with ParkingStore(sink, "shop") as store:
-        await store.keep([refuse(row(name)._replace(headers=headers), "too large")])
+        await store.keep([refuse(event, "too large")])
 
 
-async def recover(sink, names, *, stream_at, rejected="", stored=STORED):
+async def recover(sink, names, *, stream_at, rejected="", stored=STORED, unread=""):
     """Recover rows one chunk at a time; return the parked ids in retry order."""
     async with ParkingStore(sink, "shop") as store:
         handover = Handover(stored, Lsn(stream_at))
         triage = Triage(store, SETTINGS, Outcomes(stored, store.log), handover)
+        triage.note_unread([at for at, name in store.log.ids.items() if name in unread])
         for name in names:
             event = row(name)
             await triage.select(
@@ -96,6 +101,34 @@ async def test_event_stays_before_a_successor_that_the_backup_lacks():
     await park_from_stream(sink, "b", 128)
 
     assert await recover(sink, "a", stream_at=60, stored=RESTORED) == ["a", "b"]
+
+
+@pytest.mark.parametrize(
+    ("stored", "stream_at"), [(STORED, 200), (RESTORED, 60)], ids=["deleted", "lost"]
+)
+@pytest.mark.parametrize("unread", ["c", "d", "e", "cd", "ce", "cde"])
+@pytest.mark.parametrize("rows_before_crash", range(4))
+async def test_event_without_a_row_moves_with_its_predecessor(
+    stored, stream_at, unread, rows_before_crash
+):
+    sink, rows = MemorySink(), [name for name in "abcdef" if name not in unread]
+    for name, lsn in zip("bcde", range(120, 152, 8), strict=True):
+        await park_from_stream(sink, name, lsn)
+    options = {"rejected": "a", "stored": stored, "unread": unread}
+    await recover(sink, rows[:rows_before_crash], stream_at=stream_at, **options)
+
+    parked = await recover(sink, rows, stream_at=stream_at + 8, **options)
+
+    assert parked == [*"abcdef"]
+
+
+def test_event_without_a_row_follows_only_events_of_its_topic():
+    ours, other = (ParkedHead(topic, b"k", is_behind=False) for topic in "tu")
+    unread = UnreadEvents({"1": ours, "2": other, "3": ours}, unread=["2", "3"])
+    moving = Keys()
+    moving.add(ours)
+
+    assert list(unread.after("1", moving)) == ["3"]
 
 
 async def test_interrupted_replay_keeps_the_order_of_an_earlier_epoch():
