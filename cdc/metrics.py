@@ -159,7 +159,7 @@ class RelayMetrics:
         )
         info.labels(version=version("walferry")).set(1)
         self.window: Window | None = None
-        self._left_since_s: float | None = None  # Unix time
+        self._detached_oldest_at_s: float | None = None  # Unix time
         self._backlog_s = 0.0
         self.halt: Halt | None = None
         self.oldest_unread_at_s: float | None = None  # Unix time
@@ -175,7 +175,7 @@ class RelayMetrics:
         is_leader = current in (State.STREAMING, State.DRAINING)
         self._leader.set(float(is_leader))
         if current is State.STANDBY:
-            self._left_since_s = None  # the leader publishes those events
+            self._detached_oldest_at_s = None  # the leader publishes those events
             self.show_losses(KnownLosses())
         if current in (State.STREAMING, State.STANDBY):
             self.halt = self.oldest_unread_at_s = None
@@ -184,7 +184,7 @@ class RelayMetrics:
             self.halt = Halt(current, since_s)
 
     def acknowledged(self, batch: SentBatch, *, now_s: float) -> None:
-        self._left_since_s = None
+        self._detached_oldest_at_s = None
         self.events.inc(batch.events - batch.refused)
         self.transactions.inc(batch.transactions)
         self.last_ack.set(now_s)
@@ -219,7 +219,7 @@ class RelayMetrics:
         The age keeps growing while the relay is disconnected. It then also covers the
         events that the relay has not read yet, which the source's monitor reports.
         """
-        since_s = self._left_since_s
+        since_s = self._detached_oldest_at_s
         if since_s is None and self.window and self.window.oldest:
             since_s = self.window.oldest.committed_at_s
         commits_s = since_s, self.oldest_unread_at_s if self.halt else None
@@ -230,8 +230,8 @@ class RelayMetrics:
 
     def detach_window(self) -> None:
         """Stop tracking a closed stream's batches, but keep the oldest commit time."""
-        if self._left_since_s is None and self.window and self.window.oldest:
-            self._left_since_s = self.window.oldest.committed_at_s
+        if self._detached_oldest_at_s is None and self.window and self.window.oldest:
+            self._detached_oldest_at_s = self.window.oldest.committed_at_s
         self.window = None
 
     def oldest_unacknowledged_s(self) -> float:

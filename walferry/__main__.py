@@ -28,7 +28,7 @@ _CONNECT_S: Final = 10
 # PgBouncer's error when it is given the timeouts above as startup options. SET is no
 # substitute, because it would stay in effect on a server connection that other clients
 # share.
-_TAKES_NO_LIMITS: Final = "unsupported startup parameter"
+_UNSUPPORTED_OPTIONS: Final = "unsupported startup parameter"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -104,7 +104,7 @@ def _with_psycopg(dsn: str, arguments: dict[str, Any]) -> int:
     try:
         opened = psycopg.connect(dsn, options=_OPTIONS, **options)
     except psycopg.OperationalError as exc:
-        if _TAKES_NO_LIMITS not in str(exc):
+        if _UNSUPPORTED_OPTIONS not in str(exc):
             raise
         # Prepared statements are unsafe on PgBouncer's shared connections.
         opened = psycopg.connect(dsn, prepare_threshold=None, **options)
@@ -119,7 +119,7 @@ def _with_psycopg2(dsn: str, arguments: dict[str, Any]) -> int:
     try:
         connection = connect(options=_OPTIONS)
     except psycopg2.OperationalError as exc:
-        if _TAKES_NO_LIMITS not in str(exc):
+        if _UNSUPPORTED_OPTIONS not in str(exc):
             raise
         connection = connect()
     with closing(connection):
@@ -133,7 +133,7 @@ async def _with_asyncpg(dsn: str, arguments: dict[str, Any]) -> int:
     try:
         connection = await connect(server_settings=_LIMITS)
     except asyncpg.PostgresError as exc:
-        if _TAKES_NO_LIMITS not in str(exc):
+        if _UNSUPPORTED_OPTIONS not in str(exc):
             raise
         connection = await connect(statement_cache_size=0)
     try:

@@ -153,8 +153,8 @@ class Service:
                     group.create_task(self._keep_watching(watch), name="slot watch")
                 ]
                 secrets = secrets_of(self._settings)
-                beating = send_heartbeats(self._config, self.status, secrets)
-                background.append(group.create_task(beating, name="heartbeat"))
+                heartbeats = send_heartbeats(self._config, self.status, secrets)
+                background.append(group.create_task(heartbeats, name="heartbeat"))
                 if self._settings.http.listen is not None:
                     sampling = self._recent.run()
                     background.append(group.create_task(sampling, name="sampling"))
@@ -162,8 +162,10 @@ class Service:
                     pruning = self._pruning(self._settings.retention.keep_s)
                     background.append(group.create_task(pruning.run(), name="pruning"))
                 if self._is_console:
-                    telling = self._log_progress(progress)
-                    background.append(group.create_task(telling, name="progress"))
+                    progress_logger = self._log_progress(progress)
+                    background.append(
+                        group.create_task(progress_logger, name="progress")
+                    )
                 code = await self.supervisor.run()
                 for task in background:
                     task.cancel()

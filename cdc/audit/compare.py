@@ -111,14 +111,14 @@ def judge(
         return Verdict.VERIFIED, copies
     is_unique = len(rows) == 1 and _UUID.fullmatch(row.event_id) is not None
     matches = [one for one in copies if one[:3] == row[:3]]
-    strays = [
+    unmatched = [
         one
         for one in copies
         if (is_unique or one.topic == row.topic)
         and all(one[:3] != other[:3] for other in rows)
     ]
-    bare = [one for one in strays if one[1:3] == (row.content, NO_HEADERS)]
-    own = [one for one in strays if is_unique or (one.position or "") >= own_since]
+    bare = [one for one in unmatched if one[1:3] == (row.content, NO_HEADERS)]
+    own = [one for one in unmatched if is_unique or (one.position or "") >= own_since]
     if altered := [one for one in own if one.xid == row.xid and one not in bare]:
         return Verdict.DIFFERENT, altered
     if matches or bare:
@@ -127,8 +127,8 @@ def judge(
         if len(streamed) > expected:
             return Verdict.DUPLICATED, streamed
         return (Verdict.VERIFIED, matches) if matches else (Verdict.HEADERLESS, bare)
-    if strays and (is_unique or row.if_absent == Verdict.MISSING):
-        return Verdict.CHANGED, strays
+    if unmatched and (is_unique or row.if_absent == Verdict.MISSING):
+        return Verdict.CHANGED, unmatched
     verdict = Verdict(row.if_absent)
     return explain(row) if verdict is Verdict.MISSING else verdict, ()
 

@@ -362,8 +362,8 @@ class Trace:
         self, event_id: str, key: bytes | None, topic: str | None = None
     ) -> TracedEvent | None:
         for one in self.events:
-            is_alike = one.key == key and topic in (None, one.topic)
-            if one.id == event_id and (is_alike or is_unique(event_id)):
+            has_same_key_and_topic = one.key == key and topic in (None, one.topic)
+            if one.id == event_id and (has_same_key_and_topic or is_unique(event_id)):
                 return one
         return None
 

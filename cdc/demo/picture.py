@@ -23,7 +23,7 @@ class Picture:
     def __init__(self, console: Console | None = None) -> None:
         self._console = console or Console()
         self._live = Live(console=self._console, refresh_per_second=8)
-        self._said = -1
+        self._printed_tenth = -1
 
     def __enter__(self) -> Self:
         if self._console.is_terminal:
@@ -64,8 +64,8 @@ class Picture:
             self._live.update(Group(table, Text("\n".join(latest), style="dim")))
             return
         tenth = acknowledged * 10 // max(total, 1)
-        if tenth != self._said:
-            self._said = tenth
+        if tenth != self._printed_tenth:
+            self._printed_tenth = tenth
             self.say(
                 f"{committed} committed, {acknowledged} acknowledged"
                 + ("" if lag_bytes is None else f", slot lag {lag_bytes} bytes")

@@ -55,11 +55,11 @@ def is_alive(pid: int) -> bool:
     return stat.rpartition(")")[2].split()[0] not in {"Z", "X"}
 
 
-def end(processes: dict[int, int], patience_s: float = _EXIT_TIMEOUT_S) -> None:
+def end(processes: dict[int, int], timeout_s: float = _EXIT_TIMEOUT_S) -> None:
     """Send each process its signal, then SIGKILL to those that do not exit in time."""
     for pid, number in processes.items():
         _send(pid, number)
-    deadline = time.monotonic() + patience_s
+    deadline = time.monotonic() + timeout_s
     while any(is_alive(pid) for pid in processes) and time.monotonic() < deadline:
         time.sleep(0.02)
     for pid in processes:

@@ -82,7 +82,7 @@ class RowMapper:
         self._templates = binder.headers()
         self._epoch = mapping.epoch
         self._is_lenient = mapping.detects_headers
-        self._no_finished = "" if self._is_lenient else mapping.no_finished
+        self._prebuilt_rejection = "" if self._is_lenient else mapping.no_finished
         self._has_type = fields.type.at >= 0
         self._with_headers = Event
         if self._is_lenient:
@@ -132,7 +132,7 @@ class RowMapper:
             self._fields,
             self._templates,
             (places, topic.topics, topic.constant),
-            PREBUILT_HEADER.encode() if self._no_finished else b"",
+            PREBUILT_HEADER.encode() if self._prebuilt_rejection else b"",
             self.anomalies,
             (_EVENT_OVERHEAD_BYTES, HEADER_OVERHEAD_BYTES),
             self._epoch,
@@ -301,8 +301,8 @@ class RowMapper:
                 raise MappingError(f"its headers column is {exc}") from exc
             self.anomalies["invalid_headers"] += 1
             return []
-        if self._no_finished and PREBUILT_HEADER in dict(pairs):
-            raise MappingError(self._no_finished)
+        if self._prebuilt_rejection and PREBUILT_HEADER in dict(pairs):
+            raise MappingError(self._prebuilt_rejection)
         allowed = [pair for pair in pairs if not is_reserved(pair[0])]
         if len(allowed) < len(pairs):
             self.anomalies["reserved_header"] += len(pairs) - len(allowed)

@@ -156,7 +156,7 @@ class RowTemplate:
     Args:
         template: the topic template, with the table's name already substituted.
         place: returns a column's index in the row.
-        no_finished: why the sink rejects prebuilt messages; empty if it accepts them.
+        prebuilt_rejection: why the sink rejects prebuilt messages, if it does.
 
     Attributes:
         constant: the topic, if it is legal and references no column.
@@ -168,9 +168,12 @@ class RowTemplate:
     """
 
     def __init__(
-        self, template: Template, place: Callable[[str], int], no_finished: str = ""
+        self,
+        template: Template,
+        place: Callable[[str], int],
+        prebuilt_rejection: str = "",
     ) -> None:
-        self._no_finished = no_finished
+        self._prebuilt_rejection = prebuilt_rejection
         self._parts = [
             (literal, None if name is None else place(name))
             for literal, name in template.parts
@@ -194,8 +197,8 @@ class RowTemplate:
         if topic is None:
             if None in row:
                 raise MappingError("a column in its topic template is NULL")
-            if self._no_finished and PREBUILT_HEADER.encode() in row:
-                raise MappingError(self._no_finished)
+            if self._prebuilt_rejection and PREBUILT_HEADER.encode() in row:
+                raise MappingError(self._prebuilt_rejection)
             topic = self._filled(values)
             wrong = self._rule(topic)
             if wrong is not None:

@@ -73,8 +73,8 @@ def gaps_of(
     if attached < covered.since:
         return covered.gaps
     # The attaching transaction is included, because it may have written the rows.
-    brought = Gap(0, attached + 1, None if is_changed else UNCHANGED)
-    return _joined([*covered.gaps, brought])
+    attached_rows = Gap(0, attached + 1, None if is_changed else UNCHANGED)
+    return _joined([*covered.gaps, attached_rows])
 
 
 def copies_of(position: Position) -> Copies | None:
@@ -176,11 +176,11 @@ def interrupted(position: Position) -> Position:
     Every table gets an open gap from the horizon on, which the relay closes when it
     next starts streaming.
     """
-    given_up = Gap(position.coverage.horizon or 0, NO_END)
+    open_gap = Gap(position.coverage.horizon or 0, NO_END)
     most = _max_gaps_per_table(position)
     return position.with_coverage(
         covered=tuple(
-            covered._replace(gaps=_joined([*covered.gaps, given_up], most))
+            covered._replace(gaps=_joined([*covered.gaps, open_gap], most))
             for covered in position.coverage.covered
         )
     )
@@ -251,8 +251,8 @@ def _joined(gaps: Iterable[Gap], most: int = MAX_GAPS) -> tuple[Gap, ...]:
     for gap in sorted(
         (gap for gap in gaps if gap.first < gap.end), key=attrgetter("first")
     ):
-        is_apart = not joined or gap.first > joined[-1].end
-        if is_apart and len(joined) < most:
+        is_disjoint = not joined or gap.first > joined[-1].end
+        if is_disjoint and len(joined) < most:
             joined.append(gap)
         else:
             last = joined[-1]

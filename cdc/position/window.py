@@ -84,7 +84,7 @@ class Window:
         return self.size_bytes >= self._limit_bytes
 
     @property
-    def unanswered(self) -> int:
+    def unacknowledged(self) -> int:
         """How many batches were sent after the newest acknowledged one.
 
         Older unacknowledged batches are not counted: they are delayed by something

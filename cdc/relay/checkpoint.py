@@ -168,7 +168,7 @@ class Checkpointer:
         moved_by = self._target - self._stored.end_lsn
         pace = self._pace()
         if moved_by <= 0:
-            if not pace.heartbeat_s or not self._may_repeat():
+            if not pace.heartbeat_s or not self._may_rewrite():
                 return None
             since = max(self._written_at, self._began_at)
             return since + pace.heartbeat_s - time.monotonic()
@@ -179,7 +179,7 @@ class Checkpointer:
             pause_s = pace.idle_s
         return self._written_at + pause_s - time.monotonic()
 
-    def _may_repeat(self) -> bool:
+    def _may_rewrite(self) -> bool:
         """Return whether the stored position may be rewritten as a heartbeat.
 
         It may once the stream has confirmed it. Until then the server's WAL history is

@@ -49,7 +49,7 @@ STOP_ALL: Final = (
     " Deployment to 0 replicas), run this again, then start them again"
 )
 
-_LOOK_S: Final = 1.0
+_LEADER_POLL_S: Final = 1.0
 """How often a standby checks who the leader is."""
 
 PREPARED: Final = 0
@@ -182,7 +182,7 @@ async def stand_by(
     """
     state = State.WAITING
     # Do not report a brief wait, such as for our own previous connection to close.
-    while not await take(_LOOK_S):
+    while not await take(_LEADER_POLL_S):
         holder = await lock_holder(connection, name)
         if holder is None:
             continue

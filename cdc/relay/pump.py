@@ -142,7 +142,7 @@ class Pump:
     @property
     def linger_s(self) -> float:
         """How long the next batch may grow before it is sent."""
-        count = self._window.unanswered
+        count = self._window.unacknowledged
         return 0.0 if count < LINGER_THRESHOLD else min(count * LINGER_S, MAX_LINGER_S)
 
     def stop(self) -> None:

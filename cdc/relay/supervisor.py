@@ -215,11 +215,11 @@ class Supervisor:
 
     def _on_state(self, state: State, reason: str) -> None:
         """Enter the state that a session reports; may raise SlotWaitExpired."""
-        goes_well = state in (State.STREAMING, State.STANDBY)
-        if self.state in OPERATOR and not goes_well:
+        is_healthy = state in (State.STREAMING, State.STANDBY)
+        if self.state in OPERATOR and not is_healthy:
             # An operator's command may hold the lock; that resolves nothing yet.
             return
-        if goes_well and state is not self.state:
+        if is_healthy and state is not self.state:
             self._healthy_since = time.monotonic()
             self._unconnected_since = self.failure = None
             self._blocked_reason = ""
@@ -259,8 +259,8 @@ class Supervisor:
             self.reason = self._blocked_reason or str(exc)
             return None
         # After a long time as a standby, rejected credentials may just have rotated.
-        is_at_home = self._has_streamed or self._has_waited
-        verdict = disposition(exc, has_streamed=is_at_home)
+        has_started = self._has_streamed or self._has_waited
+        verdict = disposition(exc, has_streamed=has_started)
         if verdict is not Disposition.RETRY or self._startup_left_s() <= 0:
             return await self._give_up(exc, place)
         # An outage does not count as time spent waiting for the slot.

@@ -207,7 +207,7 @@ class _Session:
                 key = scope(event.topic, event.headers), event.key
                 self._queues.add(key, event, own)
         if withheld:
-            self._spawn(self._set_aside(withheld))
+            self._spawn(self._settle_rejected(withheld))
         self._dispatch()
         return own.delivery
 
@@ -406,10 +406,10 @@ class _Session:
         handler.reject(event, _reason(event, error))
         successors = (one.event for one in islice(queue.events, 1, None))
         count = 1 + len([*takewhile(handler.withhold, successors)])
-        self._spawn(self._set_aside(self._advance(queue, count)))
+        self._spawn(self._settle_rejected(self._advance(queue, count)))
         self._dispatch()
 
-    async def _set_aside(self, events: Sequence[tuple[Event, _Batch]]) -> None:
+    async def _settle_rejected(self, events: Sequence[tuple[Event, _Batch]]) -> None:
         """Count rejected events as done, once the relay has stored them."""
         if self._sink.rejection_handler is not None:
             await self._sink.rejection_handler.flush()

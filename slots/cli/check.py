@@ -22,7 +22,7 @@ from slots.cli.options import (
     read_seconds,
     relay_slots,
 )
-from slots.cli.show import SAMPLE, Sample, look
+from slots.cli.show import SAMPLE, Sample, sample_slots
 from slots.errors import ServerRefused
 from slots.postgres import Target, address
 from slots.program import echo
@@ -103,7 +103,9 @@ def _check(
     if standby:
         raise BadUsage("--standby requires --failover")
     sample_s = read_seconds(sample, "--sample")
-    reading, history = asyncio.run(look(target, sample_s=sample_s, limit_s=limit_s))
+    reading, history = asyncio.run(
+        sample_slots(target, sample_s=sample_s, limit_s=limit_s)
+    )
     slots = diagnoses(reading, history, limits, names or ())
     found = [(one, "server") for one in server_health(reading, limits)]
     found += [(_missing(name), name) for name in names or () if not reading.slot(name)]
@@ -202,7 +204,7 @@ async def _failover(
 
     ``target`` is the primary. The standbys use its password file or command.
     """
-    primary, _ = await look(target, limit_s=limit_s)
+    primary, _ = await sample_slots(target, limit_s=limit_s)
     if primary.server.major < _SINCE:
         raise ServerRefused(
             "failover slots need Postgres 17 or later",
@@ -221,7 +223,7 @@ async def _failover(
     found = [*_not_copied(primary, names), *_of_primary(primary, slots)]
     for dsn in standbys:
         standby = replace(target, dsn=SecretStr(dsn))
-        reading, _ = await look(standby, limit_s=limit_s)
+        reading, _ = await sample_slots(standby, limit_s=limit_s)
         found += _of_standby(reading, address(standby), primary, slots)
     if not standbys:
         text, remedy = "no standby was checked", "pass --standby DSN for each one"

@@ -64,7 +64,7 @@ def _list(
 
         watch(target, names, read_limits(limit), read_seconds(sample, "--sample"))
         raise typer.Exit(_INTERRUPTED)
-    reading, found, limits = _look(target, names, sample, limit)
+    reading, found, limits = _read_diagnoses(target, names, sample, limit)
     if as_json:
         render.print_json(render.listing(reading, found, limits))
         return
@@ -87,7 +87,7 @@ def _show(
     limit: LimitTexts = None,
 ) -> None:
     """Show one slot in detail, with its problems and their remedies."""
-    _, (found,), _ = _look(target, [name], sample, limit)
+    _, (found,), _ = _read_diagnoses(target, [name], sample, limit)
     if as_json:
         version = {"schema_version": render.SCHEMA_VERSION}
         render.print_json(version | render.one_slot(found))
@@ -105,7 +105,7 @@ def _why(
     limit: LimitTexts = None,
 ) -> None:
     """Explain why a slot retains WAL, and what to do about it."""
-    _, slots, _ = _look(target, [name] if name else None, sample, limit)
+    _, slots, _ = _read_diagnoses(target, [name] if name else None, sample, limit)
     if not slots:
         raise SlotMissing("there are no replication slots", hint=_RELAYS)
     found = most_urgent(slots)
@@ -117,17 +117,17 @@ def _why(
         console.print(line)
 
 
-def _look(
+def _read_diagnoses(
     target: Target, names: list[str] | None, sample: str, limit: list[str] | None
 ) -> tuple[Reading, list[Diagnosis], Limits]:
     limits, sample_s = read_limits(limit), read_seconds(sample, "--sample")
-    reading, history = asyncio.run(look(target, sample_s=sample_s))
+    reading, history = asyncio.run(sample_slots(target, sample_s=sample_s))
     for name in names or ():
         existing(reading, name)
     return reading, diagnoses(reading, history, limits, names or ()), limits
 
 
-async def look(
+async def sample_slots(
     target: Target,
     *,
     sample_s: float = 0,

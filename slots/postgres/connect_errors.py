@@ -137,8 +137,8 @@ def refusal(
 
     """
     attempts = _attempts(text)
-    said_by_libpq = [_by_message(said) for _, said in attempts]
-    known = [one for one in said_by_libpq if one is not None]
+    by_message = [_by_message(message) for _, message in attempts]
+    known = [one for one in by_message if one is not None]
     if not any(one.error_class.retryable for one in known):
         answers = [_by_code(code, replication=replication) for code in codes()]
         # A pooler can be recognized only by its messages, not by its SQLSTATEs.
@@ -147,14 +147,14 @@ def refusal(
     worth_retry = [one for one in known if one.error_class.retryable]
     found = next(iter(worth_retry or known), _Classification(ServerUnavailable))
     if len(attempts) == 1:
-        said = attempts[0][1]
+        message = attempts[0][1]
     else:
-        said = "; ".join(f"{place}: {said}" for place, said in attempts)
+        message = "; ".join(f"{place}: {message}" for place, message in attempts)
     hint = found.hint
     if hint == _REPLICATION:
         role = sql.Identifier(where.rpartition(" as ")[2]).as_string(None)
         hint = hint.format(role=role)
-    return found.error_class(f"{where}: {said}", hint=hint, sqlstate=found.sqlstate)
+    return found.error_class(f"{where}: {message}", hint=hint, sqlstate=found.sqlstate)
 
 
 def _attempts(text: str) -> list[tuple[str, str]]:
@@ -163,7 +163,7 @@ def _attempts(text: str) -> list[tuple[str, str]]:
     if len(pieces) == 1:
         return [("", _bare(text))]
     attempts = zip(pieces[1::3], pieces[2::3], pieces[3::3], strict=True)
-    return [(f"{host}:{port}", _bare(said)) for host, port, said in attempts]
+    return [(f"{host}:{port}", _bare(message)) for host, port, message in attempts]
 
 
 def _by_message(text: str) -> _Classification | None:
@@ -191,8 +191,8 @@ def _bare(text: str) -> str:
 
     With sslmode=prefer, a failure is reported once with TLS and once without.
     """
-    said = [_ADVICE.sub("", _SEVERITY.sub("", one)) for one in _PREFIX.split(text)]
-    return "; ".join(dict.fromkeys(one.strip() for one in said if one.strip()))
+    parts = [_ADVICE.sub("", _SEVERITY.sub("", one)) for one in _PREFIX.split(text)]
+    return "; ".join(dict.fromkeys(one.strip() for one in parts if one.strip()))
 
 
 def refusal_codes(conninfo: str, text: str, *, limit_s: float) -> list[str]:

@@ -164,8 +164,8 @@ class History:
         inactive_s = self._since(slot.inactive_since or past.inactive_from)
         stuck_s = self._since(past.stuck_from)
         # A consumer that disconnects briefly must not raise an alarm.
-        away_s = stuck_s or 0.0 if slot.active else inactive_s
-        is_moving = away_s is not None and away_s < _SETTLED_S
+        stalled_s = stuck_s or 0.0 if slot.active else inactive_s
+        is_moving = stalled_s is not None and stalled_s < _SETTLED_S
         is_still = not slot.active or bool(stuck_s)
         # A burst of writes just after the server's start does not predict the next
         # hour.

@@ -101,13 +101,13 @@ async def test_unresponsive_second_connection_ends_the_stream_only_while_paused(
     ) as stream:
         await stream.start(source.slot, pgoutput.options("walferry"), at=ZERO)
         await eventually(lambda: stream._is_watched, 10.0, what="it reads")
-        stream.unanswered(60.0, is_stopping=True)
+        stream.note_unresponsive(60.0, is_stopping=True)
         assert stream.failure is None
 
         monkeypatch.setattr(frame_buffer, "BUFFER_BYTES", 1)
         await fill(source, 1)
         await eventually(lambda: is_paused(stream), 10.0, what="reading is paused")
-        stream.unanswered(seconds, is_stopping=is_stopping)
+        stream.note_unresponsive(seconds, is_stopping=is_stopping)
 
         assert (stream.failure is not None) is ends
         if ends:

@@ -221,7 +221,7 @@ class OffsetInbox:
             self._offered[place].stored(offset, rows[0][0])
             return True
         rows = yield Query(_LAST.format(**self._tables), (self._consumer, *place))
-        return _is_repeat(message, rows, epoch, own_id, previous)
+        return _is_duplicate(message, rows, epoch, own_id, previous)
 
     def _place(self, message: Message) -> tuple[tuple[str, int], int]:
         """Return a record's partition and offset; raise if they cannot identify it."""
@@ -248,7 +248,7 @@ class OffsetInbox:
         yield Query(_FORGET.format(**self._tables), values, has_rows=False)
 
 
-def _is_repeat(
+def _is_duplicate(
     message: Message, rows: Any, epoch: int, own_id: str, previous: int
 ) -> bool:
     """Return False for a redelivery of the last record, and raise for any other."""

@@ -178,9 +178,9 @@ async def _check_topic(
     except CdcError as exc:
         return [failure("kafka.topic", str(exc), exc.hint)]
     if topic in directory.denied:
-        rights = directory.denied[topic]
-        seen = f"topic {topic} {missing_acls(settings, topic, *rights)}"
-        return [failure("kafka.topic", seen, grant(settings, topic, *rights))]
+        operations = directory.denied[topic]
+        seen = f"topic {topic} {missing_acls(settings, topic, *operations)}"
+        return [failure("kafka.topic", seen, grant(settings, topic, *operations))]
     if known is None:
         return [_missing(settings, topic)]
     partitions = counted(known.partitions, "partition")

@@ -96,8 +96,8 @@ class LearnedLimits:
 
     def batch_limit(self, topic: str, *limits: int) -> int:
         """Return the lowest of the learned and given size limits, ignoring zeros."""
-        learnt = self.batch_limits.get(topic, 0)
-        return min(limit for limit in (learnt, *limits) if limit)
+        learned = self.batch_limits.get(topic, 0)
+        return min(limit for limit in (learned, *limits) if limit)
 
     def verdict(self, batch: RecordBatch, exc: BaseException, now_ms: int) -> CdcError:
         """Update the limits from a batch's failure, and return the error to raise."""

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from cdc.sinks.kafka.state import SinkState
     from cdc.sinks.kafka.stores.positions import KafkaPositions
 
-PATIENCE_S: Final = 40.0
+COORDINATOR_TIMEOUT_S: Final = 40.0
 """Fall back to at-least-once if the transaction coordinator is unavailable for this
 long. Kafka replaces a frozen one within 30 s. With one more attempt, this must stay
 below ``CDC_STARTUP_TIMEOUT_S``, or the relay would exit first."""
@@ -184,7 +184,7 @@ async def _take_over(
         stored = await topics.existing(list(positions.offsets.topics))
         await once.cover(stored, limit_s=FENCE_LIMIT_S)
     except (SinkDenied, SinkUnavailable) as exc:
-        is_early = clock() - state.unfenced_since < PATIENCE_S
+        is_early = clock() - state.unfenced_since < COORDINATOR_TIMEOUT_S
         is_worth_retrying = isinstance(exc, SinkUnavailable) and is_early
         if state.settings.require_exactly_once or is_worth_retrying:
             raise

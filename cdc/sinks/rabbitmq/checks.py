@@ -31,7 +31,7 @@ async def check_broker(broker: Broker) -> list[CheckResult]:
                 await broker.require_exchange(connection)
                 found.append(ok(name, f"exchange {broker.exchange} exists"))
             name = "rabbitmq.rights"
-            await _prove_rights(broker, connection)
+            await _require_permissions(broker, connection)
             found.append(ok(name, "the user may publish, and fence other relays"))
         finally:
             await connection.close()
@@ -42,7 +42,7 @@ async def check_broker(broker: Broker) -> list[CheckResult]:
     return found
 
 
-async def _prove_rights(broker: Broker, connection: Connection) -> None:
+async def _require_permissions(broker: Broker, connection: Connection) -> None:
     """Raise SinkDenied if a permission that the relay needs is missing."""
     # Not the relay's own queue, because the relay may be running.
     queue = queue_of(f"check-{secrets.token_hex(8)}")

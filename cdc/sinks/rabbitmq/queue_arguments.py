@@ -45,10 +45,12 @@ class QueueSettings:
             return None
         name = found["name"]
         if found["is"] and name != _TYPE:
-            is_so = found["is"] == "true"
+            is_enabled = found["is"] == "true"
             if name == "durable":
-                return replace(self, durable=is_so)
-            return replace(self, auto_delete=is_so) if name == "auto_delete" else None
+                return replace(self, durable=is_enabled)
+            return (
+                replace(self, auto_delete=is_enabled) if name == "auto_delete" else None
+            )
         arguments = {**self.arguments}
         arguments.pop(name, None)
         if found["is"]:

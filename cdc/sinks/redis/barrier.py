@@ -41,7 +41,7 @@ class Barrier:
         self._settings = settings
         self._appendfsync = ""
         self._has_waitaof = False
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._started = self._passed = 0
         self.durability = Durability("", 0)
         self.trouble = ""
@@ -75,7 +75,7 @@ class Barrier:
 
         """
         needed = self._started + 1
-        async with self._turn:
+        async with self._lock:
             if self._passed < needed:
                 self._started += 1
                 try:

@@ -41,11 +41,11 @@ class Connection:
         self.where = where
         self._link = link
         self._limit_s = limit_s
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     async def ask(self, *command: str | bytes | int) -> Any:
         """Return the reply; raise SinkUnavailable or SinkDenied."""
-        async with self._turn:
+        async with self._lock:
             if not self._link.is_connected:
                 raise SinkUnavailable(f"the connection to {self.where} is closed")
             try:

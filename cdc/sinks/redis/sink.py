@@ -128,7 +128,7 @@ class RedisSink(Sink):
         await asyncio.sleep(0)  # send it before the next batch is built
         if session.is_streamed(batch):
             return appending
-        return self._spawn(_then_durable(appending, session))
+        return self._spawn(_await_durable(appending, session))
 
     async def until_lost(self) -> None:
         await asyncio.shield(self._monitor)
@@ -242,7 +242,7 @@ class RedisSink(Sink):
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
 
-async def _then_durable(appending: asyncio.Task[None], session: Session) -> None:
+async def _await_durable(appending: asyncio.Task[None], session: Session) -> None:
     try:
         await appending
     except RecordRefused:

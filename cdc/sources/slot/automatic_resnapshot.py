@@ -44,10 +44,10 @@ def automatic_request(settings: Settings, exc: Exception) -> ResnapshotRequest |
         return None
     answers = f"{exc.cause}:{exc.reason}"
     # Older servers give no invalidation reason; an empty one matches any.
-    is_answered = any(
+    is_repeated_cause = any(
         one.startswith(answers) for one in exc.position.recovery.recovered
     )
-    if settings.on_slot_loss != "resnapshot" or is_answered:
+    if settings.on_slot_loss != "resnapshot" or is_repeated_cause:
         return None
     return ResnapshotRequest(bounds={}, is_automatic=True, answers=answers)
 

@@ -202,7 +202,7 @@ async def _last_row_exists(
         for column in config.mapping.columns.id:
             if column not in table.columns:
                 continue
-            looking = query.format(
+            lookup = query.format(
                 table=sql.Identifier(table.table_name.schema, table.table_name.name),
                 id=sql.Identifier(column),
                 value=sql.Literal(last.event_id),
@@ -213,7 +213,7 @@ async def _last_row_exists(
             try:
                 # There may be no index.
                 async with statement_limit(connection, SCAN_LIMIT_S):
-                    if await connection.row(looking) == (True,):
+                    if await connection.row(lookup) == (True,):
                         return True
             except ServerRefused as exc:
                 if not (exc.sqlstate or "").startswith("22"):

@@ -107,7 +107,7 @@ class PublicationMonitor:
                     if _is_from_running_server(exc):
                         answered_at = time.monotonic()
                     else:
-                        stream.unanswered(
+                        stream.note_unresponsive(
                             time.monotonic() - answered_at,
                             is_stopping=exc.sqlstate is not None,
                         )

@@ -131,7 +131,7 @@ class ReplicationStream:
         self._held_slot: HeldSlot | None = None
         self._status_interval_s = status_interval_s
         self._schedule = StatusSchedule(status_interval_s, now=time.monotonic())
-        self._heard_at = time.monotonic()
+        self._received_at = time.monotonic()
         self._buffer = FrameBuffer(connection.pgconn, self._note_keepalive)
         self._arrived = asyncio.Event()
         self._wake = asyncio.Event()
@@ -156,8 +156,8 @@ class ReplicationStream:
     @property
     def standby_notice(self) -> str:
         """The server's notice while it waits for a standby; otherwise empty."""
-        text, heard_at = self._standby_notice
-        age_s = time.monotonic() - heard_at
+        text, received_at = self._standby_notice
+        age_s = time.monotonic() - received_at
         return text if age_s < _REPEATED * self._status_interval_s + 1 else ""
 
     @property
@@ -254,7 +254,7 @@ class ReplicationStream:
             self._schedule.moved()
             self._wake.set()
 
-    def unanswered(self, seconds: float, *, is_stopping: bool) -> None:
+    def note_unresponsive(self, seconds: float, *, is_stopping: bool) -> None:
         """Report that the server has not answered another connection for ``seconds``.
 
         If this connection is being read, the stream ends only if it is silent too. If
@@ -351,7 +351,7 @@ class ReplicationStream:
         """
         if is_reading and not self._is_watched:
             # Time spent not reading does not count as silence.
-            self._heard_at = time.monotonic()
+            self._received_at = time.monotonic()
         self._is_watched = is_reading
         is_wanted = is_reading and not self._is_paused
         if is_wanted != self._is_registered:
@@ -393,7 +393,7 @@ class ReplicationStream:
         new, size_bytes = buffer.frames[first:], buffer.size_bytes - buffered
         if self._is_readable or new:
             self._is_readable = False
-            self._heard_at = now
+            self._received_at = now
         is_large = size_bytes >= _LARGE_READ_BYTES or not is_drained
         is_urgent = self._account_for(new, size_bytes, is_large=is_large)
         if buffer.frames and (is_urgent or is_due or self._read_at == math.inf):
@@ -453,7 +453,7 @@ class ReplicationStream:
             raise StreamLost(f"no data from the server for {silent_s:.0f} s")
 
     def _silent_s(self, now: float) -> float:
-        return now - self._heard_at if self._is_watched else 0.0
+        return now - self._received_at if self._is_watched else 0.0
 
     def _send_status(self) -> None:
         """Send a status update; if the socket is full, the next flush sends it."""

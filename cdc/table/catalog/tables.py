@@ -380,5 +380,7 @@ async def require_privileges(
 
 def grant(table: TableName, role: str, *privileges: str) -> str:
     """Return the statement that grants privileges on a table; SELECT by default."""
-    rights = ", ".join(privileges or ["SELECT"])
-    return f"GRANT {rights} " + statement("ON {} TO {}", table, sql.Identifier(role))
+    privilege_list = ", ".join(privileges or ["SELECT"])
+    return f"GRANT {privilege_list} " + statement(
+        "ON {} TO {}", table, sql.Identifier(role)
+    )

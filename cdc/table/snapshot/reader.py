@@ -338,17 +338,19 @@ async def _begin(connection: Connection, name: str | None) -> Snapshot:
 def _piece_of(rows: list[Values], mapper: RowMapper, run_id: str) -> Piece:
     now_ms, ours = time.time_ns() // _NS_PER_MS, (("cdc.replay", run_id.encode()),)
 
-    def with_care(values: Values) -> Event:
+    def map_or_reject(values: Values) -> Event:
         try:
             return mapper.replayed(values, run_id=run_id, now_ms=now_ms)
         except MappingError as exc:
             return refuse_row(mapper, values, list(ours), now_ms, str(exc))
 
     if mapper.plain is None:
-        piece = Piece([with_care(row[:-1]) for row in rows])
+        piece = Piece([map_or_reject(row[:-1]) for row in rows])
     else:
         plain = mapper.plain.event
-        piece = Piece([plain(row, ours, now_ms) or with_care(row[:-1]) for row in rows])
+        piece = Piece(
+            [plain(row, ours, now_ms) or map_or_reject(row[:-1]) for row in rows]
+        )
     piece.table, piece.xids = str(mapper.table), [int(row[-1] or 0) for row in rows]
     return piece
 

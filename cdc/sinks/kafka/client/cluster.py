@@ -179,12 +179,12 @@ class KafkaClient:
         """
         given = {one.strip() for one in self.settings.bootstrap_servers.split(",")}
         brokers = self.connections.cluster.brokers()
-        told = {f"{broker.host}:{broker.port}" for broker in brokers}
-        if not told or not told.isdisjoint(given):
+        advertised = {f"{broker.host}:{broker.port}" for broker in brokers}
+        if not advertised or not advertised.isdisjoint(given):
             return ADDRESS_REMEDY
         return (
-            f"the brokers advertise {', '.join(sorted(told))} (advertised.listeners);"
-            " check that this host can reach them"
+            f"the brokers advertise {', '.join(sorted(advertised))}"
+            " (advertised.listeners); check that this host can reach them"
         )
 
     async def track(self, topics: Collection[str]) -> None:
@@ -297,11 +297,11 @@ class KafkaClient:
     async def await_topic(self, topic: str) -> None:
         """Wait until a newly created topic appears in the metadata."""
 
-        async def look() -> None:
+        async def require_topic() -> None:
             if not await self._refresh_partitions(topic):
                 raise UnknownTopicOrPartitionError(topic)
 
-        await self._with_retries(topic, look)
+        await self._with_retries(topic, require_topic)
 
     async def offset(
         self, topic: str, partition: int, at: int, *, isolation: int = READ_UNCOMMITTED

@@ -107,7 +107,7 @@ class TopicDirectory:
         self._topics: dict[str, Topic] = {}
         self._ids: dict[str, str] = {}
         self._absent: set[str] = set()  # confirmed missing by a broker
-        self._unanswered_since: float | None = None
+        self._unreachable_since: float | None = None
         self._producer_expiration_ms: int | None = None
         self.reasons: dict[str, str] = {}
         self.denied: dict[str, tuple[str, ...]] = {}
@@ -184,15 +184,15 @@ class TopicDirectory:
         try:
             await self.look_up(names)
         except SinkUnavailable as exc:
-            self._unanswered_since = self._unanswered_since or now
-            if now - self._unanswered_since > self._settings.delivery_timeout_s:
+            self._unreachable_since = self._unreachable_since or now
+            if now - self._unreachable_since > self._settings.delivery_timeout_s:
                 raise
             self.reasons |= dict.fromkeys(names, f"cannot be looked up ({exc})")
         except SinkDenied as exc:
             # A new session would be denied too, and would resend other topics' events.
             self.reasons |= dict.fromkeys(names, f"cannot be created ({exc})")
         else:
-            self._unanswered_since = None
+            self._unreachable_since = None
 
     async def look_up(self, names: Collection[str]) -> None:
         """Cache the topics that exist, and create the others if that is allowed.
@@ -259,10 +259,10 @@ class TopicDirectory:
         self.reasons.pop(name, None)
         self.denied.pop(name, None)
 
-    def _deny(self, name: str, *rights: str) -> bool:
+    def _deny(self, name: str, *operations: str) -> bool:
         """Record the missing ACL operations, and return False."""
-        self.denied[name] = rights
-        self.reasons[name] = missing_acls(self._settings, name, *rights)
+        self.denied[name] = operations
+        self.reasons[name] = missing_acls(self._settings, name, *operations)
         return False
 
     async def _create(self, names: Collection[str]) -> None:
@@ -349,11 +349,12 @@ class TopicDirectory:
         return min(values, default=_PRODUCER_EXPIRATION_MS)
 
 
-def missing_acls(settings: KafkaSettings, topic: str, *rights: str) -> str:
+def missing_acls(settings: KafkaSettings, topic: str, *operations: str) -> str:
     """Describe the missing ACLs on a topic, with the command that grants them."""
     return (
-        f"may not be used: {principal_of(settings)} lacks {' and '.join(rights)} on it"
-        f" ({grant(settings, topic, *rights)}; also remove any Deny ACL)"
+        f"may not be used: {principal_of(settings)} lacks"
+        f" {' and '.join(operations)} on it"
+        f" ({grant(settings, topic, *operations)}; also remove any Deny ACL)"
     )
 
 
@@ -370,11 +371,11 @@ def without_transactional_id(settings: KafkaSettings, name: str) -> SinkDenied:
     )
 
 
-def grant(settings: KafkaSettings, topic: str, *rights: str) -> str:
+def grant(settings: KafkaSettings, topic: str, *operations: str) -> str:
     """Return the command that grants us ACLs on a topic."""
-    if settings.delivery == "exactly_once" and "Write" in rights:
-        rights = (*dict.fromkeys((*rights, "Read")),)  # for the read-back
-    return _allow(settings, rights, "--topic", topic)
+    if settings.delivery == "exactly_once" and "Write" in operations:
+        operations = (*dict.fromkeys((*operations, "Read")),)  # for the read-back
+    return _allow(settings, operations, "--topic", topic)
 
 
 def _allow(settings: KafkaSettings, operations: Collection[str], *resource: str) -> str:

@@ -95,7 +95,7 @@ class ExactlyOnce:
         self._unread: dict[TopicPartition, int] = {}
         self._not_stored: set[str] = set()
         self._touch_after_s = self._touch_at = math.inf
-        self._has_news = asyncio.Event()
+        self._has_changed = asyncio.Event()
         self.unreadable: set[str] = set()
         self.reasons: dict[str, str] = {}
         self.on_truncated: Callable[[set[str]], None] = lambda _: None
@@ -161,7 +161,7 @@ class ExactlyOnce:
         for topic in topics:
             touch_after_s = max(topic.age_limit_ms / _MS / _TOUCHES, _SHORTEST_PAUSE_S)
             self._touch_after_s = min(self._touch_after_s, touch_after_s)
-        self._has_news.set()
+        self._has_changed.set()
 
     async def _fence_and_read(
         self, topics: Collection[Topic], wanted: Mapping[str, int], limit_s: float
@@ -358,10 +358,10 @@ class ExactlyOnce:
             due_at = min(touched_at + self._touch_after_s, self._touch_at)
             due_in_s = due_at - time.monotonic()
             if due_in_s > 0:
-                self._has_news.clear()
+                self._has_changed.clear()
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(min(due_in_s, _LONGEST_PAUSE_S)):
-                        await self._has_news.wait()
+                        await self._has_changed.wait()
                 continue
             touched_at, self._touch_at = time.monotonic(), math.inf
             try:

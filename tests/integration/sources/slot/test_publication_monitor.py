@@ -161,7 +161,7 @@ class Listener:
     def abandoned(self) -> None:
         self.is_abandoned = True
 
-    def unanswered(self, _seconds: float, *, is_stopping: bool) -> None:
+    def note_unresponsive(self, _seconds: float, *, is_stopping: bool) -> None:
         self.told.append(is_stopping)
 
 

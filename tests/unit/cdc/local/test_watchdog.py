@@ -74,5 +74,5 @@ def test_end_of_input_triggers_cleanup(tmp_path: Path) -> None:
 
 def test_process_that_ignores_its_signal_is_killed() -> None:
     with start(STUBBORN) as process:
-        watchdog.end({process.pid: signal.SIGTERM}, patience_s=0.2)
+        watchdog.end({process.pid: signal.SIGTERM}, timeout_s=0.2)
         assert process.wait(5) == -signal.SIGKILL

@@ -123,12 +123,12 @@ class WindowModel(RuleBasedStateMachine):
 
     @invariant()
     def what_is_overtaken_is_no_longer_awaited_from_the_sink(self) -> None:
-        unanswered = 0
+        unacknowledged = 0
         for is_acknowledged in reversed(self.is_acknowledged):
             if is_acknowledged:
                 break
-            unanswered += 1
-        assert self.window.unanswered == unanswered
+            unacknowledged += 1
+        assert self.window.unacknowledged == unacknowledged
 
 
 TestWindow = WindowModel.TestCase

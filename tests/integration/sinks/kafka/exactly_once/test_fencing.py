@@ -12,7 +12,7 @@ from cdc.errors import SinkUncertain
 from cdc.settings import Settings
 from cdc.sinks.kafka.client.errors import Superseded
 from cdc.sinks.kafka.exactly_once.takeover import TAKE_OVER_LIMIT_S
-from cdc.sinks.kafka.session import PATIENCE_S
+from cdc.sinks.kafka.session import COORDINATOR_TIMEOUT_S
 from tests.integration.sinks.kafka.events import batch, values
 from tests.integration.sinks.kafka.exactly_once.relay import (
     Relay,
@@ -67,7 +67,7 @@ def test_startup_timeout_outlasts_the_wait_for_a_transaction_coordinator() -> No
     """
     startup_timeout_s = Settings.model_fields["startup_timeout_s"].default
 
-    assert startup_timeout_s > PATIENCE_S + TAKE_OVER_LIMIT_S
+    assert startup_timeout_s > COORDINATOR_TIMEOUT_S + TAKE_OVER_LIMIT_S
 
 
 async def test_unfenced_topic_waits_while_others_flow(
