@@ -75,8 +75,8 @@ async def audit_outbox(
     if reader is None:
         raise RequirementMissing(
             f"cannot audit CDC_SINK={settings.sink}: its events cannot be read back",
-            hint="the audit supports Kafka, Redis streams, JSON lines files, and custom"
-            " sinks with a record_reader",
+            hint="the audit needs a destination that keeps events after delivery, such"
+            " as a log or a file; a custom sink also needs a record_reader",
         )
     async with remedies_of(sink):
         position = _auditable(await probe_of(settings).position(sink.positions))
