@@ -175,7 +175,8 @@ class RelayMetrics:
         is_leader = current in (State.STREAMING, State.DRAINING)
         self._leader.set(float(is_leader))
         if current is State.STANDBY:
-            self._detached_oldest_at_s = None  # the leader publishes those events
+            # The leader will publish the events that we left unacknowledged.
+            self._detached_oldest_at_s = None
             self.show_losses(KnownLosses())
         if current in (State.STREAMING, State.STANDBY):
             self.halt = self.oldest_unread_at_s = None

@@ -185,8 +185,8 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
                 " only to the app's own broker. To send it directly, outside the"
                 " transaction, pass outbox=False"
             )
-        # Every version of the RabbitMQ sink rejects a task for another virtual host, so
-        # a made-up one keeps it from publishing Redis tasks.
+        # Give Redis tasks a made-up virtual host. Every version of the RabbitMQ sink
+        # rejects a task for another virtual host, so none will publish them.
         return driver, {"amqp": virtual_host, "redis": "(Redis)"}.get(driver)
 
     def _ends_running_task(self, task_id: str, body: Any) -> bool:

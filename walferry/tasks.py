@@ -23,7 +23,8 @@ if TYPE_CHECKING:
 
     from walferry.event import OutboxRow
 
-# A list, so that a copy of a request's context can add to it; the last entry applies.
+# A mutable list, so that code running in a copy of the request's context can append a
+# connection that the request sees too. The last entry applies.
 _named: Final[ContextVar[list[Any]]] = ContextVar("walferry_tasks_in")
 _is_request: Final = ContextVar("walferry_is_request", default=False)
 

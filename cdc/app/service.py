@@ -294,7 +294,7 @@ class Service:
         activity = Activity(
             state=supervisor.state,
             reason=supervisor.reason,
-            # The latest error may be unrelated to the pending decision.
+            # The latest error may be unrelated to what the operator must decide.
             remedy=supervisor.remedy or getattr(supervisor.failure, "hint", ""),
             troubles=self._sink.troubles,
             unacknowledged_s=self._metrics.oldest_unacknowledged_s(),
@@ -351,7 +351,7 @@ class Service:
             "parked_events": self._metrics.parked_events,
             "oldest_unacked_s": self._metrics.oldest_unacked_s(),
             "window_full_s": self._metrics.window_full_s(),
-            # Such as a standby that the server waits for.
+            # For example, that the server is waiting for a standby.
             "server_notice": session.server_notice if session else "",
         }
 

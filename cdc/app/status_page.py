@@ -62,7 +62,7 @@ _JUST_NOW_S: Final = 3
 _LEAST_LATENCY_S: Final = 0.01
 
 
-def relay_page(  # noqa: PLR0913 - an argument a part
+def relay_page(  # noqa: PLR0913 - one argument per part of the page
     status: Mapping[str, Any],
     health: Health,
     *,

@@ -95,7 +95,7 @@ async def send_heartbeats(
     """Report this process's status until cancelled."""
     name = f"{RELAY_SESSION}{config.source.slot}"
     target = replace(config.target, application_name=name)
-    # The relay's own connections go first.
+    # Let the relay connect first, in case the server is short of connections.
     await asyncio.sleep(_CHANGE_S)
     while True:
         try:

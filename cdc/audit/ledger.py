@@ -196,7 +196,7 @@ class Ledger:
             self._highest.pop(topic, None)
             numbers.append(str(self.topics[topic]))
         listed = ", ".join(numbers)
-        self._database.execute(f"DELETE FROM copies WHERE topic IN ({listed})")  # noqa: S608 - numbers
+        self._database.execute(f"DELETE FROM copies WHERE topic IN ({listed})")  # noqa: S608 - only integers
 
     def unusual(self) -> Iterator[tuple[list[Row], list[Copy]]]:
         """Start a comparison: yield the rows and records of each id that may be faulty.

@@ -129,9 +129,8 @@ class Trace:
         self.records_read = 0
         self.problems: list[Problem] = []
         self.relay_problems: list[Problem] = []
-        self._pruned_limit = self._pruned = (
-            0  # events without a row: allowed, and found
-        )
+        # How many events whose row was pruned may be listed, and how many were found.
+        self._pruned_limit = self._pruned = 0
         self._outcomes = Outcomes(None, ParkedLog(config.name))
         self._ids = set() if request.event_id is None else _spellings(request.event_id)
         self._keys: set[bytes | None] = set()
@@ -340,7 +339,7 @@ class Trace:
             replay=headers.get("cdc.replay"),
         )
         if not (location.position or location.replay):
-            return  # another producer's
+            return  # the record is from another producer
         event = self._find(record.event_id, record.key, topic)
         if event is None:
             if self._pruned_limit <= 0:
@@ -382,7 +381,8 @@ class Trace:
                 places = [(r.topic, r.partition, r.offset) for r in event.records]
                 event.consumers += await consumer_states(connection, event.id, places)
             if not self.events and (event_id := self.request.event_id):
-                # An inbox may remember it for longer than the table and the sink.
+                # An inbox may still have the id after the row and the record are
+                # deleted.
                 states = await consumer_states(connection, event_id, ())
                 if any(one.at for one in states):
                     event = TracedEvent(id=event_id, key=None, state=Outcome.PUBLISHED)

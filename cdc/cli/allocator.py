@@ -16,7 +16,8 @@ def pin_mmap_threshold() -> None:
     By default the threshold grows to the largest freed block, up to 32 MiB. Copies of
     an event then stay resident after they are freed, and a growing buffer is copied.
     """
-    with suppress(ImportError, OSError, AttributeError):  # another C library
+    # The C library may not be glibc.
+    with suppress(ImportError, OSError, AttributeError):
         import ctypes
 
         mallopt = ctypes.CDLL(None).mallopt

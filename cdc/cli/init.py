@@ -258,7 +258,7 @@ def _create(
         try:
             sink_of(settings)
         except SettingsError as exc:
-            # The owner of the tables need not have the settings of the broker.
+            # Whoever runs this as the tables' owner may lack the broker's settings.
             print_warning(f"only the tables were set up: {exc}")
             return
     echo(

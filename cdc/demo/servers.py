@@ -63,6 +63,6 @@ def keep_servers(sink: str, say: Callable[[str], None], source: str = "slot") ->
     with suppress(KeyboardInterrupt), demo_servers(sink, say, source) as servers:
         say("Ctrl-C stops them and deletes their data. In another terminal, run:")
         for name, value in servers.variables.items():
-            print(f"export {name}={quote(value)}", flush=True)  # noqa: T201 - to copy
+            print(f"export {name}={quote(value)}", flush=True)  # noqa: T201 - for pasting
         while True:
             signal.pause()

@@ -96,7 +96,8 @@ class RowMapper:
         ]
         if envelope := binder.envelope():
             self._converted.append((fields._fields.index("payload"), envelope))
-        # The compiled core reads each role from a single column.
+        # The C extension maps each field from one column, so it cannot build an
+        # envelope.
         self.plain = None if envelope else self._plan(relation)
 
     @property

@@ -200,7 +200,8 @@ def unproven_between(
     if ended is not None:
         at = datetime.fromtimestamp(ended.at_ms // 1000 + 1, UTC)
         end, latest = ended.xmax, Latest(time_column, f"{at:%Y-%m-%d %H:%M:%S}+00")
-    # The open gap is kept apart: merged, it would lose the end and time of the others.
+    # Do not merge a gap that has no end yet: the others would lose their upper xid and
+    # the time of their newest row.
     new = Gap(first, end, latest)
     covered, most = [], _max_gaps_per_table(position)
     for table in position.coverage.covered:

@@ -62,7 +62,7 @@ def resumed(
         switch = server.switches.get(position.identity.timeline)
         samples = tuple(one for one in samples if switch is None or one.lsn <= switch)
         horizon = horizon_at(position.with_coverage(samples=samples), end_lsn)
-        # After the switch, other transactions may reuse the LSNs to be skipped.
+        # After a timeline switch, other transactions may reuse the LSNs to be skipped.
         if switch is not None:
             skipped = tuple(one for one in skipped if one < switch)
             overlap = overlap and overlap._replace(until=min(overlap.until, switch))

@@ -96,7 +96,7 @@ class Assembler:
         self.transaction: Begin | None = None
         self._rows = 0  # the number of outbox rows in the open transaction
         self._headers: TransactionHeaders | None = None
-        self._mapper: RowMapper | None = None  # of the previous row
+        self._mapper: RowMapper | None = None  # the mapper that the previous row used
         self._plain: Plan | None = None  # the C extension's mapper for that table
         # The tables that the C extension can map, by Relation.wire_key.
         self._plans: dict[int | bytes, Plan] = {}
@@ -149,7 +149,7 @@ class Assembler:
         change: Any = self._unknown or self._next(frames)
         self._unknown = None
         while change is not None:
-            # One variable for both, so that a large frame is freed once it is decoded.
+            # Reuse the frame's variable, so that a large frame is freed once decoded.
             change = decode(change) if isinstance(change, bytes) else change
             mapper = mapper_of(change[0]) if type(change) is Insert else None
             if mapper is None:
@@ -173,7 +173,8 @@ class Assembler:
                 if self._size_bytes >= limit:
                     break
             change = next(frames, None) if self._plain is None else self._next(frames)
-        # A batch that was already full may hold only the event that is held back.
+        # Full only if this call added something: otherwise the batch may hold just the
+        # newest event, which is held back until we know if it is `cdc.last`.
         self.is_full = before < self._size_bytes >= limit
         return None
 

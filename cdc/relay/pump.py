@@ -185,7 +185,8 @@ class Pump:
                 refused=part.refused,
                 last=part.last_transaction,
             )
-            # Added before the sink gets it, so that no position can pass it.
+            # Track the batch before publishing it, so that the confirmed position
+            # cannot move past it.
             self._window.add(sent)
             first = part.events[0]
             accepted = self._sink.publish(part)
@@ -432,8 +433,8 @@ class Relay:
             return exc
         failure = self._source.failure
         if isinstance(failure, DecodingFailed):
-            # Let the next attempt report it. This one would blame the open transaction,
-            # although the undecodable one may come later.
+            # Let the next session report the failure. This one would blame the open
+            # transaction, although the undecodable one may come later.
             return self._reason
         # A stop that coincides with a failure must not hide the failure.
         return failure or self._reason

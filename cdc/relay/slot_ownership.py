@@ -40,7 +40,8 @@ class HeldSlot:
     def note_sent(self) -> None:
         """Record that a message was just sent to the server."""
         now = _now()
-        # A message after the deadline extends nothing: the slot is already free.
+        # After the deadline the server may have released the slot, so a late message
+        # does not extend our hold on it.
         if now < self._held_until:
             self._held_until = now + self._timeout_s
 

@@ -217,7 +217,8 @@ class Supervisor:
         """Enter the state that a session reports; may raise SlotWaitExpired."""
         is_healthy = state in (State.STREAMING, State.STANDBY)
         if self.state in OPERATOR and not is_healthy:
-            # An operator's command may hold the lock; that resolves nothing yet.
+            # Keep waiting for the operator. The session may only be waiting for a lock
+            # that the operator's command holds.
             return
         if is_healthy and state is not self.state:
             self._healthy_since = time.monotonic()

@@ -137,7 +137,8 @@ async def _streaming(
         return []
     has_table = {}
     for (name,) in await connection.rows(_PUBLICATIONS):
-        # Not pg_publication_tables, which lists every table to answer for one.
+        # Avoid pg_publication_tables, which expands the whole publication to test one
+        # table.
         (theirs,) = await read_tables(connection, [table.table_name], name)
         has_table[name] = theirs.is_published
     # A slot does not record its publication. If a publication has the slot's name,

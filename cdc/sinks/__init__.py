@@ -1,10 +1,12 @@
 """Sinks publish events, and store the relay's position and parked events.
 
-Start at ``interface``, which defines what a sink must do; this package exports it for
-custom sinks. A built-in sink is one folder plus its name in ``registry``; ``jsonl`` is
-the smallest example. ``stores`` has the Postgres tables that a sink can use if its
-broker cannot store state. ``sender`` is the base of sinks that send one event at a
-time.
+To add a built-in sink, start at ``kind``, which declares a sink's settings and naming
+rules. Then read ``interface``, which defines what every sink must do; this package
+exports it for custom sinks, which need no ``kind``.
+
+A built-in sink is one folder plus its name in ``registry``; ``jsonl`` is the smallest
+example. ``stores`` has the Postgres tables that a sink can use if its broker cannot
+store state. ``sender`` is the base of sinks that send one event at a time.
 """
 
 from cdc.sinks.deprecated import (

@@ -12,6 +12,8 @@ topic that does not exist yet, and must report that in ``troubles``.
 The relay's *position* is its checkpoint: the point up to which all events are
 delivered. A *parked* event is one that the destination rejected and that is stored for
 a later retry. The relay's *window* is its limit on unacknowledged events.
+
+A built-in sink also declares its settings and naming rules: see :mod:`cdc.sinks.kind`.
 """
 
 from __future__ import annotations

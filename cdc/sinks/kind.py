@@ -1,4 +1,7 @@
-"""How a built-in sink describes its settings and naming rules to the relay."""
+"""How a built-in sink describes its settings and naming rules to the relay.
+
+What the sink itself must do is defined in :mod:`cdc.sinks.interface`.
+"""
 
 from __future__ import annotations
 

@@ -162,8 +162,9 @@ class _Session:
         self._timers: dict[object, asyncio.TimerHandle] = {}
         self._has_room = asyncio.Event()
         self._failure: Exception | None = None
-        self._published = self._started = 0  # numbers of the newest such batches
-        self._last_batch = math.inf  # later ones are withdrawn
+        # The sequence numbers of the newest batch accepted, and of the newest started.
+        self._published = self._started = 0
+        self._last_batch = math.inf  # batches with a higher number are withdrawn
         self._in_flight = self._delivered = 0
         self._paused_until = 0.0
         self._failed_keys: set[object] = set()  # since the last delivery
@@ -356,12 +357,12 @@ class _Session:
         if not isinstance(error, RecordRefused):
             self._back_off(queue, error)
         elif queue.was_rejected and others_succeed:
-            # Without this, many bad events would look like an outage in every round.
+            # Reject at once, or many bad events would look like an outage each round.
             self._reject(queue, error)
             return
         else:
             self._require_handler(queue, error)
-            # Held back until it is clear that not every key is rejected.
+            # Defer the rejection: if every key is rejected, it is an outage.
             self._suspects[queue] = time.monotonic(), error
         queue.was_rejected = isinstance(error, RecordRefused)
         self._slow_down(queue, error)

@@ -87,7 +87,8 @@ class Destroy:
             stored: list[Removal] = []
             position = None
             if has_positions:
-                if connection is None or not with_lock:  # else the lock has opened it
+                # Taking the relay's lock has already opened the store.
+                if connection is None or not with_lock:
                     await stack.enter_async_context(sink.positions)
                 stored, position = await self._read_positions(teardown)
             if connection is not None:

@@ -79,8 +79,8 @@ class Decoder:
             ord("O"): skip(SkipKind.ORIGIN),
             ord("Y"): self._type,
             ord("M"): skip(SkipKind.MESSAGE),
-            # Postgres 18 sends it for a large transaction that was rolled back,
-            # although streaming is off.
+            # Postgres 18 sends Stream Abort for a large transaction that was rolled
+            # back, although streaming is off.
             ord("A"): skip(SkipKind.STREAM_ABORT),
         }
 

@@ -79,7 +79,7 @@ async def test_frozen_relay_publishes_nothing_after_a_takeover(
 async def test_only_one_relay_publishes_at_a_time(
     shared_stage: Stage,
 ) -> None:
-    """E03: a rolling update, then a crash of the new relay."""
+    """A rolling update, then a crash of the new relay."""
     load = Load(shared_stage.source.dsn)
     async with load.running(), AsyncExitStack() as relays:
         first = await relays.enter_async_context(shared_stage.process())

@@ -156,9 +156,10 @@ class LearnedLimits:
         return too_large(batch, limit_text, limit_bytes, position)
 
     def _bad_timestamp(self, batch: RecordBatch, now_ms: int) -> CdcError:
-        # The response does not say which record is at fault. Allow only half the
-        # distance from now of the batch's nearer end, which should replace all of its
-        # timestamps. If the batch is rejected again, the limit is halved again.
+        # The response names neither the record nor the broker's limit. Take the batch's
+        # timestamp that is nearest to now, first or last, and allow half of that clock
+        # difference, which should replace all of the batch's timestamps. If the batch
+        # is rejected again, the limit is halved again.
         distance = min(
             abs(now_ms - time_ms) for time_ms in (batch.first_ms, batch.last_ms)
         )

@@ -119,7 +119,7 @@ class Session:
                 in_flight.unsubmitted = len(batch.events)
                 await self._route(spread(batch.events), delivery)
                 in_flight.unsubmitted = 0
-                # Otherwise the request would wait for the caller's bookkeeping.
+                # Send now, or the request would wait until the caller next yields.
                 sender.producer.dispatch()
         except CdcError as exc:
             first = in_flight.fail(exc)

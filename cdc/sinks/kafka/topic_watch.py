@@ -42,7 +42,8 @@ class TopicWatch:
     def __init__(self, topic_ids: dict[str, str], lost: dict[str, int]) -> None:
         self._ids = topic_ids
         self._lost = lost
-        # A session's cache or a lagging broker may still report these.
+        # Former topic ids, which a session's cache or a lagging broker may still
+        # report.
         self._obsolete_ids: set[str] = set()
         self._absent: set[str] = set()
 

@@ -44,7 +44,7 @@ async def check_broker(broker: Broker) -> list[CheckResult]:
 
 async def _require_permissions(broker: Broker, connection: Connection) -> None:
     """Raise SinkDenied if a permission that the relay needs is missing."""
-    # Not the relay's own queue, because the relay may be running.
+    # Use a temporary name: a running relay holds its own queue exclusively.
     queue = queue_of(f"check-{secrets.token_hex(8)}")
     try:
         declare = commands.Queue.Declare(queue=queue, exclusive=True)

@@ -73,7 +73,9 @@ class Fence:
                 is_declared = await self._declare(connection, name)
             except ChannelClosed as exc:
                 if exc.code == DENIED and is_held:
-                    continue  # this user's earlier connections cannot have it either
+                    # Our earlier connections were denied this name too, so none of them
+                    # holds it.
+                    continue
                 raise self._broker.refusal(exc) from exc
             if not is_declared:
                 stranded.append(name)

@@ -160,7 +160,7 @@ class Link:
             self.abort(self.gone("silent"))
         except ssl.SSLError as exc:
             self.abort(_unreachable(self._where, exc))
-        except Exception as exc:  # noqa: BLE001 - whatever it is, the connection is over
+        except Exception as exc:  # noqa: BLE001 - any error ends the connection
             self.abort(self.gone(str(exc) or type(exc).__name__))
 
 

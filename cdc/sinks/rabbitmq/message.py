@@ -177,7 +177,8 @@ class MessageEncoder:
                 event_position=position,
             ) from None
         if found.virtual_host not in (None, self._virtual_host):
-            # A queue of the same name here would belong to another application.
+            # A queue of the same name in our virtual host would belong to another
+            # application.
             raise RecordRefused(
                 f"event {event.event_id} is for virtual host"
                 f" {found.virtual_host!r:.260}, but the relay publishes to"

@@ -339,7 +339,7 @@ class Publisher:
     ) -> None:
         try:
             await work(*arguments)
-        except Exception as exc:  # noqa: BLE001 - a bug: the deliveries tell of it
+        except Exception as exc:  # noqa: BLE001 - a bug, raised by the deliveries
             self._end(CdcError(f"messages cannot be sent again: {exc!r}"))
 
     async def _watch(self) -> None:

@@ -189,7 +189,7 @@ class Routes:
         ):
             route = self._routes[message.route]
             taken.append(self._tagged(message, route, now))
-            # A probe stays in the backlog until it has arrived.
+            # A probe stays in the backlog until the broker has confirmed it.
             if route.proven_at >= self._stale_before:
                 self._backlog.remove(message)
 

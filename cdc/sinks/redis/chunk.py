@@ -1,4 +1,8 @@
-"""Encodes a batch of events as the argument of the Lua script that appends them."""
+"""Encodes a batch of events as the argument of the Lua script that appends them.
+
+A *chunk* is what one call of the script appends: the commands for a batch's events, up
+to the first event that is rejected.
+"""
 
 from __future__ import annotations
 

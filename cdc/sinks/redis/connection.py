@@ -62,7 +62,8 @@ class Connection:
         except SinkDenied:
             return None
         except ErrorReply as exc:
-            if "BUSY" in str(exc):  # a long script, which says nothing about us
+            # A long script blocks the server; the command itself may be allowed.
+            if "BUSY" in str(exc):
                 raise
             return None
 

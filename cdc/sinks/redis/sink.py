@@ -77,7 +77,7 @@ class RedisSink(Sink):
 
     # One position covers all streams, so events must arrive in position order.
     orders_across_topics = True
-    # A script blocks the server: for a few milliseconds at this size.
+    # Redis is blocked while the append script runs: a few milliseconds at this size.
     preferred_batch_bytes = 256 << 10
 
     _session: Session | None = None
@@ -103,7 +103,8 @@ class RedisSink(Sink):
     async def __aenter__(self) -> Self:
         async with AsyncExitStack() as stack:
             stack.callback(self._reset)
-            # If the server is replaced after this, the first connection breaks.
+            # Both connections reach the same server: if it is replaced in between, the
+            # first one breaks.
             connection = await stack.enter_async_context(connect(self._settings))
             blocking = await stack.enter_async_context(connect(self._settings))
             stack.push_async_callback(self._cancel_tasks)
@@ -246,7 +247,8 @@ async def _await_durable(appending: asyncio.Task[None], session: Session) -> Non
     try:
         await appending
     except RecordRefused:
-        # The caller reads back the earlier events, and takes them as delivered.
+        # The caller reads back the events before the rejected one and counts them as
+        # delivered, so they must be durable.
         await session.make_durable()
         raise
     await session.make_durable()

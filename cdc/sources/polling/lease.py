@@ -106,7 +106,7 @@ class PollLease(LeaderLease):
                 state.connection, table, since
             ):
                 whole = Covered(table.oid, newest.now.xmax, ())
-                # Its queued rows may be older than the horizon.
+                # The table's undelivered rows may be below the horizon, so reset it.
                 position = position.with_coverage(
                     covered=(*position.coverage.covered, whole),
                     horizon=None,

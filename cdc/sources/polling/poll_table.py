@@ -69,9 +69,10 @@ SELECT n.nspname FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
 _FIELDS: Final = """first, events, prev::text, now::text, tables, max_seq, timeline,
 (extract(epoch FROM at) * 1000000)::int8, confirmed, xmin <> txid::xid"""
 
-# The primary key stops two relays from appending after the same poll. A relay that was
-# paused until the other's poll was deleted finds that its own last poll is gone too.
-# A snapshot that was taken earlier must be this server's; a pooler can hide a failover.
+# The primary key stops two relays from appending after the same poll. If a relay was
+# paused for so long that its successor's poll has been deleted, its own last poll is
+# gone too, and is_ours is false. The start time is compared because an earlier snapshot
+# must come from this server, and a pooler can hide a failover.
 _APPEND: Final = """
 WITH found AS (
     SELECT events, greatest(highest, {max_seq}) AS max_seq,

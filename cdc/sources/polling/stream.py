@@ -309,7 +309,8 @@ class PollStream:
         self._frames += framer.frames(rows)
         self.statistics.note_lead(framer.savepoint_lead)
         rows.clear()
-        # After duplicates only, the query has no deadline yet, so it must not wait.
+        # Make the reader wait only if there are new frames. While it has read only
+        # duplicates, _stream_directly has no deadline to end that wait.
         if self._frames:
             self._taken.clear()
             self._arrived.set()

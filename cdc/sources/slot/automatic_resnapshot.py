@@ -62,7 +62,7 @@ def _resuming_request(
         is_first and settings.snapshot == "outbox"
     ):
         return None
-    # Its cause was recorded when it began.
+    # The interrupted resnapshot recorded the cause of the slot loss when it began.
     answers = "".join(position.recovery.recovered[-1:])
     return ResnapshotRequest(bounds={}, is_automatic=True, answers=answers)
 

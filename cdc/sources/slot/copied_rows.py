@@ -35,7 +35,8 @@ _ROWS_BY_TRANSACTION: Final = sql.SQL("""
 SELECT xmin::text::int8, count(*) FROM {new}
  WHERE xmin::text IN (SELECT xmin::text FROM {new} AS new WHERE {is_copy}) GROUP BY 1
 """)
-# A table's row type is written when the table is created or renamed.
+# Matches rows written by the transaction that created or renamed the table, since both
+# write the pg_type row of its row type.
 _NAMED_THE_TABLE: Final = sql.SQL(
     "xmin = (SELECT xmin FROM pg_catalog.pg_type WHERE oid ="
     " (SELECT reltype FROM pg_catalog.pg_class WHERE oid = {}))"

@@ -86,7 +86,7 @@ async def missing_proof(state: RelayState, known: Position) -> str:
         return ""
     ((_, tracks),) = await state.connection.rows(_TRANSACTION)
     if tracks == "on" and await _commit_time(state.connection, last) is not None:
-        return ""  # find_mismatch has compared it
+        return ""  # the commit time was compared by find_mismatch
     return (
         "cannot verify that this server's WAL history contains the last delivered"
         " event: the server was restarted or replaced since, and no row proves that"

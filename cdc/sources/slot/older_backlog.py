@@ -82,8 +82,8 @@ async def last_older_commit(
             await _note_newest_rows(run, snapshot, gaps, known)
             async with aclosing(backlog()) as inserts:
                 async for begun, mapper, insert in inserts:
-                    # An event of a replaced table may have a copy among the rows, which
-                    # is certain to be recognized only while the event is pending.
+                    # A replaced table's event may have been copied into the new table.
+                    # That copy is reliably recognized only while the event is pending.
                     if xids.precedes(begun.xid, since[mapper.table]):
                         continue
                     _, key = mapper.id_and_key(insert.values)

@@ -71,7 +71,8 @@ def _publication(
     if not tables[0].has_publication:
         remedy = create_publication(config.publication, config.tables)
         if any(table.oid is None for table in tables):
-            remedy = "`cdc init` creates it"  # the statement needs the tables
+            # CREATE PUBLICATION would fail while a table is missing.
+            remedy = "`cdc init` creates it"
         yield failure("publication.exists", f"{shown} does not exist", remedy)
         return
     yield ok("publication.exists", f"{shown} exists")
@@ -131,7 +132,7 @@ def _published(
         yield failure(
             "publication.covers",
             f"publication {publication} does not publish {name}",
-            # FOR ALL TABLES can except some from Postgres 19 on.
+            # From Postgres 19, a FOR ALL TABLES publication can exclude tables.
             f"ALTER PUBLICATION {identifier(publication)} SET ALL TABLES;"
             if table.all_tables
             else add_to_publication(publication, [name]),

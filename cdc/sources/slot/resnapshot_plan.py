@@ -60,7 +60,9 @@ class Plan:
         """The equivalent command line, with the requested bounds."""
         words = ["cdc", "resnapshot"]
         for name, value in self.bounds_given.items():
-            if name != FIRST:  # stored, and resumed without a flag
+            # A first snapshot is marked in the stored position, and resumes without a
+            # flag.
+            if name != FIRST:
                 words += [f"--{name}", value] if value else [f"--{name}"]
         return shell_command(*words, "--yes")
 

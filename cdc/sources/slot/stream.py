@@ -137,7 +137,7 @@ class ReplicationStream:
         self._wake = asyncio.Event()
         self._pacing = ReadPacing(partial(tcp_buffer_bytes, self._descriptor))
         self._read_at = math.inf  # when to read without waiting for the socket
-        self._is_paused = False  # until _read_at
+        self._is_paused = False  # whether reading is paused until _read_at
         self._wakes_at = math.inf  # when the task's timer fires
         self._idle_reads = 0  # consecutive reads without a WAL message
         self._read_error: Exception | None = None  # for the task to raise

@@ -38,8 +38,9 @@ _IS_IN_BY_TXID: Final = """(
 CASE WHEN {txid} BETWEEN 2 AND {xid}
      THEN {txid} >= {first} AND {txid} < {end} OR {written} ELSE {without_txid} END)"""
 
-# Only rows below the horizon are tested for a distant xmin: for newer ones, the
-# position may not have recorded their savepoints and updates yet.
+# An xmin far above the txid suggests a copied row. That is tested only below the
+# horizon: for newer rows, the position may not yet have recorded the savepoints and
+# updates that would explain it.
 _IS_COPIED: Final = """((
 xmin <> txid::xid AND {xid} >= {since} AND {xid} < {end}
 AND (txid = '0' OR {txid} > {xid}

@@ -116,5 +116,6 @@ async def has_walsender(
         _WALSENDER_OF, [slot]
     )
     if is_standby and server_started_at != walsender.server_started_at:
-        return None  # another host of the DSN answered, which cannot know
+        # We reached a standby among the DSN's hosts, which cannot see that walsender.
+        return None
     return Walsender(pid, server_started_at) == walsender

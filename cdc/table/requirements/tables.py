@@ -82,7 +82,8 @@ def _missing_column(
     free = {name: kind for name, kind in table.types.items() if name not in mapped}
     column, setting = group[-1], config.column_settings.get(group[-1], "")
     role = setting.removeprefix(_ROLE_PREFIX).lower()
-    # A default name is matched by meaning: aggregate_id is no typo of aggregatetype.
+    # For a default name, suggest a column by its role and not by its spelling:
+    # aggregate_id is not a typo of aggregatetype.
     is_default = getattr(Columns(), role, ()) == group
     near = None if is_default else near_match(column, free)
     if setting.startswith(_ROLE_PREFIX):

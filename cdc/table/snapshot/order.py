@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from cdc.table.catalog.tables import Table
     from slots.postgres import Connection
 
-_STATEMENT: Final = sql.SQL("cmin::text::int8")  # cid itself has no order
+_STATEMENT: Final = sql.SQL("cmin::text::int8")  # the type cid cannot be sorted
 _PLACE: Final = (sql.SQL("tableoid"), sql.SQL("ctid"))
 _TXID: Final = sql.SQL("NULLIF(txid, '0')")  # rows from before the column have 0
 # A restored row keeps its txid, but this server's commit timestamp for that id is that

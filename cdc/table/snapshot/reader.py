@@ -1,4 +1,8 @@
-"""Opens a database snapshot, and reads its outbox rows as events."""
+"""Opens a database snapshot, and reads its outbox rows as events.
+
+The events come in *pieces*: runs of consecutive rows from one table, limited in bytes
+so that memory stays bounded.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Field case A19: one transaction that the server cannot decode."""
+"""One transaction that the server cannot decode blocks the slot for good.
+
+The relay must report it, and let an operator skip it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Field cases A: decoding. Each runs for every server and plugin of the main job."""
+"""Decoding alters a value, reads the wrong table, or misses rows after DDL.
+
+The cases cover large and unusual values, table names, changed columns, partitions and
+TRUNCATE. Each runs for every server and plugin of the main job.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Field cases B: transactions and their order."""
+"""Events are published out of commit order, after a rollback, or not at all.
+
+The cases cover savepoints, interleaved and prepared transactions, rows that are deleted
+at once, and every kind of insert.
+"""
 
 from __future__ import annotations
 

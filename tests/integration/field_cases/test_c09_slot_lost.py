@@ -1,4 +1,7 @@
-"""Field case C09: a lost slot is reported, and the relay waits for an operator."""
+"""A slot is invalidated or dropped, and a new one would silently skip events.
+
+The relay must report the loss and wait for an operator.
+"""
 
 from __future__ import annotations
 

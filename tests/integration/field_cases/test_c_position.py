@@ -1,4 +1,8 @@
-"""Field cases C: slot position and acknowledgements."""
+"""The slot is confirmed too early, which loses events, or too late, which retains WAL.
+
+The cases also cover a walsender timeout behind a slow broker, a slot that is still in
+use, and duplicates after a clean stop.
+"""
 
 from __future__ import annotations
 

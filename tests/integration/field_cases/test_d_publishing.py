@@ -1,4 +1,8 @@
-"""Field cases D: ``cdc run`` as a process, publishing to a real Kafka."""
+"""A broker outage, an oversized record or a missing topic loses or blocks events.
+
+The cases also cover NULL and empty values, and shutdown with events in flight. They run
+``cdc run`` as a process, against a real Kafka.
+"""
 
 from __future__ import annotations
 

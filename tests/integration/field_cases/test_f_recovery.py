@@ -1,4 +1,7 @@
-"""Field cases F: first snapshot, resnapshot after a loss, retention, replay."""
+"""Events are missed or duplicated where a snapshot of the table meets the stream.
+
+The cases cover the first snapshot, a resnapshot after a slot loss, replay and pruning.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Field case G01: secrets never leave the process."""
+"""A password leaks through logs, errors or other output, or is stale after rotation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""G01: no output contains the password, whatever fails and however it was given."""
+"""No output contains the password, whatever fails and however it was given."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""G03: LOGIN is enough to see slots; pg_monitor adds the details of their sessions."""
+"""LOGIN is enough to see slots; pg_monitor adds the details of their sessions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""C09: how a slot is reported as it nears loss, is lost, dropped or recreated."""
+"""How a slot is reported as it nears loss, is lost, dropped or recreated."""
 
 from __future__ import annotations
 

@@ -210,7 +210,8 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
         request = MetadataRequest(list(topics), allow_auto_topic_creation=False)
         response = await self.send_to_any(lambda _: request, limit_s=limit_s)
         if not response.brokers:
-            raise NoBrokersAvailable  # it is starting, and knows no topic either
+            # The broker is still starting, so its list of topics is empty too.
+            raise NoBrokersAvailable
         # The library forgets every topic that a response does not mention.
         known = self.cluster._partitions  # noqa: SLF001
         self.cluster.update_metadata(response)

@@ -87,7 +87,8 @@ class Producer(KafkaClient):
         # Partitions with a batch in flight or awaiting a retry.
         self._muted: set[TopicPartition] = set()
         self._busy: set[int] = set()
-        self._tasks: set[asyncio.Future[Any]] = set()  # also awaited responses
+        # Our tasks, and the futures of the responses that they await.
+        self._tasks: set[asyncio.Future[Any]] = set()
         self._has_room = asyncio.Event()
         self._is_dispatch_due = self._is_looking_up_leaders = self._is_abandoned = False
         self.error_messages: dict[TopicPartition, KafkaError] = {}

@@ -294,7 +294,8 @@ class ExactlyOnce:
             )
         self._producer.log_ends |= reading.ends | reading.unread_ends
         for place, end in reading.ends.items():
-            self._unread[place] = end - 1  # only the marker, if the topic is retried
+            # If this topic is retried, read only the fence's transaction marker again.
+            self._unread[place] = end - 1
             # Skip this range next time: others may write a lot to a topic we rarely
             # use.
             self.offsets.acknowledged(place.topic, place.partition, end)
@@ -339,7 +340,8 @@ class ExactlyOnce:
         """Return the events that no earlier run of the relay has delivered."""
         published = self._published
         if published and self.offsets.position > published.last:
-            published.clear()  # the position has passed all that was read back
+            # The position is past every event that the read-back found.
+            published.clear()
         if not published:
             return events
         return [one for one in events if published.must_send(one, topic.partitions)]

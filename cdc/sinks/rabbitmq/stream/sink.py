@@ -196,7 +196,9 @@ class StreamSink(BrokerSink):
         except RequirementMissing:
             return False
         except SinkDenied:
-            return False  # an administrator may create it without being able to write
+            # An administrator may be allowed to create the stream, but not to write to
+            # it.
+            return False
         return True
 
     async def _check_broker(self) -> list[CheckResult]:

@@ -56,7 +56,7 @@ async def quiet(caplog: pytest.LogCaptureFixture) -> AsyncIterator[None]:
 async def test_events_published_during_an_outage_arrive_once_in_order(
     kafka_proxy: Proxy, topics: Topics, topic: str
 ) -> None:
-    """Field case D01: no loss, no duplicate, and no new session."""
+    """No loss, no duplicate, and no new session."""
     await topics.create(topic, partitions=2)
 
     async with entered(KafkaSink(options(kafka_proxy.address))) as sink:
@@ -169,7 +169,7 @@ async def test_close_is_bounded_whatever_the_broker_does(
     trouble: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Field cases D01 and E01: batches pending, broker gone or frozen for good."""
+    """Batches pending, broker gone or frozen for good."""
     monkeypatch.setattr(KafkaClient, "close_limit_s", 1.0)
     await topics.create(topic, partitions=3)
     sink = KafkaSink(options(kafka_proxy.address, max_request_bytes=32 << 20))

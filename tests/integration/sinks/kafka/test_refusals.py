@@ -66,7 +66,7 @@ async def resend(sink: KafkaSink, given: list[Event], *, attempts: int) -> int:
 async def test_record_above_max_request_bytes_is_rejected_and_stops_later_ones(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """D03: the error has id, size and limit, and earlier events are published."""
+    """The error has id, size and limit, and earlier events are published."""
     await topics.create(topic)
     large = event(topic, b"key", b"x" * 1_200_000)
     given = [*events(topic, 3), large, *events(topic, 3)]
@@ -101,7 +101,7 @@ async def test_batches_before_a_rejection_are_still_acknowledged(
 async def test_record_above_the_topic_limit_is_rejected_and_the_error_gives_the_limit(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """D03: the broker rejects it. The batch before it arrives, and no later one."""
+    """The broker rejects it. The batch before it arrives, and no later one."""
     await topics.create(topic, configs={"max.message.bytes": "100000"})
     large = event(topic, b"key", b"x" * 200_000)
 
@@ -214,7 +214,7 @@ async def test_topic_limit_shrinks_batches_without_a_rejection(
 async def test_oversized_batch_is_resent_in_smaller_ones(
     topics: Topics, topic: str, produce_proxy: KafkaProxy, code: int
 ) -> None:
-    """Field case D03: errors 10 and 18 split a batch, down to a single record."""
+    """Errors 10 and 18 split a batch, down to a single record."""
     await topics.create(topic)
     sink = KafkaSink(options(produce_proxy.address))
     given = events(topic, 8)

@@ -51,7 +51,7 @@ async def test_records_match_the_events_byte_for_byte(
 async def test_null_empty_and_absent_stay_distinct(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """D09: an empty key is not a NULL key, and JSON null is not a null value."""
+    """An empty key is not a NULL key, and JSON null is not a null value."""
     await topics.create(topic)
     pairs = [(b"", b""), (b"", None), (None, b"null"), (b"k", None)]
 
@@ -66,7 +66,7 @@ async def test_null_empty_and_absent_stay_distinct(
 async def test_keys_are_partitioned_like_the_java_client(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """D09: on ten partitions, compared with independently computed values."""
+    """On ten partitions, compared with independently computed values."""
     await topics.create(topic, partitions=10)
     table = {
         b"21": 0,

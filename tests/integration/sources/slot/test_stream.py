@@ -64,7 +64,7 @@ async def test_idle_server_is_pinged_and_a_blackhole_is_detected(
     ("sqlstate", "error"),
     [("53100", StreamLost), ("57014", StreamLost), ("54000", DecodingFailed)],
 )
-async def test_only_transaction_errors_count_as_decoding_failures(
+async def test_only_errors_caused_by_a_transaction_are_decoding_failures(
     source_of: Callable[..., Awaitable[Source]], sqlstate: str, error: type[CdcError]
 ) -> None:
     """Only for the last of these is the operator told to skip a transaction."""

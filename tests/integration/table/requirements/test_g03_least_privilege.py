@@ -1,4 +1,4 @@
-"""Field case G03: a managed Postgres, and roles with minimal privileges."""
+"""A managed Postgres, and roles with minimal privileges."""
 
 from __future__ import annotations
 

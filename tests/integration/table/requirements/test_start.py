@@ -132,7 +132,7 @@ async def test_renamed_column_works_while_both_names_are_mapped(
 
 
 async def test_a15_partitions_resolve_to_their_root(stage: Stage) -> None:
-    """Field case A15: includes a subpartition created while the relay runs."""
+    """Includes a subpartition created while the relay runs."""
     await stage.run(
         f"DROP TABLE outbox; {PARTITIONED}; ALTER PUBLICATION walferry ADD TABLE outbox"
     )
@@ -163,7 +163,7 @@ async def test_a15_partitions_resolve_to_their_root(stage: Stage) -> None:
 
 
 async def test_a11_unusual_table_names_match_exactly(stage: Stage) -> None:
-    """Field case A11: dots, commas, spaces, capitals, and a lower-case namesake."""
+    """Dots, commas, spaces, capitals, and a lower-case namesake."""
     await stage.run(
         'CREATE SCHEMA "We.ird Sch"; CREATE SCHEMA "we.ird sch";'
         'CREATE TABLE "We.ird Sch"."Out,box*" (LIKE outbox INCLUDING ALL);'
@@ -185,7 +185,7 @@ async def test_a11_unusual_table_names_match_exactly(stage: Stage) -> None:
 async def test_a11_wrong_case_is_rejected_with_near_match(
     stage: Stage, written: str
 ) -> None:
-    """Field case A11: rejected before anything is read from the slot."""
+    """Rejected before anything is read from the slot."""
     before = await stage.source.slot_row()
 
     with pytest.raises(RequirementMissing) as refused:

@@ -186,7 +186,7 @@ def test_unmappable_row_is_reported_with_its_mapping_error() -> None:
     assert "its id is NULL" in refused.reason
 
 
-def test_already_delivered_event_goes_to_the_sink_again() -> None:
+def test_event_already_in_the_sink_is_not_parked() -> None:
     """The limit was higher then, or keys were not blocked."""
     refusals = Refusals(
         "park",

@@ -108,7 +108,7 @@ def test_rows_invisible_to_the_snapshot_stay_in_their_gap() -> None:
     assert gaps_of(proven, RETURNS) == gaps_of(later, OUTBOX) == ()
 
 
-def test_gap_keeps_the_newest_time_of_its_rows() -> None:
+def test_gap_records_the_time_of_its_newest_row() -> None:
     """That time identifies its rows after an UPDATE.
 
     A merged gap is only as precise as the less precise of the two.

@@ -94,7 +94,7 @@ def test_position_with_every_field_round_trips() -> None:
     assert parse(FULL.document()) == FULL
 
 
-def test_a_record_stays_small_enough_for_a_message() -> None:
+def test_position_with_24_samples_stays_under_4_kb() -> None:
     samples = tuple(
         TransactionSample(1 << 40, 1 << 40, Lsn((1 << 63) + n), 1 << 41)
         for n in range(24)
@@ -229,7 +229,7 @@ WRONG: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("wrong", WRONG)
-def test_a_member_of_the_wrong_type_is_refused(wrong: str) -> None:
+def test_json_field_of_the_wrong_type_is_refused(wrong: str) -> None:
     """A wrong position is worse than none: nothing is converted or guessed."""
     members = document_of(FULL) | WRONG[wrong]
 

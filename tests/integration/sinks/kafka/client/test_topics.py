@@ -35,7 +35,6 @@ pytestmark = pytest.mark.kafka
 async def test_missing_topic_waits_while_others_flow(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """Field case D05."""
     order, ordr = f"{topic}.order", f"{topic}.ordr"
     await topics.create(order)
 
@@ -163,7 +162,6 @@ async def test_slow_topic_creation_delays_no_other_topic(
 
 
 async def test_illegal_topic_name_is_rejected_locally(kafka: Any) -> None:
-    """Field case D05."""
     async with entered(KafkaSink(options(kafka.bootstrap_servers))) as sink:
         with pytest.raises(RecordRefused, match="bad topic"):
             await sink.publish(batch(event("bad topic/!")))

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from cdc.sinks.kafka.encoding import murmur2, partition_of, python_murmur2
 
-# Field case D09: key, hash as int32, and partition out of 3, 10, 12 and 50.
+# Key, hash as int32, and partition out of 3, 10, 12 and 50.
 TABLE = [
     (b"21", -973932308, (0, 0, 0, 40)),
     (b"foobar", -790332482, (0, 6, 6, 16)),
