@@ -1,9 +1,10 @@
 """Decides whether a relay with no stored position has found another relay's slot.
 
-A slot records neither its consumer nor its publication, and the other relay's position
-may be in a store that we cannot see. So the evidence is indirect. If the database has
-an outbox table that is not ours, and none of the remaining slots could be streaming it,
-then this slot may be the one that does.
+A slot records neither its consumer nor its publication. The other relay's position
+names the slot (:class:`SlotPlace`), but it may be in a store that we cannot see. Then
+the evidence is indirect (:class:`SlotUse`). If the database has an outbox table that is
+not ours, and none of the remaining slots could be streaming it, then this slot may be
+the one that does.
 """
 
 from __future__ import annotations
@@ -13,6 +14,36 @@ from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+
+    from cdc.position.record import Position
+    from slots.lsn import Lsn
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SlotPlace:
+    """A slot's server and confirmed LSN; ``system_id`` is empty if it is hidden."""
+
+    name: str
+    confirmed: Lsn
+    system_id: str
+    database: str
+    database_oid: int
+
+    def can_resume(self, position: Position) -> bool:
+        """Return whether the relay that stored a position could resume at this slot.
+
+        The database's name counts too: renaming it changes the default relay name, and
+        the position under the old name is then the same relay's.
+        """
+        known, unfinished = position.identity, position.recovery.unfinished
+        end = max(position.end_lsn, unfinished.slot_at if unfinished else 0)
+        return (
+            position.polling.poll is None
+            and (known.slot, known.database) == (self.name, self.database)
+            and known.database_oid in (0, self.database_oid)
+            and self.system_id in ("", known.system_id)
+            and self.confirmed <= end
+        )
 
 
 class OutboxTable(NamedTuple):

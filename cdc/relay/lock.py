@@ -49,6 +49,14 @@ SELECT l.pid, a.application_name, a.client_addr::text AS address,
   FROM locks l LEFT JOIN pg_catalog.pg_stat_activity a ON a.pid = l.pid
  WHERE l.objsubid = 1 ORDER BY l.pid
 """
+# Other consumers hold no advisory lock on their replication connection.
+_OTHER_LEADER: Final = """
+SELECT FROM pg_catalog.pg_replication_slots s
+  JOIN pg_catalog.pg_locks l ON l.pid = s.active_pid
+ WHERE s.slot_name = %s AND s.database = pg_catalog.current_database()
+   AND l.locktype = 'advisory' AND l.objsubid = 1
+   AND (l.classid::int8 << 32 | l.objid::int8) <> %s
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +106,12 @@ async def lock_holder(connection: Connection, name: str) -> LockHolder | None:
         LockHolder, _HOLDER, halves, limit_s=_ANSWER_LIMIT_S
     )
     return found[0] if found else None
+
+
+async def has_other_leader(connection: Connection, slot: str, name: str) -> bool:
+    """Return whether a relay whose name is not ``name`` is streaming from a slot."""
+    asked = slot, key_of(name)
+    return bool(await connection.rows(_OTHER_LEADER, asked, limit_s=_ANSWER_LIMIT_S))
 
 
 @asynccontextmanager

@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from contextlib import AsyncExitStack
 
     from cdc.position import Position
+    from cdc.sinks import PositionStore
     from slots.postgres.pooled import PooledConnection
 
 
@@ -19,6 +20,7 @@ class StoppedRelay(NamedTuple):
     Attributes:
         source: the value of ``CDC_SOURCE``.
         position: None unless the stored position describes this database.
+        positions: the open position store.
         connection: works for every role, and through a pooler.
         resources: stays open until the removals have run.
 
@@ -26,6 +28,7 @@ class StoppedRelay(NamedTuple):
 
     source: str
     position: Position | None
+    positions: PositionStore
     connection: PooledConnection
     resources: AsyncExitStack
 

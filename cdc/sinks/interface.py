@@ -388,6 +388,15 @@ class PositionStore(Connectable, Protocol):
         """
         ...
 
+    async def list_positions(self) -> list[StoredPosition]:
+        """Return what :meth:`read` would for every name; empty if that is unknown.
+
+        A relay without a position looks here for the owner of its slot. The call must
+        not change what the store remembers of the last :meth:`read`. A table in the
+        source database needs no implementation, because the relay reads it directly.
+        """
+        return []
+
     async def newest_published(self) -> str:
         """Return the greatest ``cdc.position`` in the sink; empty if unknown.
 

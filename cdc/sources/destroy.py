@@ -153,7 +153,9 @@ class Destroy:
             connection, position, teardown
         ):
             position = None
-        relay = StoppedRelay(self._configured, position, connection, stack)
+        relay = StoppedRelay(
+            self._configured, position, self._sink.positions, connection, stack
+        )
         for source in self._sources:
             await source.plan_removal(relay, teardown)
 

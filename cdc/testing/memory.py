@@ -237,6 +237,10 @@ class MemoryPositions(PositionStore):
         """Return the latest position of a relay's latest run."""
         return self.kept.get(name)
 
+    async def list_positions(self) -> list[StoredPosition]:
+        """Return the latest position of every relay."""
+        return list(self.kept.values())
+
     async def write(self, kept: StoredPosition) -> None:
         """Store a position, unless a later run of the relay has stored one."""
         if self.failing is not None:

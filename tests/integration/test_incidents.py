@@ -375,7 +375,7 @@ async def test_check_remedies_prepare_the_server(
 async def test_second_relay_runs_once_given_its_own_slot(
     shop: FileRelay, tmp_path: Path
 ) -> None:
-    """Until then the second one waits, and the first one is not disturbed."""
+    """Until then the second one is refused, and the first one is not disturbed."""
     archive = replace(shop, name="archive", path=tmp_path / "archive")
     async with shop.process() as first:
         await first.streaming()
@@ -383,14 +383,10 @@ async def test_second_relay_runs_once_given_its_own_slot(
             _code, out, _err = await one.cdc("check", "--json")
             free = next(it for it in json.loads(out) if it["name"] == "slot.free")
             assert free["status"] == status, free
-        async with archive.process() as second:
-            told = await second.logged(event="waiting")
-            assert "application walferry shop" in told["reason"]
-            assert (await second.get("/readyz"))[0] == 503
-            await second.stop()
-        own = dict([re.findall(r"(CDC_\w+)=(\w+)", told["remedy"])[0]])
-        for command in commands(told["remedy"])[:-1]:
-            await type_in(archive, command, **own)
+        _, remedy = await archive.stops()
+        own = dict(re.findall(r"(CDC_\w+)=(\S+)", remedy.partition(";")[0]))
+        own["CDC_SLOT__NAME"] += f"_{shop.source.slot}"  # the server is shared
+        await archive.succeeds("init", **own)
         async with archive.process(**own) as second:
             await second.streaming()
             event = await shop.source.insert_event()

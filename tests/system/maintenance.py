@@ -189,7 +189,7 @@ async def dump_and_restore(system):
 
 @step("maintenance")
 async def second_service(system):
-    """Another service tries the same names for its own table, and is refused."""
+    """Another service tries the same names or the same slot, and is refused."""
     await system.create_missing_topics()
     await system.catch_up()
     before = len(system.history.committed)
@@ -199,6 +199,8 @@ async def second_service(system):
         await system.write()
     theirs = {"CDC_OUTBOX__TABLES": "public.billing"}
     await system.cdc("init", codes=(_OPERATOR,), changes=theirs)
+    if system.source == "slot":
+        await system.cdc("init", codes=(_OPERATOR,), changes={"CDC_NAME": "second"})
 
 
 @step("maintenance", 2)

@@ -71,11 +71,16 @@ class SidecarPositions(DiskWork):
             RequirementMissing: permission to open it is denied.
 
         """
+        stored = await self.list_positions()
+        return next((one for one in stored if one.name == name), None)
+
+    async def list_positions(self) -> list[StoredPosition]:
+        """Return every relay's position; raises the same errors as :meth:`read`."""
         entries = await self._in_thread(lambda: _entries(self._path))
-        entry = entries.get(name)
-        if entry is None:
-            return None
-        return StoredPosition(name, entry["term"], orjson.dumps(entry["position"]))
+        return [
+            StoredPosition(name, entry["term"], orjson.dumps(entry["position"]))
+            for name, entry in entries.items()
+        ]
 
     async def newest_published(self) -> str:
         """Return the greatest position among the last lines and the parked events."""

@@ -19,6 +19,7 @@ from cdc.relay.ownership import confirmed_move
 from cdc.sources.slot.copied_rows import skip_copies
 from cdc.sources.slot.history_check import check_history, find_mismatch
 from cdc.sources.slot.lease import lead, slot_in_use
+from cdc.sources.slot.ownership import SlotTaken
 from cdc.sources.slot.requirements import require_tables
 from slots.catalog import advance_slot, create_slot, drop_slot, has_failover_slots
 from slots.lsn import Lsn
@@ -93,6 +94,8 @@ async def adopt(
 
 def _claim(lease: Lease) -> tuple[Position, list[str]]:
     """Claim a position or a slot that was refused as possibly another relay's."""
+    if isinstance(lease.refusal, SlotTaken) and lease.refusal.is_running:
+        raise lease.refusal
     slot = lease.server.slot
     if slot is not None and slot.active:
         raise slot_in_use(slot)

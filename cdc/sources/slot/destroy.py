@@ -61,7 +61,7 @@ async def plan_removal(
         else relay.source == "slot" and not teardown.removals
     ):
         direct = await relay.resources.enter_async_context(await connect(config.target))
-        await _plan_slot(direct, config, position, teardown)
+        await _plan_slot(direct, config, relay, teardown)
         if config.source.uses_publication:
             await _plan_publication(direct, config, teardown)
 
@@ -69,10 +69,10 @@ async def plan_removal(
 async def _plan_slot(
     connection: Connection,
     config: RelayConfig,
-    position: Position | None,
+    relay: StoppedRelay,
     teardown: Teardown,
 ) -> None:
-    name = config.source.slot
+    name, position = config.source.slot, relay.position
     slot = await get_slot(connection, name)
     if slot is not None and slot.database != connection.info.dbname:
         teardown.kept.append(f"slot {name}: it belongs to another database")
@@ -83,7 +83,7 @@ async def _plan_slot(
                 hint="stop that consumer first, if the slot is this relay's",
             )
         if position is None or position.identity.slot != name:
-            await require_unclaimed_slot(connection, config)
+            await require_unclaimed_slot(connection, config, relay.positions)
             teardown.obstacles.append(
                 f"no stored position proves that slot {name} belongs to this relay"
             )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
 from typing_extensions import override
@@ -17,7 +18,7 @@ from cdc.sources.slot.lease import lead
 from cdc.sources.slot.probe import SlotProbe
 from cdc.sources.slot.replay import replay_unproven
 from cdc.sources.slot.resnapshot import Resnapshot
-from cdc.sources.slot.session import Session
+from cdc.sources.slot.session import RefusalMemory, Session
 from cdc.sources.slot.setup import ReplicationSetup
 from cdc.sources.slot.watch import SlotWatch
 
@@ -42,6 +43,10 @@ if TYPE_CHECKING:
 class SlotSource(SourceKind):
     """``CDC_SOURCE=slot``."""
 
+    @cached_property
+    def _refusals(self) -> RefusalMemory:
+        return RefusalMemory()
+
     @override
     def session(
         self,
@@ -51,7 +56,11 @@ class SlotSource(SourceKind):
         on_state: Callable[[State, str], None],
         parking: Parking,
     ) -> Attempt:
-        return Session(self.config, sink, metrics, on_state=on_state, parking=parking)
+        session = Session(
+            self.config, sink, metrics, on_state=on_state, parking=parking
+        )
+        session.refusals = self._refusals
+        return session
 
     @override
     def watch(self, monitoring: Monitoring) -> SourceWatch:

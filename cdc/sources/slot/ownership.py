@@ -2,18 +2,28 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from cdc.errors import RequirementMissing, SinkDenied
 from cdc.outbox import TableName
 from cdc.position.publication_changes import PUBLICATION_PART
 from cdc.relay.leadership import PREPARED, UnreadablePosition, parse_stored
+from cdc.relay.lock import has_other_leader, lock_holder
 from cdc.relay.ownership import NameTaken, other_tables, own_names, require_own_position
 from cdc.sinks.stores.no_positions import NoPositions
+from cdc.sources.slot.added_tables import additions_name
 from cdc.sources.slot.unread import is_drained
 from cdc.table.catalog.identity import read_names
-from cdc.table.catalog.slot_use import read_slot_use
+from cdc.table.catalog.slot_use import (
+    read_slot_place,
+    read_slot_use,
+    read_table_positions,
+)
+from slots.errors import PermissionDenied
 from slots.lsn import ZERO
+from slots.text import shell_command
 
 if TYPE_CHECKING:
     from cdc.position import Position
@@ -21,6 +31,45 @@ if TYPE_CHECKING:
     from cdc.relay.leadership import RelayConfig
     from cdc.sinks import PositionStore, StoredPosition
     from slots.postgres import Connection
+
+
+class SlotTaken(NameTaken):
+    """A relay of another name is streaming from the slot, or could resume from it.
+
+    Attributes:
+        owner: that relay's name; empty if we cannot see its position.
+        is_running: it holds its leader lock.
+
+    """
+
+    def __init__(
+        self, config: RelayConfig, owner: str, *, is_running: bool, can_adopt: bool
+    ) -> None:
+        self.owner, self.is_running = owner, is_running
+        remedies = [f"for a second relay, set {own_names(config)} and run `cdc init`"]
+        if owner:
+            reason = (
+                f"relay {owner} {'is using' if is_running else 'can resume from'} it"
+            )
+            remedies.append(
+                f"if this is that relay, keep its name: CDC_NAME={shell_command(owner)}"
+            )
+            if can_adopt:
+                remedies.append(
+                    "to retire that relay and take over its waiting events, stop it and"
+                    " run: cdc adopt"
+                )
+        else:
+            reason = "a relay of another name was seen streaming from it"
+            remedies += [
+                "if this is that relay, keep its CDC_NAME",
+                "to retire that relay, stop it, then restart this relay",
+            ]
+        super().__init__(
+            f"relay {config.name} has no position for slot {config.source.slot}, and"
+            f" {reason}: sharing a slot loses events",
+            hint="; ".join(remedies),
+        )
 
 
 async def require_own_slot(
@@ -31,7 +80,7 @@ async def require_own_slot(
     *,
     is_leader: bool = False,
 ) -> None:
-    """Raise NameTaken if this relay's name or slot serves other tables."""
+    """Raise NameTaken if this relay's name or slot is another relay's."""
     try:
         known = None if stored is None else parse_stored(stored)
     except UnreadablePosition:
@@ -49,20 +98,23 @@ async def require_own_slot(
         or known.identity.slot != config.source.slot
         or await other_tables(connection, config, known)
     ):
-        await require_unclaimed_slot(
-            connection, config, can_adopt=not isinstance(positions, NoPositions)
-        )
+        await require_unclaimed_slot(connection, config, positions)
+    else:
+        # Another relay may have used the slot since `cdc init` or `cdc adopt`.
+        await _require_no_other_relay(connection, config, positions, known)
 
 
 async def require_unclaimed_slot(
-    connection: Connection, config: RelayConfig, *, can_adopt: bool = True
+    connection: Connection, config: RelayConfig, positions: PositionStore
 ) -> None:
     """Raise NameTaken if a slot for which we have no position may be another relay's.
 
     A relay that cannot store a position finds, at every start, a slot that has already
-    been read. For such a relay (``can_adopt`` is False), other tables' events in the
-    slot do not count as evidence.
+    been read. For such a relay, other tables' events in the slot do not count as
+    evidence.
     """
+    await _require_no_other_relay(connection, config, positions)
+    can_adopt = not isinstance(positions, NoPositions)
     use = await read_slot_use(connection, config.source)
     if use is None:
         return
@@ -84,6 +136,50 @@ async def require_unclaimed_slot(
             hint=f"for a second relay, set {own_names(config)} and run `cdc init`"
             + can_adopt * "; if no other consumer needs this slot: cdc adopt",
         )
+
+
+async def _require_no_other_relay(
+    connection: Connection,
+    config: RelayConfig,
+    positions: PositionStore,
+    prepared: Position | None = None,
+) -> None:
+    """Raise SlotTaken if a lock or a position shows the slot to be another relay's."""
+    # Read the slot first: a running relay stores a position and then confirms it.
+    slot = await read_slot_place(connection, config.source.slot)
+    if slot is None:
+        return
+    is_streaming = await has_other_leader(connection, slot.name, config.name)
+    is_ours = prepared is not None and slot.can_resume(prepared)
+    if is_ours and not is_streaming:
+        return
+    visible = await _visible_positions(connection, positions, slot.name)
+    owners = {one.name for one in visible if slot.can_resume(one)}
+    is_ours |= config.name in owners  # this relay has changed its sink
+    others = sorted(owners - {config.name})
+    running = [name for name in others if await lock_holder(connection, name)]
+    if is_streaming or (others and not is_ours):
+        raise SlotTaken(
+            config,
+            next(iter(running if is_streaming else running + others), ""),
+            is_running=is_streaming or bool(running),
+            can_adopt=not isinstance(positions, NoPositions),
+        )
+
+
+async def _visible_positions(
+    connection: Connection, positions: PositionStore, slot: str
+) -> list[Position]:
+    """Return the positions in this relay's store and in the source database."""
+    stored = await read_table_positions(connection, slot)
+    with suppress(PermissionDenied, RequirementMissing, SinkDenied):
+        stored += await positions.list_positions()
+    found = []
+    for one in stored:
+        if not one.name.endswith(additions_name("")):
+            with suppress(UnreadablePosition):
+                found.append(parse_stored(one))
+    return found
 
 
 async def _is_drained(

@@ -24,10 +24,12 @@ from cdc.relay.attempt import Attempt
 from cdc.relay.batching import ReplicationSource
 from cdc.relay.checkpoint import Checkpointer
 from cdc.relay.leadership import QUERY_TIMEOUT_S
+from cdc.relay.ownership import NameTaken
 from cdc.sinks import remedies_of
 from cdc.sources.slot.backfill import Backfill
 from cdc.sources.slot.former_tables import read_former_tables, require_same_tables
 from cdc.sources.slot.lease import hold_leadership, slot_in_use
+from cdc.sources.slot.ownership import SlotTaken
 from cdc.sources.slot.publication_monitor import PublicationMonitor
 from cdc.sources.slot.relations import RelationCache
 from cdc.sources.slot.requirements import require
@@ -84,10 +86,29 @@ class _CheckedStream(ReplicationStream):
         return frames
 
 
+class RefusalMemory:
+    """Keeps a slot refused while the relay that was streaming from it restarts.
+
+    If we cannot see that relay's position, nothing else shows that the slot is in use.
+    """
+
+    _refusal: SlotTaken | None = None
+
+    def check(self, lease: Lease) -> None:
+        """Raise the refusal of an earlier session, unless this one knows better."""
+        if isinstance(lease.refusal, SlotTaken):
+            self._refusal = None if lease.refusal.owner else lease.refusal
+        elif lease.position() is not None or lease.server.slot is None:
+            self._refusal = None
+        elif self._refusal is not None:
+            raise NameTaken(str(self._refusal), hint=self._refusal.hint)
+
+
 class Session(Attempt):
     """One attempt to stream from the slot, up to ``cutoff`` if that is set."""
 
     cutoff: Cutoff | None = None
+    refusals: RefusalMemory | None = None
     stream: ReplicationStream | None = None
     _assembler: Assembler
 
@@ -128,6 +149,8 @@ class Session(Attempt):
             ) as lease,
         ):
             connection, source = lease.connection, self._config.source
+            if self.refusals is not None:
+                self.refusals.check(lease)
             position = lease.next_position()
             async with connection.within(QUERY_TIMEOUT_S):
                 info = await require(connection, source)

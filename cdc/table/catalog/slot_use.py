@@ -6,10 +6,22 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from cdc.position.slot_use import OutboxTable, PublishedTables, SlotActivity, SlotUse
+from psycopg import sql
+
+from cdc.position.slot_use import (
+    OutboxTable,
+    PublishedTables,
+    SlotActivity,
+    SlotPlace,
+    SlotUse,
+)
+from cdc.sinks import StoredPosition
 from cdc.table.catalog.identity import read_catalog
+from slots.catalog import get_slot
+from slots.errors import ServerRefused
 
 if TYPE_CHECKING:
     from cdc.table.catalog.source_config import SourceConfig
@@ -72,6 +84,58 @@ SELECT c.oid::int8, n.nspname::text, c.relname::text, c.oid = ANY (%(ours)s::oid
                                WHERE attrelid = c.oid AND g.names ? attname OFFSET 0)))
  ORDER BY 2, 3
 """  # noqa: S608 - made of constants
+_DATABASE: Final = """
+SELECT datname::text, oid::int8 FROM pg_catalog.pg_database
+ WHERE datname = pg_catalog.current_database()
+"""
+_CLUSTER: Final = "SELECT system_identifier::text FROM pg_catalog.pg_control_system()"
+# Any role may have made such a table. Reading a view, a row policy or a column of
+# another type could run that role's code.
+_POSITION_TABLES: Final = """
+SELECT n.nspname::text, c.relname::text
+  FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+ WHERE c.relname = 'walferry_position' AND c.relkind = 'r' AND c.relpersistence <> 't'
+   AND pg_catalog.has_schema_privilege(n.oid, 'USAGE')
+   AND pg_catalog.has_table_privilege(c.oid, 'SELECT')
+   AND NOT pg_catalog.row_security_active(c.oid)
+   AND 3 = (SELECT count(*) FROM pg_catalog.pg_attribute
+             WHERE attrelid = c.oid AND (attname::text, atttypid::regtype::text) IN (
+                   ('name', 'text'), ('term', 'bigint'), ('position', 'jsonb')))
+"""
+_POSITIONS: Final = sql.SQL(
+    "SELECT name, term, position::text FROM ONLY {} WHERE position ->> 'slot' = {}"
+)
+
+
+async def read_slot_place(connection: Connection, name: str) -> SlotPlace | None:
+    """Locate a slot; return None unless a relay of this database could read it."""
+    slot = await get_slot(connection, name)
+    if slot is None or slot.is_lost or slot.confirmed_flush_lsn is None:
+        return None
+    ((database, database_oid),) = await connection.rows(_DATABASE)
+    if slot.database != database:
+        return None
+    system_id = ""
+    with suppress(ServerRefused):  # some managed services hide it
+        ((system_id,),) = await connection.rows(_CLUSTER)
+    return SlotPlace(
+        name=name,
+        confirmed=slot.confirmed_flush_lsn,
+        system_id=system_id,
+        database=database,
+        database_oid=database_oid,
+    )
+
+
+async def read_table_positions(
+    connection: Connection, slot: str
+) -> list[StoredPosition]:
+    """Return the positions that name a slot, from every readable position table."""
+    found: list[StoredPosition] = []
+    for table in await connection.rows(_POSITION_TABLES):
+        rows = await connection.rows(_POSITIONS.format(sql.Identifier(*table), slot))
+        found += [StoredPosition(name, term, one.encode()) for name, term, one in rows]
+    return found
 
 
 async def read_slot_use(connection: Connection, config: SourceConfig) -> SlotUse | None:

@@ -16,6 +16,7 @@ from cdc.errors import Undelivered
 from cdc.metrics import RelayMetrics
 from cdc.testing import FaultScript, MemorySink
 from slots.lsn import Lsn
+from tests.integration.sources.slot.test_other_consumer import another_consumer
 from tests.relays.in_process import relay_source, running
 from tests.relays.process import RelayProcess, environment
 from tests.servers.postgres import connect
@@ -183,7 +184,6 @@ async def test_c07_a_slot_in_use_is_waited_for_and_taken_over(
     source: Source, tmp_path: Path
 ) -> None:
     await source.create_outbox()
-    first = MemorySink()
     settings = environment(
         source,
         CDC_SINK="jsonl",
@@ -192,13 +192,13 @@ async def test_c07_a_slot_in_use_is_waited_for_and_taken_over(
     )
 
     async with AsyncExitStack() as stack:
-        async with running(relay_source(source), first):
+        async with another_consumer(source):
             waiting = await stack.enter_async_context(RelayProcess(settings))
             line = await waiting.logged(event="waiting")
             row = await source.slot_row()
             assert row is not None
             assert str(row["active_pid"]) in line["reason"]
-            assert "walferry" in line["reason"]
+            assert "pg_recvlogical" in line["reason"]
             assert (await waiting.get("/readyz"))[0] == 503
             assert await waiting.metric("walferry_leader") == 0.0
         await waiting.streaming(10.0)
@@ -213,7 +213,7 @@ async def test_c07_wait_for_a_busy_slot_ends_with_its_own_exit_code(
     settings = environment(source, CDC_SINK="jsonl", CDC_SLOT__WAIT_S="1")
 
     async with (
-        running(relay_source(source), MemorySink()),
+        another_consumer(source),
         RelayProcess(settings) as waiting,
     ):
         assert await waiting.exited() == 6

@@ -98,6 +98,16 @@ class KafkaPositions(CompactedTopic):
             return None
         return StoredPosition(name, max(documents), documents[max(documents)])
 
+    async def list_positions(self) -> list[StoredPosition]:
+        """Return the latest position of every relay that shares the topic."""
+        async with self._lock:
+            found = await self._scan(await self._ready())
+        return [
+            StoredPosition(name.decode(errors="replace"), *max(documents.items()))
+            for name, documents in found.items()
+            if documents and not name.endswith(_OFFSETS)
+        ]
+
     async def newest_published(self) -> str:
         """Return the greatest ``cdc.position`` past the stored offsets; empty for none.
 
@@ -211,26 +221,33 @@ class KafkaPositions(CompactedTopic):
         self, producer: Producer, name: str
     ) -> tuple[dict[int, bytes], dict[int, bytes]]:
         """Return a relay's positions and offsets, by term."""
+        prefixes = name.encode(), name.encode() + _OFFSETS
+        found = await self._scan(producer, prefixes)
+        documents, offsets = (found.get(prefix, {}) for prefix in prefixes)
+        self._keys[name] = {_key(name, term): term for term in documents}
+        self._keys[name] |= {_key(name, term, _OFFSETS): term for term in offsets}
+        return documents, offsets
+
+    async def _scan(
+        self, producer: Producer, only: Sequence[bytes] = ()
+    ) -> dict[bytes, dict[int, bytes]]:
+        """Return the values by key prefix and term, for all prefixes or ``only``."""
         await self._find_topic(producer)
         start = await producer.offset(self._topic, PARTITION, BEGINNING)
         # Read up to the high watermark. Stopping at the last stable offset could return
         # a stale position, which is worse than none.
         end = await producer.high_watermark(self._topic, PARTITION)
-        whole, kinds = name.encode(), (b"", _OFFSETS)
-        found: dict[bytes, dict[int, bytes]] = {whole + kind: {} for kind in kinds}
+        found: dict[bytes, dict[int, bytes]] = {}
         async for records in producer.records(self._topic, PARTITION, start, end):
             for record in records:
                 whose, _, digits = (record.key or b"").rpartition(_SEPARATOR)
-                if whose not in found or not digits.isdigit():
+                if (only and whose not in only) or not digits.isdigit():
                     continue
                 if record.value is None:
-                    found[whose].pop(int(digits), None)
+                    found.get(whose, {}).pop(int(digits), None)
                 else:
-                    found[whose][int(digits)] = record.value
-        documents, offsets = found.values()
-        self._keys[name] = {_key(name, term): term for term in documents}
-        self._keys[name] |= {_key(name, term, _OFFSETS): term for term in offsets}
-        return documents, offsets
+                    found.setdefault(whose, {})[int(digits)] = record.value
+        return found
 
     async def _discard(self) -> None:
         self._keys.clear()  # a write of unknown outcome may have changed them

@@ -25,9 +25,10 @@ RESNAPSHOT: dict[str, Any] = {"CDC_ON_SLOT_LOSS": "resnapshot"}
 @asynccontextmanager
 async def another_consumer(source: Source) -> AsyncIterator[None]:
     """Stream from the slot like another client, and confirm what arrives."""
+    options = ["-o", "proto_version=1", "-o", f"publication_names={source.publication}"]
     process = await asyncio.create_subprocess_exec(
         *("pg_recvlogical", "--start", "--slot", source.slot, "--dbname", source.dsn),
-        *("-o", "proto_version=1", "-o", f"publication_names={source.publication}"),
+        *(options if source.plugin == "pgoutput" else ()),
         *("--file", "/dev/null", "--fsync-interval=1", "--status-interval=1"),
         stderr=subprocess.DEVNULL,
     )

@@ -1,11 +1,20 @@
 """Whether a slot may be another relay's, and what a position keeps of former tables."""
 
+from dataclasses import replace
+
 import pytest
 
 from cdc.position import MismatchCause, SourceMismatch, verify
 from cdc.position.identity import Catalog, identified
-from cdc.position.record import DeletedRows
-from cdc.position.slot_use import OutboxTable, PublishedTables, SlotActivity, SlotUse
+from cdc.position.record import DeletedRows, PollId, Unfinished
+from cdc.position.slot_use import (
+    OutboxTable,
+    PublishedTables,
+    SlotActivity,
+    SlotPlace,
+    SlotUse,
+)
+from slots.lsn import Lsn
 from tests.unit.cdc.position.test_identity import (
     BILLING,
     KEPT,
@@ -72,6 +81,47 @@ def test_another_consumers_slot_is_detected_before_our_publication_exists(
     )
 
     assert bool(use.foreign_because()) is is_foreign
+
+
+PLACE = SlotPlace(
+    name=KNOWN.identity.slot,
+    confirmed=KNOWN.end_lsn,
+    system_id=KNOWN.identity.system_id,
+    database=KNOWN.identity.database,
+    database_oid=KNOWN.identity.database_oid,
+)
+
+
+@pytest.mark.parametrize(
+    ("changes", "can_resume"),
+    [
+        ({}, True),
+        ({"confirmed": Lsn(KNOWN.end_lsn - 1)}, True),
+        ({"system_id": ""}, True),
+        ({"confirmed": Lsn(KNOWN.end_lsn + 1)}, False),
+        ({"name": "other"}, False),
+        ({"system_id": "other"}, False),
+        ({"database": "renamed"}, False),
+        ({"database_oid": 999}, False),
+    ],
+)
+def test_position_claims_only_the_slot_that_it_can_resume_from(changes, can_resume):
+    assert replace(PLACE, **changes).can_resume(KNOWN) is can_resume
+
+
+def test_position_from_before_database_oids_claims_its_slot():
+    assert PLACE.can_resume(KNOWN.with_identity(database_oid=0))
+
+
+def test_unfinished_resnapshot_claims_the_slot_that_it_created():
+    new = replace(PLACE, confirmed=Lsn(KNOWN.end_lsn + 8))
+    begun = Unfinished(run_id="r", bounds={}, began_at_ms=0, slot_at=new.confirmed)
+
+    assert new.can_resume(KNOWN.with_recovery(unfinished=begun))
+
+
+def test_polling_position_claims_no_slot():
+    assert not PLACE.can_resume(KNOWN.with_polling(poll=PollId(1, 1)))
 
 
 def test_old_publication_of_our_table_does_not_imply_another_slot_owner():

@@ -73,6 +73,22 @@ async def test_read_returns_the_last_document_of_that_name(
     ]
 
 
+async def test_listing_shows_each_latest_position_and_keeps_the_offsets(
+    store: KafkaPositions,
+) -> None:
+    kept = [StoredPosition(name, 2, document(2)) for name in ("other#1", "shop")]
+    for one in (StoredPosition("gone", 1, document(1)), *kept):
+        await store.write(one)
+    await store.write(StoredPosition("shop", 1, document(1)))
+    await store.remove_position("gone")
+    await store.read("shop")
+    offsets = store.offsets
+    await store.write_offsets(offsets)
+
+    assert sorted(await store.list_positions()) == kept
+    assert store.offsets is offsets
+
+
 async def test_stale_relay_cannot_overwrite_the_position(
     kafka: Any, store: KafkaPositions, topic: str
 ) -> None:
