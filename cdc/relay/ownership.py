@@ -13,6 +13,7 @@ from cdc.position.identity import Verdict, compare_tables, recorded_tables
 from cdc.relay.leadership import stored_position
 from cdc.relay.lock import lock_holder
 from cdc.table.catalog.identity import read_catalog
+from slots.text import shell_command
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -158,15 +159,20 @@ async def require_stopped(
             )
 
 
-def own_names(config: RelayConfig) -> str:
-    """Suggest settings for a name, slot and publication that no other relay uses."""
+def own_names(config: RelayConfig, *, keeps_name: bool = False) -> str:
+    """Suggest settings for a name, slot and publication that no other relay uses.
+
+    With ``keeps_name``, the relay's present name is spelled out instead, because the
+    default would change with the slot.
+    """
     source = config.source
     suffix = re.sub(r"[^a-z0-9]+", "_", str(source.tables[0]).lower())
     suffix = suffix.removeprefix("public_")
     name = f"walferry_{suffix}"[:_MAX_IDENTIFIER]
     if name == source.slot:
         name = f"{name[: _MAX_IDENTIFIER - 2]}_2"
-    settings = [f"CDC_NAME={{database}}.{name}", f"CDC_SLOT__NAME={name}"]
+    relay = shell_command(config.name) if keeps_name else f"{{database}}.{name}"
+    settings = [f"CDC_NAME={relay}", f"CDC_SLOT__NAME={name}"]
     if source.uses_publication:
         settings.append(f"CDC_SLOT__PUBLICATION={name}")
     return " ".join(settings)

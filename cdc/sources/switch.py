@@ -18,7 +18,7 @@ from cdc.position import Position, first_position
 from cdc.position.losses import inherit_losses
 from cdc.position.record import Overlap
 from cdc.relay.leadership import STOP_ALL, RelayConfig, stored_position
-from cdc.relay.ownership import name_taken, other_tables
+from cdc.relay.ownership import NameTaken, name_taken, other_tables, own_names
 from cdc.sinks import remedies_of
 from cdc.sinks.stores.no_positions import NoPositions
 from cdc.source_names import SourceName
@@ -35,6 +35,7 @@ from cdc.sources.registry import source_named
 from cdc.sources.slot.drain import SlotDrain
 from cdc.sources.slot.init import init
 from cdc.sources.slot.lease import Lease, slot_in_use
+from cdc.sources.slot.ownership import require_unclaimed_slot
 from cdc.sources.slot.requirements import require
 from cdc.table.catalog.history import read_server_state
 from cdc.table.catalog.open_transactions import await_open_transactions
@@ -85,6 +86,10 @@ async def _to_polling(
     async with locked(polling, sink.positions) as (connection, _):
         stored = await stored_position(sink.positions, polling.name)
         if stored is not None and stored.polling.poll is not None:
+            try:
+                await require_unclaimed_slot(connection, slot, sink.positions)
+            except NameTaken:
+                return [f"slot {slot.source.slot} is kept: it may be another relay's"]
             return await _drop_slot(connection, slot)
         await _refuse_row_filters(connection, slot)
         if stored and (found := await other_tables(connection, slot, stored)):
@@ -128,6 +133,7 @@ async def _to_slot(slot: RelayConfig, polling: RelayConfig, sink: Sink) -> list[
         stored = await stored_position(sink.positions, polling.name)
         done = []
         if stored.polling.poll if stored else not await has_slot(connection, slot):
+            await _refuse_other_slot(connection, slot, sink)
             state = await load_state(connection, polling, sink.positions)
             lease = PollLease(state, lock, sink.positions)
             # Store a position first, so that the new slot is not mistaken for the
@@ -140,6 +146,19 @@ async def _to_slot(slot: RelayConfig, polling: RelayConfig, sink: Sink) -> list[
         if table := await poll_table.find(connection, polling):
             await PollTable(connection, table, polling.name).clear()
         return done
+
+
+async def _refuse_other_slot(
+    connection: Connection, slot: RelayConfig, sink: Sink
+) -> None:
+    try:
+        await require_unclaimed_slot(connection, slot, sink.positions)
+    except NameTaken as exc:
+        exc.hint = (
+            f"set {own_names(slot, keeps_name=True)} and run the command again; keep"
+            " these settings afterwards"
+        )
+        raise
 
 
 async def _hand_over_to_slot(

@@ -94,12 +94,13 @@ async def adopt(
 
 def _claim(lease: Lease) -> tuple[Position, list[str]]:
     """Claim a position or a slot that was refused as possibly another relay's."""
-    if isinstance(lease.refusal, SlotTaken) and lease.refusal.is_running:
+    known = begun_position(lease.stored)
+    if isinstance(lease.refusal, SlotTaken) and (lease.refusal.is_running or known):
         raise lease.refusal
     slot = lease.server.slot
     if slot is not None and slot.active:
         raise slot_in_use(slot)
-    if known := begun_position(lease.stored):
+    if known is not None:
         return confirmed_move(known)
     # Without a fingerprint, the first start still looks for rows that the slot lacks.
     first = replace(lease.first_position(), term=PREPARED).with_identity(fingerprint={})

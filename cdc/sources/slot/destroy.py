@@ -13,7 +13,7 @@ from cdc.errors import CdcError
 from cdc.relay.teardown import Removal
 from cdc.sources.slot.backlog import pending_rows
 from cdc.sources.slot.former_tables import read_former_tables
-from cdc.sources.slot.ownership import require_unclaimed_slot
+from cdc.sources.slot.ownership import other_owners, require_unclaimed_slot
 from cdc.sources.slot.requirements import require
 from cdc.sources.slot.unread import is_drained
 from cdc.table.catalog.identity import published_tables
@@ -61,6 +61,15 @@ async def plan_removal(
         else relay.source == "slot" and not teardown.removals
     ):
         direct = await relay.resources.enter_async_context(await connect(config.target))
+        has_this_slot = position and position.identity.slot == config.source.slot
+        if has_this_slot and (
+            others := await other_owners(direct, config, relay.positions)
+        ):
+            teardown.kept.append(
+                f"slot {config.source.slot} and its publication: relay {others[0]} can"
+                " resume from it"
+            )
+            return
         await _plan_slot(direct, config, relay, teardown)
         if config.source.uses_publication:
             await _plan_publication(direct, config, teardown)

@@ -28,6 +28,7 @@ from slots.text import shell_command
 if TYPE_CHECKING:
     from cdc.position import Position
     from cdc.position.identity import Comparison
+    from cdc.position.slot_use import SlotPlace
     from cdc.relay.leadership import RelayConfig
     from cdc.sinks import PositionStore, StoredPosition
     from slots.postgres import Connection
@@ -86,6 +87,8 @@ async def require_own_slot(
     except UnreadablePosition:
         return  # reported when the position is used
     if known is not None and known.term != PREPARED:
+        if known.polling.poll is None and known.identity.slot != config.source.slot:
+            await _require_unused_slot(connection, config, positions, known)
         await require_own_position(
             connection,
             config,
@@ -138,6 +141,29 @@ async def require_unclaimed_slot(
         )
 
 
+async def _require_unused_slot(
+    connection: Connection,
+    config: RelayConfig,
+    positions: PositionStore,
+    known: Position,
+) -> None:
+    """Raise SlotTaken if a relay that had another slot now names another relay's."""
+    try:
+        await _require_no_other_relay(connection, config, positions)
+    except SlotTaken as exc:
+        exc.hint = f"return to this relay's slot: CDC_SLOT__NAME={known.identity.slot}"
+        raise
+
+
+async def other_owners(
+    connection: Connection, config: RelayConfig, positions: PositionStore
+) -> list[str]:
+    """Return the names of the other relays that could resume from this relay's slot."""
+    slot = await read_slot_place(connection, config.source.slot)
+    owners = await _owners(connection, positions, slot) if slot else set()
+    return sorted(owners - {config.name})
+
+
 async def _require_no_other_relay(
     connection: Connection,
     config: RelayConfig,
@@ -153,8 +179,7 @@ async def _require_no_other_relay(
     is_ours = prepared is not None and slot.can_resume(prepared)
     if is_ours and not is_streaming:
         return
-    visible = await _visible_positions(connection, positions, slot.name)
-    owners = {one.name for one in visible if slot.can_resume(one)}
+    owners = await _owners(connection, positions, slot)
     is_ours |= config.name in owners  # this relay has changed its sink
     others = sorted(owners - {config.name})
     running = [name for name in others if await lock_holder(connection, name)]
@@ -167,11 +192,11 @@ async def _require_no_other_relay(
         )
 
 
-async def _visible_positions(
-    connection: Connection, positions: PositionStore, slot: str
-) -> list[Position]:
-    """Return the positions in this relay's store and in the source database."""
-    stored = await read_table_positions(connection, slot)
+async def _owners(
+    connection: Connection, positions: PositionStore, slot: SlotPlace
+) -> set[str]:
+    """Return who could resume from a slot, by our store and the source database."""
+    stored = await read_table_positions(connection, slot.name)
     with suppress(PermissionDenied, RequirementMissing, SinkDenied):
         stored += await positions.list_positions()
     found = []
@@ -179,7 +204,7 @@ async def _visible_positions(
         if not one.name.endswith(additions_name("")):
             with suppress(UnreadablePosition):
                 found.append(parse_stored(one))
-    return found
+    return {one.name for one in found if slot.can_resume(one)}
 
 
 async def _is_drained(

@@ -202,3 +202,48 @@ async def test_default_name_follows_a_renamed_database(
                 assert await again.stop() == 0
         finally:
             await admin.execute(f"ALTER DATABASE renamed RENAME TO {source.database}")
+
+
+POLLING = {"CDC_SOURCE": "polling"}
+
+
+async def test_switch_neither_drops_nor_takes_another_relays_slot(first):
+    second = replace(first, name="second", overrides=POLLING)
+    await second.succeeds("init")
+    await second.publishes(1)
+    await first.succeeds("init")
+
+    await second.succeeds("switch", "polling", "--yes")
+    refusal = await second.output("switch", "slot", "--yes", code=OPERATOR)
+
+    own = settings_in(refusal)
+    await second.succeeds("switch", "slot", "--yes", **own)
+    await second.publishes(1, **own, CDC_SOURCE="slot")
+    await first.publishes(2)
+
+
+async def test_relay_with_a_position_is_refused_another_relays_slot(first):
+    await first.succeeds("init")
+    own = {"CDC_SLOT__NAME": f"{first.source.slot}_2"}
+    second = replace(first, name="second")
+    await second.succeeds("init", **own)
+    await second.publishes(1, **own)
+
+    for command in ("resnapshot --all --yes", "adopt", "destroy --force --yes"):
+        await second.output(*command.split(), code=OPERATOR)
+    _, remedy = await second.stops()
+
+    await second.publishes(1, **settings_in(remedy))
+    await first.publishes(3)
+
+
+async def test_destroying_a_replaced_relay_keeps_the_adopted_slot(first):
+    await first.succeeds("init")
+    await first.publishes(1)
+    await first.insert()
+    second = replace(first, name="second")
+    await second.succeeds("adopt")
+
+    await first.succeeds("destroy", "--yes")
+
+    await second.publishes(2)
