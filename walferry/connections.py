@@ -166,9 +166,13 @@ def _psycopg_cursor(kind: Any, connection: Any) -> Any:
     from psycopg.rows import tuple_row
 
     cursor = kind(connection, row_factory=tuple_row)
-    if connection.info.encoding == "ascii":
-        cursor.adapters.register_loader("text", _TextLoader)
+    _decode_text(cursor)
     return cursor
+
+
+def _decode_text(cursor: Any) -> None:
+    if cursor.connection.info.encoding == "ascii":
+        cursor.adapters.register_loader("text", _TextLoader)
 
 
 def _psycopg(connection: Any, steps: Steps[T], *, autocommit: bool | None) -> T:
@@ -281,6 +285,9 @@ def _django(connection: Any, steps: Steps[T], *, autocommit: bool | None) -> T:
             mark_for_rollback_on_error(connection.alias),
             connection.cursor() as cursor,
         ):
+            # Django 4.2.0 does not set the client encoding; psycopg2 needs no help.
+            if hasattr(cursor, "adapters"):
+                _decode_text(cursor)
             cursor.execute(_with_percent(query.sql), _named(query.values))
             return cursor.fetchall() if query.has_rows else []
 
