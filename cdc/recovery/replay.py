@@ -104,7 +104,8 @@ async def replay(
     )
     if request.unproven:
         with suggesting_park("cdc replay --unproven --yes"):
-            return run.run_id, await unproven(run)
+            progress = await unproven(run)  # it may adopt an earlier attempt's run id
+        return run.run_id, progress
     bounds = await _bounds(run, request)
     retries = [Outcome.SKIPPED, *([Outcome.DISCARDED] if request.ids else [])]
     async with (

@@ -17,7 +17,7 @@ from cdc.sources.polling.drain import drain
 from cdc.sources.polling.lease import PollLease, lead
 from cdc.sources.polling.outbox import count_between, rows_between, snapshot
 from cdc.sources.polling.poll import Poll, Visibility
-from cdc.sources.polling.requeued import publish_requeued
+from cdc.sources.polling.requeued import publish_requeued, share_run_id
 from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.reader import open_snapshot
 from slots.postgres import SCAN_LIMIT_S, statement_limit
@@ -46,6 +46,7 @@ async def replay_unproven(run: RowPublisher) -> Progress:
     """
     async with lead(run.config, run.sink.positions) as lease:
         position, newest = await lease.next_position()
+        await share_run_id(lease, run, position)
         passed = await _passed(lease.state, position.end_lsn, newest)
         if run.dry_run or not await _has_new_copies(lease.state, position, newest):
             return await _publish(run, lease, position, passed)

@@ -8,6 +8,7 @@ park it again. Recovery compares ids, so it publishes these rows instead of the 
 from __future__ import annotations
 
 from dataclasses import replace
+from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -45,6 +46,7 @@ async def recover_requeued(
         on_progress=ProgressLog(),
         leading=partial(lease.leading, before_send=lease.lock.check),
     )
+    await share_run_id(lease, run, position)
     with suggesting_park("cdc replay --unproven --yes"):
         async with run:
             run.store.verify(position)
@@ -56,6 +58,17 @@ async def recover_requeued(
                     raise
     on_state(State.STARTING, "")
     return await lease.write(position)
+
+
+async def share_run_id(lease: PollLease, run: RowPublisher, position: Position) -> None:
+    """Give every attempt to publish the same requeued rows the same run id.
+
+    A record with a short id matches its row only if it has the id of the current run.
+    """
+    if (poll := await _pending_poll(lease, position)) is not None:
+        seconds, microseconds = divmod(poll.at_us, 1_000_000)
+        adopted = datetime.fromtimestamp(seconds, UTC)
+        run.run_id = f"{adopted:%Y%m%dT%H%M%SZ}-{microseconds:06x}"
 
 
 async def publish_requeued(

@@ -149,6 +149,33 @@ async def test_events_published_after_the_dump_are_not_sent_or_parked_again(
     assert [one["id"] for one in parked] == [bad]
 
 
+async def test_restarts_do_not_repeat_restored_rows_with_numeric_ids(
+    private_postgres, source_of, tmp_path
+):
+    server = private_postgres("15")
+    source, target = [await source_of("15", server=server) for _ in range(2)]
+    relay = await initialized(source, tmp_path)
+    await source.execute(
+        "CREATE SEQUENCE ids; ALTER TABLE outbox ALTER id DROP DEFAULT,"
+        " ALTER id TYPE bigint USING 0, ALTER id SET DEFAULT nextval('ids')"
+    )
+    await relay.run_once(0)
+    ids = await insert(await source.open(), 2000)  # more than one chunk
+    await source.insert_event("not a topic", "bad")
+    script = await asyncio.to_thread(dump, server, source.dsn)
+    await asyncio.to_thread(restore, server, target.dsn, script)
+    moved = replace(relay, source=target)
+    await moved.succeeds("adopt")
+
+    for _ in range(2):
+        _, remedy = await moved.stops(code=5)
+    printed = await moved.follow(remedy)
+
+    assert relay.ids() == ids
+    (run_id,) = set(relay.headers("cdc.replay"))
+    assert run_id in printed
+
+
 @pytest.mark.rabbitmq
 async def test_restored_event_is_not_parked_again_if_the_sink_cannot_be_read(
     private_postgres, source_of, rabbitmq, queues, topic
