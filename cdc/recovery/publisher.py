@@ -92,6 +92,7 @@ class RowPublisher:
     Attributes:
         leading: marks the sink as the leader's, if the caller holds the relay's lock.
         dry_run: count the rows without publishing them.
+        reads_back: whether the lock's holder omits the events that the sink holds.
         run_id: the value of each event's ``cdc.replay`` header.
         progress: the counts of the latest call to :meth:`publish`.
 
@@ -102,6 +103,7 @@ class RowPublisher:
     on_progress: Callable[[Progress], None] = lambda _progress: None
     leading: Callable[[Sink], Sink] = lambda sink: sink
     dry_run: bool = False
+    reads_back: bool = True
     run_id: str = field(default_factory=new_run_id)
     store: ParkingStore = field(init=False)
     progress: Progress = field(init=False, default_factory=Progress)
@@ -202,7 +204,7 @@ class RowPublisher:
                 await self._order_parked(triage, snapshot, bounds, handover, survey)
             if reader is not None:
                 await stack.enter_async_context(reader)
-            if reader is not None and handover is not None:
+            if reader is not None and handover is not None and self.reads_back:
                 # An UPDATE or a table rewrite makes old rows look recent.
                 since_ms = handover.since_ms
                 oldest_ms = min(

@@ -56,6 +56,9 @@ async def recover_requeued(
                 # At-least-once delivery must work without read access to the sink.
                 if sink.appends_once:
                     raise
+                run.reads_back = False
+                await run.reconnect()
+                position, _ = await publish_requeued(lease, run, position)
     on_state(State.STARTING, "")
     return await lease.write(position)
 
@@ -83,7 +86,7 @@ async def publish_requeued(
     if poll is None:
         return position, Progress()
     has_outcomes = log.events or log.skipped or log.settled
-    is_readable = run.sink.record_reader or run.sink.published_ids
+    is_readable = run.reads_back and (run.sink.record_reader or run.sink.published_ids)
     if not (is_readable or (has_outcomes and position.end_lsn <= poll.first)):
         return position, Progress()
     async with open_snapshot(lease.state.connection, None) as snapshot:

@@ -176,6 +176,51 @@ async def test_restarts_do_not_repeat_restored_rows_with_numeric_ids(
     assert run_id in printed
 
 
+@pytest.mark.kafka
+async def test_restored_event_is_not_parked_again_without_read_access(
+    private_postgres, source_of, kafka_security, topics, topic
+):
+    server = private_postgres("15")
+    source, target = [await source_of("15", server=server) for _ in range(2)]
+    await topics.create(topic, partitions=1)
+    await topics.allow(topic, f"User:{kafka_security.user}", "Write", "Describe")
+    settings = {
+        "CDC_NAME": topic,
+        "CDC_SOURCE": "polling",
+        "CDC_ON_REFUSED": "park",
+        "CDC_OUTBOX__TOPIC": "{aggregatetype}",
+        "CDC_KAFKA__DELIVERY": "at_least_once",
+        "CDC_KAFKA__PARKED_TOPIC": f"{topic}.parked",
+        "CDC_KAFKA__BOOTSTRAP_SERVERS": kafka_security.sasl,
+        "CDC_KAFKA__SECURITY_PROTOCOL": "SASL_PLAINTEXT",
+        "CDC_KAFKA__SASL__USERNAME": kafka_security.user,
+        "CDC_KAFKA__SASL__PASSWORD": kafka_security.password,
+    }
+
+    async def park_one(relay):
+        async with relay.process() as process:
+            await process.streaming()
+            last = await relay.source.insert_event("not a topic", "last")
+            await process.logged(event="event_parked", event_id=last)
+            assert await process.stop() == 0
+        return last
+
+    relay = Relay(source=source, overrides=settings)
+    await relay.succeeds("init", "--yes")
+    ids = [await source.insert_event("not a topic", "bad")]
+    await source.insert_event(topic)
+    script = await asyncio.to_thread(dump, server, source.dsn)
+    ids.append(await park_one(relay))
+    await asyncio.to_thread(restore, server, target.dsn, script)
+    moved = replace(relay, source=target)
+
+    await moved.succeeds("adopt")
+    ids.append(await park_one(moved))
+
+    parked = json.loads(await moved.succeeds("parked", "--json"))
+    assert [one["id"] for one in parked] == ids
+
+
 @pytest.mark.rabbitmq
 async def test_restored_event_is_not_parked_again_if_the_sink_cannot_be_read(
     private_postgres, source_of, rabbitmq, queues, topic
