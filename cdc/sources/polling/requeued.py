@@ -10,9 +10,10 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from cdc.errors import SinkDenied
+from cdc.parking.outcomes import Outcomes
 from cdc.recovery.progress import Progress, ProgressLog
 from cdc.recovery.publisher import RowPublisher, suggesting_park
 from cdc.recovery.triage import Handover
@@ -28,6 +29,9 @@ if TYPE_CHECKING:
     from cdc.sinks import Sink
     from cdc.sources.polling.lease import PollLease
     from cdc.sources.polling.poll import Poll
+    from cdc.table.snapshot.reader import Snapshot
+
+_ROWS: Final = Bounds(txid=REQUEUED_TXID)
 
 
 async def recover_requeued(
@@ -82,18 +86,23 @@ async def publish_requeued(
     If there is nothing to compare their ids with, the rows are left to the stream,
     which can resume halfway after a crash.
     """
-    poll, log = await _pending_poll(lease, position), run.store.log
+    poll = await _pending_poll(lease, position)
     if poll is None:
         return position, Progress()
-    has_outcomes = log.events or log.skipped or log.settled
     is_readable = run.reads_back and (run.sink.record_reader or run.sink.published_ids)
-    if not (is_readable or (has_outcomes and position.end_lsn <= poll.first)):
-        return position, Progress()
     async with open_snapshot(lease.state.connection, None) as snapshot:
-        progress = await run.publish(
-            snapshot, Bounds(txid=REQUEUED_TXID), Handover(position, poll.end)
-        )
+        is_unstarted = position.end_lsn <= poll.first
+        if not (is_readable or (is_unstarted and await _has_outcomes(run, snapshot))):
+            return position, Progress()
+        progress = await run.publish(snapshot, _ROWS, Handover(position, poll.end))
     return run.annotate(replace(position, end_lsn=poll.end)), progress
+
+
+async def _has_outcomes(run: RowPublisher, snapshot: Snapshot) -> bool:
+    """Return whether a requeued row may have been parked, skipped or discarded."""
+    ids = {entry.event_id for entry in Outcomes(None, run.store.log).entries}
+    source, mapping = run.config.source, run.config.mapping
+    return bool(ids and await snapshot.count(source, mapping, replace(_ROWS, ids=ids)))
 
 
 async def _pending_poll(lease: PollLease, position: Position) -> Poll | None:

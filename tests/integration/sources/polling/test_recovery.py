@@ -16,6 +16,8 @@ from tests.integration.sources.polling.relays import initialized, insert
 from tests.relays.harness import Relay
 from tests.servers.pgbouncer import pgbouncer
 from tests.servers.postgres_copies import dump, promote, restore, standby_of
+from tests.servers.receiver import Receiver
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
 
@@ -269,6 +271,42 @@ async def test_restored_event_is_not_parked_again_if_the_sink_cannot_be_read(
 
     parked = json.loads(await moved.succeeds("parked", "--json"))
     assert [one["id"] for one in parked] == [bad]
+
+
+async def test_old_parked_event_does_not_make_a_restore_resend_published_rows(
+    private_postgres, source_of
+):
+    server = private_postgres("15")
+    source, target = [await source_of("15", server=server) for _ in range(2)]
+    async with Receiver().listening() as receiver:
+        settings = {
+            "CDC_NAME": "shop",
+            "CDC_SOURCE": "polling",
+            "CDC_SINK": "http",
+            "CDC_HTTP_SINK__URL": receiver.url,
+            "CDC_OUTBOX__COLUMNS__HEADERS": "headers",
+        }
+        relay = Relay(source=source, overrides=settings)
+        await relay.succeeds("init")
+        async with relay.process(CDC_ON_REFUSED="park") as process:
+            await process.streaming()
+            await source.insert_event(key="old", headers=["not an object"])
+            published = await source.insert_event()
+            await process.shows("walferry_events_published_total", 1)
+            assert await process.stop() == 0
+        await source.insert_event(key="new", headers=["not an object"])
+        pending = await source.insert_event()
+        script = await asyncio.to_thread(dump, server, source.dsn)
+        await asyncio.to_thread(restore, server, target.dsn, script)
+        moved = replace(relay, source=target)
+        await moved.succeeds("adopt")
+
+        _, remedy = await moved.stops(code=5)
+        await moved.follow(remedy)
+        async with moved.process():
+            await eventually(lambda: pending in receiver.ids, what="the pending event")
+
+    assert receiver.ids == [published, pending]
 
 
 async def test_row_deleted_from_an_unfinished_poll_stops_the_relay_with_a_remedy(relay):
