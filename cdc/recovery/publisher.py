@@ -73,14 +73,18 @@ def new_run_id() -> str:
 
 
 @contextmanager
-def suggesting_park(command: str) -> Iterator[None]:
-    """Extend the hint of an error for a rejected row with the ``--park`` option."""
+def suggesting_park(command: str = "") -> Iterator[None]:
+    """Extend the hint of an error for a rejected row with the way to park such rows.
+
+    That is ``command`` with ``--park``, or without one, a setting of the relay.
+    """
+    remedy = f"{command} --park" if command else "run once with CDC_ON_REFUSED=park"
     try:
         yield
     except (MappingError, RecordRefused) as exc:
         is_one_row = isinstance(exc, MappingError) or exc.event_position
         if is_one_row and not isinstance(exc, ColumnMissing):
-            way_out = f"to continue without rejected rows: {command} --park"
+            way_out = f"to continue without rejected rows: {remedy}"
             exc.hint = "; ".join(filter(None, (exc.hint, way_out)))
         raise
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from tests.system.waiting import Violation
+from tests.system.waiting import Violation, until
 
 _PARK = re.compile(r"cdc (parked park [\w-]+)")
 _PARK_ALL = re.compile(r"cdc ([\w -]+ --park)")
@@ -27,6 +27,8 @@ async def apply_remedy(system, failure):
         raise Violation("remedy does not help", failure)
     if (command := _PARK_ALL.search(remedy)) and _stops_at_rejects(system):
         await system.cdc(*command[1].split(), unblocks=True)
+    elif remedy.endswith("CDC_ON_REFUSED=park") and _stops_at_rejects(system):
+        await _run_once(system, {"CDC_ON_REFUSED": "park"})
     elif failure.get("exit_code") == _REJECTED:
         await _park(system, remedy)
     elif not system.may_stop:
@@ -73,6 +75,18 @@ async def _recover(system, failure, remedy):
 
 def _stops_at_rejects(system):
     return system.has_rejected_event and system.settings["rejected"] == "stop"
+
+
+async def _run_once(system, settings):
+    await system.unblock()
+    await system.start_relay(settings)
+    (relay,) = system.relays
+
+    async def is_done():
+        return relay.has_ended or relay.state == "streaming"
+
+    await until(is_done, "the relay has parked the rejected rows")
+    await system.stop_relays()
 
 
 async def _park(system, remedy):

@@ -226,9 +226,11 @@ class System(contextlib.AsyncExitStack):
             self.note(f"  create topic {self.missing_topics[-1]}")
             await self.broker.create_topic(self.missing_topics.pop())
 
-    async def start_relay(self):
+    async def start_relay(self, changes=None):
         await self._note_checkpoint()
-        self.relays.append(await self.spawn_relay({}, self._note_interruption))
+        self.relays.append(
+            await self.spawn_relay(changes or {}, self._note_interruption)
+        )
 
     async def spawn_relay(self, changes, on_interruption):
         settings = self.environment | changes

@@ -51,7 +51,7 @@ async def recover_requeued(
         leading=partial(lease.leading, before_send=lease.lock.check),
     )
     await share_run_id(lease, run, position)
-    with suggesting_park("cdc replay --unproven --yes"):
+    with suggesting_park():
         async with run:
             run.store.verify(position)
             try:

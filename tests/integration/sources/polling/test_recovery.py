@@ -309,6 +309,33 @@ async def test_old_parked_event_does_not_make_a_restore_resend_published_rows(
     assert receiver.ids == [published, pending]
 
 
+async def test_remedy_for_a_rejected_row_of_a_dump_resends_no_older_row(
+    private_postgres, source_of, tmp_path
+):
+    server = private_postgres("15")
+    source, target = [await source_of("15", server=server) for _ in range(2)]
+    relay = await initialized(source, tmp_path)
+    await source.execute(
+        "CREATE SEQUENCE ids; ALTER TABLE outbox ALTER id DROP DEFAULT,"
+        " ALTER id TYPE bigint USING 0, ALTER id SET DEFAULT nextval('ids')"
+    )
+    ids = await relay.run_once(1)
+    bad = await source.insert_event("not a topic", "bad")
+    script = await asyncio.to_thread(dump, server, source.dsn)
+    await asyncio.to_thread(restore, server, target.dsn, script)
+    moved = replace(relay, source=target)
+    await moved.succeeds("adopt")
+
+    _, remedy = await moved.stops(5)
+    name, value = remedy.split()[-1].split("=")
+    ids += await moved.run_once(1, **{name: value})
+    ids += await moved.run_once(1)
+
+    assert relay.ids() == ids
+    parked = json.loads(await moved.succeeds("parked", "--json"))
+    assert [one["id"] for one in parked] == [bad]
+
+
 async def test_row_deleted_from_an_unfinished_poll_stops_the_relay_with_a_remedy(relay):
     source = relay.source
     bad = await source.insert_event(headers=["not an object"])
