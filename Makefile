@@ -28,8 +28,8 @@ test-matrix: $(BIN)/.for-dev ## Run the tests on Postgres 14, 16, 17, 19 and Kaf
 	sh tests/servers/install.sh && WALFERRY_TEST_MATRIX=1 $(BIN)/python -m pytest $(WORKERS) -m "not slow" $(ARGS)
 	WALFERRY_TEST_KAFKA_VERSION=3.9.1 $(BIN)/python -m pytest $(WORKERS) -m "not slow" tests/integration/sinks tests/faults
 
-faults: $(BIN)/.for-dev ## Run the slow tests: long and repeated fault runs
-	sh tests/servers/install.sh && $(BIN)/python -m pytest -m slow
+faults: $(BIN)/.for-dev ## Run the slow tests: long and repeated fault runs; ARGS go to pytest
+	sh tests/servers/install.sh && $(BIN)/python -m pytest $(WORKERS) -m slow $(ARGS)
 
 soak: $(BIN)/.for-dev ## Run the randomized system test with new seeds; ARGS=--help
 	sh tests/servers/install.sh && $(BIN)/python -m tests.system $(ARGS)
