@@ -93,9 +93,8 @@ class Release:
             await self._remove_delivered()
         unwanted = set().union(*discards.values())
         await self._discard(unwanted - ahead - self.in_flight)
-        stays = {*self._failed, *ahead, *self.in_flight}
         sent: set[str] = set()
-        async for events in self._due(stays):
+        async for events in self._due({*self._failed, *ahead}):
             positions = {position_of(one.headers) for one in events}
             sent |= positions
             self.in_flight |= positions
@@ -103,7 +102,8 @@ class Release:
             yield replace(batch_of(events), committed_at_us=now_us, is_late=True)
         for name, positions in wanted.items():
             if positions.isdisjoint(ahead):
-                self._open.setdefault(name, (positions, sent))
+                awaited = sent | (positions & self.in_flight)
+                self._open.setdefault(name, (positions, awaited))
         self._refusals.hold(
             {at: head for at, head in log.events.items() if at not in self.in_flight}
         )
@@ -166,6 +166,8 @@ class Release:
     async def _due(self, stays: set[str]) -> AsyncGenerator[list[Event], None]:
         is_ordered = self._settings.parks_key
         due = self._log.due(stays, parks_key=is_ordered)
+        # Events of an earlier round are not sent again, and do not block their key.
+        due = {at: head for at, head in due.items() if at not in self.in_flight}
         if due and not self.in_flight:
             await self._store.write([(BEGAN, b"%d" % (time.time_ns() // 1_000_000))])
         blocked = Keys(are_ordered=is_ordered)

@@ -233,6 +233,27 @@ async def test_retry_waits_for_the_stream_to_resend_earlier_events() -> None:
     assert shop.ids() == ["id-1", "id-2"]
 
 
+async def test_retry_continues_behind_events_that_are_still_in_flight() -> None:
+    """After a restart, a retry takes one round now and one when the stream arrives."""
+    shop = await parked_shop(event(1), faults=FaultScript(hold={0}))
+    later = transaction(2000, relation(), event(2))
+    async with shop.session(1000 + COMMIT_SIZE) as stream:
+        stream.play(*later)
+        await shop.has_parked(2)
+
+    shop.started()
+    name = await shop.ask("retry", at(1000), at(2000))
+    async with shop.session(1000 + COMMIT_SIZE) as stream:
+        stream.play(*later)
+        await eventually(lambda: len(shop.sink._held) == 2, what="both are in flight")
+        assert name not in shop.log.answers
+        shop.sink.release()
+        answer = await shop.answer(name)
+
+    assert answer == {"done": [at(1000), at(2000)], "left": {}}
+    assert shop.ids() == ["id-1", "id-2"]
+
+
 async def test_read_back_ignores_another_relay_at_the_same_position() -> None:
     """One transaction writes to both relays' tables, and they share a topic."""
     shop = await parked_shop(event(1), event(2, "other"), faults=FaultScript())
