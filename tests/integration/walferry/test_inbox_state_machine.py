@@ -149,7 +149,9 @@ class Consumers(RuleBasedStateMachine):
             assert numbers in ([*range(count)], [*range(count + 1)])
 
 
-@pytest.mark.parametrize("runs", [40, pytest.param(600, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "runs", [40, pytest.param(600, marks=[pytest.mark.slow, pytest.mark.timeout(1800)])]
+)
 def test_no_acknowledged_event_is_lost_duplicated_or_reordered(database, runs, caplog):
     caplog.set_level("CRITICAL", "walferry.inbox")
     limits = settings(
