@@ -31,7 +31,8 @@ async def main() -> None:
     channel = await connection.channel()
     await channel.set_qos(prefetch_count=1)  # one at a time, in order
     queue = await channel.get_queue("billing")
-    async with queue.iterator() as messages:
+    # Close the connection after an error: reconnecting would keep the process alive.
+    async with connection, queue.iterator() as messages:
         async for message in messages:
             await inbox.process(pool, message, bill)
             # Not message.process(): after an error that drops the message.
