@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import time
+from contextlib import suppress
 
 import pytest
 
@@ -71,5 +72,9 @@ async def test_stream_resumes_when_its_leader_is_frozen():
             limit.reschedule(asyncio.get_running_loop().time() + RESUME_LIMIT_S)
             await frozen.wait()
 
-        for name in sinks:
-            assert await numbers(Streams(nodes[1].url), name, 4) == [1, 2, 3, 4]
+        async def read_all():
+            # This node may notice the frozen one later than the new leader did.
+            with suppress(SinkUnavailable):
+                return [await numbers(Streams(nodes[1].url), one, 4) for one in sinks]
+
+        assert await eventually(read_all, RESUME_LIMIT_S) == [[1, 2, 3, 4]] * len(sinks)
