@@ -188,8 +188,12 @@ async def _repair(system, loss, report):
     )
     if sent != sorted(missing):
         raise Violation("remedy does not help", f"{sorted(missing)}, but sent {sent}")
-    if excused := await _absent(system, loss):
-        ids = [f"--id={history.committed[number].id}" for number in sorted(excused)]
+    excused = [history.committed[n].id for n in sorted(await _absent(system, loss))]
+    if excused and system.has_rejected_event:
+        # Recovery can park an event whose record it cannot match. A replay refuses it.
+        parked = (await system.cdc("parked", "list", "--json")).json
+        excused = [one for one in excused if one not in {it["id"] for it in parked}]
+    if ids := [f"--id={one}" for one in excused]:
         async with new_runs(system, history.replays):
             await system.cdc("replay", *ids, "--yes")
     await _audit(system, _Loss())
