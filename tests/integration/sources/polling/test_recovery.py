@@ -170,8 +170,8 @@ async def test_restarts_do_not_repeat_restored_rows_with_numeric_ids(
     await moved.succeeds("adopt")
 
     for _ in range(2):
-        _, remedy = await moved.stops(code=5)
-    printed = await moved.follow(remedy)
+        await moved.stops(code=5)
+    printed = await moved.succeeds("replay", "--unproven", "--yes", "--park")
 
     assert relay.ids() == ids
     (run_id,) = set(relay.headers("cdc.replay"))
