@@ -21,6 +21,12 @@ from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
 
+USE_NUMERIC_IDS = """
+CREATE SEQUENCE ids;
+ALTER TABLE outbox ALTER id DROP DEFAULT, ALTER id TYPE bigint USING 0,
+    ALTER id SET DEFAULT nextval('ids')
+"""
+
 
 async def test_crash_with_asynchronous_commits_keeps_what_was_published(
     private_postgres, source_of, tmp_path
@@ -157,10 +163,7 @@ async def test_restarts_do_not_repeat_restored_rows_with_numeric_ids(
     server = private_postgres("15")
     source, target = [await source_of("15", server=server) for _ in range(2)]
     relay = await initialized(source, tmp_path)
-    await source.execute(
-        "CREATE SEQUENCE ids; ALTER TABLE outbox ALTER id DROP DEFAULT,"
-        " ALTER id TYPE bigint USING 0, ALTER id SET DEFAULT nextval('ids')"
-    )
+    await source.execute(USE_NUMERIC_IDS)
     await relay.run_once(0)
     ids = await insert(await source.open(), 2000)  # more than one chunk
     await source.insert_event("not a topic", "bad")
@@ -315,10 +318,7 @@ async def test_remedy_for_a_rejected_row_of_a_dump_resends_no_older_row(
     server = private_postgres("15")
     source, target = [await source_of("15", server=server) for _ in range(2)]
     relay = await initialized(source, tmp_path)
-    await source.execute(
-        "CREATE SEQUENCE ids; ALTER TABLE outbox ALTER id DROP DEFAULT,"
-        " ALTER id TYPE bigint USING 0, ALTER id SET DEFAULT nextval('ids')"
-    )
+    await source.execute(USE_NUMERIC_IDS)
     ids = await relay.run_once(1)
     bad = await source.insert_event("not a topic", "bad")
     script = await asyncio.to_thread(dump, server, source.dsn)
