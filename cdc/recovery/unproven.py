@@ -43,19 +43,19 @@ async def publish_unproven(
     Rows that the source has yet to deliver are omitted: those in a slot's ``backlog``,
     or those that are not visible in the ``polled`` snapshot.
     """
-    position = position.with_coverage(covered=run.accounted(position).coverage.covered)
+    # The gap for a lost parking store ends with this run: the store held no event of a
+    # transaction that is still open.
+    widened = position.with_coverage(covered=run.accounted(position).coverage.covered)
     bounds = Bounds(
-        gaps=await unpublished_in(connection, position, tables),
+        gaps=await unpublished_in(connection, widened, tables),
         skipped={entry.event_id for entry in run.store.log.skipped.values()},
-        position=position,
+        position=widened,
         polled=polled,
     )
     # Check before taking the snapshot: any later write is in the stream.
     written = [oid for oid in tables if await is_written_to(connection, oid)]
     async with open_snapshot(connection, None) as snapshot:
-        progress = await publish_before_backlog(
-            run, snapshot, bounds, position, backlog
-        )
+        progress = await publish_before_backlog(run, snapshot, bounds, widened, backlog)
     proven = with_gaps_published(
         position, tables, written=written, xmin=snapshot.xmin, next_xid=snapshot.xmax
     )

@@ -8,6 +8,7 @@ import uuid
 
 import pytest
 
+from tests.integration.audit.stage import deliver
 from tests.relays.process import RelayProcess, cdc, environment
 from tests.relays.to_file import FileRelay
 from tests.servers.postgres import connect
@@ -136,6 +137,24 @@ async def test_lost_parking_store_stops_everything_until_the_remedy_is_run(shop)
         assert "corrected row" in await run(shop, f"parked retry {bad}")
     assert of_key(shop, "k") == [first, bad, blocked, backlog]
     assert {event["value"] for event in shop.events()} == {"null"}
+
+
+async def test_open_transaction_leaves_no_gap_when_parked_events_are_recovered(shop):
+    (bad,) = await stream(shop, (BAD, "k"), **PARK)
+    shop.path.with_name("events.parked").unlink()
+    async with await connect(shop.source.dsn) as slow, slow.transaction():
+        await slow.execute(
+            "INSERT INTO outbox (aggregatetype, aggregateid, type)"
+            " VALUES ('order', 'slow', 'T')"
+        )
+        await shop.source.insert_event(key="meanwhile")
+        await run(shop, "replay --unproven --yes", **PARK)
+
+    await deliver(shop, **PARK)
+    await run(shop, "prune --keep 0s --yes")
+
+    assert [len(of_key(shop, key)) for key in ("slow", "meanwhile")] == [1, 1]
+    assert await rows_of(shop) == {bad}
 
 
 @pytest.mark.parametrize("shop", [RANDOM, "bigserial"], indirect=True)
