@@ -25,12 +25,14 @@ class Absent(NamedTuple):
     """An outbox event for which the sink has no record.
 
     Attributes:
+        xid: the transaction that inserted its row; None if that cannot be told, so that
+            any record of its key may be a later one.
         time_ms: a lower bound on its commit time; 0 if unknown.
         column_ms: the value of its timestamp column, if one is mapped.
 
     """
 
-    xid: int
+    xid: int | None
     time_ms: int
     partition_key: bytes | int | None = None
     column_ms: int | None = None
@@ -99,6 +101,8 @@ class Retention:
         return [starts[own]] if is_certain else starts
 
     def _may_follow(self, last: LastOfKey, event: Absent) -> bool:
+        if event.xid is None:
+            return True
         # Neither transaction ids nor clocks give the commit order, so the record counts
         # as earlier only if both say so.
         has_times = event.time_ms > 0 and not self.has_column_times

@@ -60,6 +60,7 @@ class Row(NamedTuple):
         may_be_updated: the row has no insert time, and ``xid`` may be that of an
             UPDATE.
         column_ms: the value of its timestamp column, if one is mapped.
+        insert_xid: the 32-bit id that orders it among the events of its key, if known.
 
     """
 
@@ -76,6 +77,7 @@ class Row(NamedTuple):
     may_be_updated: bool = False
     partition_key: bytes | int | None = None
     column_ms: int | None = None
+    insert_xid: int | None = None
 
 
 class Copy(NamedTuple):
@@ -131,6 +133,13 @@ def judge(
         return Verdict.CHANGED, unmatched
     verdict = Verdict(row.if_absent)
     return explain(row) if verdict is Verdict.MISSING else verdict, ()
+
+
+def has_extra_copy(row: Row, rows: Sequence[Row], matches: Sequence[Copy]) -> bool:
+    """Return whether a replay added a record; other tables may have identical rows."""
+    if all(one.position for one in matches):
+        return False
+    return len(matches) > sum(other[:3] == row[:3] for other in rows)
 
 
 def first_copy(row: Row, copies: Sequence[Copy]) -> Copy | None:

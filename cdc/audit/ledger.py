@@ -95,7 +95,8 @@ class Ledger:
     def add_rows(self, table: int, rows: Iterable[TableRow]) -> None:
         """Append rows of the outbox table with this number."""
         hashed, topics, oldest = [], self.topics, self.oldest_ms
-        for event_id, key, event, xid, time_ms, if_absent, may_be_updated, _ in rows:
+        for row in rows:
+            event_id, key, event, xid, time_ms, if_absent, may_be_updated = row[:7]
             content, others, stream, number = 0, NO_HEADERS, None, -1
             partition_key = column_ms = None
             if event is not None:
@@ -122,6 +123,7 @@ class Ledger:
                     may_be_updated,
                     partition_key,
                     column_ms or None,
+                    row.insert_xid,
                 )
             )
         self._insert("outbox", hashed)

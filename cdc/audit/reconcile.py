@@ -18,6 +18,7 @@ from cdc.audit.compare import (
     FAULTS,
     Verdict,
     first_copy,
+    has_extra_copy,
     judge,
     overtaken,
 )
@@ -192,6 +193,8 @@ class Reconciliation:
                 )
                 blind_spots.add(verdict, row)
                 counts[Verdict.VERIFIED] -= 1
+                if verdict is Verdict.VERIFIED:
+                    self._report.replayed_copies += has_extra_copy(row, rows, evidence)
                 first = ledger.may_be_reordered(row.stream) and first_copy(
                     row, evidence
                 )
@@ -209,7 +212,7 @@ class Reconciliation:
         """Return the verdict that a published row gets if the sink has no record."""
         retention = self._retention[row.topic]
         event = Absent(
-            row.xid, self._earliest_ms(row), row.partition_key, row.column_ms
+            row.insert_xid, self._earliest_ms(row), row.partition_key, row.column_ms
         )
         if row.stream is not None and retention.may_be_compacted(
             event, self._ledger.lasts(row.stream)
@@ -239,8 +242,6 @@ class Reconciliation:
     def _note(self, verdict: Verdict, row: Row, evidence: Sequence[Copy]) -> None:
         report = self._report
         report.counts[verdict] += 1
-        if verdict is Verdict.VERIFIED and len(evidence) > 1:
-            report.replayed_copies += not all(one.position for one in evidence)
         if verdict not in FAULTS:
             return
         if verdict is Verdict.MISSING:

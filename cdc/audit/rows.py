@@ -36,6 +36,13 @@ if TYPE_CHECKING:
     from slots.postgres import Connection
 
 _ALL: Final = sql.SQL("")
+_FIRST_XID: Final = 3
+"""A lower ``txid`` marks a row that predates the column, or a restored one."""
+
+_INSERT_COMMIT_TIME: Final = sql.SQL(
+    "CASE WHEN xmin <> txid::xid AND txid::xid <> '0'::xid"
+    " THEN pg_catalog.pg_xact_commit_timestamp(txid::xid) END"
+)
 _IF_ABSENT: Final = {
     Outcome.PUBLISHED: Verdict.MISSING.value,
     Outcome.UNKNOWN: Verdict.UNPROVEN.value,
@@ -70,6 +77,8 @@ class TableRow(NamedTuple):
         may_be_updated: the time of its INSERT is unknown, and ``xid`` may be that of an
             UPDATE.
         is_unselected: the polling source has moved past the row without selecting it.
+        insert_xid: the 32-bit transaction id that orders it among the events of its
+            key; None if an UPDATE may have left it nothing to be ordered by.
 
     """
 
@@ -81,6 +90,7 @@ class TableRow(NamedTuple):
     if_absent: str
     may_be_updated: bool
     is_unselected: bool
+    insert_xid: int | None
 
 
 class RowReader:
@@ -99,7 +109,7 @@ class RowReader:
         self._outcomes = outcomes
         self._passed = Passed()
         self._has_updates = True
-        self._records_inserts = False
+        self._records_inserts = self._has_comparable_times = self._is_polled = False
         self._alterations: Collection[int] = ()
 
     async def read(
@@ -116,12 +126,15 @@ class RowReader:
         # An UPDATE changes a row's xmin and commit timestamp, but not its time column
         # or its txid and seq columns.
         self._records_inserts = bool(table.time_column or table.traits.is_sequenced)
+        self._has_comparable_times = bool(
+            table.time_column and not self._mapping.columns.timestamp
+        )
         if position is not None:
+            self._is_polled = position.polling.poll is not None
             still_open = {xid for (xid,) in await connection.rows(_OPEN_TRANSACTIONS)}
             self._passed = passed(position, still_open)
         in_gap = _gap_conditions(table, gaps, position)
-        is_polled = position is not None and position.polling.poll is not None
-        txid = sql.SQL("txid" if is_polled and table.traits.is_sequenced else "NULL")
+        txid = sql.SQL("txid" if table.traits.is_sequenced else "NULL")
         copied = in_a_gap(table, {}, position)
         facts = ROW_XID, txid, self._time_ms(table), *in_gap, copied
         query = sql.SQL("SELECT {} FROM {} {}").format(
@@ -136,23 +149,24 @@ class RowReader:
 
     def _mapped(self, mapper: RowMapper, values: Values) -> TableRow:
         mapped = values[:-6]
-        digits, txid, time_ms, by_time, by_xid, copied = values[-6:]
+        digits, txid_digits, time_ms, by_time, by_xid, copied = values[-6:]
         try:
             event = mapper.replayed(mapped, run_id="audit", now_ms=0)
             event_id, key = event.event_id, event.key
         except MappingError:
             event = None
             event_id, key = mapper.id_and_key(mapped)
-        xid = int(digits or 0)
+        xid, txid = int(digits or 0), int(txid_digits or 0)
+        may_have_changed = self._has_updates or xids.truncated(xid) in self._alterations
         is_dated = time_ms and self._records_inserts
         may_be_updated = (
             not is_dated
             and by_xid != b"t"
             and (not time_ms or by_time == b"t")
-            and (self._has_updates or xids.truncated(xid) in self._alterations)
+            and may_have_changed
         )
         is_in_gap = (by_time if is_dated or may_be_updated else by_xid) == b"t"
-        is_passed = self._passed.includes(xid, int(txid or 0))
+        is_passed = self._passed.includes(xid, txid if self._is_polled else 0)
         outcome = self._outcomes.of(
             event_id, key, xid=xid, is_in_gap=is_in_gap, is_passed=is_passed
         )
@@ -160,18 +174,25 @@ class RowReader:
         if event is None and outcome is Outcome.PUBLISHED:
             if_absent = Verdict.UNMAPPABLE.value
         written_ms = int(time_ms) if time_ms else None
-        flags = may_be_updated, copied == b"t"
+        insert_xid: int | None = None
+        if _FIRST_XID <= txid <= xid:  # a higher one is from another cluster
+            insert_xid = xids.truncated(txid)
+        elif self._has_comparable_times or not (txid_digits or may_have_changed):
+            insert_xid = xids.truncated(xid)
+        flags = may_be_updated, copied == b"t", insert_xid
         fields = event_id, key, event, xid, written_ms, if_absent, *flags
         return tuple.__new__(TableRow, fields)  # half the cost of the constructor
 
     def _time_ms(self, table: OutboxTable) -> sql.Composed:
         """Return SQL for the earlier of a row's commit timestamp and time column.
 
-        The commit timestamp alone is not enough, because an UPDATE changes it.
+        An UPDATE changes the commit timestamp, so that of ``txid`` counts as well.
         """
         times: list[sql.Composable] = [sql.SQL("'infinity'::timestamptz")]
         if self._selection.tracks_commits:
             times.append(COMMIT_TIME)
+            if table.traits.is_sequenced:
+                times.append(_INSERT_COMMIT_TIME)
         if table.time_column is not None:
             column = sql.Identifier(table.time_column)
             local = sql.SQL("pg_catalog.timezone({}::text, {}::timestamp)")

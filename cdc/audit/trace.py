@@ -101,6 +101,7 @@ class TracedEvent:
     topic: str | None = None
     partition_key: bytes | int | None = None
     xid: int | None = None
+    insert_xid: int | None = None
     written_ms: int | None = None
     is_unselected: bool = False
     earliest_ms: int = 0
@@ -299,7 +300,7 @@ class Trace:
             has_column_times = bool(self.config.mapping.columns.timestamp)
             retention = Retention(await reader.cleanup(topic), has_column_times)
             absent = Absent(
-                event.xid or 0,
+                event.insert_xid,
                 time_ms or event.earliest_ms,
                 event.partition_key,
                 event.column_ms,
@@ -411,6 +412,7 @@ def _of_row(
         topic=row.event.topic if row.event else None,
         partition_key=row.event.partition_key if row.event else None,
         xid=row.xid,
+        insert_xid=row.insert_xid,
         written_ms=row.time_ms,
         is_unselected=row.is_unselected and verdict is Verdict.UNPROVEN,
         earliest_ms=earliest_ms,

@@ -152,6 +152,23 @@ async def test_old_row_in_a_table_without_timestamps_hides_no_later_loss(
     assert trace["events"][0]["state"] == "not_found"
 
 
+async def test_identical_rows_of_two_tables_are_not_counted_as_extra_copies(shop):
+    tables = {"CDC_OUTBOX__TABLES": "public.one,public.two"}
+    for table in ("one", "two"):
+        await shop.source.execute(
+            f"CREATE TABLE {table} (id serial PRIMARY KEY, aggregatetype text,"
+            " aggregateid text, type text, payload jsonb);"
+            f" INSERT INTO {table} VALUES (DEFAULT, 'order', 'k', 'T', '{{}}')"
+        )
+    await run_as_printed(shop, "cdc init --yes", **tables)
+    await deliver(shop, **tables)
+    await run_as_printed(shop, "cdc replay --unproven --yes", **tables)
+
+    report = await ask(shop, "audit", **tables)
+
+    assert (counted(report), report["replayed_copies"]) == ({"verified": 2}, 0)
+
+
 async def test_record_much_older_than_its_row_is_not_missing(shop):
     await insert(shop.source, 2)
     await deliver(shop)

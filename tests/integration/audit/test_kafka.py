@@ -1,5 +1,6 @@
 """Audit and trace against Kafka, alongside a running relay."""
 
+import asyncio
 from dataclasses import dataclass
 
 import pytest
@@ -7,11 +8,13 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from aiokafka.admin import RecordsToDelete
 from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
 
+from cdc.audit.absence import CLOCK_MARGIN_MS
 from cdc.relay.leadership import stored_position
 from cdc.sinks.kafka.settings import KafkaSettings
 from cdc.sinks.kafka.stores.positions import KafkaPositions
 from tests.integration.audit.stage import (
     FINDINGS,
+    NOT_FOUND,
     ask,
     counted,
     insert,
@@ -130,6 +133,86 @@ async def test_retention_and_compaction_explain_absence_but_a_deleted_topic_does
     await eventually(is_expired)
     gone = await ask(shop, "audit", code=FINDINGS, CDC_OUTBOX__TOPIC=f"{topic}.gone")
     assert counted(gone) == {"missing": 5}
+
+
+@pytest.fixture
+async def undated(private_postgres, source_of, kafka, topic):
+    """A relay whose rows have no time other than their commit timestamp."""
+    settings = {"track_commit_timestamp": "on"}
+    server = await asyncio.to_thread(private_postgres, "18", settings=settings)
+    source = await source_of(server=server)
+    shop = KafkaRelay(source=source, servers=kafka.bootstrap_servers, prefix=topic)
+    await shop.succeeds("init", "--yes")
+    await source.execute("ALTER TABLE outbox DROP created_at")
+    return shop
+
+
+async def publish_then_update(shop, topics, count, *, removed, change="SELECT"):
+    """Publish events of one key, remove the first records, and update all rows."""
+    name = f"{shop.prefix}.order"
+    async with shop.process() as relay:
+        await relay.streaming()
+        ids = [(await insert(shop.source, 1))[0] for _ in range(count)]
+        records = await topics.read(name, count)
+        await shop.source.execute(f"UPDATE outbox SET type = type; {change}")
+        await shop.source.execute("SELECT pg_stat_force_next_flush()")
+        await shop.caught_up()
+    end = RecordsToDelete(records[removed - 1].offset + 1)
+    await topics._admin.delete_records({TopicPartition(name, 0): end})
+    return ids, records
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "SELECT",
+        "ALTER TABLE outbox DROP txid, DROP seq",
+        "UPDATE outbox SET txid = '0'",
+        "UPDATE outbox SET txid = '1000000000'",
+    ],
+    ids=["own txid", "no txid", "reset txid", "another cluster's txid"],
+)
+async def test_updated_row_is_not_taken_for_the_newest_event_of_a_compacted_key(
+    undated, topic, topics, change
+):
+    await topics.create(f"{topic}.order", configs={"cleanup.policy": "compact,delete"})
+    ids, _ = await publish_then_update(undated, topics, 3, removed=2, change=change)
+
+    assert counted(await ask(undated, "audit")) == {"compacted": 2, "verified": 1}
+    (event,) = (await ask(undated, "trace", ids[0], code=NOT_FOUND))["events"]
+    assert "compact" in event["reason"]
+
+
+async def test_lost_last_event_of_a_compacted_key_is_missing_though_it_was_updated(
+    undated, topic, topics
+):
+    await topics.create(f"{topic}.order", configs={"cleanup.policy": "compact"})
+    await topics.create(f"{topic}.other")
+    async with undated.process() as relay:
+        await relay.streaming()
+        await insert(undated.source, 1)
+        await topics.read(f"{topic}.order", 1)
+        (lost,) = await insert(undated.source, 1, kind="other")
+        await undated.source.execute("UPDATE outbox SET aggregatetype = 'order'")
+        await undated.source.execute("SELECT pg_stat_force_next_flush()")
+        await undated.caught_up()
+
+    report = await ask(undated, "audit", code=FINDINGS)
+
+    assert listed(report["findings"]) == {("missing", lost)}
+
+
+async def test_updated_row_expires_by_the_time_of_its_insert(undated, topic, topics):
+    name = await topics.create(f"{topic}.order", configs={"retention.bytes": "1000000"})
+    _, (record,) = await publish_then_update(undated, topics, count=1, removed=1)
+    # The oldest remaining record, as old as the allowance for clock skew permits.
+    oldest_ms = record.timestamp - CLOCK_MARGIN_MS
+    async with AIOKafkaProducer(bootstrap_servers=undated.servers) as producer:
+        await producer.send_and_wait(
+            name, b"later", timestamp_ms=oldest_ms, headers=[("cdc.replay", b"run")]
+        )
+
+    assert counted(await ask(undated, "audit")) == {"expired": 1}
 
 
 async def test_trace_finds_an_event_deep_in_a_backlog_with_or_without_a_time(

@@ -60,6 +60,14 @@ def test_compaction_explains_a_missing_event_only_if_its_key_has_a_later_record(
     assert not Retention(cleanup()).may_be_compacted(EVENT, lasts)
 
 
+def test_any_record_may_have_replaced_an_event_whose_transaction_is_unknown():
+    retention = Retention(cleanup(may_compact=True, tombstone_limit_ms=0))
+    event = EVENT._replace(xid=None)
+
+    assert retention.may_be_compacted(event, [LastOfKey(699, 99_999)])
+    assert not retention.may_be_compacted(event, [])
+
+
 def test_transaction_times_are_estimated_across_xid_wraparound():
     timeline = Timeline([(2**32 - 5, 1000), (10, 2000)], newest=2**32 + 100)
 

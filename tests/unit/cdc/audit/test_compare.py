@@ -2,7 +2,15 @@
 
 import pytest
 
-from cdc.audit.compare import Copy, Row, Verdict, first_copy, judge, overtaken
+from cdc.audit.compare import (
+    Copy,
+    Row,
+    Verdict,
+    first_copy,
+    has_extra_copy,
+    judge,
+    overtaken,
+)
 
 UUID = "0192d2f0-7b3a-7c11-8000-5f3b1c2d4e5f"
 ROW = Row(1, 10, 20, 30, 0, 700, 100_000, "missing", 0, UUID)
@@ -74,3 +82,19 @@ def test_order_is_checked_per_key_and_partition():
         for key, number, at in stored
     ]
     assert [copy.position for _, copy, _ in overtaken(firsts)] == ["C", "D"]
+
+
+@pytest.mark.parametrize(
+    ("rows", "matches", "expected"),
+    [
+        ([SERIAL], [COPY, REPLAYED], True),
+        ([SERIAL], [REPLAYED], False),
+        ([SERIAL], [COPY, COPY._replace(position="B")], False),
+        ([SERIAL, SERIAL._replace(table=1)], [COPY, REPLAYED], False),
+        ([SERIAL, SERIAL._replace(content=11)], [COPY, REPLAYED], True),
+    ],
+)
+def test_replayed_record_is_extra_unless_an_identical_row_accounts_for_it(
+    rows, matches, expected
+):
+    assert has_extra_copy(SERIAL, rows, matches) is expected
