@@ -14,7 +14,7 @@ from tests.system.database import RELAY_ROLE
 from tests.system.steps import migrate, step
 from tests.system.waiting import Violation, until
 
-_REQUIREMENT, _OPERATOR = 3, 4
+_REQUIREMENT, _OPERATOR, _IN_USE = 3, 4, 6
 _COPY_ROWS = "INSERT INTO {new} SELECT * FROM {old};"
 # LIKE gives an identity column a new sequence, which has to continue the old one.
 _CONTINUE_SEQ = """
@@ -233,7 +233,21 @@ async def second_relay(system):
             raise Violation("deleted before another relay", f"events {sorted(deleted)}")
         await _deliver(system, sink, theirs, due)
         await system.database.until_released(sink.name)
+        if system.source == "slot":
+            await _reach_for_our_slot(system, theirs)
         await system.cdc("destroy", "--yes", "--force", changes=theirs)
+
+
+async def _reach_for_our_slot(system, theirs):
+    """The second relay forgets its slot settings; no command may take our slot."""
+    await system.settle()
+    careless = {k: v for k, v in theirs.items() if not k.startswith("CDC_SLOT__")}
+    commands = ["resnapshot --all --yes", "destroy --force --yes", "adopt"]
+    if theirs["CDC_SOURCE"] == "polling":
+        commands = ["switch slot --yes"]
+    words = system.rng.choice(commands).split()
+    code = _IN_USE if words[0] == "destroy" else _OPERATOR
+    await system.cdc(*words, codes=(code,), changes=careless)
 
 
 async def _deliver(system, sink, settings, numbers):
