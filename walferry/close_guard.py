@@ -133,7 +133,10 @@ def watch_row(connection: Any, table: str) -> None:
 
 
 def unwatch(connection: Any) -> None:
-    """Allow the rows written so far to be discarded, as they are after a test."""
+    """Let ``close()`` discard the uncommitted rows written so far without raising.
+
+    :mod:`walferry.testing` calls this, because a test need not commit its events.
+    """
     if hasattr(connection, "commit") and (guard := _guards.get(_unwrapped(connection))):
         guard.tables.clear()
 

@@ -37,14 +37,14 @@ class Entry(NamedTuple):
     """The outcome of one event, without its payload.
 
     Attributes:
-        event_id: empty for a row without one.
+        event_id: empty if the row has no id.
         topic: None for a row that could not be mapped.
         at_ms: when it committed, or when it was discarded; Unix time.
         xid: the lower 32 bits of its transaction id; 0 if the event was moved out of
             the epoch in which that id was valid.
         is_behind: it is only blocked by an earlier event with its key.
         table: known for a row that could not be mapped, otherwise empty.
-        checksum: of the payload; None for a row that could not be mapped.
+        checksum: the payload's checksum; None for a row that could not be mapped.
         is_recovered: a resnapshot or replay parked it, rather than the stream.
 
     """

@@ -76,7 +76,7 @@ class RefusedEvent(Event):
     Attributes:
         reason: why it is withheld; empty if it is already parked.
         event: the original event; None for a row that cannot be mapped.
-        row: that row.
+        row: the original row if it cannot be mapped; otherwise None.
         is_behind: it is only blocked by an earlier parked event with its key.
         is_skipped: it is skipped rather than parked.
 
@@ -147,21 +147,21 @@ class ParkedLog:
 
     Args:
         relay: the relay's name.
-        detailed: how many parked events get one of the ``entries``.
-        scope: the sink's scope of ordering.
+        detailed: the maximum number of parked events with details in ``entries``.
+        scope: maps a topic and headers to the scope in which the sink orders events.
 
     Attributes:
         events: the parked events by position, in order.
-        ids: their ids by position, while the stream may redeliver them.
-        requests: operators' unanswered requests, by name.
-        answers: the answered ones.
-        began_ms: when the current retry began, in Unix time; None without one.
-        unlisted: the xid range of the parked events without an entry.
+        ids: event ids by position, for parked events that the stream may redeliver.
+        requests: operator requests that the relay has not answered yet, by name.
+        answers: operator requests that the relay has answered, by name.
+        began_ms: when the current retry began, in Unix time; None if there is no retry.
+        unlisted: the xid range of the parked events that are not in ``entries``.
         skipped: the skipped events, by position.
         settled: discarded events, and those published from a corrected row.
         held: the xid range of all parked and skipped events; None if there are none.
-        corrections: documents to deliver instead of the parked ones, by position.
-        unreadable: what is wrong with documents in another format, by name.
+        corrections: corrected JSON documents that replace parked events, by position.
+        unreadable: an error message for each record in an unsupported format, by name.
         forgotten: the xid range of the discarded events whose records were trimmed.
 
     """
@@ -366,10 +366,10 @@ def document_of(refused: RefusedEvent) -> bytes:
 
 
 def moved_document(document: bytes, position: str, run_id: bytes | None) -> bytes:
-    """Return the document of a parked event that a recovery moves to a new position.
+    """Return a parked event's JSON document with the position that recovery assigned.
 
-    The event loses its transaction id if it changes epoch, because that id could then
-    be mistaken for one of the current server.
+    If the epoch (the first part of ``cdc.position``) changes, the ``cdc.xid`` header is
+    removed, because the old xid could be mistaken for an xid of the current server.
     """
     members = orjson.loads(document)
     replaced = {"cdc.position", "cdc.replay"}

@@ -85,7 +85,8 @@ class ParkedHead(NamedTuple):
     """What the relay keeps in memory of a parked event; many share one instance.
 
     Attributes:
-        topic: its scope of ordering; None for a row that could not be mapped.
+        topic: the scope in which the sink orders the event; None for a row that could
+            not be mapped.
         key: None for an event that is not ordered.
         is_behind: it is parked only because an earlier event with its key is.
 

@@ -57,7 +57,7 @@ class HeldRows(NamedTuple):
 
     Attributes:
         ids: their event ids; an empty string stands for rows without an id.
-        since_xid: also every row from this transaction on, if there are too many ids.
+        since_xid: if there are too many ids, every row from this xid on is kept too.
         null_ids: the rows without an id, by transaction, in case an operator gives them
             one.
 

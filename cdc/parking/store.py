@@ -129,7 +129,10 @@ class ParkingStore:
             self._is_created = True
 
     async def refresh(self) -> None:
-        """Read what is new; raise OperatorNeeded for a document in another format."""
+        """Apply the records that were appended since the last read.
+
+        Raises OperatorNeeded if a record's format is not supported.
+        """
         async for piece in self._required().read(self.read_to):
             for key, document in piece.records:
                 self.log.take(key, document)

@@ -42,8 +42,8 @@ class LeftOut(NamedTuple):
     """The rows of a table that may never have been published, at one moment.
 
     Attributes:
-        end: all their xids are below this; 0 if there are no such rows.
-        latest: their newest timestamp; None without a time column.
+        end: an exclusive upper bound on the rows' xids; 0 if there are no such rows.
+        latest: the newest row's timestamp; None if the table has no time column.
 
     """
 

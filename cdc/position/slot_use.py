@@ -21,7 +21,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SlotPlace:
-    """A slot's server and confirmed LSN; ``system_id`` is empty if it is hidden."""
+    """A slot's server and confirmed LSN.
+
+    ``system_id`` is empty if the role may not read the system identifier.
+    """
 
     name: str
     confirmed: Lsn

@@ -22,13 +22,14 @@ class SentBatch:
 
     Attributes:
         events: the number of its events.
-        size_bytes: its share of the window.
+        size_bytes: the bytes that it counts toward the window's limit.
         sent_at: when it was published, on the monotonic clock.
         committed_at_s: when its first transaction committed, in Unix time.
         transactions: the number of commits in it.
         refused: how many of its events were parked or skipped.
         last: the last transaction that commits in it, if any.
-        number: its sequence number, from 1. The window sets this and the two links.
+        number: its sequence number, from 1. The window sets ``number``, ``before`` and
+            ``after``.
         before: the previous unacknowledged batch.
         after: the next unacknowledged batch.
 

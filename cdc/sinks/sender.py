@@ -67,7 +67,7 @@ class _Batch:
     has_progressed: bool = False
 
     def report_progress(self) -> None:
-        """Tell the relay what is left, so that it can read more events meanwhile."""
+        """Report the undelivered events and bytes, so that the relay can read more."""
         if self.has_progressed and self.delivery.on_progress is not None:
             self.has_progressed = False
             self.delivery.on_progress(self.events, self.size_bytes)

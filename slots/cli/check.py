@@ -200,9 +200,10 @@ _SET_UP: Final = (
 async def _failover(
     target: Target, standbys: Sequence[str], names: Sequence[str], *, limit_s: float
 ) -> tuple[list[_Found], str]:
-    """Return what would fail in a switchover, and the message to print if nothing.
+    """Check that the failover slots would survive a switchover.
 
-    ``target`` is the primary. The standbys use its password file or command.
+    Returns the problems found, and a summary to print if there are none. ``target`` is
+    the primary; its password file or password command is also used for the standbys.
     """
     primary, _ = await sample_slots(target, limit_s=limit_s)
     if primary.server.major < _SINCE:

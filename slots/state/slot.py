@@ -186,7 +186,8 @@ class Blocker:
     Attributes:
         xid: its transaction id.
         age_transactions: the age of its xid; the oldest is the one that blocks.
-        pid: its backend; None for a prepared transaction or a hidden session.
+        pid: the backend's pid; None for a prepared transaction, or if the role cannot
+            see the session.
         gid: the identifier of a prepared transaction.
         state: the session's state; None without pg_monitor.
         open_s: seconds since it began or was prepared; None without pg_monitor.

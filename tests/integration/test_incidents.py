@@ -206,7 +206,7 @@ async def test_slot_at_its_limit_is_saved_and_relay_continues(
     await flows_again(tight, missed)
 
 
-async def test_events_blocked_by_standby_arrive_after_remedy(
+async def test_suggested_sql_unblocks_a_relay_waiting_for_an_inactive_standby(
     tight: FileRelay, slots: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     source = tight.source

@@ -156,7 +156,11 @@ def _content(value: Any) -> bytes | None:
 
 
 def require_content(message: Message) -> None:
-    """Raise UsageError if parking the message would destroy its key or payload."""
+    """Raise UsageError if the message cannot be parked intact.
+
+    That is the case if the consumer's deserializer has replaced the key or payload with
+    an object whose bytes cannot be reconstructed.
+    """
     if message.deserialized_as is not None:
         raise UsageError(
             f"the record ({message.place}) was deserialized to"

@@ -6,7 +6,10 @@ from typing import NamedTuple
 
 
 class TableIdentity(NamedTuple):
-    """An outbox table; ``txid_column`` is that column's number, or 0 without one."""
+    """Identifies an outbox table.
+
+    ``txid_column`` is the ``attnum`` of the ``txid`` column, or 0 if there is none.
+    """
 
     name: str
     oid: int

@@ -54,8 +54,8 @@ class Broker:
     """The configured RabbitMQ.
 
     Attributes:
-        where: its nodes, for messages.
-        exchange: empty if each row names its own.
+        where: the broker's node addresses, for error messages.
+        exchange: the exchange to publish to; empty if each row names an exchange.
         refuses_routes: the broker has denied permission for a routing key. Each denial
             ends the connection and fails all messages in flight, so from then on each
             routing key is checked before use.

@@ -35,8 +35,9 @@ class Message:
         frames: the encoded AMQP frames.
         delivery: the delivery of its batch.
         aggregate: None if it is only ordered within its route.
-        headers: its event's headers, which identify it if the broker rejects it.
-        is_mandatory: if it is unroutable, it waits until a queue is bound.
+        headers: the event's headers, to identify the event if the broker rejects it.
+        is_mandatory: the AMQP ``mandatory`` flag. If set, an unroutable message waits
+            until a queue is bound.
         number: increases in the order of arrival.
         tag: the broker's delivery tag; 0 until it is sent.
         is_settled: the broker has responded.
@@ -148,7 +149,7 @@ class Backlog:
     def drop_optional(self, route: str) -> list[Message]:
         """Remove and return a route's non-mandatory messages.
 
-        These never belong to an aggregate.
+        Their ``aggregate`` is always None, so no per-aggregate order needs updating.
         """
         line = [self.messages[one] for one in sorted(self.by_route.pop(route, ()))]
         if kept := [one.number for one in line if one.is_mandatory]:

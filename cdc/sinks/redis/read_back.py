@@ -1,8 +1,9 @@
-"""Finds resent events in their streams when positions alone prove nothing.
+"""Deduplicates events by reading Redis streams back when positions may be reused.
 
-After a restart, Postgres may be running on a restored disk, where a position can belong
-to another event. An event is then omitted only if its stream has that very event.
-Workers remove tasks from their queues, so each task's digest is kept in a list instead.
+After a restart, Postgres may be running on a restored disk and assign a position that
+was already published to a different event. An event therefore counts as a duplicate
+only if the stream has an entry with the same digest. Tasks cannot be read back, because
+workers remove them from their queues, so their digests are kept in a separate list.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Stores positions in a table of the source database, for sinks that cannot.
+"""Stores positions in the source database, for sinks without a position store.
 
 Writes are infrequent, because each one adds WAL to the database being read.
 """

@@ -60,7 +60,7 @@ SELECT (SELECT active_pid FROM pg_catalog.pg_replication_slots
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerInfo:
-    """The result of :func:`read_server`; None for values hidden from the role."""
+    """The result of :func:`read_server`; None where the role lacks privileges."""
 
     version: int
     version_text: str

@@ -32,7 +32,8 @@ class SourceConfig:
         column_settings: the setting that names each required column.
         time_column: the column with a row's creation time, if a table has it. It must
             never be updated.
-        time_zone: that column's zone if its type has none; empty if unknown.
+        time_zone: the time zone of ``time_column`` if its type has no time zone; empty
+            if unknown.
 
     """
 

@@ -39,7 +39,7 @@ class Unmapped(NamedTuple):
     Attributes:
         columns: their names.
         setting: the assignment that would publish them, quoted for a shell.
-        schedules: those that probably say when to send the event.
+        schedules: the columns that probably hold a scheduled send time.
 
     """
 

@@ -62,13 +62,14 @@ class OutboxTable:
     Attributes:
         name: the configured name.
         relation: the columns that the mapping needs.
-        is_partitioned: its partitions are read too. Inheritance children never are.
+        is_partitioned: whether the table is partitioned. Partitions are read with their
+            parent; inheritance children are not.
         row_filter: the publication's row filter as SQL; None if there is none.
         id_column: the column with the event id; None if unmapped.
         key_column: the column with the key; None if unmapped.
         time_column: the column with a row's creation time; None if it is missing or
             does not have a time type.
-        zones: the time zones that its values may be in.
+        zones: the time zones that the values of ``time_column`` may be in.
         types: the type of every column, by name.
 
     """

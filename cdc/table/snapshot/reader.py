@@ -164,9 +164,10 @@ class Snapshot:
         horizon: int,
         limit_ms: int,
     ) -> tuple[int, int]:
-        """Count the rows below xid ``horizon`` that are too new, and the undated ones.
+        """Return two counts of the rows whose xid is below ``horizon``.
 
-        A row is too new if it was written after ``limit_ms``.
+        The first counts rows written after ``limit_ms``, and the second counts rows
+        whose write time is unknown.
         """
         younger = undated = 0
         selection = await self.select(config, mapping, Bounds())

@@ -185,7 +185,7 @@ async def test_d03_oversized_record_stops_the_relay_and_is_named(
     assert await confirmed(outbox) <= before
 
 
-async def test_d05_an_unknown_topic_is_waited_for_while_others_flow(
+async def test_d05_an_unknown_topic_does_not_block_other_topics(
     outbox: Source, local_kafka: SharedKafka, topics: Topics, topic: str
 ) -> None:
     """The printed command creates the topic."""

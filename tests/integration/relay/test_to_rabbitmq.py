@@ -175,7 +175,7 @@ async def test_task_waits_for_a_relay_that_supports_tasks(
     assert (found.value, found.properties.correlation_id) == (b"[]", "c")
 
 
-async def test_task_that_stopped_a_kafka_relay_reaches_its_queue(
+async def test_task_rejected_by_a_kafka_relay_can_be_moved_to_a_rabbitmq_relay(
     rabbitmq: LocalRabbitmq,
     kafka: Any,
     source_of: Callable[..., Awaitable[Source]],

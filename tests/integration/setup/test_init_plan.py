@@ -64,7 +64,7 @@ async def test_statement_that_was_not_in_the_confirmed_plan_is_not_run(
     assert "nothing was missing" not in await project.cdc("init", "--yes")
 
 
-async def test_polling_shows_its_new_columns_before_asking(project):
+async def test_init_shows_the_polling_columns_before_asking_for_confirmation(project):
     await project.sql(TABLE.format(""))
 
     shown = await project.cdc(*INIT, code=2, CDC_SOURCE="polling")

@@ -84,7 +84,7 @@ async def test_printed_sql_suffices_for_a_role_that_can_create_nothing(database,
     assert await stored(database, topic) == (STORED, PARKED)
 
 
-async def test_tables_in_public_stay_in_use_when_another_schema_gets_its_own(
+async def test_existing_tables_in_public_win_over_new_ones_in_another_schema(
     database, topic
 ):
     await database.execute(f"GRANT ALL ON SCHEMA public TO {topic}")

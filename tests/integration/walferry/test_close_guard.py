@@ -64,7 +64,7 @@ async def post(dependency, endpoint):
         return await http.post("http://test/")
 
 
-async def test_task_sent_after_the_endpoints_commit_raises_instead_of_being_lost(
+async def test_uncommitted_task_sent_after_an_endpoint_commits_raises_on_close(
     database, engine, task
 ):
     def dependency():

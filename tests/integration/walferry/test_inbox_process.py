@@ -318,7 +318,7 @@ async def test_retry_drains_events_that_arrive_meanwhile(database, db):
     assert await database.value(APPLIED) == ["a1", "b1", "b2"]
 
 
-def test_long_queue_of_one_key_does_not_hide_other_keys(db):
+def test_parked_list_includes_other_keys_when_one_key_has_many_events(db):
     for name in ("a1", "a2", "a3", "b1"):
         INBOX.process(db, event(name), fail)
     assert [one.event_id for one in INBOX.parked(db, 3)] == ["a1", "a2", "b1"]

@@ -79,6 +79,6 @@ def test_payload_starts_with_the_event_number() -> None:
     assert event_number(b'{"n": 4711, "filler": "x"}') == 4711
 
 
-def test_foreign_payload_is_refused() -> None:
+def test_payload_not_written_by_the_benchmark_is_rejected() -> None:
     with pytest.raises(ValueError, match="not an event of this load"):
         event_number(b'{"total": 12}')

@@ -179,12 +179,13 @@ def pack(
     Args:
         events: the events of one topic. Those without a key are distributed
             round-robin, a batch at a time.
-        topic: their topic. An event that is too old for it gets the time of publishing.
+        topic: the destination topic. An event that is too old for the topic is
+            timestamped with ``now_ms`` instead.
         new_batch: creates an empty batch for a partition.
         max_record_bytes: an event is rejected if a batch of it alone would be larger.
         now_ms: the time of publishing.
         clock_limit_ms: an event whose timestamp differs from ``now_ms`` by more than
-            this also gets the time of publishing.
+            this is also timestamped with ``now_ms``.
 
     Raises RecordRefused at an event that is too large or names a missing partition,
     after yielding everything before it and nothing after it.

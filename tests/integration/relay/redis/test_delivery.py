@@ -244,7 +244,7 @@ async def test_lost_events_are_reported_and_can_be_replayed(shop_on, fault):
     assert await shop.numbers() == [3, 4, 5, 6]
 
 
-async def test_replay_does_not_hide_a_deleted_stream_from_the_relay(shop):
+async def test_deleted_stream_is_reported_even_after_a_replay_recreates_it(shop):
     async with shop.process() as relay:
         await relay.streaming()
         await shop.commit(3)

@@ -47,7 +47,7 @@ def principal(kafka_security: KafkaSecurity) -> str:
 
 
 @pytest.mark.parametrize("has", [["Describe"], []], ids=["described", "unseen"])
-async def test_events_wait_for_the_write_acl_while_others_flow(
+async def test_events_wait_for_a_write_acl_without_blocking_other_topics(
     local_kafka: LocalKafka,
     relay: KafkaSettings,
     principal: str,

@@ -52,7 +52,7 @@ async def test_event_is_found_in_its_partition_from_its_time(
     assert topic in await reader.topics()
 
 
-async def test_another_producers_open_transaction_hides_no_event_id(
+async def test_event_ids_are_read_past_another_producers_open_transaction(
     kafka, reader, topics, topic
 ):
     await topics.create(topic)

@@ -58,7 +58,7 @@ async def test_message_waits_for_its_queue_and_arrives_unchanged(
     assert found.delivery_mode == 2
 
 
-async def test_messages_wait_for_their_exchange_and_others_flow(
+async def test_missing_exchange_blocks_only_its_own_messages(
     rabbitmq: LocalRabbitmq, queues: Queues, topic: str
 ) -> None:
     await queues.create(topic)

@@ -75,7 +75,7 @@ async def test_thousands_of_events_arrive_in_order(
         assert own == list(range(5000))
 
 
-async def test_unroutable_events_wait_in_order_while_others_flow(
+async def test_unroutable_events_wait_in_order_without_blocking_other_routes(
     rabbitmq: LocalRabbitmq, queues: Queues, topic: str
 ) -> None:
     await queues.create(topic, "a.b")

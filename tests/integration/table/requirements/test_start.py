@@ -109,7 +109,7 @@ async def test_recreated_table_needs_operator(
             await still_covered(connection, stage.wanted(), facts)
 
 
-async def test_harmless_changes_do_not_end_run(stage: Stage) -> None:
+async def test_harmless_ddl_does_not_stop_the_relay(stage: Stage) -> None:
     facts = await stage.facts()
     await stage.run(
         "ALTER TABLE outbox ADD note text DEFAULT 'd'; CREATE TABLE noise (a int);"

@@ -20,7 +20,7 @@ EDGES = [3, 750, 1 << 31, MASK - 1, MASK, MASK + 1, MASK + 4, 7 << 32, (7 << 32)
 
 
 @pytest.mark.parametrize("major", ["15", "18"])
-async def test_xid_is_widened_to_the_latest_full_xid_not_after_the_snapshot(
+async def test_32_bit_xid_maps_to_the_latest_64_bit_xid_up_to_snapshot_xmax(
     source_of: Callable[..., Awaitable[Source]], major: str
 ) -> None:
     source = await source_of(major, "pgoutput")

@@ -54,7 +54,9 @@ class Tables:
 @compiled
 @pytest.mark.parametrize("plugin", DECODERS)
 @pytest.mark.parametrize(("count", "is_compiled"), [(64, True), (600, False)])
-def test_known_tables_bypass_the_decoder_up_to_a_limit(plugin, count, is_compiled):
+def test_c_fast_path_is_used_unless_there_are_too_many_tables(
+    plugin, count, is_compiled
+):
     tables = Tables(plugin, count)
 
     assert tables.topics_of_a_transaction() == tables.names

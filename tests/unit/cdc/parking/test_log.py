@@ -65,7 +65,7 @@ def test_parked_event_round_trips(
 
 
 @pytest.mark.parametrize(("epoch", "has_xid"), [(0, True), (1, False)])
-def test_moved_event_keeps_its_contents_but_its_xid_only_within_the_epoch(
+def test_moved_event_keeps_its_contents_and_drops_its_xid_in_a_new_epoch(
     epoch, has_xid
 ):
     event = make(PLAIN)._replace(value=b"\xff")

@@ -83,7 +83,7 @@ async def test_recovery_skips_a_row_with_a_numeric_id_only_if_that_row_is_parked
     ]
 
 
-async def test_row_parked_in_another_epoch_does_not_hide_a_valid_row_with_its_id():
+async def test_parked_row_is_not_matched_by_id_after_the_wal_history_changes():
     shop = Shop()
     async with shop.session() as stream:
         stream.play(*transaction(1000, relation(), insert("1", "a b", "k", "t", "{}")))

@@ -233,7 +233,7 @@ async def test_retry_waits_for_the_stream_to_resend_earlier_events() -> None:
     assert shop.ids() == ["id-1", "id-2"]
 
 
-async def test_retry_continues_behind_events_that_are_still_in_flight() -> None:
+async def test_retry_sends_later_events_without_waiting_for_earlier_acks() -> None:
     """After a restart, a retry takes one round now and one when the stream arrives."""
     shop = await parked_shop(event(1), faults=FaultScript(hold={0}))
     later = transaction(2000, relation(), event(2))

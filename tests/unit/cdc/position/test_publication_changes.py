@@ -96,7 +96,7 @@ def test_new_publication_must_be_older_than_every_unpublished_transaction() -> N
     ]
 
 
-def test_checks_while_the_table_is_unpublished_do_not_hide_the_change() -> None:
+def test_change_is_detected_despite_checks_while_the_table_is_unpublished() -> None:
     """The table is removed, then the publication dropped, then both recreated."""
     outside, gone = now({PUBLICATION_PART: "1:2"}), now({})
     assert changed_parts(BY_TABLE, outside) == changed_parts(BY_TABLE, gone) == []

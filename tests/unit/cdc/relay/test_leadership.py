@@ -15,7 +15,7 @@ SERVER = ServerState(
 OUTBOX, OTHER = TableName("public", "outbox"), TableName("public", "other")
 
 
-def test_history_id_changes_whenever_positions_can_be_reused() -> None:
+def test_history_id_changes_with_the_tables_timeline_or_server_start_time() -> None:
     """A sink that deduplicates by position would drop the new event."""
     ours = history_of(SERVER, [OUTBOX])
 

@@ -70,7 +70,7 @@ class SilentSink(MemorySink):
         raise AssertionError
 
 
-async def test_events_flow_while_one_waits_for_its_topic() -> None:
+async def test_event_for_a_missing_topic_does_not_block_other_events() -> None:
     """Acknowledged later events leave the window; only the position waits."""
     stream, sink = ScriptedStream(Lsn(100)), MemorySink(missing_topics=[MISSING])
 

@@ -113,7 +113,9 @@ def test_interleaved_transactions_arrive_in_commit_order(
 
 
 @pytest.mark.parametrize(("plugin", "major"), CAPTURES)
-def test_rows_use_the_layout_of_their_time_across_ddl(plugin: str, major: str) -> None:
+def test_rows_are_decoded_with_the_columns_they_had_when_written(
+    plugin: str, major: str
+) -> None:
     rows = {row.get("t"): row for _, row in rows_of(plugin, major)}
 
     assert "z" not in rows[b"old layout"]

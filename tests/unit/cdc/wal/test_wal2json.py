@@ -220,7 +220,7 @@ def test_begin_reports_a_replication_origin() -> None:
     assert [change.is_from_origin for change in changes] == [False, True]  # type: ignore[union-attr]
 
 
-def test_foreign_logical_message_may_contain_any_bytes() -> None:
+def test_logical_message_from_another_application_may_contain_any_bytes() -> None:
     frame = b'{"action":"M","xid":7,"prefix":"other","content":"\x96\x01"}'
 
     assert wal2json.Decoder().decode(frame) == Skipped(kind=SkipKind.MESSAGE)

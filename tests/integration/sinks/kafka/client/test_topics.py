@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.kafka
 
 
-async def test_missing_topic_waits_while_others_flow(
+async def test_missing_topic_does_not_block_other_topics(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
     order, ordr = f"{topic}.order", f"{topic}.ordr"

@@ -70,7 +70,7 @@ def test_startup_timeout_outlasts_the_wait_for_a_transaction_coordinator() -> No
     assert startup_timeout_s > COORDINATOR_TIMEOUT_S + TAKE_OVER_LIMIT_S
 
 
-async def test_unfenced_topic_waits_while_others_flow(
+async def test_topic_that_is_not_fenced_yet_does_not_block_other_topics(
     kafka_proxy: Proxy, settings: KafkaSettings, topics: Topics, topic: str
 ) -> None:
     """The coordinator stops responding just when a topic is first used."""

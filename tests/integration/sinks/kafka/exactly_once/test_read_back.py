@@ -127,7 +127,7 @@ async def test_open_transaction_is_not_waited_for(
     await eventually(has_both, 10.0, what="the committed record is seen")
 
 
-async def test_event_after_a_foreign_open_transaction_is_found(
+async def test_event_after_another_producers_open_transaction_is_found(
     kafka: Any, read_back: KafkaReader, topics: Topics, topic: str
 ) -> None:
     """Otherwise the relay would deliver it twice."""
@@ -147,7 +147,7 @@ async def test_event_after_a_foreign_open_transaction_is_found(
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
-async def test_unordered_timestamps_hide_no_record(
+async def test_all_records_are_found_despite_out_of_order_timestamps(
     kafka: Any, read_back: KafkaReader, topics: Topics, topic: str, seed: int
 ) -> None:
     """Commit times are out of order, because a long transaction is sent late.

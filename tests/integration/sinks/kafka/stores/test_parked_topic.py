@@ -36,7 +36,7 @@ async def test_events_are_not_parked_in_a_topic_that_expires_them(
     assert await place.make() == []
 
 
-async def test_foreign_records_do_not_prevent_a_start(
+async def test_records_from_other_producers_do_not_prevent_startup(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic)

@@ -39,7 +39,7 @@ async def test_appended_records_are_read_in_order(events: Path) -> None:
         assert await all_of(place, piece.next) == records[2:]
 
 
-async def test_torn_line_hides_no_later_record(events: Path) -> None:
+async def test_records_after_a_torn_line_are_still_read(events: Path) -> None:
     place = FileParking(str(events))
     await place.append([("a", b"{}")])
     with events.with_name("events.jsonl.parked").open("ab") as file:

@@ -127,7 +127,7 @@ async def test_failed_write_leaves_the_old_position_intact(
         b"\xff",
     ],
 )
-async def test_foreign_content_is_an_error(
+async def test_unrecognized_position_file_is_an_error(
     events: Path, sidecar: Path, content: bytes
 ) -> None:
     """The file is neither treated as empty nor overwritten."""

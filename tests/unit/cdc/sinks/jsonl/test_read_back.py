@@ -134,7 +134,7 @@ async def test_growing_file_is_read_to_its_initial_end(
         b'{"id":"x","topic":"orders","timestamp_ms":null}',
     ],
 )
-async def test_foreign_line_is_skipped(path: Path, line: bytes) -> None:
+async def test_line_that_is_not_an_event_is_skipped(path: Path, line: bytes) -> None:
     await publish(path, event("1"))
     with path.open("ab") as file:
         file.write(line + b"\n")

@@ -76,5 +76,5 @@ def test_default_naming_rule_accepts_every_name_but_the_empty_one():
     assert any_name("") == "it is empty"
 
 
-def test_deprecated_separator_count_ignores_table_names():
+def test_deprecated_separators_property_ignores_a_slash_in_the_table_name():
     assert Template.parse("a/{table}").of_table(TableName("s", "x/y")).separators == 1

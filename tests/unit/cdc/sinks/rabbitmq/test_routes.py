@@ -185,7 +185,7 @@ def test_unconfirmed_messages_are_bounded(
     assert marks(routes.take(0.0)) == ["a3"]
 
 
-def test_full_window_is_refilled_in_bulk(
+def test_publishing_resumes_once_a_quarter_of_the_confirm_window_is_free(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(module, "MAX_UNCONFIRMED", 8)
