@@ -7,7 +7,6 @@ import signal
 import time
 from contextlib import AsyncExitStack
 from dataclasses import asdict, replace
-from functools import partial
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Final
 
@@ -50,6 +49,7 @@ if TYPE_CHECKING:
     from cdc.relay.health import Health, Readiness
     from cdc.settings import Settings
     from cdc.sinks import Sink
+    from cdc.sources.kind import AutomaticRecovery
     from slots.notify import AlarmSink
     from slots.page import Page
 
@@ -94,6 +94,8 @@ class Service:
         self._config = self._source.config
         self._parking = Parking(self._config.parking, sink, metrics)
         self._session: Attempt | None = None
+        self._recovery: AutomaticRecovery | None = None
+        """The latest automatic recovery since that session, if any."""
         self._source_watch: SourceWatch | None = None
         self._open_term: int | None = None
         """The last term that this process led, while no stop is recorded for it."""
@@ -110,7 +112,7 @@ class Service:
                 parks=settings.http.listen is not None,
             ),
             metrics,
-            recovery=partial(self._source.automatic_recovery, sink),
+            recovery=self._automatic_recovery,
         )
         metrics.healthy.set_function(lambda: not self.health().problems)
 
@@ -195,7 +197,9 @@ class Service:
         )
 
     def _note_open_term(self) -> None:
-        if (session := self._session) and session.term is not None:
+        if self._recovery is not None:
+            self._open_term = self._recovery.term or self._open_term
+        elif (session := self._session) and session.term is not None:
             self._open_term = None if session.has_recorded_stop else session.term
 
     async def _log_progress(self, progress: Progress) -> NoReturn:
@@ -383,8 +387,16 @@ class Service:
             return []
         return screen(failure, now_ms=time.time_ns() // _NS_PER_MS)
 
+    def _automatic_recovery(self, failure: Exception) -> AutomaticRecovery | None:
+        recovery = self._source.automatic_recovery(self._sink, failure)
+        if recovery is not None:
+            self._note_open_term()
+            self._recovery = recovery
+        return recovery
+
     def _attempt(self, on_state: Callable[[State, str], None]) -> Attempt:
         self._note_open_term()
+        self._recovery = None
         self._session = self._source.session(
             self._sink,
             self._metrics,

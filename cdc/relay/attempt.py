@@ -67,6 +67,7 @@ class Attempt(ABC):
         self.stop_signal = ""
         self.has_recorded_stop = False
         self._saved: Position | None = None
+        self._recovery_term: int | None = None
 
     @property
     @abstractmethod
@@ -80,8 +81,8 @@ class Attempt(ABC):
 
     @property
     def term(self) -> int | None:
-        """The leader term (a fencing counter); None until streaming has begun."""
-        return None if self._relay is None else self._relay.position.term
+        """The leader term (a fencing counter); None until it recovers or streams."""
+        return self._recovery_term if self._relay is None else self._relay.position.term
 
     @property
     def server_notice(self) -> str:
@@ -102,6 +103,11 @@ class Attempt(ABC):
         self._is_stopping = True
         if self._relay is not None:
             self._relay.stop(grace_s=self._config.grace_s)
+
+    def _start_recovery(self, stored: Position, reason: str) -> None:
+        """Report a recovery before streaming; a stop is recorded with ``stored``."""
+        self._recovery_term = stored.term
+        self._on_state(State.RESNAPSHOT, reason)
 
     def _start(self, source: LiveSource, checkpointer: Checkpointer) -> Relay:
         """Connect a source to the sink, and report that the session streams."""

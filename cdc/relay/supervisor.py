@@ -158,6 +158,7 @@ class Supervisor:
         self._stopping.set()
         streams = self.state is State.STREAMING
         if streams or self.state is State.RESNAPSHOT:
+            self.failure = None  # a pause before a recovery is not why the relay stops
             self._enter(State.DRAINING, "stopping")
         if streams and self._session is not None:
             self._session.stop()

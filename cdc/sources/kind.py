@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
+from cdc.relay.supervisor import Recovery
 from cdc.wiring import relay_of
 
 if TYPE_CHECKING:
@@ -18,12 +19,20 @@ if TYPE_CHECKING:
     from cdc.relay.monitoring import Monitoring, SourceWatch
     from cdc.relay.source_probe import SourceProbe
     from cdc.relay.source_setup import SourceSetup
-    from cdc.relay.supervisor import Recovery
     from cdc.relay.teardown import StoppedRelay, Teardown
     from cdc.relay_states import State
     from cdc.settings import Settings
     from cdc.sinks import PositionStore, Sink
     from slots.lsn import Lsn
+
+
+class AutomaticRecovery(Recovery, Protocol):
+    """A recovery that runs between two sessions, and leads with its own term."""
+
+    @property
+    def term(self) -> int | None:
+        """Its leader term; None until it has stored a position."""
+        ...
 
 
 class SourceKind(ABC):
@@ -84,7 +93,9 @@ class SourceKind(ABC):
         """Describe each extra key that this source writes to the position store."""
         return {}
 
-    def automatic_recovery(self, sink: Sink, failure: Exception) -> Recovery | None:
+    def automatic_recovery(
+        self, sink: Sink, failure: Exception
+    ) -> AutomaticRecovery | None:
         """Return the recovery that may run without an operator, if there is one."""
         del sink, failure
         return None

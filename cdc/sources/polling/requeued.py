@@ -17,7 +17,6 @@ from cdc.parking.outcomes import Outcomes
 from cdc.recovery.progress import Progress, ProgressLog
 from cdc.recovery.publisher import RowPublisher, suggesting_park
 from cdc.recovery.triage import Handover
-from cdc.relay_states import State
 from cdc.sources.polling.poll import REQUEUED, REQUEUED_TXID
 from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.reader import open_snapshot
@@ -34,16 +33,18 @@ if TYPE_CHECKING:
 _ROWS: Final = Bounds(txid=REQUEUED_TXID)
 
 
+async def has_requeued(lease: PollLease, position: Position) -> bool:
+    """Return whether requeued rows are next after a position."""
+    return await _pending_poll(lease, position) is not None
+
+
 async def recover_requeued(
     lease: PollLease,
     sink: Sink,
     position: Position,
-    on_state: Callable[[State, str], None],
+    on_start: Callable[[Position, str], None],
 ) -> Position:
-    """Publish the requeued rows, if there are any; return where the stream begins."""
-    if await _pending_poll(lease, position) is None:
-        return position
-    on_state(State.RESNAPSHOT, "publishing the rows of a restored dump")
+    """Publish the requeued rows; return where the stream begins."""
     run = RowPublisher(
         config=lease.state.config,
         sink=sink,
@@ -54,6 +55,9 @@ async def recover_requeued(
     with suggesting_park():
         async with run:
             run.store.verify(position)
+            # A relay can record a stop only in a position that has its own term.
+            position = await lease.write(position)
+            on_start(position, "publishing the rows of a restored dump")
             try:
                 position, _ = await publish_requeued(lease, run, position)
             except SinkDenied:
@@ -63,7 +67,6 @@ async def recover_requeued(
                 run.reads_back = False
                 await run.reconnect()
                 position, _ = await publish_requeued(lease, run, position)
-    on_state(State.STARTING, "")
     return await lease.write(position)
 
 

@@ -14,10 +14,11 @@ from cdc.relay.assembler import Assembler
 from cdc.relay.attempt import Attempt
 from cdc.relay.batching import ReplicationSource
 from cdc.relay.checkpoint import Checkpointer
+from cdc.relay_states import State
 from cdc.sinks import PositionStore, WriteInterval, remedies_of
 from cdc.sources.polling.first_snapshot import publish_existing_rows
 from cdc.sources.polling.lease import PollLease, lead
-from cdc.sources.polling.requeued import recover_requeued
+from cdc.sources.polling.requeued import has_requeued, recover_requeued
 from cdc.sources.polling.statistics import Statistics
 from cdc.sources.polling.stream import PollStream
 from cdc.wal import pgoutput
@@ -67,7 +68,11 @@ class PollSession(Attempt):
         newest: Poll,
         interval_s: float | None,
     ) -> None:
-        position = await recover_requeued(lease, self._sink, position, self._on_state)
+        if await has_requeued(lease, position):
+            position = await recover_requeued(
+                lease, self._sink, position, self._start_recovery
+            )
+            self._on_state(State.STARTING, "")
         async with (
             lease.leading(self._sink, lease.lock.check),
             self._parking.for_history(lease.history),

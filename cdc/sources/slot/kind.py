@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from cdc.relay.monitoring import Monitoring, SourceWatch
     from cdc.relay.source_probe import SourceProbe
     from cdc.relay.source_setup import SourceSetup
-    from cdc.relay.supervisor import Recovery
     from cdc.relay.teardown import StoppedRelay, Teardown
     from cdc.relay_states import State
     from cdc.sinks import PositionStore, Sink
@@ -98,7 +97,7 @@ class SlotSource(SourceKind):
         return {additions_name(self.config.name): "its record of added tables"}
 
     @override
-    def automatic_recovery(self, sink: Sink, failure: Exception) -> Recovery | None:
+    def automatic_recovery(self, sink: Sink, failure: Exception) -> Resnapshot | None:
         request = automatic_request(self.settings, failure)
         if request is None:
             return None

@@ -130,6 +130,10 @@ class Resnapshot:
     """One resnapshot, from acquiring the lock to storing the position.
 
     It opens and closes the sink itself.
+
+    Attributes:
+        term: its leader term, once it has stored a position with it.
+
     """
 
     def __init__(
@@ -143,6 +147,7 @@ class Resnapshot:
         self._sink = sink
         self._request = request
         self._on_progress = on_progress
+        self.term: int | None = None
 
     async def run(self) -> Report:
         """Run the resnapshot. If it is interrupted, the next run repeats it.
@@ -214,6 +219,7 @@ class Resnapshot:
         position, begun = self._marked_unfinished(plan, run.run_id)
         run.run_id = begun.run_id
         position = await lease.write(position)
+        self.term = position.term
         await lease.confirm()
         if slot is not None:
             await drop_slot(lease.connection, position.identity.slot)
