@@ -217,7 +217,10 @@ class Supervisor:
     def _on_state(self, state: State, reason: str) -> None:
         """Enter the state that a session reports; may raise SlotWaitExpired."""
         is_healthy = state in (State.STREAMING, State.STANDBY)
-        if self.state in OPERATOR and not is_healthy:
+        if state is State.RESNAPSHOT:
+            # The session has the lock and publishes, so any pause or wait is over.
+            self.failure = self._waiting_since = None
+        elif self.state in OPERATOR and not is_healthy:
             # Keep waiting for the operator. The session may only be waiting for a lock
             # that the operator's command holds.
             return

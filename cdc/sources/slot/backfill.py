@@ -67,7 +67,6 @@ class Backfill:
         )
         if not covered:
             return lease
-        self._on_state(State.RESNAPSHOT, "publishing the rows of added tables")
         try:
             await self._publish(
                 lease, info, known, added.with_coverage(covered=covered)
@@ -102,6 +101,8 @@ class Backfill:
         with suggesting_park("cdc replay --unproven --yes"):
             async with run, open_snapshot(connection, None) as snapshot:
                 run.store.verify(position)
+                # Not before the checks: this state ends a pause for an operator.
+                self._on_state(State.RESNAPSHOT, "publishing the rows of added tables")
                 await publish_before_backlog(
                     run, snapshot, Bounds(gaps=since_init), position, backlog
                 )

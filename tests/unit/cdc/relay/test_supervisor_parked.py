@@ -379,6 +379,15 @@ async def test_paused_relay_can_recover_automatically(
     assert await running.stopped() is ExitCode.CLEAN
 
 
+async def test_stop_during_a_recovery_is_not_blamed_on_an_earlier_pause() -> None:
+    recovery = Recovery(None, waits=True)
+    running = Running((False, moved()), (False, gone()), recovery=recovery)
+    await running.comes_to(State.RESNAPSHOT)
+
+    assert await running.stopped() is ExitCode.CLEAN
+    assert running.subject.failure is None
+
+
 async def test_stop_ends_a_recovery_cleanly() -> None:
     recovery = Recovery(None, waits=True)
     running = Running((True, gone()), recovery=recovery)
