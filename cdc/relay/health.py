@@ -99,6 +99,10 @@ def readiness(activity: Activity) -> Readiness:
     and a rolling update would never finish.
     """
     state = activity.state
+    if state is State.RESNAPSHOT and activity.troubles:
+        # Whatever caused the recovery, its remedy does not end this wait.
+        reason = f"{state}: recovery and all new events wait: {activity.troubles[0]}"
+        return Readiness(state, is_ready=False, reason=reason)
     if state is not State.STREAMING:
         reason = f"{state}: {activity.reason}".rstrip(": ")
         return Readiness(state, state is State.STANDBY, reason, activity.remedy)

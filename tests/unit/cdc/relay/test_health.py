@@ -50,6 +50,20 @@ def test_blocked_delivery_has_the_same_reason_everywhere(facts):
     assert health.level is Level.WARNING
 
 
+def test_waiting_recovery_shows_what_it_waits_for_instead_of_its_cause():
+    activity = Activity(
+        state=State.RESNAPSHOT,
+        reason="the slot is lost",
+        remedy="cdc resnapshot",
+        troubles=["no such topic"],
+    )
+
+    (problem,) = health_of(activity).problems
+
+    assert problem.reason.endswith("wait: no such topic")
+    assert problem.remedy == "see the log of relay-0"
+
+
 @pytest.mark.parametrize(
     ("kind", "evidence"),
     [
