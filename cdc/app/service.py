@@ -318,6 +318,7 @@ class Service:
         evidence = Evidence(
             state=state,
             obstacles=self._readiness().obstacles("the relay"),
+            is_blocked=state is State.RESNAPSHOT and bool(self._sink.troubles),
             losses=replace(metrics.losses, lost_topics=topics),
             parked=metrics.parked_events,
             alarms=watch.findings() if watch else (),

@@ -129,6 +129,7 @@ class Evidence:
 
     Attributes:
         obstacles: why events are not being delivered, the direct cause first.
+        is_blocked: a recovery is waiting for the sink, instead of making progress.
         parked_reason: why the oldest parked event was rejected, if known.
         alarms: the alarms of the slot or the backlog.
 
@@ -136,6 +137,7 @@ class Evidence:
 
     state: str
     obstacles: Sequence[Problem] = ()
+    is_blocked: bool = False
     losses: KnownLosses = field(default_factory=KnownLosses)
     parked: int = 0
     parked_reason: str = ""
@@ -154,6 +156,7 @@ class Health:
     state: str
     obstacles: tuple[Problem, ...]
     findings: tuple[Finding, ...]
+    is_blocked: bool = False
 
     @property
     def problems(self) -> list[Problem]:
@@ -167,7 +170,7 @@ class Health:
         level = Level.OK
         if self.state in _CRITICAL:
             level = Level.CRITICAL
-        elif self.obstacles and self.state not in _TRANSIENT:
+        elif self.is_blocked or (self.obstacles and self.state not in _TRANSIENT):
             level = Level.WARNING
         return max([level, *(one.level for one in self.findings)])
 
@@ -190,7 +193,9 @@ class Health:
 def assess(evidence: Evidence) -> Health:
     """Combine the evidence about a relay into its health."""
     findings = *_undelivered(evidence), *_new_alarms(evidence)
-    return Health(evidence.state, tuple(evidence.obstacles), findings)
+    return Health(
+        evidence.state, tuple(evidence.obstacles), findings, evidence.is_blocked
+    )
 
 
 def _undelivered(evidence: Evidence) -> Iterator[Finding]:

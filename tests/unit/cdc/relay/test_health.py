@@ -64,6 +64,13 @@ def test_waiting_recovery_shows_what_it_waits_for_instead_of_its_cause():
     assert problem.remedy == "see the log of relay-0"
 
 
+def test_recovery_is_a_warning_only_while_it_is_blocked():
+    activity = Activity(state=State.RESNAPSHOT)
+
+    assert health_of(activity).level is Level.OK
+    assert health_of(activity, is_blocked=True).level is Level.WARNING
+
+
 @pytest.mark.parametrize(
     ("kind", "evidence"),
     [
