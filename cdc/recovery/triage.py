@@ -256,7 +256,7 @@ class Triage:
             )
 
     def _followers(self, moved: Entry) -> Iterator[str]:
-        """Yield the positions of the unread events that would now precede this one."""
+        """Yield the parked events that must follow ``moved`` to keep their order."""
         unread = self._unread.after(moved.position, self._parked_from_table)
         return (position for position in unread if position < self._resumes)
 

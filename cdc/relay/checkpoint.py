@@ -182,8 +182,8 @@ class Checkpointer:
     def _may_rewrite(self) -> bool:
         """Return whether the stored position may be rewritten as a heartbeat.
 
-        It may once the stream has confirmed it. Until then the server's WAL history is
-        unverified, and a write would mark it as verified.
+        That is safe once the stream has confirmed the stored LSN. Until then the
+        server's WAL history is unverified, and a write would mark it as verified.
         """
         return self._source.confirmed >= self._stored.end_lsn
 

@@ -54,7 +54,7 @@ def test_duplicate_needs_both_an_at_least_once_sink_and_an_interruption():
     assert violations([1, 1, 2], interrupted={1}) == [("duplicated", 1)]
 
 
-def test_lost_response_excuses_one_more_request():
+def test_one_duplicate_is_allowed_after_a_lost_http_response():
     unanswered = record(1)._replace(is_acknowledged=False)
 
     assert violations([unanswered, 1, 2], "sink=http") == []

@@ -119,7 +119,7 @@ class PollLease(LeaderLease):
         return position, newest
 
     def _with_dropped_tables(self, position: Position, last: Poll) -> Position:
-        """Record a possible loss if a replaced table was dropped with pending rows."""
+        """Record a possible loss if an outbox table was replaced and then dropped."""
         found, names = self.state.comparison, self.state.catalog.names
         if found.verdict is not Verdict.REPLACED or all(
             table.oid in names for table in found.tables

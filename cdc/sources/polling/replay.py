@@ -73,7 +73,7 @@ async def _publish(
     *,
     with_copies: bool = True,
 ) -> Progress:
-    """Publish the unproven rows that ``passed`` shows, and store the position."""
+    """Publish the unproven rows in the snapshot ``passed``, and store the position."""
     state = lease.state
     async with replace(run, leading=lease.leading) as leader:
         proven, progress = await publish_unproven(

@@ -37,7 +37,7 @@ SELECT FROM pg_replication_slots WHERE slot_name = %s AND database = current_dat
 
 
 class ServerIdentity(NamedTuple):
-    """Identifies a server; a hidden ``system_id`` is empty, a hidden timeline 0."""
+    """Identifies a server. Values that the role may not read are empty or 0."""
 
     system_id: str
     timeline: int

@@ -21,9 +21,9 @@ _LENGTH: Final = struct.Struct("!I")
 async def spooled(
     pieces: AsyncGenerator[list[memoryview], None],
 ) -> AsyncGenerator[list[memoryview], None]:
-    """Read ahead and close ``pieces``, then yield what was read.
+    """Buffer ``pieces`` on disk and close that generator, then yield the rows.
 
-    Without room for a temporary file, nothing more is yielded.
+    If the disk is full, stop without an error: a new query reads the rest.
     """
     deadline, counts = time.monotonic() + LIMIT_S, []
     try:

@@ -87,15 +87,16 @@ class _CheckedStream(ReplicationStream):
 
 
 class RefusalMemory:
-    """Keeps a slot refused while the relay that was streaming from it restarts.
+    """Remembers across sessions that another relay was streaming from the slot.
 
-    If we cannot see that relay's position, nothing else shows that the slot is in use.
+    The slot is inactive while that relay restarts. If we cannot see its position,
+    nothing else shows that the slot is in use.
     """
 
     _refusal: SlotTaken | None = None
 
     def check(self, lease: Lease) -> None:
-        """Raise the refusal of an earlier session, unless this one knows better."""
+        """Raise an earlier session's error again, unless there is newer evidence."""
         if isinstance(lease.refusal, SlotTaken):
             self._refusal = None if lease.refusal.owner else lease.refusal
         elif lease.position() is not None or lease.server.slot is None:

@@ -128,7 +128,7 @@ class UnreadEvents:
         return self.is_complete
 
     async def close(self) -> None:
-        """Close the connection, which drops the copy. What was found is kept."""
+        """Close the connection, which drops the slot's copy, but keep the results."""
         connection, self._connection, self._copy = self._connection, None, ""
         if connection is not None:
             await connection.close()
