@@ -35,15 +35,20 @@ class SlotPlace:
         The database's name counts too: renaming it changes the default relay name, and
         the position under the old name is then the same relay's.
         """
-        known, unfinished = position.identity, position.recovery.unfinished
-        end = max(position.end_lsn, unfinished.slot_at if unfinished else 0)
+        known = position.identity
         return (
             position.polling.poll is None
             and (known.slot, known.database) == (self.name, self.database)
             and known.database_oid in (0, self.database_oid)
             and self.system_id in ("", known.system_id)
-            and self.confirmed <= end
+            and not self.is_ahead_of(position)
         )
+
+    def is_ahead_of(self, position: Position) -> bool:
+        """Return whether the slot is past every LSN that a position's relay gave it."""
+        unfinished = position.recovery.unfinished
+        end = max(position.end_lsn, unfinished.slot_at if unfinished else 0)
+        return self.confirmed > end
 
 
 class OutboxTable(NamedTuple):

@@ -17,6 +17,7 @@ from cdc.sources.slot.ownership import other_owners, require_unclaimed_slot
 from cdc.sources.slot.requirements import require
 from cdc.sources.slot.unread import is_drained
 from cdc.table.catalog.identity import published_tables
+from cdc.table.catalog.slot_use import read_slot_place
 from cdc.table.catalog.statements import statement
 from cdc.table.catalog.tables import read_tables
 from cdc.table.requirements.init import run_ddl
@@ -62,17 +63,30 @@ async def plan_removal(
     ):
         direct = await relay.resources.enter_async_context(await connect(config.target))
         has_this_slot = position and position.identity.slot == config.source.slot
-        if has_this_slot and (
-            others := await other_owners(direct, config, relay.positions)
-        ):
+        if has_this_slot and (reason := await _kept_because(direct, config, relay)):
             teardown.kept.append(
-                f"slot {config.source.slot} and its publication: relay {others[0]} can"
-                " resume from it"
+                f"slot {config.source.slot} and its publication: {reason}"
             )
             return
         await _plan_slot(direct, config, relay, teardown)
         if config.source.uses_publication:
             await _plan_publication(direct, config, teardown)
+
+
+async def _kept_because(
+    connection: Connection, config: RelayConfig, relay: StoppedRelay
+) -> str:
+    """Return why this relay's slot has passed to another; empty if it has not."""
+    if others := await other_owners(connection, config, relay.positions):
+        return f"relay {others[0]} can resume from it"
+    # A successor's position may be in a store that we cannot see.
+    slot = await read_slot_place(connection, config.source.slot)
+    if slot and relay.position and slot.is_ahead_of(relay.position):
+        return (
+            "it has moved past this relay's position, so another relay or program may"
+            f" need it; if none does: slots drop {slot.name}"
+        )
+    return ""
 
 
 async def _plan_slot(

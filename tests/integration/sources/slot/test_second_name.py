@@ -247,3 +247,16 @@ async def test_destroying_a_replaced_relay_keeps_the_adopted_slot(first):
     await first.succeeds("destroy", "--yes")
 
     await second.publishes(2)
+
+
+async def test_destroy_keeps_a_slot_that_an_unseen_replacement_has_read(first):
+    await first.succeeds("init", **IN_TABLE)
+    await first.publishes(1, **IN_TABLE)
+    second = elsewhere(first)
+    await second.succeeds("adopt")
+    await second.publishes(1)
+
+    out = await first.succeeds("destroy", "--yes", **IN_TABLE)
+
+    await second.publishes(1)
+    assert "removed its stored position" in out
