@@ -115,6 +115,17 @@ SAME_HISTORY = frozenset(
 """Causes after which the server still has the same WAL, so stored xids stay valid."""
 
 
+def on_own_slot(position: Position) -> str:
+    """Return the command that moves a relay to a slot with an unused name.
+
+    It names the relay too, because the default name changes with the slot.
+    """
+    suffix = f"_{int(position.end_lsn):x}"
+    slot = position.identity.slot[: _MAX_SLOT_NAME - len(suffix)] + suffix
+    name = shell_command(position.name)
+    return f"CDC_NAME={name} CDC_SLOT__NAME={slot} cdc resnapshot"
+
+
 class SourceMismatch(OperatorNeeded):
     """The slot or the server is not as this relay left it.
 
@@ -173,19 +184,8 @@ class SourceMismatch(OperatorNeeded):
         if not self.is_same_history or self.cause is not MismatchCause.MOVED:
             return "; or ".join(self.choices)
         # A resnapshot drops the slot, and with it the other consumer's pending events.
-        *others, on_own_slot = self.choices
-        return f"{_IF_SHARED}: {on_own_slot}; otherwise {'; or '.join(others)}"
-
-    def _on_own_slot(self) -> str:
-        """Return the command that moves this relay to a slot with an unused name.
-
-        It names the relay too, because the default name changes with the slot.
-        """
-        position = self.position
-        suffix = f"_{int(position.end_lsn):x}"
-        slot = position.identity.slot[: _MAX_SLOT_NAME - len(suffix)] + suffix
-        name = shell_command(position.name)
-        return f"CDC_NAME={name} CDC_SLOT__NAME={slot} cdc resnapshot"
+        *others, on_new_slot = self.choices
+        return f"{_IF_SHARED}: {on_new_slot}; otherwise {'; or '.join(others)}"
 
     def _choices(self) -> dict[str, str]:
         if self.cause is MismatchCause.UNFINISHED:
@@ -212,7 +212,7 @@ class SourceMismatch(OperatorNeeded):
                 else "create a new slot and skip all undelivered events",
             }
             if may_be_shared:
-                choices[self._on_own_slot()] = (
+                choices[on_own_slot(self.position)] = (
                     f"{_IF_SHARED}: leave it, and recover on a new slot; keep these"
                     " settings"
                 )

@@ -19,7 +19,7 @@ from cdc.relay.ownership import confirmed_move
 from cdc.sources.slot.copied_rows import skip_copies
 from cdc.sources.slot.history_check import check_history, find_mismatch
 from cdc.sources.slot.lease import lead, slot_in_use
-from cdc.sources.slot.ownership import SlotTaken
+from cdc.sources.slot.ownership import SlotTaken, refuse_successors_slot
 from cdc.sources.slot.requirements import require_tables
 from slots.catalog import advance_slot, create_slot, drop_slot, has_failover_slots
 from slots.lsn import Lsn
@@ -83,6 +83,7 @@ async def adopt(
             # Refuse while a table is missing from the publication: its new rows would
             # be lost as well.
             await require_tables(lease.connection, config.source)
+            await refuse_successors_slot(lease.connection, config, positions, known)
             found = await _mismatch(lease, known)
             if accept_gap is None:
                 position, done = _other_server(lease, known, found)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from cdc.errors import RequirementMissing, SinkDenied
 from cdc.outbox import TableName
 from cdc.position.publication_changes import PUBLICATION_PART
+from cdc.position.verification import on_own_slot
 from cdc.relay.leadership import PREPARED, UnreadablePosition, parse_stored
 from cdc.relay.lock import has_other_leader, lock_holder
 from cdc.relay.ownership import NameTaken, other_tables, own_names, require_own_position
@@ -162,6 +163,26 @@ async def other_owners(
     slot = await read_slot_place(connection, config.source.slot)
     owners = await _owners(connection, positions, slot) if slot else set()
     return sorted(owners - {config.name})
+
+
+async def refuse_successors_slot(
+    connection: Connection,
+    config: RelayConfig,
+    positions: PositionStore,
+    known: Position,
+) -> None:
+    """Raise NameTaken if another relay could resume from our slot, and we could not."""
+    slot = await read_slot_place(connection, config.source.slot)
+    if slot is None or slot.can_resume(known):
+        return
+    if owners := await _owners(connection, positions, slot) - {config.name}:
+        raise NameTaken(
+            f"slot {config.source.slot} has moved past the position of relay"
+            f" {config.name}, and relay {min(owners)} can resume from it: dropping or"
+            " advancing it would lose that relay's events",
+            hint="if this relay was replaced, remove it with `cdc destroy`; otherwise"
+            f" recover on a new slot, and keep these settings: {on_own_slot(known)}",
+        )
 
 
 async def _require_no_other_relay(

@@ -13,6 +13,7 @@ from cdc.position.identity import Verdict
 from cdc.position.losses import inherit_losses
 from cdc.recovery.replay import horizon_since
 from cdc.sources.slot.history_check import check_history, missing_proof
+from cdc.sources.slot.ownership import refuse_successors_slot
 from cdc.sources.slot.requirements import require_tables
 from cdc.table.snapshot.bounds import Bounds, parse_since
 from slots.lsn import Lsn
@@ -117,6 +118,7 @@ async def plan_resnapshot(
                 hint="choose the range: cdc resnapshot --since TIME, or --all",
             )
         return _plan(state.first_position(), bounds_given)
+    await refuse_successors_slot(state.connection, state.config, state.positions, known)
     if known.recovery.unfinished is not None:
         bounds_given = bounds_given or known.recovery.unfinished.bounds
     position, doubt = await check_history(state, known)

@@ -260,3 +260,23 @@ async def test_destroy_keeps_a_slot_that_an_unseen_replacement_has_read(first):
 
     await second.publishes(1)
     assert "removed its stored position" in out
+
+
+async def test_replaced_relay_cannot_recover_on_its_successors_slot(first):
+    await first.succeeds("init")
+    await first.publishes(1)
+    second = replace(first, name="second")
+    await second.succeeds("adopt")
+    await second.publishes(1)
+    await first.insert()
+    now = await first.source.value("SELECT pg_current_wal_lsn()::text")
+
+    await first.output("adopt", "--accept-gap", now, code=OPERATOR)
+    refusal = await first.output("resnapshot", "--yes", code=OPERATOR)
+
+    await second.publishes(2)
+    assert "relay second " in refusal
+    own = settings_in(refusal)
+    await first.follow(refusal, **own)
+    await first.publishes(1, **own)
+    await second.publishes(2)
