@@ -19,7 +19,7 @@ from cdc.relay.ownership import confirmed_move
 from cdc.sources.slot.copied_rows import skip_copies
 from cdc.sources.slot.history_check import check_history, find_mismatch
 from cdc.sources.slot.lease import lead, slot_in_use
-from cdc.sources.slot.ownership import SlotTaken, refuse_successors_slot
+from cdc.sources.slot.ownership import SlotTaken, epoch_of_slot, refuse_successors_slot
 from cdc.sources.slot.requirements import require_tables
 from slots.catalog import advance_slot, create_slot, drop_slot, has_failover_slots
 from slots.lsn import Lsn
@@ -60,7 +60,7 @@ async def adopt(
     """
     async with lead(config, positions) as lease:
         if accept_gap is None and lease.refusal is not None:
-            position, done = _claim(lease)
+            position, done = await _claim(lease)
             await lease.write(position)
             return done
         try:
@@ -93,7 +93,7 @@ async def adopt(
         return done
 
 
-def _claim(lease: Lease) -> tuple[Position, list[str]]:
+async def _claim(lease: Lease) -> tuple[Position, list[str]]:
     """Claim a position or a slot that was refused as possibly another relay's."""
     known = begun_position(lease.stored)
     if isinstance(lease.refusal, SlotTaken) and (lease.refusal.is_running or known):
@@ -103,8 +103,11 @@ def _claim(lease: Lease) -> tuple[Position, list[str]]:
         raise slot_in_use(slot)
     if known is not None:
         return confirmed_move(known)
+    # Consumers compare positions, so those of a replacement must keep increasing.
+    epoch = await epoch_of_slot(lease.connection, lease.config, lease.positions)
+    first = replace(lease.first_position(), term=PREPARED, epoch=epoch)
     # Without a fingerprint, the first start still looks for rows that the slot lacks.
-    first = replace(lease.first_position(), term=PREPARED).with_identity(fingerprint={})
+    first = first.with_identity(fingerprint={})
     return first, [f"slot {first.identity.slot} now belongs to relay {first.name}"]
 
 

@@ -5,7 +5,7 @@ A lease is the leader's hold on the relay's advisory lock.
 
 from __future__ import annotations
 
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
@@ -122,11 +122,18 @@ class RelayState:
         return position and on_own_timeline(position, self.server)
 
     def first_position(self) -> Position:
-        """Return the position for a first start, which is the slot's own."""
+        """Return the position for a first start, which is the slot's own.
+
+        It has the epoch that `cdc adopt` took over with the slot, if any.
+        """
         source = self.config.source
-        return first_position(
+        first = first_position(
             self.config.name, self.server, slot=source.slot, plugin=source.plugin
         )
+        if self.stored is not None and self.stored.term == PREPARED:
+            with suppress(UnreadablePosition):  # reported when the position is used
+                return replace(first, epoch=parse_stored(self.stored).epoch)
+        return first
 
     def resumed(self, position: Position) -> Position:
         """Return a stored position adapted to this server, with the next term."""

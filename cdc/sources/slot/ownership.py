@@ -165,6 +165,15 @@ async def other_owners(
     return sorted(owners - {config.name})
 
 
+async def epoch_of_slot(
+    connection: Connection, config: RelayConfig, positions: PositionStore
+) -> int:
+    """Return the highest epoch of the relays that could resume from our slot, or 0."""
+    slot = await read_slot_place(connection, config.source.slot)
+    found = await _resumable(connection, positions, slot) if slot else []
+    return max((one.epoch for one in found), default=0)
+
+
 async def refuse_successors_slot(
     connection: Connection,
     config: RelayConfig,
@@ -217,6 +226,12 @@ async def _owners(
     connection: Connection, positions: PositionStore, slot: SlotPlace
 ) -> set[str]:
     """Return who could resume from a slot, by our store and the source database."""
+    return {one.name for one in await _resumable(connection, positions, slot)}
+
+
+async def _resumable(
+    connection: Connection, positions: PositionStore, slot: SlotPlace
+) -> list[Position]:
     stored = await read_table_positions(connection, slot.name)
     with suppress(PermissionDenied, RequirementMissing, SinkDenied):
         stored += await positions.list_positions()
@@ -225,7 +240,7 @@ async def _owners(
         if not one.name.endswith(additions_name("")):
             with suppress(UnreadablePosition):
                 found.append(parse_stored(one))
-    return {one.name for one in found if slot.can_resume(one)}
+    return [one for one in found if slot.can_resume(one)]
 
 
 async def _is_drained(

@@ -280,3 +280,16 @@ async def test_replaced_relay_cannot_recover_on_its_successors_slot(first):
     await first.follow(refusal, **own)
     await first.publishes(1, **own)
     await second.publishes(2)
+
+
+async def test_positions_keep_increasing_after_a_replacement(first):
+    await first.succeeds("init")
+    for source in ("polling", "slot"):
+        await first.succeeds("switch", source, "--yes")
+    await first.publishes(1)
+    second = replace(first, name="second")
+
+    await second.succeeds("adopt")
+    await second.publishes(1)
+
+    assert second.positions_increase(), second.headers("cdc.position")
