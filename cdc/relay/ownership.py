@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 _MAX_IDENTIFIER: Final = 63
 _MISSED_HEARTBEATS: Final = 3
 _POLL_S: Final = 0.5
+_SLOT_NAMES: Final = "SELECT slot_name::text FROM pg_catalog.pg_replication_slots"
 
 
 class NameTaken(OperatorNeeded):
@@ -159,7 +160,17 @@ async def require_stopped(
             )
 
 
-def own_names(config: RelayConfig, *, keeps_name: bool = False) -> str:
+async def unused_names(
+    connection: Connection, config: RelayConfig, *, keeps_name: bool = False
+) -> str:
+    """Like :func:`own_names`, but avoid the slots of the server's other relays."""
+    taken = [name for (name,) in await connection.rows(_SLOT_NAMES)]
+    return own_names(config, keeps_name=keeps_name, taken=taken)
+
+
+def own_names(
+    config: RelayConfig, *, keeps_name: bool = False, taken: Sequence[str] = ()
+) -> str:
     """Suggest settings for a name, slot and publication that no other relay uses.
 
     With ``keeps_name``, the relay's present name is spelled out instead, because the
@@ -168,9 +179,12 @@ def own_names(config: RelayConfig, *, keeps_name: bool = False) -> str:
     source = config.source
     suffix = re.sub(r"[^a-z0-9]+", "_", str(source.tables[0]).lower())
     suffix = suffix.removeprefix("public_")
-    name = f"walferry_{suffix}"[:_MAX_IDENTIFIER]
-    if name == source.slot:
-        name = f"{name[: _MAX_IDENTIFIER - 2]}_2"
+    name = stem = f"walferry_{suffix}"[:_MAX_IDENTIFIER]
+    number = 1
+    while name == source.slot or name in taken:
+        number += 1
+        ending = f"_{number}"
+        name = stem[: _MAX_IDENTIFIER - len(ending)] + ending
     relay = shell_command(config.name) if keeps_name else f"{{database}}.{name}"
     settings = [f"CDC_NAME={relay}", f"CDC_SLOT__NAME={name}"]
     if source.uses_publication:

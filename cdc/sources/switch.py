@@ -18,7 +18,7 @@ from cdc.position import Position, first_position
 from cdc.position.losses import inherit_losses
 from cdc.position.record import Overlap
 from cdc.relay.leadership import STOP_ALL, RelayConfig, stored_position
-from cdc.relay.ownership import NameTaken, name_taken, other_tables, own_names
+from cdc.relay.ownership import NameTaken, name_taken, other_tables, unused_names
 from cdc.sinks import remedies_of
 from cdc.sinks.stores.no_positions import NoPositions
 from cdc.source_names import SourceName
@@ -154,9 +154,9 @@ async def _refuse_other_slot(
     try:
         await require_unclaimed_slot(connection, slot, sink.positions)
     except NameTaken as exc:
+        names = await unused_names(connection, slot, keeps_name=True)
         exc.hint = (
-            f"set {own_names(slot, keeps_name=True)} and run the command again; keep"
-            " these settings afterwards"
+            f"set {names} and run the command again; keep these settings afterwards"
         )
         raise
 

@@ -12,7 +12,12 @@ from cdc.position.publication_changes import PUBLICATION_PART
 from cdc.position.verification import on_own_slot
 from cdc.relay.leadership import PREPARED, UnreadablePosition, parse_stored
 from cdc.relay.lock import has_other_leader, lock_holder
-from cdc.relay.ownership import NameTaken, other_tables, own_names, require_own_position
+from cdc.relay.ownership import (
+    NameTaken,
+    other_tables,
+    require_own_position,
+    unused_names,
+)
 from cdc.sinks.stores.no_positions import NoPositions
 from cdc.sources.slot.added_tables import additions_name
 from cdc.sources.slot.unread import is_drained
@@ -45,10 +50,16 @@ class SlotTaken(NameTaken):
     """
 
     def __init__(
-        self, config: RelayConfig, owner: str, *, is_running: bool, can_adopt: bool
+        self,
+        config: RelayConfig,
+        owner: str,
+        *,
+        names: str,
+        is_running: bool,
+        can_adopt: bool,
     ) -> None:
         self.owner, self.is_running = owner, is_running
-        remedies = [f"for a second relay, set {own_names(config)} and run `cdc init`"]
+        remedies = [f"for a second relay, set {names} and run `cdc init`"]
         if owner:
             reason = (
                 f"relay {owner} {'is using' if is_running else 'can resume from'} it"
@@ -134,10 +145,11 @@ async def require_unclaimed_slot(
         if not await is_drained(replace(config, source=source), ZERO):
             reason = f"it may hold events of table {names[0]}"
     if reason:
+        settings = await unused_names(connection, config)
         raise NameTaken(
             f"relay {config.name} has no position for slot {use.slot.name}, which may"
             f" be another relay's: {reason}",
-            hint=f"for a second relay, set {own_names(config)} and run `cdc init`"
+            hint=f"for a second relay, set {settings} and run `cdc init`"
             + can_adopt * "; if no other consumer needs this slot: cdc adopt",
         )
 
@@ -217,6 +229,7 @@ async def _require_no_other_relay(
         raise SlotTaken(
             config,
             next(iter(running if is_streaming else running + others), ""),
+            names=await unused_names(connection, config),
             is_running=is_streaming or bool(running),
             can_adopt=not isinstance(positions, NoPositions),
         )

@@ -293,3 +293,19 @@ async def test_positions_keep_increasing_after_a_replacement(first):
     await second.publishes(1)
 
     assert second.positions_increase(), second.headers("cdc.position")
+
+
+async def test_third_relay_is_not_given_the_second_ones_names(first):
+    await first.succeeds("init", **IN_TABLE)
+    relays = [replace(elsewhere(first), path=first.path.with_name(n)) for n in "bc"]
+    for relay in relays:
+        refusal = await relay.output("init", code=OPERATOR)
+        relay.overrides = settings_in(refusal.partition("and run")[0])
+        await relay.succeeds("init")
+
+    event = await first.insert()
+
+    for relay in relays:
+        async with relay.process() as running:
+            await relay.has(event)
+            assert await running.stop() == 0
