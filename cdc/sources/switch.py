@@ -39,9 +39,10 @@ from cdc.sources.slot.ownership import require_unclaimed_slot
 from cdc.sources.slot.requirements import require
 from cdc.table.catalog.history import read_server_state
 from cdc.table.catalog.open_transactions import await_open_transactions
+from cdc.table.catalog.slot_use import read_slot_use
 from cdc.table.catalog.tables import read_tables
 from cdc.wiring import sink_of
-from slots.catalog import drop_slot
+from slots.catalog import drop_slot, get_slot
 from slots.errors import ServerRefused, SlotBusy
 from slots.lsn import Lsn
 from slots.postgres import SCAN_LIMIT_S, Connection, connect, statement_limit
@@ -87,7 +88,7 @@ async def _to_polling(
         stored = await stored_position(sink.positions, polling.name)
         if stored is not None and stored.polling.poll is not None:
             try:
-                await require_unclaimed_slot(connection, slot, sink.positions)
+                await _require_leftover_slot(connection, slot, sink, stored)
             except NameTaken:
                 return [f"slot {slot.source.slot} is kept: it may be another relay's"]
             return await _drop_slot(connection, slot)
@@ -133,7 +134,7 @@ async def _to_slot(slot: RelayConfig, polling: RelayConfig, sink: Sink) -> list[
         stored = await stored_position(sink.positions, polling.name)
         done = []
         if stored.polling.poll if stored else not await has_slot(connection, slot):
-            await _refuse_other_slot(connection, slot, sink)
+            await _refuse_other_slot(connection, slot, sink, stored)
             state = await load_state(connection, polling, sink.positions)
             lease = PollLease(state, lock, sink.positions)
             # Store a position first, so that the new slot is not mistaken for the
@@ -148,11 +149,27 @@ async def _to_slot(slot: RelayConfig, polling: RelayConfig, sink: Sink) -> list[
         return done
 
 
+async def _require_leftover_slot(
+    connection: Connection, slot: RelayConfig, sink: Sink, stored: Position | None
+) -> None:
+    """Raise NameTaken for a slot that no interrupted switch of ours may have left."""
+    await require_unclaimed_slot(connection, slot, sink.positions)
+    if stored is not None and stored.epoch == 0:  # every switch raises the epoch
+        use = await read_slot_use(connection, slot.source)
+        now = await get_slot(connection, slot.source.slot)
+        # A slot that a killed switch is still creating is active, which counts as read.
+        if use and use.slot.was_read and now and not now.is_being_created:
+            raise NameTaken(
+                f"relay {slot.name} has always polled, so another relay or program has"
+                f" read slot {use.slot.name}: sharing a slot loses events"
+            )
+
+
 async def _refuse_other_slot(
-    connection: Connection, slot: RelayConfig, sink: Sink
+    connection: Connection, slot: RelayConfig, sink: Sink, stored: Position | None
 ) -> None:
     try:
-        await require_unclaimed_slot(connection, slot, sink.positions)
+        await _require_leftover_slot(connection, slot, sink, stored)
     except NameTaken as exc:
         names = await unused_names(connection, slot, keeps_name=True)
         exc.hint = (

@@ -309,3 +309,17 @@ async def test_third_relay_is_not_given_the_second_ones_names(first):
         async with relay.process() as running:
             await relay.has(event)
             assert await running.stop() == 0
+
+
+async def test_switch_leaves_a_slot_that_an_unseen_relay_has_read(first):
+    second = replace(elsewhere(first), overrides=POLLING)
+    await second.succeeds("init")
+    await second.publishes(1)
+    await first.succeeds("init")
+    await first.publishes(1)
+    await first.insert()
+
+    await second.succeeds("switch", "polling", "--yes")
+    await second.output("switch", "slot", "--yes", code=OPERATOR)
+
+    await first.publishes(2)
