@@ -9,6 +9,7 @@ from cdc.check_result import CheckResult, Status, failure, ok, warning
 from cdc.errors import CdcError
 from cdc.outbox import TableName
 from cdc.relay.leadership import RelayConfig, stored_position
+from cdc.relay.ownership import own_names
 from cdc.sources.polling import poll_table
 from cdc.sources.polling.lease import lead
 from cdc.sources.polling.ownership import require_own_polls
@@ -222,5 +223,8 @@ def unused_slot(config: RelayConfig) -> tuple[str, str]:
     """Return the text and the remedy for a slot that an interrupted switch has left."""
     return (
         f"slot {config.source.slot} retains WAL, and a polling relay does not read it",
-        "stop the relay, then drop the slot with: cdc switch polling",
+        (
+            f"if it is another relay's, set {own_names(config, keeps_name=True)} here;"
+            " otherwise stop the relay, then drop the slot with: cdc switch polling"
+        ),
     )

@@ -20,7 +20,7 @@ from cdc.position.identity import (
 )
 from cdc.position.record import TableIdentity
 from cdc.relay.leadership import RelayConfig, WrongSource, stored_position
-from cdc.relay.ownership import require_own_tables
+from cdc.relay.ownership import require_own_tables, unused_names
 from cdc.sources.polling import poll_table
 from cdc.sources.polling.messages import rows_changed
 from cdc.sources.polling.outbox import (
@@ -283,7 +283,14 @@ async def refuse_slot_relay(
 ) -> None:
     """Raise WrongSource if a slot holds this relay's events, even if it never ran."""
     if stored.polling.poll is None if stored else await has_slot(connection, config):
-        raise WrongSource(config.name, stored="slot", configured="polling")
+        error = WrongSource(config.name, stored="slot", configured="polling")
+        if stored is None:  # only its name connects the slot with this relay
+            error.hint = (
+                f"if slot {config.source.slot} is another relay's, set"
+                f" {await unused_names(connection, config)} and run `cdc init`;"
+                f" otherwise {error.hint}"
+            )
+        raise error
 
 
 async def read_state(

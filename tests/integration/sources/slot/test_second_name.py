@@ -323,3 +323,28 @@ async def test_switch_leaves_a_slot_that_an_unseen_relay_has_read(first):
     await second.output("switch", "slot", "--yes", code=OPERATOR)
 
     await first.publishes(2)
+
+
+async def test_new_polling_relay_beside_a_slot_gets_its_own_names(first):
+    await first.succeeds("init")
+    second = replace(elsewhere(first), overrides=POLLING)
+
+    refusal = await second.output("init", code=OPERATOR)
+
+    own = settings_in(refusal.partition("and run")[0])
+    await second.succeeds("init", **own)
+    await second.publishes(1, **own)
+    await first.publishes(2)
+
+
+async def test_polling_relay_can_stop_warning_of_another_relays_slot(first):
+    second = replace(elsewhere(first), overrides=POLLING)
+    await second.succeeds("init")
+    await second.publishes(1)
+    await first.succeeds("init")
+
+    (warning,) = re.findall(r"polling\.slot.*", await second.succeeds("check"))
+
+    own = settings_in(warning)
+    assert "polling.slot" not in await second.succeeds("check", **own)
+    await second.publishes(1, **own)
