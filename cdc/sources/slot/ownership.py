@@ -9,9 +9,15 @@ from typing import TYPE_CHECKING
 from cdc.errors import RequirementMissing, SinkDenied
 from cdc.outbox import TableName
 from cdc.position.publication_changes import PUBLICATION_PART
+from cdc.position.verification import on_own_slot
 from cdc.relay.leadership import PREPARED, UnreadablePosition, parse_stored
 from cdc.relay.lock import has_other_leader, lock_holder
-from cdc.relay.ownership import NameTaken, other_tables, own_names, require_own_position
+from cdc.relay.ownership import (
+    NameTaken,
+    other_tables,
+    require_own_position,
+    unused_names,
+)
 from cdc.sinks.stores.no_positions import NoPositions
 from cdc.sources.slot.added_tables import additions_name
 from cdc.sources.slot.unread import is_drained
@@ -44,10 +50,16 @@ class SlotTaken(NameTaken):
     """
 
     def __init__(
-        self, config: RelayConfig, owner: str, *, is_running: bool, can_adopt: bool
+        self,
+        config: RelayConfig,
+        owner: str,
+        *,
+        names: str,
+        is_running: bool,
+        can_adopt: bool,
     ) -> None:
         self.owner, self.is_running = owner, is_running
-        remedies = [f"for a second relay, set {own_names(config)} and run `cdc init`"]
+        remedies = [f"for a second relay, set {names} and run `cdc init`"]
         if owner:
             reason = (
                 f"relay {owner} {'is using' if is_running else 'can resume from'} it"
@@ -133,10 +145,11 @@ async def require_unclaimed_slot(
         if not await is_drained(replace(config, source=source), ZERO):
             reason = f"it may hold events of table {names[0]}"
     if reason:
+        settings = await unused_names(connection, config)
         raise NameTaken(
             f"relay {config.name} has no position for slot {use.slot.name}, which may"
             f" be another relay's: {reason}",
-            hint=f"for a second relay, set {own_names(config)} and run `cdc init`"
+            hint=f"for a second relay, set {settings} and run `cdc init`"
             + can_adopt * "; if no other consumer needs this slot: cdc adopt",
         )
 
@@ -164,6 +177,35 @@ async def other_owners(
     return sorted(owners - {config.name})
 
 
+async def epoch_of_slot(
+    connection: Connection, config: RelayConfig, positions: PositionStore
+) -> int:
+    """Return the highest epoch of the relays that could resume from our slot, or 0."""
+    slot = await read_slot_place(connection, config.source.slot)
+    found = await _resumable(connection, positions, slot) if slot else []
+    return max((one.epoch for one in found), default=0)
+
+
+async def refuse_successors_slot(
+    connection: Connection,
+    config: RelayConfig,
+    positions: PositionStore,
+    known: Position,
+) -> None:
+    """Raise NameTaken if another relay could resume from our slot, and we could not."""
+    slot = await read_slot_place(connection, config.source.slot)
+    if slot is None or slot.can_resume(known):
+        return
+    if owners := await _owners(connection, positions, slot) - {config.name}:
+        raise NameTaken(
+            f"slot {config.source.slot} has moved past the position of relay"
+            f" {config.name}, and relay {min(owners)} can resume from it: dropping or"
+            " advancing it would lose that relay's events",
+            hint="if this relay was replaced, remove it with `cdc destroy`; otherwise"
+            f" recover on a new slot, and keep these settings: {on_own_slot(known)}",
+        )
+
+
 async def _require_no_other_relay(
     connection: Connection,
     config: RelayConfig,
@@ -187,6 +229,7 @@ async def _require_no_other_relay(
         raise SlotTaken(
             config,
             next(iter(running if is_streaming else running + others), ""),
+            names=await unused_names(connection, config),
             is_running=is_streaming or bool(running),
             can_adopt=not isinstance(positions, NoPositions),
         )
@@ -196,6 +239,12 @@ async def _owners(
     connection: Connection, positions: PositionStore, slot: SlotPlace
 ) -> set[str]:
     """Return who could resume from a slot, by our store and the source database."""
+    return {one.name for one in await _resumable(connection, positions, slot)}
+
+
+async def _resumable(
+    connection: Connection, positions: PositionStore, slot: SlotPlace
+) -> list[Position]:
     stored = await read_table_positions(connection, slot.name)
     with suppress(PermissionDenied, RequirementMissing, SinkDenied):
         stored += await positions.list_positions()
@@ -204,7 +253,7 @@ async def _owners(
         if not one.name.endswith(additions_name("")):
             with suppress(UnreadablePosition):
                 found.append(parse_stored(one))
-    return {one.name for one in found if slot.can_resume(one)}
+    return [one for one in found if slot.can_resume(one)]
 
 
 async def _is_drained(

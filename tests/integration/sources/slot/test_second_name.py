@@ -247,3 +247,104 @@ async def test_destroying_a_replaced_relay_keeps_the_adopted_slot(first):
     await first.succeeds("destroy", "--yes")
 
     await second.publishes(2)
+
+
+async def test_destroy_keeps_a_slot_that_an_unseen_replacement_has_read(first):
+    await first.succeeds("init", **IN_TABLE)
+    await first.publishes(1, **IN_TABLE)
+    second = elsewhere(first)
+    await second.succeeds("adopt")
+    await second.publishes(1)
+
+    out = await first.succeeds("destroy", "--yes", **IN_TABLE)
+
+    await second.publishes(1)
+    assert "removed its stored position" in out
+
+
+async def test_replaced_relay_cannot_recover_on_its_successors_slot(first):
+    await first.succeeds("init")
+    await first.publishes(1)
+    second = replace(first, name="second")
+    await second.succeeds("adopt")
+    await second.publishes(1)
+    await first.insert()
+    now = await first.source.value("SELECT pg_current_wal_lsn()::text")
+
+    await first.output("adopt", "--accept-gap", now, code=OPERATOR)
+    refusal = await first.output("resnapshot", "--yes", code=OPERATOR)
+
+    await second.publishes(2)
+    assert "relay second " in refusal
+    own = settings_in(refusal)
+    await first.follow(refusal, **own)
+    await first.publishes(1, **own)
+    await second.publishes(2)
+
+
+async def test_positions_keep_increasing_after_a_replacement(first):
+    await first.succeeds("init")
+    for source in ("polling", "slot"):
+        await first.succeeds("switch", source, "--yes")
+    await first.publishes(1)
+    second = replace(first, name="second")
+
+    await second.succeeds("adopt")
+    await second.publishes(1)
+
+    assert second.positions_increase(), second.headers("cdc.position")
+
+
+async def test_third_relay_is_not_given_the_second_ones_names(first):
+    await first.succeeds("init", **IN_TABLE)
+    relays = [replace(elsewhere(first), path=first.path.with_name(n)) for n in "bc"]
+    for relay in relays:
+        refusal = await relay.output("init", code=OPERATOR)
+        relay.overrides = settings_in(refusal.partition("and run")[0])
+        await relay.succeeds("init")
+
+    event = await first.insert()
+
+    for relay in relays:
+        async with relay.process() as running:
+            await relay.has(event)
+            assert await running.stop() == 0
+
+
+async def test_switch_leaves_a_slot_that_an_unseen_relay_has_read(first):
+    second = replace(elsewhere(first), overrides=POLLING)
+    await second.succeeds("init")
+    await second.publishes(1)
+    await first.succeeds("init")
+    await first.publishes(1)
+    await first.insert()
+
+    await second.succeeds("switch", "polling", "--yes")
+    await second.output("switch", "slot", "--yes", code=OPERATOR)
+
+    await first.publishes(2)
+
+
+async def test_new_polling_relay_beside_a_slot_gets_its_own_names(first):
+    await first.succeeds("init")
+    second = replace(elsewhere(first), overrides=POLLING)
+
+    refusal = await second.output("init", code=OPERATOR)
+
+    own = settings_in(refusal.partition("and run")[0])
+    await second.succeeds("init", **own)
+    await second.publishes(1, **own)
+    await first.publishes(2)
+
+
+async def test_polling_relay_can_stop_warning_of_another_relays_slot(first):
+    second = replace(elsewhere(first), overrides=POLLING)
+    await second.succeeds("init")
+    await second.publishes(1)
+    await first.succeeds("init")
+
+    (warning,) = re.findall(r"polling\.slot.*", await second.succeeds("check"))
+
+    own = settings_in(warning)
+    assert "polling.slot" not in await second.succeeds("check", **own)
+    await second.publishes(1, **own)
