@@ -46,6 +46,7 @@ SENTENCES: Final[Mapping[str, str]] = {
     "stuck": _RETRY_SENTENCE,
     "waiting": "Waiting: {reason}",
     "standby": "Standing by: {reason}",
+    "standby_without_position": "{reason}",
     "recovering": "Recovering automatically: {reason}",
     "stopped": "{reason}",
     "giving_up": "Stopped: {reason}",

@@ -26,11 +26,13 @@ from cdc.relay.lock import lock_holder
 from cdc.relay_states import State
 from cdc.settings.polling import PollingSettings
 from cdc.sinks import StoredPosition
+from cdc.sinks.stores.no_positions import NoPositions
 from slots.errors import SlotBusy
 
 if TYPE_CHECKING:
     from cdc.outbox import EventMapping
     from cdc.parking.policy import Policy
+    from cdc.relay.lock import LockHolder
     from cdc.sinks import PositionStore
     from cdc.table.catalog.source_config import SourceConfig
     from slots.postgres import Connection, Target
@@ -180,7 +182,7 @@ async def stand_by(
 
     ``require`` raises if this relay could not take over.
     """
-    state = State.WAITING
+    state, lacks_position = State.WAITING, False
     # Do not report a brief wait, such as for our own previous connection to close.
     while not await take(_LEADER_POLL_S):
         holder = await lock_holder(connection, name)
@@ -190,11 +192,37 @@ async def stand_by(
             # A rolling update stops the old relays once the new ones are ready, so a
             # relay that could not take over must not report ready.
             await require()
-            async with positions:
-                await positions.read(name)
             state = State.STANDBY
+            lacks_position = await _lacks_position(positions, name)
+        elif lacks_position:
+            # Look twice: a leader stores its first position after it begins to stream.
+            lacks_position = False
+            if await _lacks_position(positions, name):
+                reason, remedy = other_store(name, holder)
+                _log.warning("standby_without_position", reason=reason, remedy=remedy)
         on_state(state, f"relay {name} is led by {holder}")
     on_state(State.STARTING, "")
     # Anything read before this point is stale: another relay was leading.
     for made in await positions.make():
         _log.warning("position_store_made", what=made)
+
+
+async def _lacks_position(positions: PositionStore, name: str) -> bool:
+    async with positions:
+        stored = await positions.read(name)
+    return stored is None and not isinstance(positions, NoPositions)
+
+
+def other_store(name: str, leader: LockHolder) -> tuple[str, str]:
+    """Return the warning and remedy for a leader whose position is not in our store."""
+    reason = (
+        f"relay {name} is led by {leader}, which stores its position elsewhere: a"
+        " standby with these settings would take over, and send that relay's events to"
+        " this sink"
+    )
+    remedy = (
+        "for a second relay, set its own CDC_NAME, CDC_SLOT__NAME and"
+        " CDC_SLOT__PUBLICATION and run `cdc init`; ignore this if you are moving the"
+        " relay to this sink"
+    )
+    return reason, remedy
