@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass
 from typing import Any, Self
 
@@ -52,6 +53,7 @@ class TopicLog:
     def __init__(self, bootstrap_servers: str, topic: str) -> None:
         self._client: Any = AIOKafkaClient(bootstrap_servers=bootstrap_servers)
         self._topic = topic
+        self._reading = asyncio.Lock()
         self.begin_again()
 
     async def __aenter__(self) -> Self:
@@ -79,7 +81,8 @@ class TopicLog:
                     pass
             return True
 
-        await eventually(is_at_end, deadline_s, what=f"{self._topic} is read")
+        async with self._reading:
+            await eventually(is_at_end, deadline_s, what=f"{self._topic} is read")
         return self.records
 
     async def _read_piece(self, partition: int) -> bool:

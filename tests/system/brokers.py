@@ -5,6 +5,7 @@ Each has ``settings`` for the relay, and a ``proxy`` that carries the relay's tr
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 import os
@@ -29,6 +30,7 @@ COMPACTED = {
     "cleanup.policy": "compact",
     "segment.ms": "100",
     "min.cleanable.dirty.ratio": "0",
+    "min.compaction.lag.ms": "500",
 }
 
 
@@ -107,6 +109,27 @@ class JsonLines(Broker):
         return []
 
 
+@contextlib.asynccontextmanager
+async def _following(log):
+    """Read a topic ahead of the log cleaner during the block.
+
+    Otherwise a resent event whose original was compacted unread looks out of order.
+    """
+    is_over = False
+
+    async def follow():
+        while not is_over:
+            await log.read(PATIENCE_S)
+            await asyncio.sleep(0.2)
+
+    task = asyncio.create_task(follow())
+    try:
+        yield
+    finally:
+        is_over = True
+        await task
+
+
 class Kafka(Broker):
     async def open(self, servers):
         kafka = await servers.kafka()
@@ -135,6 +158,8 @@ class Kafka(Broker):
         )
         log = TopicLog(self._address, name)
         self._logs[topic] = await self.enter_async_context(log)
+        if configs == COMPACTED:
+            await self.enter_async_context(_following(log))
 
     async def create_unread_topic(self, topic):
         if f"{self.name}.{topic}" not in await self._admin.names():
