@@ -10,7 +10,7 @@ from alembic.operations import ops
 
 from walferry.errors import UsageError
 from walferry.outbox import TABLE
-from walferry.sqlalchemy import OUTBOX_MARK, escaped
+from walferry.sqlalchemy_ddl import OUTBOX_MARK, escaped
 from walferry.upgrade import new_table_statement, offline_statements, upgrade_statements
 
 if TYPE_CHECKING:

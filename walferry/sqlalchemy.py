@@ -13,13 +13,11 @@ from sqlalchemy.dialects.postgresql import JSONB, UUID
 from sqlalchemy.dialects.postgresql.base import ischema_names
 from sqlalchemy.types import UserDefinedType
 
+from walferry.sqlalchemy_ddl import OUTBOX_MARK, escaped
 from walferry.upgrade import new_table_statement
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
-
-OUTBOX_MARK: Final = "walferry.outbox"
-"""Set on the id column, because Alembic copies a table's ``info`` into migrations."""
 
 _PREFIX: Final = "walferry_"
 """The prefix of the inbox tables and the relay's position and parking tables."""
@@ -75,11 +73,6 @@ def _add_order_columns(table: Table, connection: Any, **_options: object) -> Non
         return
     parts = connection.schema_for_object(table), table.name
     connection.execute(text(escaped(new_table_statement(*parts))))
-
-
-def escaped(statement: str) -> str:
-    """Return SQL in which ``text()`` finds no bind parameter."""
-    return statement.replace(":", r"\:")
 
 
 def include_name(
