@@ -109,7 +109,7 @@ class RowReader:
         self._outcomes = outcomes
         self._passed = Passed()
         self._has_updates = True
-        self._records_inserts = self._has_comparable_times = self._is_polled = False
+        self._has_time_column = self._has_comparable_times = self._is_polled = False
         self._alterations: Collection[int] = ()
 
     async def read(
@@ -123,9 +123,8 @@ class RowReader:
         ((self._has_updates, self._alterations),) = await connection.rows(
             _CHANGES, {"table": oids[0]}
         )
-        # An UPDATE changes a row's xmin and commit timestamp, but not its time column
-        # or its txid and seq columns.
-        self._records_inserts = bool(table.time_column or table.traits.is_sequenced)
+        # An UPDATE changes a row's xmin and commit timestamp, but not its time column.
+        self._has_time_column = table.time_column is not None
         self._has_comparable_times = bool(
             table.time_column and not self._mapping.columns.timestamp
         )
@@ -158,12 +157,14 @@ class RowReader:
             event_id, key = mapper.id_and_key(mapped)
         xid, txid = int(digits or 0), int(txid_digits or 0)
         may_have_changed = self._has_updates or xids.truncated(xid) in self._alterations
-        is_dated = time_ms and self._records_inserts
+        is_dated = time_ms and self._has_time_column
+        # With a txid of its own, a row is in a gap by both conditions or by neither.
+        # One that predates that column may have been updated at any time since.
         may_be_updated = (
             not is_dated
             and by_xid != b"t"
             and (not time_ms or by_time == b"t")
-            and may_have_changed
+            and (may_have_changed or bool(time_ms and txid_digits))
         )
         is_in_gap = (by_time if is_dated or may_be_updated else by_xid) == b"t"
         is_passed = self._passed.includes(xid, txid if self._is_polled else 0)

@@ -19,6 +19,7 @@ from tests.integration.audit.stage import (
 )
 from tests.relays.terminal import Terminal
 from tests.relays.to_file import FileRelay
+from tests.servers.postgres import OUTBOX
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
@@ -150,6 +151,27 @@ async def test_old_row_in_a_table_without_timestamps_hides_no_later_loss(
     assert counted(report) == {"unproven": 1, "missing": 1}
     trace = await ask(shop, "trace", lost, code=NOT_FOUND, **tables)
     assert trace["events"][0]["state"] == "not_found"
+
+
+async def test_audit_is_inconclusive_if_a_lost_row_has_neither_txid_nor_time(
+    private_postgres, source_of, tmp_path
+):
+    settings = {"track_commit_timestamp": "on"}
+    server = await asyncio.to_thread(private_postgres, "18", settings=settings)
+    shop = FileRelay(source=await source_of(server=server), path=tmp_path / "events")
+    await shop.source.execute(OUTBOX.replace("created_at", "noted"))
+    await insert(shop.source, 1)
+    await run_as_printed(shop, "cdc init --yes")
+    await insert(shop.source, 2)
+    await run_as_printed(shop, "cdc init --upgrade --yes")
+    await deliver(shop)
+    rewrite(shop, shop.events()[:1])
+
+    report = await ask(shop, "audit")
+
+    assert counted(report) == {"unproven": 2, "verified": 1}
+    (blind_spot,) = report["blind_spots"]
+    assert blind_spot["reason"].startswith("1 row ")
 
 
 async def test_identical_rows_of_two_tables_are_not_counted_as_extra_copies(shop):
