@@ -118,6 +118,7 @@ async def _excuses(system, loss, numbers):
     true_for = {
         "expired": loss.expired,
         "unproven": history.unproven,
+        "inconclusive": history.undated,
         "discarded": history.discarded,
         "changed": {n for n in numbers if history.committed[n].id in reused},
         "compacted": {n for n in numbers if _may_be_compacted(history, n)},
@@ -138,7 +139,8 @@ async def _audit(system, loss):
     excuses = await _excuses(system, loss, lost & await _absent(system, loss))
     if report["counts"]["expired"] > len(loss.expired):
         raise Violation("false excuse", f"{report['counts']['expired']} expired")
-    return report, {n for n in excuses if not excuses[n]} - missing
+    unsaid = set() if report["blind_spots"] else {"inconclusive"}
+    return report, {n for n in excuses if not excuses[n] - unsaid} - missing
 
 
 async def _conclusive_audit(system, loss):

@@ -102,6 +102,8 @@ async def drop_ordering_columns(system):
         event.has_sequence = False
     history.note_rewrite()
     history.unproven |= history.polled  # only txid proved that polling selected them
+    if system.settings["table"] == "undated" and history.unproven:
+        history.undated |= history.committed.keys()
     await system.init(upgrade=True)
     await _restart(system)
     system.may_stop = system.source == "polling"

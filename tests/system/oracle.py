@@ -87,6 +87,8 @@ class History:
     in_skipped_gap: set[int] = field(default_factory=set)
     # Committed before a gap ended, so the relay may have no proof of their delivery.
     unproven: set[int] = field(default_factory=set)
+    # Without txid or a time column, their rows could be updated rows of a gap.
+    undated: set[int] = field(default_factory=set)
     # Committed before the first switch to polling.
     before_polling: set[int] = field(default_factory=set)
     # Committed from the start of polling to the last switch to a slot.

@@ -286,6 +286,7 @@ async def lose_parking_store(system):
 async def migrate(system, statement):
     await system.application.commit()  # it would hold a lock on the table
     await system.database.sql(statement.format(table=system.application.tables[0]))
+    await system.database.sql("SELECT pg_stat_force_next_flush()")
 
 
 @step("ddl")
@@ -303,8 +304,14 @@ async def rewrite_rows(system):
         f"ALTER TABLE {{table}} ALTER type TYPE varchar({length}) USING type || ''",
         "VACUUM FULL {table}",
     ]
-    await migrate(system, system.rng.choice(statements))
+    statement = system.rng.choice(statements)
+    await migrate(system, statement)
     system.history.note_rewrite()
+    if system.source == "polling" and statement.startswith("UPDATE"):
+        # The rows pass for copies if a crash resets the statistics before the relay has
+        # read them, which it does at each start.
+        await system.settle()
+        await system.stop_relays()
 
 
 @step("ddl")
