@@ -55,6 +55,26 @@ async def test_prune_keeps_copied_row_but_not_updated_or_savepoint_rows(relay):
     assert await source.value(ROWS) == []
 
 
+async def test_update_that_the_statistics_have_lost_keeps_rows_until_a_replay(relay):
+    source = relay.source
+    updated = await relay.run_once(1)
+    await run_and_close(
+        source,
+        "UPDATE outbox SET type = type",
+        "SELECT pg_stat_force_next_flush()",
+        "SELECT pg_stat_reset()",
+    )
+    later = await relay.run_once(1)
+
+    done = await prune(relay)
+    assert await source.value(ROWS) == updated
+    await relay.follow(done["remedy"])
+    await prune(relay)
+
+    assert relay.ids() == updated + later
+    assert await source.value(ROWS) == []
+
+
 async def test_replay_publishes_a_copied_row_after_older_queued_events(
     source_of, tmp_path
 ):
