@@ -58,7 +58,7 @@ async def _recover(system, failure, remedy):
     reason = failure.get("reason", "")
     if _UNPROVEN in remedy:
         await run_to_end(system, "replay", "--unproven")
-    elif system.may_doubt(reason):
+    elif system.may_doubt(reason) or _lacks_proof(system, reason):
         await resnapshot(system, "--all")
     elif _ADOPT.search(remedy):
         await _accept_other_history(system, failure)
@@ -71,6 +71,18 @@ async def _recover(system, failure, remedy):
         await resnapshot(system)
     else:
         raise Violation("no remedy", failure)
+
+
+def _lacks_proof(system, reason):
+    """Tell if docs/recovery.md lets an automatic resnapshot ask for a range."""
+    settings = system.settings
+    may_lack_row = settings["retention"] == "1s" or system.history.replaced_tables
+    return (
+        "no row proves" in reason
+        and system.database.was_restarted
+        and settings["table"] != "undated"  # its server keeps commit timestamps
+        and (settings["ids"] != "uuid4" or bool(may_lack_row))
+    )
 
 
 def _stops_at_rejects(system):
