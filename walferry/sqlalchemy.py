@@ -19,6 +19,8 @@ from walferry.upgrade import new_table_statement
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+__all__ = ["OUTBOX_MARK", "XID8", "escaped", "include_name", "outbox_table"]
+
 _PREFIX: Final = "walferry_"
 """The prefix of the inbox tables and the relay's position and parking tables."""
 
