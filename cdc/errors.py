@@ -117,6 +117,8 @@ class OperatorNeeded(CdcError):
     kind = "operator"
     section = "the-slot-or-the-server-is-not-as-the-relay-left-it"
     exit_code = ExitCode.OPERATOR
+    is_rechecked = True
+    """Whether a paused relay resumes by itself once it no longer finds the cause."""
 
 
 class PollMismatch(OperatorNeeded):

@@ -9,6 +9,7 @@ from cdc import outbox
 from cdc.errors import SettingsError
 from cdc.outbox import Columns, EventMapping, Template, parse_tables
 from cdc.outbox.mapping import Encoding
+from cdc.relay.destination import Destination
 from cdc.relay.leadership import RelayConfig
 from cdc.retention import Retention
 from cdc.settings import column_names
@@ -93,7 +94,20 @@ def relay_of(settings: Settings) -> RelayConfig:
         on_refused=settings.on_refused,
         parks_key=settings.park_key,
         polling=settings.polling,
+        destination=_destination(settings),
+        handover_s=settings.handover_s,
     )
+
+
+def _destination(settings: Settings) -> Destination | None:
+    """Return where events go; None for a command that runs without a sink's address."""
+    kind, naming = sink_kinds().get(settings.sink), _naming(settings)
+    try:
+        address = kind.address(getattr(settings, kind.group)) if kind else ""
+    except ValueError:
+        return None
+    topics = f"{naming.prefix} {naming.template}"
+    return Destination.of(f"{settings.sink} {address}", topics)
 
 
 def _column_settings(settings: Settings, mapping: EventMapping) -> dict[str, str]:

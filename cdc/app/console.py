@@ -46,7 +46,7 @@ SENTENCES: Final[Mapping[str, str]] = {
     "stuck": _RETRY_SENTENCE,
     "waiting": "Waiting: {reason}",
     "standby": "Standing by: {reason}",
-    "standby_without_position": "{reason}",
+    "standby_for_other_destination": "{reason}",
     "recovering": "Recovering automatically: {reason}",
     "stopped": "{reason}",
     "giving_up": "Stopped: {reason}",

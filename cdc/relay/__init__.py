@@ -7,5 +7,6 @@ advisory lock; its hold on that lock is called a lease.
 Start at ``pump``, which moves batches from a source to a sink. ``assembler`` builds
 those batches, and ``checkpoint`` stores the position once they are acknowledged.
 ``attempt`` is one session, and ``supervisor`` decides what follows when it ends.
-``leadership`` and ``lock`` ensure that one relay of a name publishes at a time.
+``leadership`` and ``lock`` ensure that one relay of a name publishes at a time, and
+``standby`` is how the others wait.
 """

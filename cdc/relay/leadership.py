@@ -14,8 +14,6 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-import structlog
-
 from cdc.errors import OperatorNeeded
 from cdc.parking.policy import ParkingSettings
 from cdc.position import (
@@ -23,16 +21,14 @@ from cdc.position import (
     parse,
 )
 from cdc.relay.lock import lock_holder
-from cdc.relay_states import State
 from cdc.settings.polling import PollingSettings
 from cdc.sinks import StoredPosition
-from cdc.sinks.stores.no_positions import NoPositions
 from slots.errors import SlotBusy
 
 if TYPE_CHECKING:
     from cdc.outbox import EventMapping
     from cdc.parking.policy import Policy
-    from cdc.relay.lock import LockHolder
+    from cdc.relay.destination import Destination
     from cdc.sinks import PositionStore
     from cdc.table.catalog.source_config import SourceConfig
     from slots.postgres import Connection, Target
@@ -51,13 +47,8 @@ STOP_ALL: Final = (
     " Deployment to 0 replicas), run this again, then start them again"
 )
 
-_LEADER_POLL_S: Final = 1.0
-"""How often a standby checks who the leader is."""
-
 PREPARED: Final = 0
 """The term of a position that no relay has run with yet."""
-
-_log = structlog.get_logger("cdc.relay")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,6 +66,8 @@ class RelayConfig:
         grace_s: how long a shutdown waits for acknowledgements.
         on_refused: the policy for an event that cannot be delivered.
         parks_key: later events with the key of a parked one are parked, too.
+        destination: where events go, which the leader shows to its standbys.
+        handover_s: how long to stand by for a leader with another destination.
 
     """
 
@@ -89,6 +82,8 @@ class RelayConfig:
     on_refused: Policy = "stop"
     parks_key: bool = True
     polling: PollingSettings = field(default_factory=PollingSettings)
+    destination: Destination | None = None
+    handover_s: float | None = None
 
     @property
     def parking(self) -> ParkingSettings:
@@ -167,62 +162,3 @@ async def acquire(
             f"relay {name} is already running: {holder or 'it has just ended'}",
             hint=STOP_ALL,
         )
-
-
-async def stand_by(
-    name: str,
-    take: TakeLock,
-    connection: Connection,
-    *,
-    positions: PositionStore,
-    require: Callable[[], Awaitable[object]],
-    on_state: Callable[[State, str], None],
-) -> None:
-    """Wait for a relay's lock, then create its position store if that is missing.
-
-    ``require`` raises if this relay could not take over.
-    """
-    state, lacks_position = State.WAITING, False
-    # Do not report a brief wait, such as for our own previous connection to close.
-    while not await take(_LEADER_POLL_S):
-        holder = await lock_holder(connection, name)
-        if holder is None:
-            continue
-        if state is State.WAITING and holder.streams:
-            # A rolling update stops the old relays once the new ones are ready, so a
-            # relay that could not take over must not report ready.
-            await require()
-            state = State.STANDBY
-            lacks_position = await _lacks_position(positions, name)
-        elif lacks_position:
-            # Look twice: a leader stores its first position after it begins to stream.
-            lacks_position = False
-            if await _lacks_position(positions, name):
-                reason, remedy = other_store(name, holder)
-                _log.warning("standby_without_position", reason=reason, remedy=remedy)
-        on_state(state, f"relay {name} is led by {holder}")
-    on_state(State.STARTING, "")
-    # Anything read before this point is stale: another relay was leading.
-    for made in await positions.make():
-        _log.warning("position_store_made", what=made)
-
-
-async def _lacks_position(positions: PositionStore, name: str) -> bool:
-    async with positions:
-        stored = await positions.read(name)
-    return stored is None and not isinstance(positions, NoPositions)
-
-
-def other_store(name: str, leader: LockHolder) -> tuple[str, str]:
-    """Return the warning and remedy for a leader whose position is not in our store."""
-    reason = (
-        f"relay {name} is led by {leader}, which stores its position elsewhere: a"
-        " standby with these settings would take over, and send that relay's events to"
-        " this sink"
-    )
-    remedy = (
-        "for a second relay, set its own CDC_NAME, CDC_SLOT__NAME and"
-        " CDC_SLOT__PUBLICATION and run `cdc init`; ignore this if you are moving the"
-        " relay to this sink"
-    )
-    return reason, remedy

@@ -17,10 +17,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from psycopg import sql
 
+from cdc.relay.destination import Destination
 from slots.errors import ServerUnavailable, SlotError
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Coroutine
+    from collections.abc import AsyncIterator, Coroutine, Sequence
 
     from slots.postgres import Connection
 
@@ -35,19 +36,25 @@ _ANSWER_LIMIT_S: Final = 10.0
 
 # pg_locks shows the halves of the key as oids. A polling relay also locks the halves as
 # a pair (objsubid 2) once it publishes. Its locks alternate between two connections, so
-# pg_locks is read only once, for a consistent view.
+# pg_locks is read only once, for a consistent view. Any other pair that the leader
+# has locked is its destination.
 _HOLDER: Final = """
 WITH locks AS MATERIALIZED (
-    SELECT pid, objsubid FROM pg_catalog.pg_locks
-     WHERE locktype = 'advisory' AND granted AND classid = %s::oid AND objid = %s::oid
+    SELECT pid, objsubid, classid::int8, objid::int8,
+           classid = %s::oid AND objid = %s::oid AS is_name
+      FROM pg_catalog.pg_locks
+     WHERE locktype = 'advisory' AND granted
        AND database = (SELECT oid FROM pg_catalog.pg_database
                         WHERE datname = pg_catalog.current_database()))
 SELECT l.pid, a.application_name, a.client_addr::text AS address,
        EXISTS (SELECT FROM pg_catalog.pg_replication_slots s
                 WHERE s.active_pid = l.pid)
-       OR EXISTS (SELECT FROM locks WHERE objsubid = 2) AS streams
+       OR EXISTS (SELECT FROM locks WHERE is_name AND objsubid = 2) AS streams,
+       (SELECT ARRAY[classid, objid] FROM locks
+         WHERE NOT is_name AND objsubid = 2
+           AND pid IN (SELECT pid FROM locks WHERE is_name) LIMIT 1) AS announced
   FROM locks l LEFT JOIN pg_catalog.pg_stat_activity a ON a.pid = l.pid
- WHERE l.objsubid = 1 ORDER BY l.pid
+ WHERE l.is_name AND l.objsubid = 1 ORDER BY l.pid
 """
 # Other consumers hold no advisory lock on their replication connection.
 _OTHER_LEADER: Final = """
@@ -66,6 +73,7 @@ class LockHolder:
     Attributes:
         streams: it is publishing. False for an operator's command, and for a relay
             that is still starting.
+        announced: the digests of its destination.
 
     """
 
@@ -73,6 +81,12 @@ class LockHolder:
     application_name: str | None
     address: str | None
     streams: bool
+    announced: Sequence[int] | None = None
+
+    @property
+    def destination(self) -> Destination | None:
+        """Where it publishes; None if it does not, or predates release 0.3.0."""
+        return Destination(*self.announced) if self.streams and self.announced else None
 
     def __str__(self) -> str:
         application = self.application_name or "unnamed"
@@ -96,6 +110,13 @@ async def take_lock(replication: Connection, name: str, *, wait_s: float) -> boo
             return False
         await asyncio.sleep(_PAUSE_S)
     return True
+
+
+async def announce(replication: Connection, destination: Destination | None) -> None:
+    """Show standbys where the leader publishes, as a shared lock on the two digests."""
+    if destination is not None:
+        lock = sql.SQL("SELECT pg_catalog.pg_try_advisory_lock_shared({}, {})")
+        await replication.row(lock.format(*destination), limit_s=_ANSWER_LIMIT_S)
 
 
 async def lock_holder(connection: Connection, name: str) -> LockHolder | None:

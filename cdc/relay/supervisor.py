@@ -24,6 +24,7 @@ from cdc.errors import (
     EventRefused,
     ExitCode,
     Interrupted,
+    OperatorNeeded,
     PollMismatch,
     SlotWaitExpired,
     TableAltered,
@@ -328,11 +329,12 @@ class Supervisor:
         self._enter(state_of(exc), str(exc))
         if not self._policy.parks:
             return code
-        await self._wait(RECHECK_INTERVAL_S)
+        is_final = isinstance(exc, OperatorNeeded) and not exc.is_rechecked
+        await self._wait(None if is_final else RECHECK_INTERVAL_S)
         return None
 
-    async def _wait(self, seconds: float) -> None:
-        """Sleep, but return early on a stop."""
+    async def _wait(self, seconds: float | None) -> None:
+        """Sleep, but return early on a stop; with None, wait for the stop."""
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._stopping.wait()

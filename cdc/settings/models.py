@@ -396,6 +396,12 @@ class Settings(BaseSettings, _SinkGroups):
     grace_s: PositiveSeconds = Field(
         10.0, description="how long a graceful shutdown waits for acknowledgements"
     )
+    handover_s: Annotated[Seconds | None, UNSET] = Field(
+        None,
+        description="how long a relay may stand by for a leader with another sink or"
+        " other topics, as in a rolling update, before it stops with 4. 0 is no limit."
+        " If unset: 5 minutes, or not at all with another sink and position store",
+    )
     startup_timeout_s: Seconds = Field(
         60.0,
         description="how long `cdc run` retries Postgres and the broker at startup"

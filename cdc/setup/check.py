@@ -9,6 +9,8 @@ from cdc.check_result import Status, failure, warning
 from cdc.errors import CdcError, ColumnMissing, MappingError, RecordRefused
 from cdc.parking.store import ParkingStore, required_parking_place
 from cdc.relay.leadership import stored_position
+from cdc.relay.lock import lock_holder
+from cdc.relay.standby import handover_from
 from cdc.setup.init import with_queues
 from cdc.setup.row_checks import RowChecks
 from cdc.sinks import BUILT_IN
@@ -16,12 +18,14 @@ from cdc.sources.registry import setup_of
 from cdc.table.requirements.check import check
 from cdc.wiring import constant_topics, relay_of, sink_of
 from slots.errors import SlotError
+from slots.postgres import connect
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
     from cdc.check_result import CheckResult
     from cdc.position import Position
+    from cdc.relay.leadership import RelayConfig
     from cdc.settings import Settings
     from cdc.sinks import Sink
 
@@ -50,6 +54,8 @@ async def check_all(
     results = await source.check_position(
         results + of_sink, sink.positions if is_well else None
     )
+    if is_connected and is_well:
+        results += await _check_leader(config, sink)
     if is_connected:
         results += await _check_rows(settings, sink, position, with_topics=is_well)
     if position is not None:
@@ -59,6 +65,20 @@ async def check_all(
 
 def _passed(results: Iterable[CheckResult]) -> bool:
     return all(one.status is not Status.FAILURE for one in results)
+
+
+async def _check_leader(config: RelayConfig, sink: Sink) -> list[CheckResult]:
+    """Report a running leader of this name that publishes somewhere else."""
+    try:
+        async with await connect(config.target) as connection:
+            leader = await lock_holder(connection, config.name)
+            handover = await handover_from(leader, connection, config, sink.positions)
+    except (CdcError, SlotError):
+        return []  # reported by check_position
+    if handover is None:
+        return []
+    report = warning if handover.limit_s else failure
+    return [report("relay.destination", handover.reason, handover.remedy)]
 
 
 async def _check_rows(

@@ -36,6 +36,8 @@ class SinkKind(Generic[GroupT]):
         group: the name of its settings group; ``kafka`` gives ``CDC_KAFKA__...``.
         settings: the model of that group.
         naming: returns how a row's destination is named.
+        address: returns what tells this sink from another of its kind, without
+            credentials. Relays of different releases compare it, so it must not change.
         topic_setting: the setting that holds the destination's template.
         check_topic: raises ValueError for a ``CDC_OUTBOX__TOPIC`` that can never give
             a legal name.
@@ -50,6 +52,7 @@ class SinkKind(Generic[GroupT]):
     group: str
     settings: type[GroupT]
     naming: Callable[[GroupT, OutboxNaming], Naming]
+    address: Callable[[GroupT], str]
     topic_setting: str = "CDC_OUTBOX__TOPIC"
     check_topic: Callable[[str], None] | None = None
     address_setting: str = ""

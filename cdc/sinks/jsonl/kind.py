@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import TYPE_CHECKING, Final
 
 from cdc.outbox import check_topic
@@ -19,9 +20,14 @@ def _naming(_settings: JsonlSettings, outbox: OutboxNaming) -> Naming:
     return Naming(outbox.topic, check_topic)
 
 
+def _address(settings: JsonlSettings) -> str:
+    return "-" if settings.path == "-" else os.path.realpath(settings.path)
+
+
 KIND: Final = SinkKind(
     group="jsonl",
     settings=JsonlSettings,
     naming=_naming,
+    address=_address,
     check_topic=check_topic_template,
 )

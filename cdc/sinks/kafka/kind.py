@@ -35,10 +35,16 @@ def _naming(_settings: KafkaSettings, outbox: OutboxNaming) -> Naming:
     return Naming(outbox.topic, check_topic, NO_TASKS)
 
 
+def _address(settings: KafkaSettings) -> str:
+    brokers = sorted(one.strip() for one in settings.bootstrap_servers.split(","))
+    return f"{','.join(brokers)}/{settings.state_topic}"
+
+
 KIND: Final = SinkKind(
     group="kafka",
     settings=KafkaSettings,
     naming=_naming,
+    address=_address,
     check_topic=check_topic_template,
     address_setting="CDC_KAFKA__BOOTSTRAP_SERVERS",
     table_defaults={"CDC_KAFKA__CREATE_TOPICS": True},

@@ -13,9 +13,10 @@ from cdc.errors import PollMismatch
 from cdc.outbox.event_position import EventPosition
 from cdc.position.identity import Verdict
 from cdc.position.record import Covered, DeletedRows
-from cdc.relay.leadership import RelayConfig, acquire, stand_by, store_position
+from cdc.relay.leadership import RelayConfig, acquire, store_position
 from cdc.relay.lease import LeaderLease
 from cdc.relay.lock import alongside
+from cdc.relay.standby import stand_by
 from cdc.sources.polling.lock import TransactionLock
 from cdc.sources.polling.outbox import count_between, has_rows_in, oids_by_name
 from cdc.sources.polling.poll import BEFORE_ALL, Poll
@@ -189,7 +190,7 @@ async def locked(
             await acquire(config.name, lock.take, connection)
         else:
             await stand_by(
-                config.name,
+                config,
                 lock.take,
                 connection,
                 positions=positions,

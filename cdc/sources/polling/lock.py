@@ -24,6 +24,7 @@ from slots.errors import ServerUnavailable, SlotError
 from slots.postgres.steps import SHORT_TRANSACTIONS
 
 if TYPE_CHECKING:
+    from cdc.relay.destination import Destination
     from slots.postgres.pooled import PooledConnection
 
 TRANSACTION_S: Final = 1.0
@@ -79,10 +80,12 @@ class TransactionLock:
             await asyncio.sleep(_RETRY_S * random.uniform(0.5, 1.5))  # noqa: S311
         return True
 
-    async def announce(self) -> None:
-        """Show standbys and `cdc status` that the holder now publishes."""
+    async def announce(self, destination: Destination | None) -> None:
+        """Show standbys and `cdc status` that the holder now publishes, and where."""
         halves = struct.unpack("!ii", struct.pack("!q", self._key))
-        self._share = _SHARE % self._key + _ANNOUNCE % halves
+        # The destination comes first, so that it is there once the holder streams.
+        pairs = [destination, halves] if destination else [halves]
+        self._share = _SHARE % self._key + b"".join(_ANNOUNCE % one for one in pairs)
         await self.confirm()
 
     async def keep(self) -> None:

@@ -81,7 +81,7 @@ class PollSession(Attempt):
             statistics = await Statistics.resume(lease.state, position, newest)
             position = self._with_guarantee(statistics.annotate(position))
             position = await lease.write(position)
-            await lease.lock.announce()
+            await lease.lock.announce(self._config.destination)
             self._metrics.sessions.inc()
             self._metrics.show_losses(position.losses)
             self._metrics.confirmed(position.end_lsn)

@@ -39,12 +39,12 @@ from cdc.relay.leadership import (
     acquire,
     begun_position,
     parse_stored,
-    stand_by,
     store_position,
 )
 from cdc.relay.lease import LeaderLease
-from cdc.relay.lock import confirm_lock, kept_alive, take_lock
+from cdc.relay.lock import announce, confirm_lock, kept_alive, take_lock
 from cdc.relay.ownership import NameTaken, require_stopped
+from cdc.relay.standby import stand_by
 from cdc.retention import REMEDY
 from cdc.sources.slot.added_tables import new_tables, warn_of_earlier_rows
 from cdc.sources.slot.ownership import require_own_slot
@@ -443,13 +443,14 @@ async def hold_leadership(
             await require_own_slot(connection, config, positions, stored)
 
         await stand_by(
-            config.name,
+            config,
             lambda wait_s: take_lock(replication, config.name, wait_s=wait_s),
             connection,
             positions=positions,
             require=could_lead,
             on_state=on_state,
         )
+        await announce(replication, config.destination)
         async with _leading(config, positions, connection, replication) as lease:
             yield lease
 

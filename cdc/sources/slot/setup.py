@@ -13,12 +13,9 @@ from cdc.position.verification import verify_database
 from cdc.relay.leadership import (
     WrongSource,
     begun_position,
-    other_store,
     stored_position,
 )
-from cdc.relay.lock import lock_holder
 from cdc.retention import REMEDY
-from cdc.sinks.stores.no_positions import NoPositions
 from cdc.sources.slot.added_tables import record_additions
 from cdc.sources.slot.checks import PUBLICATION_AGE, check_replication
 from cdc.sources.slot.init import init, plan
@@ -223,10 +220,6 @@ async def _check_stored_position(
 
 async def _first_start(state: RelayState, name: str) -> CheckResult:
     """Check that a first start will see every row written since slot creation."""
-    if state.stored is None and not isinstance(state.positions, NoPositions):
-        leader = await lock_holder(state.connection, state.config.name)
-        if leader and leader.streams:
-            return warning(name, *other_store(state.config.name, leader))
     if state.server.slot_at is not None:
         tables = (await require(state.connection, state.config.source)).tables
         if left_out := await state.left_out(tables):

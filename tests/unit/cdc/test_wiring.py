@@ -248,3 +248,42 @@ def test_constant_topics_are_known_without_rows(
     settings = load(CDC_OUTBOX__TABLES="a.x,b.x", CDC_OUTBOX__TOPIC=template)
 
     assert constant_topics(settings) == topics
+
+
+ADDRESSES = {
+    "kafka": ("CDC_KAFKA__BOOTSTRAP_SERVERS", "a:1,b:2", "b:2, a:1", "a:1,c:2"),
+    "rabbitmq": (
+        "CDC_RABBITMQ__URL",
+        "amqp://u:old@a,b/",
+        "amqp://v:new@b:5672,a/%2F",
+        "amqp://u:old@a,b/other",
+    ),
+    "redis": ("CDC_REDIS__URL", "redis://:old@a", "redis://:new@a:6379/0", "redis://b"),
+    "http": ("CDC_HTTP_SINK__URL", "http://a/x?t=1", "http://a:80/x?t=2", "http://a/y"),
+    "jsonl": ("CDC_JSONL__PATH", "/none/events", "/none/x/../events", "-"),
+}
+
+
+def destinations(load, sink):
+    setting, *addresses = ADDRESSES[sink]
+    return [
+        relay_of(load(CDC_SINK=sink, **{setting: one})).destination for one in addresses
+    ]
+
+
+@pytest.mark.parametrize("sink", ADDRESSES)
+def test_destination_ignores_credentials_and_spelling(load, sink):
+    one, same, other = destinations(load, sink)
+
+    assert one == same
+    assert one.sink != other.sink
+
+
+def test_destination_digests_are_the_same_in_every_release(load):
+    assert {sink: destinations(load, sink)[0] for sink in ADDRESSES} == {
+        "kafka": (1005169421, 1902752321),
+        "rabbitmq": (1374644159, 699659692),
+        "redis": (1606003552, 1902752321),
+        "http": (1805732470, 1902752321),
+        "jsonl": (1740842763, 1902752321),
+    }

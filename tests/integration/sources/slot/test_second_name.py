@@ -348,21 +348,3 @@ async def test_polling_relay_can_stop_warning_of_another_relays_slot(first):
     own = settings_in(warning)
     assert "polling.slot" not in await second.succeeds("check", **own)
     await second.publishes(1, **own)
-
-
-@pytest.mark.parametrize("source", ["slot", "polling"])
-async def test_standby_with_another_position_store_is_warned(first, source):
-    first.overrides = {"CDC_SOURCE": source}
-    await first.succeeds("init")
-    other = replace(first, path=first.path.with_name("other"))
-
-    async with first.process() as leader:
-        await leader.streaming()
-        async with first.process() as standby, other.process() as stranger:
-            warned = await stranger.logged(event="standby_without_position")
-            await standby.logged(event="standby")
-            if source == "slot":
-                assert warned["reason"] in await other.succeeds("check")
-                assert warned["reason"] not in await first.succeeds("check")
-            assert [await stranger.stop(), await standby.stop()] == [0, 0]
-        assert all(one["event"] != warned["event"] for one in standby.log)
