@@ -11,7 +11,7 @@ from cdc.audit.problems import reporting
 from cdc.parking.store import ParkingStore
 from cdc.position.record import KnownLosses
 from cdc.relay.health import Evidence, Problem, Readiness, assess
-from cdc.relay.leadership import stored_position
+from cdc.relay.leadership import PREPARED, parse_stored
 from cdc.relay.lock import lock_holder
 from cdc.relay.source_probe import Lag
 from cdc.relay_states import State
@@ -43,6 +43,8 @@ class RelayStatus:
     Attributes:
         processes: None if Postgres could not be queried.
         holder: the Postgres session with the leader lock.
+        last_run: the record of the last leader. That is the position or, until a
+            polling relay has finished its first snapshot, a placeholder.
         parked: None if the sink could not be queried.
 
     """
@@ -51,11 +53,17 @@ class RelayStatus:
     processes: list[Heartbeat] | None = None
     holder: LockHolder | None = None
     lag: Lag = field(default_factory=Lag)
-    position: Position | None = None
+    last_run: Position | None = None
     parked: int | None = None
     parked_reason: str = ""
     skipped: int | None = None
     problems: list[Problem] = field(default_factory=list)
+
+    @property
+    def position(self) -> Position | None:
+        """The stored position, if there is one."""
+        record = self.last_run
+        return record if record and record.term != PREPARED else None
 
     @property
     def leader(self) -> Heartbeat | None:
@@ -102,9 +110,9 @@ class RelayStatus:
     @property
     def current_stop(self) -> LastStop | None:
         """The recorded reason for the last stop; None if the relay has run since."""
-        position = self.position
-        stop = position.last_stop if position else None
-        return stop if stop and position and stop.term == position.term else None
+        record = self.last_run
+        stop = record.last_stop if record else None
+        return stop if stop and record and stop.term == record.term else None
 
 
 async def read_status(
@@ -154,9 +162,13 @@ async def _read_processes(
 
 async def _read_stored(sink: Sink, status: RelayStatus) -> None:
     async with sink.positions as positions:
-        position = status.position = await stored_position(positions, status.name)
+        stored = await positions.read(status.name)
+    record = parse_stored(stored) if stored else None
+    # What `cdc init` prepares for a slot is no sign that a relay has run.
+    if record and (record.term != PREPARED or record.polling.poll):
+        status.last_run = record
     async with ParkingStore(sink, status.name, detailed=1) as store:
-        store.verify(position)
+        store.verify(status.position)
     log = store.log
     status.parked, status.skipped = len(log.events), len(log.skipped)
     status.parked_reason = next((one.reason for one in log.entries.values()), "")

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 def status_document(status: RelayStatus) -> dict[str, Any]:
     """Return the output of ``cdc status --json``."""
     position = status.position
-    stop = position.last_stop if position else None
+    stop = status.last_run.last_stop if status.last_run else None
     return {
         "schema_version": SCHEMA_VERSION,
         "relay": status.name,
@@ -82,20 +82,20 @@ def _lag(status: RelayStatus) -> Iterator[str]:
 
 
 def _last_stop(status: RelayStatus) -> Iterator[str]:
-    position, label = status.position, "last stop"
-    if position is None:
+    record, label = status.last_run, "last stop"
+    if record is None:
         yield field(label, UNKNOWN if status.parked is None else "none recorded")
         return
     if status.state == State.STOPPED and status.current_stop is None:
         yield field(
             label,
-            f"after {iso_time(position.stored_at_ms)}, with no reason recorded: it may"
+            f"after {iso_time(record.stored_at_ms)}, with no reason recorded: it may"
             " have been killed, or lost a connection",
         )
         label = "earlier"
-    elif position.last_stop is None:
+    elif record.last_stop is None:
         yield field(label, "none recorded")
-    if stop := position.last_stop:
+    if stop := record.last_stop:
         reason = stop.reason
         if stop.kind != "requested" and not status.problems:
             reason = f"an error ({stop.kind}), since resolved"

@@ -7,7 +7,7 @@ import gc
 from abc import ABC, abstractmethod
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 import structlog
 
@@ -16,7 +16,7 @@ from cdc.errors import (
 )
 from cdc.parking.delivery import Parking
 from cdc.position.losses import with_lost_topics
-from cdc.relay.last_stop import stop_of, summarized
+from cdc.relay.last_stop import claim_term, stop_of, summarized
 from cdc.relay.leadership import QUERY_TIMEOUT_S, store_position
 from cdc.relay.pump import Relay
 from cdc.relay.supervisor import is_transient, uncancelled
@@ -24,15 +24,19 @@ from cdc.relay_states import State
 from slots.errors import SlotError
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Coroutine
+    from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
     from typing import Any
 
     from cdc.metrics import RelayMetrics
     from cdc.position import Position
     from cdc.relay.checkpoint import Checkpointer
     from cdc.relay.leadership import RelayConfig
+    from cdc.relay.lease import LeaderLease
     from cdc.relay.source import LiveSource
     from cdc.sinks import Sink
+
+StartRecovery: TypeAlias = "Callable[[LeaderLease, Position, str], Awaitable[None]]"
+"""Awaited before a session publishes rows from the table instead of its stream."""
 
 _STOP_WRITE_S: Final = 1.0
 """Recording a stop must not delay it much when the store is unavailable."""
@@ -104,9 +108,17 @@ class Attempt(ABC):
         if self._relay is not None:
             self._relay.stop(grace_s=self._config.grace_s)
 
-    def _start_recovery(self, stored: Position, reason: str) -> None:
-        """Report a recovery before streaming; a stop is recorded with ``stored``."""
-        self._recovery_term = stored.term
+    async def _start_recovery(
+        self, lease: LeaderLease, position: Position, reason: str
+    ) -> None:
+        """Report a recovery, and store the position in which a stop is recorded.
+
+        ``position`` has this session's term. A start that finds it after a crash must
+        repeat the whole recovery.
+        """
+        await lease.confirm()
+        await claim_term(self._sink.positions, position)
+        self._recovery_term = position.term
         self._on_state(State.RESNAPSHOT, reason)
 
     def _start(self, source: LiveSource, checkpointer: Checkpointer) -> Relay:

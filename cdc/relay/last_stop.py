@@ -1,4 +1,8 @@
-"""Records why a relay stopped, for ``cdc status`` to show after the process exits."""
+"""Records why a relay stopped, for ``cdc status`` to show after the process exits.
+
+A stop is recorded only in a position that has the relay's own term, so a relay stores
+one before it publishes anything.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ import structlog
 from cdc.errors import CdcError
 from cdc.position.losses import with_lost_topics
 from cdc.position.record import LastStop
-from cdc.relay.leadership import stored_position
+from cdc.relay.leadership import parse_stored
 from cdc.relay.supervisor import kind_of
 from cdc.sinks import StoredPosition
 from slots.errors import SlotError, runbook
@@ -24,6 +28,7 @@ from slots.text import printable
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from cdc.position import Position
     from cdc.sinks import PositionStore
 
 _TEXT_LIMIT: Final = 1500
@@ -73,6 +78,16 @@ def summarized(stop: LastStop | None) -> LastStop | None:
     return stop._replace(reason=reason, remedy="", runbook="")
 
 
+async def claim_term(positions: PositionStore, position: Position) -> None:
+    """Store a position that has made no progress, for the sake of its term.
+
+    It keeps its timestamp, if it has one: that marks the start of a possible outage.
+    """
+    at_ms = position.stored_at_ms or time.time_ns() // 1_000_000
+    document = replace(position, stored_at_ms=at_ms).document()
+    await positions.write(StoredPosition(position.name, position.term, document))
+
+
 async def record_late_stop(
     positions: PositionStore, name: str, stop: LastStop, lost: Mapping[str, int]
 ) -> None:
@@ -82,12 +97,15 @@ async def record_late_stop(
     readers prefer any later term. The position keeps its timestamp, which marks the
     start of a possible outage. ``lost`` holds the sink's lost topics, which may be the
     reason for the stop.
+
+    All attempts at a polling relay's first snapshot share the term ``PREPARED``. There,
+    a late stop may land in the next attempt's record, but never in a real position.
     """
     try:
         async with asyncio.timeout(_LATE_WRITE_S), positions:
-            position = await stored_position(positions, name)
-            if position is not None and position.term == stop.term:
-                position = with_lost_topics(position, lost)
+            stored = await positions.read(name)
+            if stored is not None and stored.term == stop.term:
+                position = with_lost_topics(parse_stored(stored), lost)
                 document = replace(position, last_stop=stop).document()
                 await positions.write(StoredPosition(name, stop.term, document))
     except (CdcError, SlotError, TimeoutError) as exc:

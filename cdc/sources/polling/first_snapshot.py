@@ -8,18 +8,23 @@ from typing import TYPE_CHECKING
 
 from cdc.position import covering
 from cdc.recovery.progress import ProgressLog
-from cdc.recovery.publisher import RowPublisher
+from cdc.recovery.publisher import RowPublisher, suggesting_park
 from cdc.recovery.triage import Handover
+from cdc.relay.leadership import PREPARED
 from cdc.sources.polling.restored_rows import refuse_restored_rows
 from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.reader import open_snapshot
 
 if TYPE_CHECKING:
+    from cdc.position import Position
+    from cdc.relay.attempt import StartRecovery
     from cdc.sinks import Sink
     from cdc.sources.polling.lease import PollLease
 
 
-async def publish_existing_rows(lease: PollLease, sink: Sink) -> PollLease:
+async def publish_existing_rows(
+    lease: PollLease, sink: Sink, on_start: StartRecovery
+) -> PollLease:
     """On a first start, publish one snapshot and start polling exactly after it.
 
     Returns the lease, updated with the newly stored position.
@@ -34,10 +39,12 @@ async def publish_existing_rows(lease: PollLease, sink: Sink) -> PollLease:
         on_progress=ProgressLog(),
         leading=partial(lease.leading, before_send=lease.lock.check),
     )
-    async with run, open_snapshot(state.connection, None) as snapshot:
-        present = await state.present()
-        start = state.position_at(present.first, present)
-        await run.publish(snapshot, Bounds(), Handover(start, start.end_lsn))
+    with suggesting_park():
+        async with run, open_snapshot(state.connection, None) as snapshot:
+            present = await state.present()
+            start = state.position_at(present.first, present)
+            await on_start(lease, _placeholder(start), "publishing the existing rows")
+            await run.publish(snapshot, Bounds(), Handover(start, start.end_lsn))
     await lease.confirm()
     first = await state.polls.insert(present)
     oids = state.outbox.oids.values()
@@ -47,3 +54,12 @@ async def publish_existing_rows(lease: PollLease, sink: Sink) -> PollLease:
     return replace(
         lease, state=replace(state, stored=await lease.write(run.annotate(position)))
     )
+
+
+def _placeholder(start: Position) -> Position:
+    """Return a record that can hold a stop, but leaves the relay without a position.
+
+    With any other term, the next start would skip the snapshot. It names no slot,
+    because a relay with CDC_SOURCE=slot would take that as a claim to the slot.
+    """
+    return replace(start, term=PREPARED).with_identity(slot="")

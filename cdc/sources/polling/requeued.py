@@ -22,9 +22,8 @@ from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.reader import open_snapshot
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from cdc.position import Position
+    from cdc.relay.attempt import StartRecovery
     from cdc.sinks import Sink
     from cdc.sources.polling.lease import PollLease
     from cdc.sources.polling.poll import Poll
@@ -42,7 +41,7 @@ async def recover_requeued(
     lease: PollLease,
     sink: Sink,
     position: Position,
-    on_start: Callable[[Position, str], None],
+    on_start: StartRecovery,
 ) -> Position:
     """Publish the requeued rows; return where the stream begins."""
     run = RowPublisher(
@@ -55,9 +54,7 @@ async def recover_requeued(
     with suggesting_park():
         async with run:
             run.store.verify(position)
-            # A relay can record a stop only in a position that has its own term.
-            position = await lease.write(position)
-            on_start(position, "publishing the rows of a restored dump")
+            await on_start(lease, position, "publishing the rows of a restored dump")
             try:
                 position, _ = await publish_requeued(lease, run, position)
             except SinkDenied:

@@ -54,10 +54,11 @@ class PollSession(Attempt):
             lead(config, sink.positions, self._on_state) as lease,
         ):
             leader = (
-                await publish_existing_rows(lease, sink)
+                await publish_existing_rows(lease, sink, self._start_recovery)
                 if config.first_snapshot
                 else lease
             )
+            self._on_state(State.STARTING, "")
             position, newest = await leader.next_position()
             await self._publish(leader, position, newest, config.polling.interval_s)
 

@@ -13,7 +13,6 @@ from cdc.position.gaps import NO_END
 from cdc.recovery.progress import ProgressLog
 from cdc.recovery.publisher import RowPublisher, suggesting_park
 from cdc.recovery.unproven import publish_before_backlog
-from cdc.relay_states import State
 from cdc.sources.slot.added_tables import (
     new_tables,
     read_additions,
@@ -27,9 +26,8 @@ from cdc.table.snapshot.reader import open_snapshot
 from slots.errors import PermissionDenied
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from cdc.position import Position
+    from cdc.relay.attempt import StartRecovery
     from cdc.relay.leadership import RelayConfig
     from cdc.sinks import Sink
     from cdc.sources.slot.lease import Lease
@@ -46,11 +44,11 @@ class Backfill:
     """
 
     def __init__(
-        self, config: RelayConfig, sink: Sink, on_state: Callable[[State, str], None]
+        self, config: RelayConfig, sink: Sink, on_start: StartRecovery
     ) -> None:
         self._config = config
         self._sink = sink
-        self._on_state = on_state
+        self._on_start = on_start
 
     async def run(self, lease: Lease, info: SourceInfo) -> Lease:
         """Publish the rows of added tables; return the lease with the new position."""
@@ -73,7 +71,6 @@ class Backfill:
             )
         except PermissionDenied as exc:
             _log.warning("rows_not_in_stream", reason=str(exc), remedy=exc.hint)
-        self._on_state(State.STARTING, "")
         return await lease.refreshed()
 
     async def _publish(
@@ -101,8 +98,13 @@ class Backfill:
         with suggesting_park("cdc replay --unproven --yes"):
             async with run, open_snapshot(connection, None) as snapshot:
                 run.store.verify(position)
-                # Not before the checks: this state ends a pause for an operator.
-                self._on_state(State.RESNAPSHOT, "publishing the rows of added tables")
+                # Not before the checks: this ends a pause for an operator. Only the
+                # term changes, so after a crash the tables are still new to the relay.
+                await self._on_start(
+                    lease,
+                    replace(known, term=position.term),
+                    "publishing the rows of added tables",
+                )
                 await publish_before_backlog(
                     run, snapshot, Bounds(gaps=since_init), position, backlog
                 )

@@ -25,6 +25,7 @@ from cdc.relay.batching import ReplicationSource
 from cdc.relay.checkpoint import Checkpointer
 from cdc.relay.leadership import QUERY_TIMEOUT_S
 from cdc.relay.ownership import NameTaken
+from cdc.relay_states import State
 from cdc.sinks import remedies_of
 from cdc.sources.slot.backfill import Backfill
 from cdc.sources.slot.former_tables import read_former_tables, require_same_tables
@@ -161,8 +162,9 @@ class Session(Attempt):
             self._metrics.show_losses(position.losses)
             if info.slot.active:
                 raise slot_in_use(info.slot)
-            backfill = Backfill(self._config, self._sink, self._on_state)
+            backfill = Backfill(self._config, self._sink, self._start_recovery)
             leader = await backfill.run(lease, info)
+            self._on_state(State.STARTING, "")
             position = leader.next_position() or position
             # Open the sink before the slot. If the broker is unavailable, the slot is
             # never acquired, and another relay can take the lock during the backoff.

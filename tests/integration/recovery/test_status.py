@@ -5,17 +5,23 @@ from dataclasses import replace
 
 import pytest
 
+from slots.lsn import Lsn
 from tests.integration.audit.stage import UNHEALTHY, ask, status_when
 from tests.relays.harness import Relay
 from tests.relays.to_file import FileRelay
 from tests.servers.postgres_copies import dump, restore
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
 
 RECOVERIES = {
     "restored_dump": {"CDC_SOURCE": "polling"},
     "lost_slot": {"CDC_ON_SLOT_LOSS": "resnapshot"},
+    "added_table": {},
+    "first_slot_snapshot": {"CDC_SNAPSHOT": "outbox"},
+    "first_polling_snapshot": {"CDC_SNAPSHOT": "outbox", "CDC_SOURCE": "polling"},
 }
+"""Every phase in which a relay publishes rows from the table, not from its stream."""
 
 
 @pytest.fixture
@@ -57,14 +63,47 @@ async def start_once(relay):
         assert await process.stop() == 0
 
 
-async def needing(recovery, relay, restored):
-    """Return the relay in a state from which its next start recovers."""
+async def needing(recovery, relay, restored, topics):
+    """Commit a row for each topic, which only the relay's next recovery can publish.
+
+    Returns that relay, and the ids of the rows.
+    """
+    source = relay.source
+    if recovery == "added_table":
+        return await with_added_table(relay, topics)
+    if "CDC_SNAPSHOT" in RECOVERIES[recovery]:
+        await relay.succeeds("init", "--yes")
+    else:
+        await start_once(relay)
+    ids = [await source.insert_event(topic, key=topic) for topic in topics]
     if recovery == "lost_slot":
-        await relay.source.drop_slot()
-        return relay
-    moved = await restored(relay)
-    await moved.succeeds("adopt")
-    return moved
+        await source.drop_slot()
+    elif recovery == "restored_dump":
+        relay = await restored(relay)
+        await relay.succeeds("adopt")
+    return relay, ids
+
+
+async def with_added_table(relay, topics):
+    source = relay.source
+    both = {"CDC_OUTBOX__TABLES": "public.outbox,public.tenant"}
+    await relay.succeeds("init", "--yes")
+    async with relay.process(CDC_STATUS_INTERVAL_S="0.2") as process:
+        await process.streaming()
+        await relay.succeeds("init", "--yes", **both)
+        insert = (
+            "INSERT INTO tenant (aggregatetype, aggregateid, type)"
+            " VALUES (%s, %s, 'Placed') RETURNING id::text"
+        )
+        ids = [await source.value(insert, topic, topic) for topic in topics]
+        written = Lsn.parse(await source.value("SELECT pg_current_wal_lsn()::text"))
+
+        async def has_passed_them():
+            return await relay.slot_at() >= written
+
+        await eventually(has_passed_them)
+        assert await process.stop() == 0
+    return replace(relay, overrides=relay.overrides | both), ids
 
 
 async def waits_for(relay, topic):
@@ -82,10 +121,9 @@ async def test_stop_at_a_rejected_row_is_shown_with_a_remedy_that_works(
     relay = FileRelay(
         source=source, path=tmp_path / "events", overrides=RECOVERIES[recovery]
     )
-    await start_once(relay)
-    await source.insert_event("not a topic", "bad")
-    ids = [await source.insert_event()]
-    relay = await needing(recovery, relay, restored)
+    relay, (_, *ids) = await needing(
+        recovery, relay, restored, ["not a topic", "order"]
+    )
 
     reason, remedy = await relay.stops(5)
 
@@ -94,7 +132,7 @@ async def test_stop_at_a_rejected_row_is_shown_with_a_remedy_that_works(
     assert (stop["is_current"], stop["remedy"]) == (True, remedy)
     assert stop["reason"].startswith(reason)
     assert remedy in await relay.output("status", code=UNHEALTHY)
-    if recovery == "lost_slot":
+    if "CDC_SOURCE" not in RECOVERIES[recovery]:
         await relay.follow(remedy)
         ids += await relay.run_once(1)
     else:
@@ -109,9 +147,7 @@ async def test_wait_for_a_missing_topic_is_shown_and_ends_with_its_creation(
     source, restored, to_kafka, topics, topic, recovery
 ):
     relay = Relay(source=source, overrides=to_kafka | RECOVERIES[recovery])
-    await start_once(relay)
-    ids = [await source.insert_event(topic)]
-    relay = await needing(recovery, relay, restored)
+    relay, ids = await needing(recovery, relay, restored, [topic])
 
     async with relay.process() as process:
         await process.logged(event="topic_missing", topic=topic)
@@ -123,6 +159,72 @@ async def test_wait_for_a_missing_topic_is_shown_and_ends_with_its_creation(
     assert (status["state"], status["healthy"]) == ("resnapshot", False)
     assert "cdc resnapshot" not in status["problems"][0]["remedy"]
     assert [dict(record.headers)["id"].decode() for record in records] == ids
+
+
+@pytest.mark.kafka
+@pytest.mark.parametrize("recovery", RECOVERIES)
+async def test_recovery_that_is_stopped_and_then_killed_is_repeated_in_full(
+    source, restored, to_kafka, topics, topic, recovery
+):
+    """Storing the term for a stop does not mark any row as published."""
+    relay = Relay(source=source, overrides=to_kafka | RECOVERIES[recovery])
+    relay, ids = await needing(recovery, relay, restored, [topic] * 3)
+
+    async with relay.process() as process:
+        await process.logged(event="topic_missing", topic=topic)
+        assert await process.stop() == 0
+    stopped = (await ask(relay, "status", code=UNHEALTHY))["last_stop"]
+    async with relay.process() as process:
+        await process.logged(event="topic_missing", topic=topic)
+        await process.kill()
+    await status_when(relay, lambda status: status["state"] == "stopped", UNHEALTHY)
+    killed = await relay.output("status", code=UNHEALTHY)
+
+    await topics.create(topic, partitions=1)
+    async with relay.process() as process:
+        await process.streaming()
+        ids.append(await relay.source.insert_event(topic))
+        records = await topics.read(topic, len(ids))
+
+    assert [dict(record.headers)["id"].decode() for record in records] == ids
+    assert stopped is not None
+    assert (stopped["kind"], stopped["is_current"]) == ("requested", True)
+    assert "no reason recorded" in killed
+
+
+async def test_stopped_backfill_changes_only_the_term_and_the_last_stop(
+    source, tmp_path
+):
+    """Even the timestamp stays: if the slot is lost, the outage is dated from it."""
+    relay = FileRelay(source=source, path=tmp_path / "events")
+    relay, _ = await with_added_table(relay, ["not a topic"])
+    before = relay.position()
+
+    await relay.stops(5)
+
+    after = relay.position()
+    assert after == replace(before, term=before.term + 1, last_stop=after.last_stop)
+
+
+@pytest.mark.parametrize("kind", ["polling", "slot"])
+async def test_stopped_first_snapshot_of_polling_can_be_given_up(
+    source, restored, tmp_path, kind
+):
+    """The record of the stop is no position: the relay still counts as new."""
+    recovery = "first_polling_snapshot"
+    relay = FileRelay(
+        source=source, path=tmp_path / "events", overrides=RECOVERIES[recovery]
+    )
+    relay, _ = await needing(recovery, relay, restored, ["not a topic"])
+    await relay.stops(5)
+    status = await ask(relay, "status", code=UNHEALTHY)
+    assert status["position_stored_at"] is None
+
+    relay = replace(relay, overrides={"CDC_SOURCE": kind})
+    await relay.succeeds("init", "--yes")
+
+    assert (await ask(relay, "status", code=UNHEALTHY))["last_stop"] is None
+    assert await relay.run_once(1) == relay.ids()
 
 
 @pytest.mark.kafka
