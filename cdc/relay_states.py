@@ -23,7 +23,7 @@ class State(enum.StrEnum):
     DRAINING = "draining"
     """Shutting down; waiting for outstanding acknowledgements."""
     RESNAPSHOT = "resnapshot"
-    """Creating a new slot and publishing rows from the table."""
+    """Publishing rows from the table, for a first snapshot or a recovery."""
     SLOT_LOST = "slot_lost"
     """The slot is missing or invalidated; an operator has to decide."""
     POSITION_MISMATCH = "position_mismatch"
