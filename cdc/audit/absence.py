@@ -8,10 +8,11 @@ from dataclasses import dataclass
 from itertools import accumulate
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from cdc.audit.compare import Verdict
 from cdc.wal import xids
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Collection, Iterable
 
     from cdc.sinks.reader import Cleanup, PartitionStart
 
@@ -45,6 +46,13 @@ class LastOfKey(NamedTuple):
     time_ms: int
 
 
+class Explanation(NamedTuple):
+    """Why an event is absent; ``is_in_doubt`` if it is lost unless its row is older."""
+
+    verdict: Verdict
+    is_in_doubt: bool = False
+
+
 @dataclass(slots=True)
 class Retention:
     """What the sink may have removed from one topic.
@@ -60,6 +68,32 @@ class Retention:
     cleanup: Cleanup
     has_column_times: bool = False
     skew_ms: int = 0
+
+    def explain(self, event: Absent, lasts: Collection[LastOfKey] | None) -> Verdict:
+        """Return an event's verdict; ``lasts`` is None if it has no key."""
+        if lasts is not None and self.may_be_compacted(event, lasts):
+            return Verdict.COMPACTED
+        return Verdict.EXPIRED if self.may_have_expired(event) else Verdict.MISSING
+
+    def explain_rewritten(
+        self,
+        event: Absent,
+        lasts: Collection[LastOfKey] | None,
+        xid: int,
+        earliest_ms: Callable[[int], int],
+    ) -> Explanation:
+        """Judge an event whose time may be that of an UPDATE by transaction ``xid``.
+
+        Its row was inserted either then, or at any time since ``earliest_ms`` of its
+        own transaction. The verdict is certain only if both ends agree.
+        """
+        own = None if event.xid == xid else event.xid
+        newest = self.explain(event._replace(xid=own or xid), lasts)
+        if newest is not Verdict.MISSING:
+            return Explanation(newest)
+        since_ms = earliest_ms(own) if own else 0
+        oldest = self.explain(event._replace(xid=own, time_ms=since_ms), lasts)
+        return Explanation(oldest, is_in_doubt=oldest is not newest)
 
     def may_have_expired(self, event: Absent) -> bool:
         """Return whether retention may have deleted the event from its partition."""

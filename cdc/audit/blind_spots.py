@@ -10,7 +10,7 @@ from cdc.audit.problems import Problem
 from slots.text import counted
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
     from cdc.audit.compare import Row
 
@@ -53,20 +53,21 @@ class BlindSpots:
         self._since_ms = since_ms
         self._now_ms = now_ms
         self._unchecked = Counter[Verdict]()
-        self._overdue = self._undated = 0
+        self._undated = Counter[int]()  # by table
+        self._overdue = 0
 
-    def add(self, verdict: Verdict, row: Row) -> None:
-        """Count a row's verdict."""
+    def add(self, verdict: Verdict, row: Row, *, is_in_doubt: bool) -> None:
+        """Count a row's verdict; ``is_in_doubt`` if only an update explains it."""
         if row.time_ms is None or row.time_ms >= self._since_ms:
             self._recent -= verdict in WITHHELD
             self._unchecked[verdict] += verdict in UNCHECKED
         if verdict is Verdict.PENDING and row.time_ms is not None:
             self._overdue += row.time_ms < self._now_ms - OVERDUE_MS
         elif verdict in (Verdict.UNPROVEN, Verdict.EXPIRED, Verdict.COMPACTED):
-            self._undated += row.may_be_updated
+            self._undated[row.table] += row.may_be_updated or is_in_doubt
 
-    def problems(self) -> Iterator[Problem]:
-        """Yield each reason why the audit is inconclusive."""
+    def problems(self, tables: Sequence[str], column: str) -> Iterator[Problem]:
+        """Yield each reason why the audit is inconclusive; names are quoted for SQL."""
         unchecked = +self._unchecked
         if 0 < self._recent == unchecked.total():
             common = unchecked.most_common()
@@ -81,12 +82,18 @@ class BlindSpots:
                 f" more than {OVERDUE_MS // 60_000} minutes",
                 _CHECK_STATUS,
             )
-        if self._undated:
+        if undated := +self._undated:
+            # With ADD ... DEFAULT now(), the existing rows would pass for new ones.
+            statements = "; ".join(
+                f"ALTER TABLE {tables[number]} ADD IF NOT EXISTS {column} timestamptz,"
+                f" ALTER {column} SET DEFAULT now()"
+                for number in sorted(undated)
+            )
             yield Problem(
-                f"{counted(self._undated, 'row')} without a record may be lost or"
-                " merely old: the table has been updated, and does not record when a"
-                " row was inserted",
-                "add a column `created_at timestamptz DEFAULT now()`, or name one with"
-                " CDC_RETENTION__AGE_COLUMN; `cdc replay --unproven --dry-run` lists"
-                " the rows that may predate the relay",
+                f"{counted(undated.total(), 'row')} without a record may be lost or"
+                " merely old: the table may have been updated, and does not record when"
+                " a row was inserted",
+                f"record it for new rows with `{statements}`, or name a time column"
+                " with CDC_RETENTION__AGE_COLUMN; `cdc replay --unproven --dry-run`"
+                " lists the rows that may predate the relay",
             )

@@ -46,6 +46,16 @@ UNCHECKED: Final = tuple(
 )
 
 
+class Dating(enum.IntEnum):
+    """Which write a row's time describes, or its xid if it has no time."""
+
+    INSERT = 0
+    LAST_WRITE = 1
+    """Taken for the INSERT, because nothing suggests a later write."""
+    REWRITE = 2
+    """The last write, and there is a sign that it may not be the INSERT."""
+
+
 class Row(NamedTuple):
     """An outbox row, reduced to hashes.
 
@@ -61,6 +71,7 @@ class Row(NamedTuple):
             UPDATE.
         column_ms: the value of its timestamp column, if one is mapped.
         insert_xid: the 32-bit id that orders it among the events of its key, if known.
+        dating: whether ``time_ms`` also holds for its INSERT; see :class:`Dating`.
 
     """
 
@@ -78,6 +89,7 @@ class Row(NamedTuple):
     partition_key: bytes | int | None = None
     column_ms: int | None = None
     insert_xid: int | None = None
+    dating: int = Dating.INSERT
 
 
 class Copy(NamedTuple):

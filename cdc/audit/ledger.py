@@ -14,8 +14,8 @@ from itertools import groupby
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
-from cdc.audit.absence import LastOfKey
-from cdc.audit.compare import NO_HEADERS, Copy, Row
+from cdc.audit.absence import CLOCK_MARGIN_MS, LastOfKey
+from cdc.audit.compare import NO_HEADERS, Copy, Dating, Row
 from cdc.errors import RequirementMissing
 from cdc.wal import xids
 
@@ -48,12 +48,17 @@ HAVING sum(is_row) > 0 AND NOT (count(*) = 2 AND sum(is_row) = 1
        AND min(content) = max(content) AND min(headers) = max(headers))
 """
 _SKEWS: Final = """
-SELECT topic, max(skew)
-  FROM (SELECT topic, max(written) - min(stored) AS skew
-          FROM (SELECT content, topic, time_ms AS written, NULL AS stored FROM outbox
-                 UNION ALL SELECT content, topic, NULL, time_ms FROM copies)
+SELECT topic, undated_in, was_updated, max(skew)
+  FROM (SELECT topic, max(undated_in) AS undated_in, max(written) - min(stored) AS skew,
+               max(undated_in) NOT NULL AND min(xid) <> max(xid)
+               AND max(written) - min(stored) > :margin AS was_updated
+          FROM (SELECT content, topic, xid, time_ms AS written, NULL AS stored,
+                       CASE WHEN dating <> :insert AND column_ms IS NULL
+                            THEN "table" END AS undated_in
+                  FROM outbox
+                 UNION ALL SELECT content, topic, xid, NULL, time_ms, NULL FROM copies)
          GROUP BY content)
- WHERE skew > 0 GROUP BY topic
+ WHERE skew > 0 GROUP BY 1, 2, 3
 """
 
 _LASTS: Final = """
@@ -124,6 +129,7 @@ class Ledger:
                     partition_key,
                     column_ms or None,
                     row.insert_xid,
+                    row.dating,
                 )
             )
         self._insert("outbox", hashed)
@@ -224,9 +230,22 @@ class Ledger:
                 copy = next(copies, None)
             yield list(group), found
 
-    def skews_ms(self) -> dict[int, int]:
-        """Return, by topic, how far at most a row's time is ahead of its record's."""
-        return dict(self._database.execute(_SKEWS))
+    def skews(self) -> tuple[dict[int, int], set[int]]:
+        """Compare the times of rows with those of their records.
+
+        Return, by topic, how far at most a row's time is ahead, and the tables that
+        were updated. A row from a later transaction than its record shows an update,
+        even after a crash has reset the statistics, and says nothing about clocks.
+        """
+        skews_ms: dict[int, int] = {}
+        updated = set()
+        values = {"margin": CLOCK_MARGIN_MS, "insert": Dating.INSERT.value}
+        for topic, table, was_updated, ms in self._database.execute(_SKEWS, values):
+            if was_updated:
+                updated.add(table)
+            else:
+                skews_ms[topic] = max(ms, skews_ms.get(topic, 0))
+        return skews_ms, updated
 
     def may_be_reordered(self, stream: int | None) -> bool:
         """Return whether the records of a key may be out of order."""

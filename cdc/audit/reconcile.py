@@ -12,10 +12,13 @@ import asyncio
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Final
 
-from cdc.audit.absence import Absent, Retention, Timeline
+from psycopg import sql
+
+from cdc.audit.absence import Absent, Explanation, Retention, Timeline
 from cdc.audit.blind_spots import BlindSpots, recent_since_ms
 from cdc.audit.compare import (
     FAULTS,
+    Dating,
     Verdict,
     first_copy,
     has_extra_copy,
@@ -78,10 +81,12 @@ class Reconciliation:
         self._limit = limit
         self._on_progress = on_progress
         self._tables: list[str] = []
+        self._sql_tables: list[str] = []
         self._topics: dict[int, str] = {}
         self._retention = {-1: Retention(Cleanup())}  # the topic of unmappable rows
         self._suspect_topics: set[int] = set()
-        self._own_since = ""
+        self._updated_tables: set[int] = set()
+        self._own_since = self._sql_column = ""
         # The ledger keeps plain numbers, but a sink's offsets may print differently.
         self._offset_type: type[int] = int
         self._samples: Sequence[TransactionSample] = ()
@@ -104,13 +109,14 @@ class Reconciliation:
         await self._compare()
         # A row's time may be ahead of its record's timestamp, so the read may have
         # started too late. Confirm each finding by reading its whole topic, allowing
-        # for the clock skew that its records show.
+        # for the clock skew and the updates that its records show.
         suspects = [self._topics[one] for one in self._suspect_topics]
         if suspects:
             partial = {topic: 0 for topic in suspects if starts[topic]}
             ledger.forget_records(partial)
             await self._read_records(reader, partial)
-            for number, skew_ms in ledger.skews_ms().items():
+            skews_ms, self._updated_tables = ledger.skews()
+            for number, skew_ms in skews_ms.items():
                 self._retention[number].skew_ms = skew_ms
             await self._compare()
         for number, table in enumerate(self._tables):
@@ -127,9 +133,12 @@ class Reconciliation:
             self._xmax, self._now_ms = snapshot.xmax, snapshot.at_ms
             total = await snapshot.count(source, mapping, bounds)
             selection = await snapshot.select(source, mapping, bounds)
+            self._sql_column = sql.Identifier(selection.time_column).as_string()
             reader = RowReader(connection, selection, mapping, outcomes)
             for number, table in enumerate(selection.tables):
                 self._tables.append(str(table.name))
+                name = sql.Identifier(table.name.schema, table.name.name)
+                self._sql_tables.append(name.as_string())
                 async with aclosing(reader.read(table)) as chunks:
                     async for rows in chunks:
                         self._ledger.add_rows(number, rows)
@@ -191,17 +200,19 @@ class Reconciliation:
                 verdict, evidence = judge(
                     row, rows, copies, self._explain, self._own_since
                 )
-                blind_spots.add(verdict, row)
+                self._note_unchecked(blind_spots, verdict, row)
                 counts[Verdict.VERIFIED] -= 1
                 if verdict is Verdict.VERIFIED:
                     self._report.replayed_copies += has_extra_copy(row, rows, evidence)
                 first = ledger.may_be_reordered(row.stream) and first_copy(
                     row, evidence
                 )
-                if first and self._can_judge_order(row):
+                if first and self._can_judge_order(row, first):
                     ledger.add_first(row, first, verdict)
                 self._note(verdict, row, evidence)
-        self._report.blind_spots = list(blind_spots.problems())
+        self._report.blind_spots = list(
+            blind_spots.problems(self._sql_tables, self._sql_column)
+        )
         for row, copy, was in overtaken(ledger.firsts()):
             if was not in FAULTS:
                 counts[Verdict(was)] -= 1
@@ -210,19 +221,36 @@ class Reconciliation:
 
     def _explain(self, row: Row) -> Verdict:
         """Return the verdict that a published row gets if the sink has no record."""
-        retention = self._retention[row.topic]
-        event = Absent(
-            row.insert_xid, self._earliest_ms(row), row.partition_key, row.column_ms
-        )
-        if row.stream is not None and retention.may_be_compacted(
-            event, self._ledger.lasts(row.stream)
-        ):
-            return Verdict.COMPACTED
-        return Verdict.EXPIRED if retention.may_have_expired(event) else Verdict.MISSING
+        return self._explanation(row).verdict
 
-    def _earliest_ms(self, row: Row) -> int:
-        if row.time_ms is not None or row.may_be_updated:
-            return row.time_ms or 0
+    def _note_unchecked(self, spots: BlindSpots, verdict: Verdict, row: Row) -> None:
+        is_in_doubt = (
+            verdict in (Verdict.EXPIRED, Verdict.COMPACTED)
+            and self._may_be_rewritten(row)
+            and self._explanation(row).is_in_doubt
+        )
+        if is_in_doubt:  # its record may precede the part of the topic that was read
+            self._suspect_topics.add(row.topic)
+        spots.add(verdict, row, is_in_doubt=is_in_doubt)
+
+    def _may_be_rewritten(self, row: Row) -> bool:
+        return row.dating == Dating.REWRITE or (
+            row.dating == Dating.LAST_WRITE and row.table in self._updated_tables
+        )
+
+    def _explanation(self, row: Row) -> Explanation:
+        retention, time_ms = self._retention[row.topic], row.time_ms
+        if time_ms is None:
+            time_ms = 0 if row.may_be_updated else self._earliest_ms(row.xid)
+        event = Absent(row.insert_xid, time_ms, row.partition_key, row.column_ms)
+        lasts = None
+        if row.stream is not None and retention.cleanup.may_compact:
+            lasts = list(self._ledger.lasts(row.stream))
+        if self._may_be_rewritten(row):
+            return retention.explain_rewritten(event, lasts, row.xid, self._earliest_ms)
+        return Explanation(retention.explain(event, lasts))
+
+    def _earliest_ms(self, xid: int) -> int:
         if self._timeline is None:
             marks = [(one.xmax, one.at_ms) for one in self._samples]
             if self._trusts_timestamps:
@@ -232,9 +260,12 @@ class Reconciliation:
                 ]
             # Records that were read after the snapshot may have later ids.
             self._timeline = Timeline(marks, self._xmax + xids.HALF // 2)
-        return self._timeline.earliest_ms(row.xid)
+        return self._timeline.earliest_ms(xid)
 
-    def _can_judge_order(self, row: Row) -> bool:
+    def _can_judge_order(self, row: Row, first: Copy) -> bool:
+        if self._may_be_rewritten(row):  # its record tells when it was inserted
+            time_ms = row.time_ms and min(row.time_ms, first.time_ms)
+            row = row._replace(time_ms=time_ms, dating=Dating.INSERT)
         # A duplicate looks out of order once its first copy has been removed.
         may_be_gone = self._explain(row) != Verdict.MISSING
         return not (may_be_gone and Verdict.DUPLICATED in self._report.tolerated)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from psycopg import sql
 
-from cdc.audit.compare import Verdict
+from cdc.audit.compare import Dating, Verdict
 from cdc.errors import MappingError
 from cdc.parking.entry import Outcome
 from cdc.position import UNCHANGED, read_back_from_ms
@@ -41,8 +41,10 @@ _FIRST_XID: Final = 3
 
 _INSERT_COMMIT_TIME: Final = sql.SQL(
     "CASE WHEN xmin <> txid::xid AND txid::xid <> '0'::xid"
+    " AND txid::text::numeric <= {}"
     " THEN pg_catalog.pg_xact_commit_timestamp(txid::xid) END"
-)
+).format(ROW_XID)
+_INSERT, _LAST_WRITE, _REWRITE = (one.value for one in Dating)
 _IF_ABSENT: Final = {
     Outcome.PUBLISHED: Verdict.MISSING.value,
     Outcome.UNKNOWN: Verdict.UNPROVEN.value,
@@ -53,13 +55,17 @@ _IF_ABSENT: Final = {
 }
 
 # Updates and rewrites give old rows a new xmin. A rewrite also changes the catalog.
+# ADD COLUMN with a default gives all existing rows the value in attmissingval.
 _CHANGES: Final = """
 WITH parts AS (SELECT relid FROM pg_catalog.pg_partition_tree(%(table)s::oid)
                 UNION SELECT %(table)s::oid)
 SELECT NOT pg_catalog.current_setting('track_counts')::bool OR EXISTS (
            SELECT FROM parts WHERE pg_catalog.pg_stat_get_tuples_updated(relid) > 0),
        ARRAY(SELECT DISTINCT a.xmin::text::int8 FROM pg_catalog.pg_attribute a
-               JOIN parts ON a.attrelid = relid)
+               JOIN parts ON a.attrelid = relid),
+       ARRAY(SELECT DISTINCT (a.attmissingval::text::text[])[1]
+               FROM pg_catalog.pg_attribute a JOIN parts ON a.attrelid = relid
+              WHERE a.attname = %(time_column)s::name AND a.atthasmissing)
 """
 _OPEN_TRANSACTIONS: Final = """
 SELECT x::text::int8 FROM pg_catalog.pg_snapshot_xip(pg_catalog.pg_current_snapshot()) x
@@ -72,13 +78,14 @@ class TableRow(NamedTuple):
     Attributes:
         event: None if the row cannot be mapped.
         xid: the 64-bit id of the transaction that last wrote the row.
-        time_ms: a lower bound on its commit time; None if unknown.
+        time_ms: a lower bound on that transaction's commit time; None if unknown.
         if_absent: its verdict if the sink has no record of it.
         may_be_updated: the time of its INSERT is unknown, and ``xid`` may be that of an
             UPDATE.
         is_unselected: the polling source has moved past the row without selecting it.
         insert_xid: the 32-bit transaction id that orders it among the events of its
             key; None if an UPDATE may have left it nothing to be ordered by.
+        dating: whether ``time_ms`` also holds for its INSERT.
 
     """
 
@@ -91,6 +98,7 @@ class TableRow(NamedTuple):
     may_be_updated: bool
     is_unselected: bool
     insert_xid: int | None
+    dating: int
 
 
 class RowReader:
@@ -120,8 +128,8 @@ class RowReader:
         oids = [table.relation.oid or 0]
         gaps = await unpublished_in(connection, position, oids) if position else {}
         columns = [sql.Identifier(column.name) for column in table.relation.columns]
-        ((self._has_updates, self._alterations),) = await connection.rows(
-            _CHANGES, {"table": oids[0]}
+        ((self._has_updates, self._alterations, backfills),) = await connection.rows(
+            _CHANGES, {"table": oids[0], "time_column": table.time_column}
         )
         # An UPDATE changes a row's xmin and commit timestamp, but not its time column.
         self._has_time_column = table.time_column is not None
@@ -135,7 +143,7 @@ class RowReader:
         in_gap = _gap_conditions(table, gaps, position)
         txid = sql.SQL("txid" if table.traits.is_sequenced else "NULL")
         copied = in_a_gap(table, {}, position)
-        facts = ROW_XID, txid, self._time_ms(table), *in_gap, copied
+        facts = ROW_XID, txid, *self._times(table, backfills), *in_gap, copied
         query = sql.SQL("SELECT {} FROM {} {}").format(
             sql.SQL(", ").join([*columns, *facts]),
             selected_rows(table, self._selection),
@@ -147,8 +155,8 @@ class RowReader:
                 yield [self._mapped(mapper, values) for values in rows]
 
     def _mapped(self, mapper: RowMapper, values: Values) -> TableRow:
-        mapped = values[:-6]
-        digits, txid_digits, time_ms, by_time, by_xid, copied = values[-6:]
+        mapped = values[:-7]
+        digits, txid_digits, time_ms, of_insert, by_time, by_xid, copied = values[-7:]
         try:
             event = mapper.replayed(mapped, run_id="audit", now_ms=0)
             event_id, key = event.event_id, event.key
@@ -180,30 +188,44 @@ class RowReader:
             insert_xid = xids.truncated(txid)
         elif self._has_comparable_times or not (txid_digits or may_have_changed):
             insert_xid = xids.truncated(xid)
-        flags = may_be_updated, copied == b"t", insert_xid
+        dating = _INSERT
+        if of_insert != b"t" and txid != xid:
+            # A txid of 0 only says that the row predates that column.
+            dating = _REWRITE if may_have_changed or txid else _LAST_WRITE
+        flags = may_be_updated, copied == b"t", insert_xid, dating
         fields = event_id, key, event, xid, written_ms, if_absent, *flags
         return tuple.__new__(TableRow, fields)  # half the cost of the constructor
 
-    def _time_ms(self, table: OutboxTable) -> sql.Composed:
-        """Return SQL for the earlier of a row's commit timestamp and time column.
+    def _times(
+        self, table: OutboxTable, backfills: Collection[str]
+    ) -> tuple[sql.Composable, sql.Composable]:
+        """Return SQL for a row's earliest time, and for whether its INSERT left one.
 
-        An UPDATE changes the commit timestamp, so that of ``txid`` counts as well.
+        An UPDATE changes the commit timestamp, but neither that of ``txid`` nor the
+        time column. ``backfills`` are the values that older rows got when it was added.
         """
         times: list[sql.Composable] = [sql.SQL("'infinity'::timestamptz")]
-        if self._selection.tracks_commits:
-            times.append(COMMIT_TIME)
-            if table.traits.is_sequenced:
-                times.append(_INSERT_COMMIT_TIME)
+        tracks_commits = self._selection.tracks_commits
+        if tracks_commits and table.traits.is_sequenced:
+            times.append(_INSERT_COMMIT_TIME)
         if table.time_column is not None:
-            column = sql.Identifier(table.time_column)
+            column: sql.Composable = sql.Identifier(table.time_column)
+            for value in backfills:
+                column = sql.SQL("NULLIF({}, {})").format(column, value)
             local = sql.SQL("pg_catalog.timezone({}::text, {}::timestamp)")
             zoned = [local.format(zone, column) for zone in table.zones.possible]
             times += zoned or [column]
-        return sql.SQL(
-            "CASE WHEN {0} BETWEEN 'epoch' AND pg_catalog.clock_timestamp()"
-            " THEN pg_catalog.floor(pg_catalog.date_part('epoch', {0}) * 1000)::int8"
-            " END"
-        ).format(sql.SQL("LEAST({})").format(sql.SQL(", ").join(times)))
+        least = sql.SQL("LEAST({})")
+        inserted = least.format(sql.SQL(", ").join(times))
+        earliest = inserted
+        if tracks_commits:
+            earliest = least.format(inserted + sql.SQL(", ") + COMMIT_TIME)
+        is_past = sql.SQL("{} BETWEEN 'epoch' AND pg_catalog.clock_timestamp()")
+        time_ms = sql.SQL(
+            "CASE WHEN {}"
+            " THEN pg_catalog.floor(pg_catalog.date_part('epoch', {}) * 1000)::int8 END"
+        ).format(is_past.format(earliest), earliest)
+        return time_ms, is_past.format(inserted)
 
 
 def _gap_conditions(

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from psycopg import sql
 
 from cdc.audit.absence import Absent, LastOfKey, Retention
-from cdc.audit.compare import WITHHELD, Verdict
+from cdc.audit.compare import WITHHELD, Dating, Verdict
 from cdc.audit.inboxes import consumer_states
 from cdc.audit.ledger import xid_of
 from cdc.audit.problems import Problem, reporting
@@ -30,6 +30,7 @@ from cdc.sinks import remedies_of
 from cdc.table.catalog.row_transactions import ROW_XID
 from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.reader import open_snapshot
+from cdc.wal import xids
 from slots.errors import ServerRefused
 from slots.postgres import connect
 
@@ -104,6 +105,7 @@ class TracedEvent:
     insert_xid: int | None = None
     written_ms: int | None = None
     is_unselected: bool = False
+    may_be_rewritten: bool = False
     earliest_ms: int = 0
     column_ms: int | None = None
     committed: str | None = None
@@ -299,24 +301,31 @@ class Trace:
         elif is_expected and not event.records:
             has_column_times = bool(self.config.mapping.columns.timestamp)
             retention = Retention(await reader.cleanup(topic), has_column_times)
-            absent = Absent(
-                event.insert_xid,
-                time_ms or event.earliest_ms,
-                event.partition_key,
-                event.column_ms,
-            )
             event.state = NOT_FOUND
-            if event.key is not None and retention.may_be_compacted(
-                absent, lasts.values()
-            ):
-                event.reason = MEANINGS[Verdict.COMPACTED]
-            elif retention.may_have_expired(absent):
-                event.reason = MEANINGS[Verdict.EXPIRED]
-            else:
-                event.reason = (
-                    "the relay has passed the row, but the search found no record;"
-                    " `cdc audit` reads the whole topic"
-                )
+            event.reason = self._why_absent(event, retention, list(lasts.values()))
+
+    def _why_absent(
+        self, event: TracedEvent, retention: Retention, lasts: list[LastOfKey]
+    ) -> str:
+        time_ms = event.written_ms or _time_in(event.id) or event.earliest_ms
+        absent = Absent(event.insert_xid, time_ms, event.partition_key, event.column_ms)
+        of_key = None if event.key is None else lasts
+        position, xid = self._outcomes.position, event.xid
+        verdict, is_in_doubt = retention.explain(absent, of_key), False
+        if event.may_be_rewritten and position and xid:
+            verdict, is_in_doubt = retention.explain_rewritten(
+                absent,
+                of_key,
+                xids.truncated(xid),
+                lambda x: read_back_from_ms(position, xids.full_at_or_before(x, xid)),
+            )
+        if verdict is Verdict.MISSING:
+            return (
+                "the relay has passed the row, but the search found no record;"
+                " `cdc audit` reads the whole topic"
+            )
+        doubt = " if the row is old and was updated; otherwise it may be lost"
+        return MEANINGS[verdict] + (doubt if is_in_doubt else "")
 
     def _starts(self, time_ms: int | None, xid: int | None = None) -> list[Start]:
         """Return where to search, the most promising place first."""
@@ -415,6 +424,9 @@ def _of_row(
         insert_xid=row.insert_xid,
         written_ms=row.time_ms,
         is_unselected=row.is_unselected and verdict is Verdict.UNPROVEN,
+        # A row without a time is dated by its id, which no update changes.
+        may_be_rewritten=row.dating == Dating.REWRITE
+        and bool(row.time_ms or not _time_in(row.event_id)),
         earliest_ms=earliest_ms,
         column_ms=(row.event.timestamp_ms or None) if row.event else None,
     )

@@ -68,6 +68,31 @@ def test_any_record_may_have_replaced_an_event_whose_transaction_is_unknown():
     assert not retention.may_be_compacted(event, [])
 
 
+@pytest.mark.parametrize(
+    ("kept", "own_xid", "lasts", "expected"),
+    [
+        (cleanup(OLDER), None, None, ("expired", True)),
+        (cleanup(OLDER), 700, None, ("expired", True)),
+        (cleanup(OLDER), 400, None, ("expired", True)),
+        (cleanup(OLDER), 600, None, ("missing", False)),
+        (cleanup(NEWER), None, None, ("expired", False)),
+        (cleanup(UNUSED), None, [], ("missing", False)),
+        (cleanup(may_compact=True), None, [LastOfKey(699, 1)], ("compacted", True)),
+        (cleanup(may_compact=True), None, [LastOfKey(701, 1)], ("compacted", False)),
+        (cleanup(may_compact=True), 600, [LastOfKey(599, 1)], ("missing", False)),
+    ],
+)
+def test_verdict_of_an_updated_row_is_in_doubt_if_it_depends_on_the_rows_age(
+    kept, own_xid, lasts, expected
+):
+    event = EVENT._replace(xid=own_xid)
+    timeline = Timeline([(500, 80_000)], newest=1000)
+
+    found = Retention(kept).explain_rewritten(event, lasts, 700, timeline.earliest_ms)
+
+    assert found == expected
+
+
 def test_transaction_times_are_estimated_across_xid_wraparound():
     timeline = Timeline([(2**32 - 5, 1000), (10, 2000)], newest=2**32 + 100)
 
