@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+from tests.system.database import TIME_ZONE
 from tests.system.oracle import anomalies
 from tests.system.waiting import Violation
 
@@ -105,6 +106,17 @@ async def compare_findings(system, report, lost=()):
         if (_ANOMALIES.get(finding["kind"]), finding["id"]) not in known:
             raise Violation("unexplained audit finding", finding)
     return {numbers[f["id"]] for f in report["findings"] if f["kind"] == "missing"}
+
+
+async def unproven_rows(system):
+    """Without a gap, pruning calls no more rows unproven than may pass for copies."""
+    await system.catch_up()
+    allowed = system.updates.like_copies & await system.application.rows()
+    words = "prune", "--keep", "1s", "--dry-run", "--json"
+    result = await system.cdc(*words, changes={"CDC_RETENTION__TIME_ZONE": TIME_ZONE})
+    unproven = sum(table["unproven"] for table in result.json)
+    if unproven > len(allowed):
+        raise Violation("needlessly unproven", f"{unproven} rows, not {len(allowed)}")
 
 
 async def status(system, *, is_healed=False):

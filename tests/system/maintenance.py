@@ -83,6 +83,7 @@ async def drop_mapped_column(system):
     application.table_without_type = application.tables[0]
     await system.write()
     await migrate(system, _RESTORE_TYPE)
+    await system.note_update()
     application.table_without_type = None
     history.note_rewrite()
     await _restart(system)

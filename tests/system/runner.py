@@ -91,15 +91,30 @@ async def _heal(system):
     system.note(f"healing, after event {max(system.history.committed)}")
     system.rng = random.Random(0)  # noqa: S311
     await system.unblock()
-    if system.has_skipped_gap or system.history.unproven:
-        await system.catch_up()
-        await steps.replay_unproven(system)
+    await _prove_rows(system)
     if system.has_rejected_event:
         await steps.raise_size_limit(system)
     await system.catch_up()
     if system.has_rejected_event:
         await system.operate_until(lambda: _unpark(system), "nothing is parked")
     await diagnostics.status(system, is_healed=True)
+
+
+async def _prove_rows(system):
+    """Replay the unproven rows; an update may have added only those of the model."""
+    history, updates = system.history, system.updates
+    has_gaps = system.has_skipped_gap or history.unproven
+    has_only_polled = system.settings["source"] == "polling" and not history.polled
+    # Around a gap, pruning keeps more updated rows than the model can name.
+    if updates.were_made and has_only_polled and not has_gaps:
+        await system.stop_relays()  # the next one reads the statistics
+        await diagnostics.unproven_rows(system)
+    has_copies = bool(updates.like_copies)
+    if has_gaps or has_copies:
+        await system.catch_up()
+        await steps.replay_unproven(system)
+    if has_copies:
+        await diagnostics.unproven_rows(system)
 
 
 async def _verify(system):

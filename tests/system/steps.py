@@ -19,6 +19,7 @@ from tests.system.http_receiver import FAILURES
 from tests.system.waiting import until
 
 _BROKERS = ("kafka", "rabbitmq", "stream", "http", "redis")
+_EVEN = "mod((payload->>'n')::int, 2) = 0"
 _NOT_POLLED = (
     "NOT EXISTS (SELECT FROM walferry_poll WHERE pg_visible_in_snapshot(o.txid, now))"
 )
@@ -216,8 +217,11 @@ async def redis_power_failure(system):
 @step("fault", 2)
 async def restart_postgres(system):
     await system.application.aclose()
-    await system.database.stop(system.rng.choice(["fast", "immediate"]))
+    mode = system.rng.choice(["fast", "immediate"])
+    await system.database.stop(mode)
     await system.database.start()
+    if mode == "immediate":
+        system.updates.note_crash()
     system.history.renumbered |= system.history.committed.keys()
 
 
@@ -247,6 +251,7 @@ async def failover(system):
     keeps_slot = system.rng.random() < 0.75
     await system.application.aclose()
     await system.database.fail_over(keeps_slot=keeps_slot)
+    system.updates.note_crash()
     system.history.renumbered |= system.history.committed.keys()
     system.history.unmatchable |= system.history.committed.keys()
     system.may_stop = not keeps_slot and system.source == "slot"
@@ -270,6 +275,7 @@ async def lossy_failover(system):
     history.committed = kept
     await system.application.aclose()
     await system.database.fail_over(wal_end=wal_end, keeps_slot=rng.random() < 0.75)
+    system.updates.note_crash()
     await system.write()
     system.may_stop = True
 
@@ -286,6 +292,7 @@ async def lose_parking_store(system):
 async def migrate(system, statement):
     await system.application.commit()  # it would hold a lock on the table
     await system.database.sql(statement.format(table=system.application.tables[0]))
+    # Otherwise this session could hide an update from a starting relay for ten seconds.
     await system.database.sql("SELECT pg_stat_force_next_flush()")
 
 
@@ -300,18 +307,15 @@ async def rewrite_rows(system):
     """Give rows new transaction ids or new places."""
     length = system.rng.randrange(100, 10_000)
     statements = [
-        "UPDATE {table} SET type = type WHERE mod((payload->>'n')::int, 2) = 0",
+        f"UPDATE {{table}} SET type = type WHERE {_EVEN}",
         f"ALTER TABLE {{table}} ALTER type TYPE varchar({length}) USING type || ''",
         "VACUUM FULL {table}",
     ]
     statement = system.rng.choice(statements)
     await migrate(system, statement)
     system.history.note_rewrite()
-    if system.source == "polling" and statement.startswith("UPDATE"):
-        # The rows pass for copies if a crash resets the statistics before the relay has
-        # read them, which it does at each start.
-        await system.settle()
-        await system.stop_relays()
+    if statement.startswith("UPDATE"):
+        await system.note_update(_EVEN)
 
 
 @step("ddl")
@@ -414,6 +418,7 @@ async def replay_unproven(system):
     late = system.history.late_recoveries if system.has_skipped_gap else set()
     async with new_runs(system, late):
         await remedies.run_to_end(system, "replay", "--unproven")
+    system.updates.note_replay()
 
 
 @step("command")
@@ -439,6 +444,7 @@ async def switch(system):
         await remedies.run_to_end(system, "switch", target, may_crash=True)
     if target == "slot":
         history.polled = history.committed.keys() - history.before_polling
+        system.updates.note_polling(has_read=True)  # it has published the backlog
     system.source = target
     system.application.has_sequence = True
 
