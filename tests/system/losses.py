@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import shlex
 from dataclasses import dataclass, field
 
@@ -20,6 +21,7 @@ from tests.system.waiting import Violation
 _CLOCK_MARGIN_S = 2.1
 """The audit allows for a row's time to be two seconds ahead of its record's."""
 
+_UNDATED = re.compile(r"([\d,]+) rows? without a record may be lost or merely old")
 _RETENTION = ({"retention_ms": 1}, {"retention_bytes": 1 << 30})
 # More rows than a run commits, because the relay's count is only a lower bound.
 _INSERT_AND_DELETE = """
@@ -139,8 +141,20 @@ async def _audit(system, loss):
     excuses = await _excuses(system, loss, lost & await _absent(system, loss))
     if report["counts"]["expired"] > len(loss.expired):
         raise Violation("false excuse", f"{report['counts']['expired']} expired")
-    unsaid = set() if report["blind_spots"] else {"inconclusive"}
-    return report, {n for n in excuses if not excuses[n] - unsaid} - missing
+    return report, unreported_losses(report, excuses, missing)
+
+
+def unreported_losses(report, excuses, missing):
+    """Return the lost events that the audit has neither found nor accounted for.
+
+    Undated rows are accounted for only by their own blind spot, if it counts them all.
+    """
+    silent = {n: names for n, names in excuses.items() if n not in missing}
+    undated = {n for n in silent if silent[n] == {"inconclusive"}}
+    spots = [_UNDATED.match(one["reason"]) for one in report["blind_spots"]]
+    counted = sum(int(one[1].replace(",", "")) for one in spots if one)
+    unexcused = {n for n in silent if not silent[n]}
+    return unexcused if counted >= len(undated) else unexcused | undated
 
 
 async def _conclusive_audit(system, loss):

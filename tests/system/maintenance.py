@@ -104,7 +104,7 @@ async def drop_ordering_columns(system):
     history.note_rewrite()
     history.unproven |= history.polled  # only txid proved that polling selected them
     if system.settings["table"] == "undated" and history.unproven:
-        history.undated |= history.committed.keys()
+        history.undated |= await application.rows(tables=application.tables[:1])
     await system.init(upgrade=True)
     await _restart(system)
     system.may_stop = system.source == "polling"
