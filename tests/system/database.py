@@ -61,6 +61,8 @@ class Database:
         self._role = "postgres"
         self.slot_copy = None
         self.was_restarted = False
+        # Set from a restart until the relay is known to have stored a later position.
+        self.unverified_until = None
 
     @property
     def dsn(self):
@@ -77,6 +79,8 @@ class Database:
     async def start(self):
         await asyncio.to_thread(self._server.start)
         self._connection = await until(self._connect_to_primary, "Postgres starts")
+        if self.was_restarted:
+            self.unverified_until = await self.wal_end()
 
     async def stop(self, mode):
         self.was_restarted = True
@@ -138,6 +142,17 @@ class Database:
     async def wal_end(self):
         (end,) = await self.sql("SELECT pg_current_wal_insert_lsn() - '0/0'")
         return int(end)
+
+    async def note_confirmed(self):
+        """Note if the slot is past the restart: a relay confirms what it has stored."""
+        until_lsn = self.unverified_until
+        if until_lsn and await self.slot(f"confirmed_flush_lsn - '0/0' > {until_lsn}"):
+            self.unverified_until = None
+
+    async def note_moved_slot(self):
+        """Something other than the relay has moved the slot, which proves nothing."""
+        if self.unverified_until:
+            self.unverified_until = await self.wal_end()
 
     async def cut_connections(self):
         await self.sql(

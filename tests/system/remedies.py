@@ -58,7 +58,11 @@ async def _recover(system, failure, remedy):
     reason = failure.get("reason", "")
     if _UNPROVEN in remedy:
         await run_to_end(system, "replay", "--unproven")
-    elif system.may_doubt(reason) or _lacks_proof(system, reason):
+    elif "no row proves" in reason:
+        if not await may_lack_proof(system):
+            raise Violation("false alarm", failure)
+        await resnapshot(system, "--all")
+    elif system.may_doubt(reason):
         await resnapshot(system, "--all")
     elif _ADOPT.search(remedy):
         await _accept_other_history(system, failure)
@@ -73,16 +77,22 @@ async def _recover(system, failure, remedy):
         raise Violation("no remedy", failure)
 
 
-def _lacks_proof(system, reason):
-    """Tell if docs/recovery.md lets an automatic resnapshot ask for a range."""
-    settings = system.settings
-    may_lack_row = settings["retention"] == "1s" or system.history.replaced_tables
-    return (
-        "no row proves" in reason
-        and system.database.was_restarted
-        and settings["table"] != "undated"  # its server keeps commit timestamps
-        and (settings["ids"] != "uuid4" or bool(may_lack_row))
-    )
+async def may_lack_proof(system):
+    """Tell if docs/recovery.md lets an automatic resnapshot ask for a range.
+
+    That takes a restart since the relay last stored a position, and none of the proofs:
+    a later promotion, a commit timestamp, or the row of a random id.
+    """
+    settings, history = system.settings, system.history
+    if (
+        settings["slot_loss"] != "resnapshot"
+        or not system.database.unverified_until
+        or system.is_just_promoted
+        or settings["table"] == "undated"  # its server keeps commit timestamps
+    ):
+        return False
+    streamed = history.committed.keys() - history.backdated
+    return settings["ids"] != "uuid4" or not streamed <= await system.application.rows()
 
 
 def _stops_at_rejects(system):

@@ -82,7 +82,8 @@ async def _take(system, step):
         history.unproven |= history.committed.keys()
     if system.may_stop:
         system.allowed_alarms.add("outage")
-    system.may_stop = system.has_open_gap = False
+    system.may_stop = system.has_open_gap = system.is_just_promoted = False
+    await system.database.note_confirmed()
     await system.judge()
 
 

@@ -236,13 +236,21 @@ async def lose_slot(system):
         await system.stop_relays(signal.SIGKILL)
     await system.database.cut_connections()
     await until(is_released, "the slot is released")
+    await system.database.note_confirmed()
     await system.write()
     await system.database.forget_slot_copy()
     drop = "pg_drop_replication_slot(slot_name)"
     advance = "pg_replication_slot_advance(slot_name, pg_current_wal_lsn())"
     await system.database.slot(system.rng.choice([drop, drop, drop, advance]))
+    await system.database.note_moved_slot()
     await system.write()
     system.may_stop = system.source == "slot"
+
+
+async def _fail_over(system, *, keeps_slot, wal_end=None):
+    await system.database.fail_over(wal_end=wal_end, keeps_slot=keeps_slot)
+    system.updates.note_crash()
+    system.is_just_promoted = not keeps_slot
 
 
 @step("fault", 2)
@@ -250,8 +258,7 @@ async def failover(system):
     """Promote a standby that has all WAL, and usually a copy of the slot."""
     keeps_slot = system.rng.random() < 0.75
     await system.application.aclose()
-    await system.database.fail_over(keeps_slot=keeps_slot)
-    system.updates.note_crash()
+    await _fail_over(system, keeps_slot=keeps_slot)
     system.history.renumbered |= system.history.committed.keys()
     system.history.unmatchable |= system.history.committed.keys()
     system.may_stop = not keeps_slot and system.source == "slot"
@@ -274,8 +281,7 @@ async def lossy_failover(system):
     history.unmatchable |= history.committed.keys()
     history.committed = kept
     await system.application.aclose()
-    await system.database.fail_over(wal_end=wal_end, keeps_slot=rng.random() < 0.75)
-    system.updates.note_crash()
+    await _fail_over(system, wal_end=wal_end, keeps_slot=rng.random() < 0.75)
     await system.write()
     system.may_stop = True
 

@@ -37,6 +37,7 @@ _ALL_POLLS_CONFIRMED = (
     "SELECT max(confirmed) >= max(first + events) FROM walferry_poll WHERE name = %s"
 )
 _OWNERS_COMMANDS = {"init", "switch", "destroy"}
+_SLOT_MOVING_COMMANDS = {"adopt", "resnapshot", "switch"}
 _OBSERVED = {
     "CDC_STATUS_INTERVAL_S": "1",
     "CDC_ALARMS__INTERVAL_S": "1",
@@ -69,6 +70,8 @@ class System(contextlib.AsyncExitStack):
         self.missing_topics = []
         self.has_rejected_event = self.may_stop = self.has_skipped_gap = False
         self.is_moved = self.is_observed = self.has_open_gap = False
+        # No relay can have streamed since a promotion, because that has lost the slot.
+        self.is_just_promoted = False
         # The alarms that earlier steps justify, and those that they require.
         self.allowed_alarms, self.due_alarms = set(), set()
         self.rng = None
@@ -175,8 +178,7 @@ class System(contextlib.AsyncExitStack):
         finally:
             process.kill()
             out, err = await output
-        if words[0] in _OWNERS_COMMANDS:
-            await self.database.grant_relay_tables()
+        await self._after_command(words[0])
         result = Result(process.returncode, out.decode(), err.decode())
         text = " ".join(f"{result.out[:1500]} {result.err}".split())
         self.note(f"  exit {result.code}: {text}")
@@ -188,13 +190,19 @@ class System(contextlib.AsyncExitStack):
             raise Violation(f"cdc {words[0]} failed", f"exit {result.code}: {text}")
         return result
 
+    async def _after_command(self, command):
+        if command in _OWNERS_COMMANDS:
+            await self.database.grant_relay_tables()
+        if command in _SLOT_MOVING_COMMANDS:
+            await self.database.note_moved_slot()
+
     def may_doubt(self, message):
         """Without a usable time column a restart can look like a restored backup."""
         is_undated = self.settings["table"] in {"local_time", "undated"}
         return (
             is_undated
             and self.database.was_restarted
-            and "cannot verify that" in message
+            and "no usable timestamp" in message
         )
 
     async def init(self, *, upgrade):
