@@ -21,6 +21,7 @@ from tests.system.oracle import History, anomalies
 from tests.system.redis_streams import RedisStreams
 from tests.system.relay import Relay
 from tests.system.remedies import Undecided, apply_remedy
+from tests.system.updates import Updates
 from tests.system.waiting import PATIENCE_S, Violation, until
 
 _BROKERS = {
@@ -36,6 +37,7 @@ _ALL_POLLS_CONFIRMED = (
     "SELECT max(confirmed) >= max(first + events) FROM walferry_poll WHERE name = %s"
 )
 _OWNERS_COMMANDS = {"init", "switch", "destroy"}
+_SLOT_MOVING_COMMANDS = {"adopt", "resnapshot", "switch"}
 _OBSERVED = {
     "CDC_STATUS_INTERVAL_S": "1",
     "CDC_ALARMS__INTERVAL_S": "1",
@@ -61,12 +63,15 @@ class System(contextlib.AsyncExitStack):
         self.settings = settings
         self.history = History(settings)
         self.source = settings["source"]
-        self.relays = []
+        self.updates = Updates()
+        self.relays, self._relays_at_update = [], []
         self.relay_count = 1
         self.stops = 0
         self.missing_topics = []
         self.has_rejected_event = self.may_stop = self.has_skipped_gap = False
         self.is_moved = self.is_observed = self.has_open_gap = False
+        # No relay can have streamed since a promotion, because that has lost the slot.
+        self.is_just_promoted = False
         # The alarms that earlier steps justify, and those that they require.
         self.allowed_alarms, self.due_alarms = set(), set()
         self.rng = None
@@ -104,6 +109,13 @@ class System(contextlib.AsyncExitStack):
         """These events may arrive only with ``cdc replay --unproven``."""
         self.has_skipped_gap = self.has_open_gap = True
         self.history.in_skipped_gap |= numbers
+
+    async def note_update(self, condition="true"):
+        """These rows of the first table were updated, and the statistics show it."""
+        if self.source == "polling" or self.history.polled:
+            table = self.application.tables[0]
+            self.updates.note_update(await self.application.rows(condition, [table]))
+            self._relays_at_update = list(self.relays)
 
     @property
     def conditions(self):
@@ -166,8 +178,7 @@ class System(contextlib.AsyncExitStack):
         finally:
             process.kill()
             out, err = await output
-        if words[0] in _OWNERS_COMMANDS:
-            await self.database.grant_relay_tables()
+        await self._after_command(words[0])
         result = Result(process.returncode, out.decode(), err.decode())
         text = " ".join(f"{result.out[:1500]} {result.err}".split())
         self.note(f"  exit {result.code}: {text}")
@@ -179,13 +190,19 @@ class System(contextlib.AsyncExitStack):
             raise Violation(f"cdc {words[0]} failed", f"exit {result.code}: {text}")
         return result
 
+    async def _after_command(self, command):
+        if command in _OWNERS_COMMANDS:
+            await self.database.grant_relay_tables()
+        if command in _SLOT_MOVING_COMMANDS:
+            await self.database.note_moved_slot()
+
     def may_doubt(self, message):
         """Without a usable time column a restart can look like a restored backup."""
         is_undated = self.settings["table"] in {"local_time", "undated"}
         return (
             is_undated
             and self.database.was_restarted
-            and "cannot verify that" in message
+            and "no usable timestamp" in message
         )
 
     async def init(self, *, upgrade):
@@ -308,7 +325,11 @@ class System(contextlib.AsyncExitStack):
             stops, n = self.stops, (await self.application.emit("probe")).number
             await self.operate_until(is_decided, f"event {n} arrives")
             if self.stops == stops:
-                return
+                break
+        if self.source == "polling":
+            started = [one for one in self.relays if one not in self._relays_at_update]
+            has_read = any(relay.state == "streaming" for relay in started)
+            self.updates.note_polling(has_read=has_read)
 
     async def catch_up(self):
         """Wait until the source has been read and confirmed to its present end."""
