@@ -31,6 +31,7 @@ from cdc.sources.polling.requirements import has_slot
 from cdc.sources.polling.restored_rows import refuse_restored_rows
 from cdc.sources.polling.setup import NO_DELETES, prepare_tables
 from cdc.sources.polling.state import load_state, read_state
+from cdc.sources.polling.statistics import watching_for_copies
 from cdc.sources.registry import source_named
 from cdc.sources.slot.drain import SlotDrain
 from cdc.sources.slot.init import init
@@ -119,6 +120,7 @@ async def _to_polling(
             replace(await state.present(), prev=cut, now=cut)
         )
         position = _successor_position(stored, state.position_at(first.first, first))
+        position = await watching_for_copies(state, position, first)
         await PollLease(state, lock, sink.positions).write(position)
         return [
             *done,

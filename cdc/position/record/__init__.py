@@ -18,6 +18,7 @@ from cdc.position.record.coverage import (
     PastResnapshot,
     Running,
     Savepoints,
+    SlotPeriod,
     TransactionSample,
 )
 from cdc.position.record.identity import Identity, TableIdentity
@@ -61,6 +62,7 @@ __all__ = [
     "RecoveryState",
     "Running",
     "Savepoints",
+    "SlotPeriod",
     "TableIdentity",
     "Tally",
     "TransactionSample",

@@ -90,7 +90,8 @@ class Copies(NamedTuple):
             rows.
         updated_before: row versions of older transactions may be updates.
         savepoint_lead: the largest ``xmin - txid`` of a polled row.
-        updates: a digest that changes when an outbox table is updated or rewritten.
+        updates: the counters that show whether an outbox table was updated or
+            rewritten; see :mod:`cdc.sources.polling.updates`.
 
     """
 
@@ -100,6 +101,13 @@ class Copies(NamedTuple):
     updated_before: int
     savepoint_lead: int
     updates: str
+
+
+class SlotPeriod(NamedTuple):
+    """The full transaction ids from ``first`` up to, but excluding, ``end``."""
+
+    first: int
+    end: int
 
 
 class PastResnapshot(NamedTuple):
@@ -133,6 +141,8 @@ class Coverage:
         resnapshots: the latest resnapshots that left unproven or skipped rows behind.
         copies: the limits that identify copied rows; None if the relay has never
             polled.
+        slot_periods: the transactions that a slot has read between two periods of
+            polling. ``copies`` does not apply to them.
 
     """
 
@@ -144,6 +154,7 @@ class Coverage:
     switch_epochs: tuple[int, ...] = ()
     resnapshots: tuple[PastResnapshot, ...] = ()
     copies: Copies | None = None
+    slot_periods: tuple[SlotPeriod, ...] = ()
 
     @cached_property
     def by_table(self) -> Mapping[int, Covered]:

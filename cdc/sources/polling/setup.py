@@ -16,6 +16,7 @@ from cdc.sources.polling.ownership import require_own_polls
 from cdc.sources.polling.requirements import check_polling, grant, has_slot, identify
 from cdc.sources.polling.restored_rows import refuse_restored_rows
 from cdc.sources.polling.state import inspect, open_connection, refuse_slot_relay
+from cdc.sources.polling.statistics import watching_for_copies
 from cdc.table.catalog.history import is_empty
 from cdc.table.catalog.server import ServerInfo, read_server
 from cdc.table.catalog.tables import read_tables
@@ -122,8 +123,10 @@ class PollingSetup:
         # The position marks the relay as a polling one before it has ever run.
         with suppress(SlotBusy):
             async with lead(config, positions) as lease:
-                position, _ = await lease.next_position()
-                await lease.write(position)
+                position, first = await lease.next_position()
+                await lease.write(
+                    await watching_for_copies(lease.state, position, first)
+                )
                 if any(table.gaps for table in position.coverage.covered):
                     done += [_EARLIER_ROWS, *await lease.state.renamed()]
         return [*done, *started]

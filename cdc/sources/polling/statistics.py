@@ -14,9 +14,10 @@ from psycopg import sql
 
 from cdc.position import Copies, copies_of
 from cdc.position.gaps import NO_END
-from cdc.position.record import Tally, WriteCounters
+from cdc.position.record import SlotPeriod, Tally, WriteCounters
 from cdc.sources.polling.poll import TIMELINE_STEP
 from cdc.sources.polling.tally import tallied, with_loss
+from cdc.sources.polling.updates import Updates
 
 if TYPE_CHECKING:
     from cdc.position import DeletedRows, Position
@@ -40,6 +41,7 @@ SELECT md5(concat_ws(' ', string_agg(oid::text, ',' ORDER BY oid),
        coalesce(sum(pg_stat_get_tuples_deleted(oid)), 0)::int8,
        coalesce(sum(pg_stat_get_mod_since_analyze(oid)), 0)::int8,
        coalesce(sum(relfilenode::int8) FILTER (WHERE relfilenode <> oid), 0)::int8,
+       coalesce(sum(oid::int8), 0)::int8,
        pg_snapshot_xmax(pg_current_snapshot())::text::int8
   FROM pg_class
  WHERE oid = ANY ({plain}::oid[] || ARRAY(
@@ -50,10 +52,10 @@ _DIGEST_LENGTH: Final = 8
 
 
 class Reading(NamedTuple):
-    """The counters, a digest of updates and rewrites, and the next transaction id."""
+    """The counters, the signs of updates and rewrites, and the next transaction id."""
 
     counters: WriteCounters
-    updates: str
+    updates: Updates
     next_xid: int
 
 
@@ -96,8 +98,11 @@ class Statistics:
             tally = Tally(reading.counters, int(newest.end), credit, 0, _now_ms())
         self._tally, self._polled = tally, newest.end - tally.number
         self.deleted_rows = position.losses.deleted_rows
-        xid = reading.next_xid
-        first = Copies(position.epoch, xid, NO_END, xid, 0, reading.updates)
+        # Rows since the newest poll can be judged only if none can have been updated.
+        # `cdc adopt`, which raises the epoch, may have done so a moment ago.
+        may_be_updated = reading.updates.are_any or position.epoch > 0
+        xid = reading.next_xid if may_be_updated else newest.now.xmax
+        first = Copies(position.epoch, xid, NO_END, xid, 0, str(reading.updates))
         self._copies = (copies_of(position) or first)._replace(end=NO_END)
         self._note_updates(reading)
         self._due = 0.0
@@ -136,27 +141,48 @@ class Statistics:
 
     def annotate(self, position: Position) -> Position:
         """Return the position with the current findings on deleted and copied rows."""
+        # The periods of another epoch have lost their meaning along with its limits.
+        periods = position.coverage.slot_periods if copies_of(position) else ()
         return (
-            position.with_coverage(copies=self._copies)
+            position.with_coverage(copies=self._copies, slot_periods=periods)
             .with_polling(tally=self._tally)
             .with_losses(deleted_rows=self.deleted_rows)
         )
 
     def _note_updates(self, reading: Reading) -> None:
-        if reading.updates != self._copies.updates:
-            self._copies = self._copies._replace(
-                updated_before=reading.next_xid, updates=reading.updates
-            )
+        copies = self._copies
+        if reading.updates.have_grown_since(Updates.parse(copies.updates)):
+            copies = copies._replace(updated_before=reading.next_xid)
+        self._copies = copies._replace(updates=str(reading.updates))
 
     async def _read(self) -> Reading:
         began = time.monotonic()
-        ((scope, *counts, files, next_xid),) = await self._connection.script(
+        ((scope, *counts, files, parts, next_xid),) = await self._connection.script(
             self._query
         )
         ended = time.monotonic()
         self._due = ended + max(_INTERVAL_S, _PAUSE_FACTOR * (ended - began))
         counters = WriteCounters(scope[:_DIGEST_LENGTH], *counts)
-        return Reading(counters, f"{counters.updated}/{files}", next_xid)
+        return Reading(counters, Updates(counters.updated, files, parts), next_xid)
+
+
+async def watching_for_copies(
+    state: PollState, position: Position, first: Poll
+) -> Position:
+    """Return the position with which polling begins, or resumes after a slot.
+
+    Rows that are copied in before the relay next starts are then recognized, too.
+    """
+    periods: tuple[SlotPeriod, ...] = ()
+    if known := copies_of(position):
+        periods = (
+            *position.coverage.slot_periods,
+            SlotPeriod(known.end, first.now.xmin),
+        )
+        periods = tuple(one for one in periods if max(one.first, known.since) < one.end)
+    statistics = await Statistics.resume(state, position, first)
+    copies = statistics.annotate(position).coverage.copies
+    return position.with_coverage(copies=copies, slot_periods=periods)
 
 
 async def _count_rows(state: PollState) -> int:

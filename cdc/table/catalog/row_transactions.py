@@ -42,7 +42,7 @@ CASE WHEN {txid} BETWEEN 2 AND {xid}
 # horizon: for newer rows, the position may not yet have recorded the savepoints and
 # updates that would explain it.
 _IS_COPIED: Final = """((
-xmin <> txid::xid AND {xid} >= {since} AND {xid} < {end}
+xmin <> txid::xid AND {xid} >= {since} AND {xid} < {end} {not_by_slot}
 AND (txid = '0' OR {txid} > {xid}
      OR {xid} >= {updated_before} AND {xid} < {horizon}
         AND {xid} - {txid} > {savepoint_lead})) IS TRUE)"""
@@ -83,7 +83,10 @@ def is_copied(position: Position) -> sql.Composable:
     copies = copies_of(position)
     if copies is None:
         return sql.SQL("false")
+    outside = sql.SQL(" AND NOT ({0} >= {1} AND {0} < {2})")
+    periods = position.coverage.slot_periods
     return sql.SQL(_IS_COPIED).format(
+        not_by_slot=sql.Composed([outside.format(ROW_XID, *one) for one in periods]),
         xid=ROW_XID,
         txid=_TXID,
         horizon=position.coverage.horizon or 0,

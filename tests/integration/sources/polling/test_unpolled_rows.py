@@ -35,8 +35,9 @@ async def test_prune_keeps_copied_row_but_not_updated_or_savepoint_rows(relay):
     async with relay.process() as process:
         await process.streaming()
         await relay.has(await source.insert_event())
+        before = relay.position().coverage.copies.updates
         await run_and_close(source, "UPDATE outbox SET type = 'migrated'")
-        await eventually(lambda: relay.position().coverage.copies.updates != "0/0")
+        await eventually(lambda: relay.position().coverage.copies.updates != before)
         async with await connect(source.dsn) as one, one.transaction():
             await insert(one)
             async with one.transaction():
@@ -150,3 +151,53 @@ async def test_prune_waits_for_a_stopped_relay(relay, tmp_path, other_source):
     else:
         await source.execute("SELECT pg_drop_replication_slot(%s)", source.slot)
     assert (await prune(relay))["deleted"] == 2
+
+
+async def assert_prune_keeps_only(relay, copy):
+    await relay.run_once(1)
+    await prune(relay)
+    assert await relay.source.value(ROWS) == [copy]
+
+
+async def test_reset_of_the_statistics_is_not_taken_for_an_update(relay):
+    source = relay.source
+    await relay.run_once(1)
+    await run_and_close(
+        source, "UPDATE outbox SET type = type", "SELECT pg_stat_force_next_flush()"
+    )
+    await relay.run_once(1)
+    copy = await source.value(COPY)
+    await source.execute("SELECT pg_stat_reset()")
+
+    await assert_prune_keeps_only(relay, copy)
+
+
+@pytest.mark.parametrize("setup", ["updated table", "no position"])
+async def test_row_copied_before_the_first_start_is_kept(source_of, tmp_path, setup):
+    source = await source_of("18")
+    await source.execute(OUTBOX)
+    if setup == "updated table":
+        await source.execute("VACUUM FULL outbox")
+    relay = await initialized(source, tmp_path)
+    if setup == "no position":  # as after `cdc init --print`
+        relay.sidecar.unlink()
+    copy = await relay.source.value(
+        "INSERT INTO outbox (aggregatetype, aggregateid, type, txid)"
+        " VALUES ('order', 'copy', 'Placed', '3') RETURNING id::text"
+    )
+
+    await assert_prune_keeps_only(relay, copy)
+
+
+async def test_rows_that_a_slot_has_published_are_not_taken_for_copies(relay):
+    source = relay.source
+    await relay.run_once(1)
+    copy = await source.value(COPY)
+    await relay.succeeds("switch", "slot", "--yes")
+    async with await connect(source.dsn) as one, one.transaction():
+        await insert(one)
+        async with one.transaction():
+            await insert(one)
+    await relay.succeeds("switch", "polling", "--yes")
+
+    await assert_prune_keeps_only(relay, copy)
