@@ -56,7 +56,8 @@ TRANSITIONS: dict[State, frozenset[State]] = {
     },
     State.WAITING: OPERATOR
     | {State.STARTING, State.STANDBY, State.RETRYING, State.STOPPED},
-    State.STANDBY: OPERATOR | {State.STARTING, State.RETRYING, State.STOPPED},
+    State.STANDBY: OPERATOR
+    | {State.STARTING, State.WAITING, State.RETRYING, State.STOPPED},
     State.STREAMING: OPERATOR
     | {
         State.RETRYING,

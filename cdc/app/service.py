@@ -28,6 +28,7 @@ from cdc.relay.health import Activity, Evidence, Problem, assess, readiness
 from cdc.relay.last_stop import record_late_stop, stop_of
 from cdc.relay.monitoring import Monitoring, SourceWatch
 from cdc.relay.retry import RetryPolicy
+from cdc.relay.standby import Standby
 from cdc.relay.supervisor import Supervisor
 from cdc.relay_states import OPERATOR, State
 from cdc.retention import Pruning
@@ -93,6 +94,7 @@ class Service:
         self._source = source_of(settings)
         self._config = self._source.config
         self._parking = Parking(self._config.parking, sink, metrics)
+        self._standby = Standby(self._config)
         self._session: Attempt | None = None
         self._recovery: AutomaticRecovery | None = None
         """The latest automatic recovery since that session, if any."""
@@ -404,4 +406,5 @@ class Service:
             on_state=on_state,
             parking=self._parking,
         )
+        self._session.standby = self._standby
         return self._session

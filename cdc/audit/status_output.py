@@ -58,7 +58,9 @@ def status_lines(status: RelayStatus) -> Iterator[str]:
     yield field("standbys", "; ".join(map(str, status.standbys)) or nobody)
     for one in status.processes or ():
         if one != status.leader and one not in status.standbys:
-            yield field("process", f"{one}: {one.state} {show_seconds(one.age_s)} ago")
+            reason = f" ({one.reason})" if status.leader and one.reason else ""
+            age = show_seconds(one.age_s)
+            yield field("process", f"{one}: {one.state} {age} ago{reason}")
     yield field("guarantee", status.delivery.replace("_", " "))
     yield field("lag", ", ".join(_lag(status)) or UNKNOWN)
     yield field("parked", UNKNOWN if status.parked is None else f"{status.parked:,}")

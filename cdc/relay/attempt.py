@@ -7,6 +7,7 @@ import gc
 from abc import ABC, abstractmethod
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 import structlog
@@ -19,6 +20,7 @@ from cdc.position.losses import with_lost_topics
 from cdc.relay.last_stop import claim_term, stop_of, summarized
 from cdc.relay.leadership import QUERY_TIMEOUT_S, store_position
 from cdc.relay.pump import Relay
+from cdc.relay.standby import Standby
 from cdc.relay.supervisor import is_transient, uncancelled
 from cdc.relay_states import State
 from slots.errors import SlotError
@@ -30,7 +32,7 @@ if TYPE_CHECKING:
     from cdc.metrics import RelayMetrics
     from cdc.position import Position
     from cdc.relay.checkpoint import Checkpointer
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.leadership import RelayConfig, StandBy
     from cdc.relay.lease import LeaderLease
     from cdc.relay.source import LiveSource
     from cdc.sinks import Sink
@@ -49,7 +51,8 @@ class Attempt(ABC):
 
     It opens and closes the sink. ``on_state`` is called with each state that the
     session reaches, and with the reason if it is not streaming. ``parking`` carries
-    what is known about rejected events over to the next session.
+    what is known about rejected events over to the next session, and ``standby`` what
+    is known about the leader.
     """
 
     def __init__(
@@ -68,6 +71,7 @@ class Attempt(ABC):
         self._parking = parking or Parking(config.parking, sink, metrics)
         self._relay: Relay | None = None
         self._is_stopping = False
+        self.standby = Standby(config)
         self.stop_signal = ""
         self.has_recorded_stop = False
         self._saved: Position | None = None
@@ -107,6 +111,11 @@ class Attempt(ABC):
         self._is_stopping = True
         if self._relay is not None:
             self._relay.stop(grace_s=self._config.grace_s)
+
+    @property
+    def _stand_by(self) -> StandBy:
+        positions = self._sink.positions
+        return partial(self.standby.wait, positions=positions, on_state=self._on_state)
 
     async def _start_recovery(
         self, lease: LeaderLease, position: Position, reason: str
@@ -167,16 +176,21 @@ class Attempt(ABC):
                 one.cancel()
             await asyncio.gather(*monitors, return_exceptions=True)
 
-    def _with_guarantee(self, position: Position) -> Position:
-        """Record whether the open sink deduplicates.
+    def _with_sink(self, position: Position) -> Position:
+        """Record which sink is open, and whether it deduplicates.
 
         This belongs in the session's first write, because `cdc audit` can read events
         from the broker long before the next one.
         """
-        return replace(position, appends_once=self._sink.appends_once)
+        destination = self._config.destination
+        return replace(
+            position,
+            appends_once=self._sink.appends_once,
+            sink_digest=destination.sink if destination else None,
+        )
 
     def _annotated(self, position: Position) -> Position:
-        position = self._with_guarantee(self._parking.annotate(position))
+        position = self._with_sink(self._parking.annotate(position))
         return replace(
             with_lost_topics(position, self._sink.lost_topics),
             last_stop=summarized(position.last_stop),

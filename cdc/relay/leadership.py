@@ -36,6 +36,11 @@ if TYPE_CHECKING:
 TakeLock: TypeAlias = Callable[[float], Awaitable[bool]]
 """Tries a relay's lock for the given number of seconds; returns True on success."""
 
+StandBy: TypeAlias = Callable[
+    [TakeLock, "Connection", Callable[[], Awaitable[object]]], Awaitable[None]
+]
+"""Waits for a relay's lock; see :meth:`cdc.relay.standby.Standby.wait`."""
+
 LOCK_WAIT_S: Final = 5.0
 """How long a command waits for the lock; a paused relay rechecks at this interval."""
 

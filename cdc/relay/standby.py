@@ -9,12 +9,13 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from cdc.relay.destination import Stored, is_same_sink, standby_limit_s
-from cdc.relay.leadership import PREPARED
+from cdc.relay.destination import Destination, Stored, is_same_sink, standby_limit_s
+from cdc.relay.leadership import parse_stored
 from cdc.relay.lock import lock_holder
 from cdc.relay.ownership import NameTaken, unused_names
 from cdc.relay_states import State
 from cdc.sinks.stores.position_table import TablePositions
+from slots.errors import SlotBusy
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -26,6 +27,12 @@ if TYPE_CHECKING:
 
 _LEADER_POLL_S: Final = 1.0
 """How often a standby checks who the leader is."""
+
+_COMPARE_AGAIN_S: Final = 30.0
+"""A new leader stores its position only after it has begun to stream."""
+
+_RETURN_S: Final = 30.0
+"""A leader that reconnects or restarts is expected back within this time."""
 
 _log = structlog.get_logger("cdc.relay")
 
@@ -60,7 +67,7 @@ async def handover_from(
     if not (ours and theirs) or ours == theirs:
         return None
     async with positions:
-        stored = await _stored_in(positions, config.name)
+        stored = await _stored_in(positions, config.name, theirs)
     limit_s = standby_limit_s(ours, theirs, stored, config.handover_s)
     if limit_s is None:
         return None
@@ -75,64 +82,106 @@ async def handover_from(
     )
 
 
-async def _stored_in(positions: PositionStore, name: str) -> Stored:
+async def _stored_in(
+    positions: PositionStore, name: str, leader: Destination
+) -> Stored:
     stored = await positions.read(name)
     if stored is None:
         return Stored.NOTHING
-    # `cdc init` prepares a position, which says nothing about the leader's sink.
-    if stored.term == PREPARED or isinstance(positions, TablePositions):
-        return Stored.POSITION
-    return Stored.POSITION_IN_SINK
+    # A position that `cdc init` or an earlier run has left proves nothing, and neither
+    # does one in the source database.
+    is_leaders = parse_stored(stored).sink_digest == leader.sink
+    if is_leaders and not isinstance(positions, TablePositions):
+        return Stored.POSITION_IN_SINK
+    return Stored.POSITION
 
 
-async def stand_by(
-    config: RelayConfig,
-    take: TakeLock,
-    connection: Connection,
-    *,
-    positions: PositionStore,
-    require: Callable[[], Awaitable[object]],
-    on_state: Callable[[State, str], None],
-) -> None:
-    """Wait for a relay's lock, then create its position store if that is missing.
+class Standby:
+    """Waits for the lock, and remembers across sessions where the leader publishes."""
 
-    ``require`` raises if this relay could not take over. Raises OtherDestination if the
-    leader publishes elsewhere and is not stopped in time.
-    """
-    state, compared, deadline = State.WAITING, None, math.inf
-    # Do not report a brief wait, such as for our own previous connection to close.
-    while not await take(_LEADER_POLL_S):
-        holder = await lock_holder(connection, config.name)
-        if holder is None:
-            continue
-        if state is State.WAITING and holder.streams:
-            # A rolling update stops the old relays once the new ones are ready, so a
-            # relay that could not take over must not report ready.
-            await require()
-            state = State.STANDBY
-        is_late = time.monotonic() >= deadline
-        if holder.destination and (is_late or holder.destination != compared):
-            handover = await handover_from(holder, connection, config, positions)
-            compared, deadline = (
-                holder.destination,
-                _deadline(handover, is_late=is_late),
+    def __init__(self, config: RelayConfig) -> None:
+        self._config = config
+        self._leaders: Destination | None = None
+        self._handover: Handover | None = None
+        self._deadline = self._compare_at = math.inf
+        self._free_since: float | None = None
+
+    async def wait(
+        self,
+        take: TakeLock,
+        connection: Connection,
+        require: Callable[[], Awaitable[object]],
+        *,
+        positions: PositionStore,
+        on_state: Callable[[State, str], None],
+    ) -> None:
+        """Acquire the relay's lock, then create its position store if that is missing.
+
+        ``require`` raises if this relay could not take over.
+
+        Raises:
+            OtherDestination: the leader publishes elsewhere, and was not stopped in
+                time.
+            SlotBusy: such a leader has gone, but may yet return.
+
+        """
+        name, state = self._config.name, State.WAITING
+        # Do not report a brief wait, such as for our own previous connection to close.
+        while not await take(_LEADER_POLL_S):
+            holder = await lock_holder(connection, name)
+            if holder is None:
+                continue
+            self._free_since = None
+            if state is State.WAITING and holder.streams:
+                # A rolling update stops the old relays once the new ones are ready, so
+                # a relay that could not take over must not report ready.
+                await require()
+                state = State.STANDBY
+            if holder.destination and (
+                holder.destination != self._leaders
+                or time.monotonic() >= self._compare_at
+            ):
+                self._note(
+                    await handover_from(holder, connection, self._config, positions)
+                )
+                self._leaders = holder.destination
+            on_state(state, f"relay {name} is led by {holder}")
+        self._leave_time_to_return()
+        self._leaders = None
+        self._note(None)
+        on_state(State.STARTING, "")
+        # Anything read before this point is stale: another relay was leading.
+        for made in await positions.make():
+            _log.warning("position_store_made", what=made)
+
+    def _note(self, handover: Handover | None) -> None:
+        """Start or end the time limit; raise OtherDestination if it has passed."""
+        now, is_new = time.monotonic(), self._handover is None
+        self._handover = handover
+        if handover is None:
+            self._compare_at = math.inf
+            return
+        if is_new:
+            self._deadline = now + handover.limit_s
+        if now >= self._deadline or not handover.limit_s:
+            raise OtherDestination(handover.reason, hint=handover.remedy)
+        self._compare_at = min(self._deadline, now + _COMPARE_AGAIN_S)
+        if is_new:
+            remedy = f"none needed in a rolling update; otherwise {handover.remedy}"
+            _log.warning(
+                "standby_for_other_destination", reason=handover.reason, remedy=remedy
             )
-        on_state(state, f"relay {config.name} is led by {holder}")
-    on_state(State.STARTING, "")
-    # Anything read before this point is stale: another relay was leading.
-    for made in await positions.make():
-        _log.warning("position_store_made", what=made)
 
-
-def _deadline(handover: Handover | None, *, is_late: bool) -> float:
-    """Return when the leader must have stopped; raise if that time has passed."""
-    if handover is None:
-        return math.inf
-    if is_late or not handover.limit_s:
-        raise OtherDestination(handover.reason, hint=handover.remedy)
-    _log.warning(
-        "standby_for_other_destination",
-        reason=handover.reason,
-        remedy=f"none needed in a rolling update; otherwise {handover.remedy}",
-    )
-    return time.monotonic() + handover.limit_s
+    def _leave_time_to_return(self) -> None:
+        """Raise SlotBusy, which frees the lock, while the leader may be restarting."""
+        if self._handover is None or self._handover.limit_s == math.inf:
+            return
+        if self._free_since is None:
+            self._free_since = time.monotonic()
+        wait_s = min(_RETURN_S, self._handover.limit_s)
+        if time.monotonic() < self._free_since + wait_s:
+            raise SlotBusy(
+                f"the leader of relay {self._config.name} published elsewhere, and may"
+                " only be restarting",
+                hint=f"none needed: this relay takes over after {wait_s:g} s",
+            )

@@ -63,6 +63,7 @@ class Position:
         last_transaction: None before the first event.
         stored_at_ms: when the record was written, in milliseconds since 1970.
         appends_once: whether the sink deduplicated; None if that was not recorded.
+        sink_digest: identifies the address at which the last leader reached the sink.
         last_stop: the latest stop that a relay could record.
 
     """
@@ -75,6 +76,7 @@ class Position:
     last_transaction: LastTransaction | None = None
     stored_at_ms: int = 0
     appends_once: bool | None = None
+    sink_digest: int | None = None
     last_stop: LastStop | None = None
 
     identity: Identity

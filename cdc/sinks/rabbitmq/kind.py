@@ -45,7 +45,7 @@ def _naming(settings: RabbitmqSettings, outbox: OutboxNaming) -> Naming:
 def _address(settings: RabbitmqSettings) -> str:
     broker = parse_url(settings.url.get_secret_value())
     nodes = ",".join(f"{host}:{port}" for host, port in sorted(broker.hosts))
-    return f"{nodes}/{broker.vhost}"
+    return f"{nodes}/{broker.vhost}/{settings.exchange}"
 
 
 KIND: Final = SinkKind(

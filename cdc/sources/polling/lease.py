@@ -16,7 +16,6 @@ from cdc.position.record import Covered, DeletedRows
 from cdc.relay.leadership import RelayConfig, acquire, store_position
 from cdc.relay.lease import LeaderLease
 from cdc.relay.lock import alongside
-from cdc.relay.standby import stand_by
 from cdc.sources.polling.lock import TransactionLock
 from cdc.sources.polling.outbox import count_between, has_rows_in, oids_by_name
 from cdc.sources.polling.poll import BEFORE_ALL, Poll
@@ -31,10 +30,10 @@ from cdc.sources.polling.state import (
 from cdc.table.catalog.coverage import cover
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
+    from collections.abc import AsyncIterator
 
     from cdc.position import Position
-    from cdc.relay_states import State
+    from cdc.relay.leadership import StandBy
     from cdc.sinks import PositionStore
     from slots.postgres.pooled import PooledConnection
 
@@ -169,11 +168,11 @@ class PollLease(LeaderLease):
 async def locked(
     config: RelayConfig,
     positions: PositionStore,
-    on_state: Callable[[State, str], None] | None = None,
+    stand_by: StandBy | None = None,
 ) -> AsyncIterator[tuple[PooledConnection, TransactionLock]]:
     """Hold a relay's lock and open its store; the block ends if the lock is lost.
 
-    A relay passes ``on_state`` and waits as a standby. A command gets SlotBusy.
+    A relay passes ``stand_by`` and waits as a standby. A command gets SlotBusy.
     """
     async with (
         open_connection(config) as connection,
@@ -186,17 +185,10 @@ async def locked(
             async with positions:
                 await load_state(connection, config, positions, is_leader=False)
 
-        if on_state is None:
+        if stand_by is None:
             await acquire(config.name, lock.take, connection)
         else:
-            await stand_by(
-                config,
-                lock.take,
-                connection,
-                positions=positions,
-                require=require,
-                on_state=on_state,
-            )
+            await stand_by(lock.take, connection, require)
         async with alongside(lock.keep()), positions:
             yield connection, lock
 
@@ -205,10 +197,10 @@ async def locked(
 async def lead(
     config: RelayConfig,
     positions: PositionStore,
-    on_state: Callable[[State, str], None] | None = None,
+    stand_by: StandBy | None = None,
 ) -> AsyncIterator[PollLease]:
     """Become the leader, as :func:`locked` does, and read the relay's state."""
-    async with locked(config, positions, on_state) as (connection, lock):
+    async with locked(config, positions, stand_by) as (connection, lock):
         yield PollLease(
             await load_state(connection, config, positions), lock, positions
         )

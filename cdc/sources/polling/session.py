@@ -51,7 +51,7 @@ class PollSession(Attempt):
         config, sink = self._config, self._sink
         async with (
             remedies_of(sink),
-            lead(config, sink.positions, self._on_state) as lease,
+            lead(config, sink.positions, self._stand_by) as lease,
         ):
             leader = (
                 await publish_existing_rows(lease, sink, self._start_recovery)
@@ -80,7 +80,7 @@ class PollSession(Attempt):
         ):
             self._parking.check_before_writing(lease.lock.check)
             statistics = await Statistics.resume(lease.state, position, newest)
-            position = self._with_guarantee(statistics.annotate(position))
+            position = self._with_sink(statistics.annotate(position))
             position = await lease.write(position)
             await lease.lock.announce(self._config.destination)
             self._metrics.sessions.inc()

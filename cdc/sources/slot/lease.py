@@ -44,7 +44,6 @@ from cdc.relay.leadership import (
 from cdc.relay.lease import LeaderLease
 from cdc.relay.lock import announce, confirm_lock, kept_alive, take_lock
 from cdc.relay.ownership import NameTaken, require_stopped
-from cdc.relay.standby import stand_by
 from cdc.retention import REMEDY
 from cdc.sources.slot.added_tables import new_tables, warn_of_earlier_rows
 from cdc.sources.slot.ownership import require_own_slot
@@ -68,7 +67,7 @@ if TYPE_CHECKING:
 
     from cdc.outbox import TableName
     from cdc.position import ServerState, TransactionSample
-    from cdc.relay_states import State
+    from cdc.relay.leadership import StandBy
     from cdc.sinks import PositionStore, StoredPosition
     from slots.postgres import Connection, Target
     from slots.state import Slot
@@ -420,15 +419,11 @@ async def lead(
 async def hold_leadership(
     config: RelayConfig,
     positions: PositionStore,
-    on_state: Callable[[State, str], None],
+    stand_by: StandBy,
 ) -> AsyncIterator[Lease]:
     """Wait as a standby for a relay's lock; abort the block if the lock is lost.
 
-    Args:
-        config: the relay's configuration.
-        positions: the position store, which this function opens and closes. Its
-            topic or table is created if missing.
-        on_state: called with the current leader, and again when the wait ends.
+    Opens and closes the position store.
 
     Raises:
         ServerUnavailable: a connection broke or timed out, even during the wait.
@@ -443,12 +438,9 @@ async def hold_leadership(
             await require_own_slot(connection, config, positions, stored)
 
         await stand_by(
-            config,
             lambda wait_s: take_lock(replication, config.name, wait_s=wait_s),
             connection,
-            positions=positions,
-            require=could_lead,
-            on_state=on_state,
+            could_lead,
         )
         await announce(replication, config.destination)
         async with _leading(config, positions, connection, replication) as lease:

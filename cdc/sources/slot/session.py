@@ -147,7 +147,7 @@ class Session(Attempt):
         async with (
             remedies_of(self._sink),
             hold_leadership(
-                self._config, self._sink.positions, self._on_state
+                self._config, self._sink.positions, self._stand_by
             ) as lease,
         ):
             connection, source = lease.connection, self._config.source
@@ -207,7 +207,7 @@ class Session(Attempt):
             async with replication.within(QUERY_TIMEOUT_S):
                 walsender = await own_walsender(replication)
                 await stream.start(source.slot, options, at=lease.start)
-            position = await lease.begin(self._with_guarantee(position), info.tables)
+            position = await lease.begin(self._with_sink(position), info.tables)
             self.stream = stream
             self._metrics.sessions.inc()
             self._metrics.confirmed(lease.start)

@@ -282,7 +282,7 @@ def test_destination_ignores_credentials_and_spelling(load, sink):
 def test_destination_digests_are_the_same_in_every_release(load):
     assert {sink: destinations(load, sink)[0] for sink in ADDRESSES} == {
         "kafka": (1005169421, 1902752321),
-        "rabbitmq": (1374644159, 699659692),
+        "rabbitmq": (979646774, 699659692),
         "redis": (1606003552, 1902752321),
         "http": (1805732470, 1902752321),
         "jsonl": (1740842763, 1902752321),
