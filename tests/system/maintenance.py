@@ -206,6 +206,26 @@ async def second_service(system):
         await system.cdc("init", codes=(_OPERATOR,), changes={"CDC_NAME": "second"})
 
 
+@step("maintenance")
+async def second_sink(system):
+    """A relay with the same name and tables, but a sink of its own, is refused."""
+    await system.settle()
+    async with JsonLines() as sink:
+        await sink.open(None)
+        relay = await system.spawn_relay(sink.settings, on_interruption=lambda: None)
+
+        async def is_decided():
+            return relay.has_ended or relay.state in {"standby", "streaming"}
+
+        try:
+            await until(is_decided, "the second relay is refused")
+        finally:
+            if not relay.has_ended:
+                await relay.end(signal.SIGKILL)
+        if relay.exit_code != _OPERATOR or "CDC_NAME=" not in relay.failure["remedy"]:
+            raise Violation("second sink not refused", relay.failure or relay.state)
+
+
 @step("maintenance", 2)
 async def second_relay(system):
     """Prune while another relay on the same tables is down; it must miss nothing."""
