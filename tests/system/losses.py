@@ -39,11 +39,13 @@ class _Loss:
     Attributes:
         strays: the relay has published them, but not to the topic of their row.
         expired: the topic's settings allowed their removal.
+        ageless: deleted as retention would, from rows that may be of any age.
 
     """
 
     strays: set[int] = field(default_factory=set)
     expired: set[int] = field(default_factory=set)
+    ageless: set[int] = field(default_factory=set)
 
 
 @contextlib.asynccontextmanager
@@ -120,7 +122,7 @@ async def _excuses(system, loss, numbers):
     true_for = {
         "expired": loss.expired,
         "unproven": history.unproven | system.updates.like_copies,
-        "inconclusive": history.undated,
+        "inconclusive": history.undated | loss.ageless,
         "discarded": history.discarded,
         "changed": {n for n in numbers if history.committed[n].id in reused},
         "compacted": {n for n in numbers if _may_be_compacted(history, n)},
@@ -139,7 +141,9 @@ async def _audit(system, loss):
     report = await diagnostics.audit(system)
     missing = await diagnostics.compare_findings(system, report, lost - loss.expired)
     excuses = await _excuses(system, loss, lost & await _absent(system, loss))
-    if report["counts"]["expired"] > len(loss.expired):
+    if report["counts"]["expired"] > len(loss.expired) + min(
+        len(loss.ageless), _undated_rows(report)
+    ):
         raise Violation("false excuse", f"{report['counts']['expired']} expired")
     return report, unreported_losses(report, excuses, missing)
 
@@ -151,10 +155,13 @@ def unreported_losses(report, excuses, missing):
     """
     silent = {n: names for n, names in excuses.items() if n not in missing}
     undated = {n for n in silent if silent[n] == {"inconclusive"}}
-    spots = [_UNDATED.match(one["reason"]) for one in report["blind_spots"]]
-    counted = sum(int(one[1].replace(",", "")) for one in spots if one)
     unexcused = {n for n in silent if not silent[n]}
-    return unexcused if counted >= len(undated) else unexcused | undated
+    return unexcused if _undated_rows(report) >= len(undated) else unexcused | undated
+
+
+def _undated_rows(report):
+    spots = [_UNDATED.match(one["reason"]) for one in report["blind_spots"]]
+    return sum(int(one[1].replace(",", "")) for one in spots if one)
 
 
 async def _conclusive_audit(system, loss):
@@ -244,6 +251,7 @@ async def lose_events(system):
             await system.broker.erase({numbers[-1], *rng.choices(numbers, k=5)})
             return
         await system.broker.truncate(rng.randrange(2), rng.choice([0.3, 0.7, 1]))
+        loss.ageless = system.history.ageless & await _absent(system, loss)
         for topic in ("orders", *system.history.compacted_topics):
             await _stray(system, loss, topic)
 

@@ -103,8 +103,10 @@ async def drop_ordering_columns(system):
         event.has_sequence = False
     history.note_rewrite()
     history.unproven |= history.polled  # only txid proved that polling selected them
-    if system.settings["table"] == "undated" and history.unproven:
-        history.undated |= await application.rows(tables=application.tables[:1])
+    if system.settings["table"] == "undated":
+        rows = await application.rows(tables=application.tables[:1])
+        history.ageless |= rows
+        history.undated |= rows if history.unproven else set()
     await system.init(upgrade=True)
     await _restart(system)
     system.may_stop = system.source == "polling"
@@ -184,6 +186,8 @@ async def dump_and_restore(system):
     await system.application.aclose()
     await system.database.move_to_new_cluster()
     history.unmatchable |= history.committed.keys()
+    if system.settings["table"] == "undated":
+        history.ageless |= history.committed.keys()
     await _restart(system)
     system.may_stop = system.is_moved = True
     await system.settle()

@@ -89,6 +89,8 @@ class History:
     unproven: set[int] = field(default_factory=set)
     # Without txid or a time column, their rows could be updated rows of a gap.
     undated: set[int] = field(default_factory=set)
+    # Their row has neither a time column nor a txid of this cluster to tell its age.
+    ageless: set[int] = field(default_factory=set)
     # Committed before the first switch to polling.
     before_polling: set[int] = field(default_factory=set)
     # Committed from the start of polling to the last switch to a slot.
