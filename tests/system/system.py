@@ -95,7 +95,9 @@ class System(contextlib.AsyncExitStack):
             await self.database.create_relay_role()
         await self.application.create_table()
         if self.settings["earlier_rows"] == "yes":
-            self.note_gap(await self.application.load("outbox", key="orders-0a"))
+            earlier = await self.application.load("outbox", key="orders-0a")
+            self.note_gap(earlier)
+            self.history.ageless |= earlier if tracks_commits else set()
         is_legacy = self.settings["table"] == "legacy" and self.source == "slot"
         await self.init(upgrade=not is_legacy)
         await self.database.sql("ALTER TABLE outbox ALTER aggregatetype DROP NOT NULL")
