@@ -249,6 +249,8 @@ async def lose_events(system):
         if system.settings["sink"] != "kafka":
             numbers = sorted({one.number for one in await system.broker.records()})
             await system.broker.erase({numbers[-1], *rng.choices(numbers, k=5)})
+            if system.settings["sink"] == "redis":  # it looks like trimming
+                loss.ageless = system.history.ageless & await _absent(system, loss)
             return
         await system.broker.truncate(rng.randrange(2), rng.choice([0.3, 0.7, 1]))
         loss.ageless = system.history.ageless & await _absent(system, loss)
