@@ -63,6 +63,7 @@ async def _recover(system, failure, remedy):
             raise Violation("false alarm", failure)
         await resnapshot(system, "--all")
     elif system.may_doubt(reason):
+        _note_unverified_history(system)
         await resnapshot(system, "--all")
     elif _ADOPT.search(remedy):
         await _accept_other_history(system, failure)
@@ -155,6 +156,11 @@ async def _note_reset_txids(system):
         system.history.committed[number].has_sequence = False
 
 
+def _note_unverified_history(system):
+    """A server that cannot be verified counts as another one: no short id matches."""
+    system.history.unmatchable |= system.history.committed.keys()
+
+
 async def resnapshot(system, *options):
     system.allowed_alarms.add("outage")
     await system.database.forget_slot_copy()
@@ -162,6 +168,7 @@ async def resnapshot(system, *options):
         try:
             await run_to_end(system, "resnapshot", *options, may_crash=True)
         except Undecided:
+            _note_unverified_history(system)
             await run_to_end(system, "resnapshot", "--all")
 
 
