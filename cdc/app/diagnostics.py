@@ -69,7 +69,7 @@ async def audit_outbox(
     request: AuditRequest,
     on_progress: Callable[[str, int, int], None] = lambda *_: None,
 ) -> Report:
-    """Run an audit; update the incremental state file only if it has no findings."""
+    """Run an audit; advance its state file unless rows are faulty or in doubt."""
     config, sink = relay_of(settings), sink_of(settings)
     reader = sink.record_reader
     if reader is None:
@@ -89,7 +89,7 @@ async def audit_outbox(
             await Reconciliation(
                 config, ledger, report, limit=request.limit, on_progress=on_progress
             ).run(reader, outcomes, bounds)
-    if request.state is not None and not report.violations:
+    if request.state is not None and not (report.violations or report.in_doubt):
         save_state(request.state, position)
     return report
 

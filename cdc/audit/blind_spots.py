@@ -66,6 +66,11 @@ class BlindSpots:
         elif verdict in (Verdict.UNPROVEN, Verdict.EXPIRED, Verdict.COMPACTED):
             self._undated[row.table] += row.may_be_updated or is_in_doubt
 
+    @property
+    def in_doubt(self) -> int:
+        """The number of rows without a record that may be lost or merely old."""
+        return self._undated.total()
+
     def problems(self, tables: Sequence[str], column: str) -> Iterator[Problem]:
         """Yield each reason why the audit is inconclusive; names are quoted for SQL."""
         unchecked = +self._unchecked

@@ -210,6 +210,7 @@ class Reconciliation:
                 if first and self._can_judge_order(row, first):
                     ledger.add_first(row, first, verdict)
                 self._note(verdict, row, evidence)
+        self._report.in_doubt = blind_spots.in_doubt
         self._report.blind_spots = list(
             blind_spots.problems(self._sql_tables, self._sql_column)
         )

@@ -57,6 +57,7 @@ class Report:
         scope: which rows were audited, in words.
         tolerated: the faults that the relay's delivery guarantee permits, and why.
         blind_spots: why the rows that were not checked may hide a loss.
+        in_doubt: how many of those rows may be lost or merely old.
         losses: what the relay knows to be lost, whether or not the rows remain.
         replay: the commands that publish exactly the missing events.
         replayed_copies: verified rows with an extra copy from a replay or resnapshot.
@@ -72,6 +73,7 @@ class Report:
     blind_spots: list[Problem] = field(default_factory=list)
     losses: list[Problem] = field(default_factory=list)
     rows: int = 0
+    in_doubt: int = 0
     replayed_copies: int = 0
     records_read: int = 0
 

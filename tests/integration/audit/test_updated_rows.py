@@ -117,6 +117,21 @@ async def test_updated_row_whose_record_may_have_expired_is_inconclusive(
     assert "updated" in event["reason"]
 
 
+async def test_incremental_audit_repeats_a_doubt_until_it_is_accepted(
+    shop, topics, tmp_path
+):
+    await publish(shop, 2, PRUNE_OTHERS, NO_TXID, UPDATE)
+    settings = await aged(shop, topics, kept=[1])
+    audit = ("audit", "--state", str(tmp_path / "state"))
+
+    for _ in range(2):
+        assert_inconclusive(await ask(shop, *audit, **settings), expired=1)
+
+    now = await shop.source.value("SELECT to_json(now()) #>> '{}'")
+    await ask(shop, *audit, "--since", now, **settings)
+    assert (await ask(shop, *audit, **settings))["blind_spots"] == []
+
+
 async def test_another_rows_record_reveals_updates_that_the_statistics_have_lost(
     shop, topics
 ):
