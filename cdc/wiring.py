@@ -15,7 +15,7 @@ from cdc.retention import Retention
 from cdc.settings import column_names
 from cdc.settings.redacted import by_name
 from cdc.sinks import BUILT_IN, custom
-from cdc.sinks.kind import OutboxNaming
+from cdc.sinks.kind import Location, OutboxNaming
 from cdc.sinks.registry import sink_kinds
 from cdc.table.catalog.source_config import NO_PLUGIN, SourceConfig
 from slots.errors import BadConnectionSettings
@@ -103,11 +103,11 @@ def _destination(settings: Settings) -> Destination | None:
     """Return where events go; None for a command that runs without a sink's address."""
     kind, naming = sink_kinds().get(settings.sink), _naming(settings)
     try:
-        address = kind.address(getattr(settings, kind.group)) if kind else ""
+        at = kind.location(getattr(settings, kind.group)) if kind else Location("")
     except ValueError:
         return None
-    topics = f"{naming.prefix} {naming.template}"
-    return Destination.of(f"{settings.sink} {address}", topics)
+    route = f"{settings.sink} {at.target} {naming.prefix} {naming.template}"
+    return Destination.of(f"{settings.sink} {at.address}", route)
 
 
 def _column_settings(settings: Settings, mapping: EventMapping) -> dict[str, str]:

@@ -75,12 +75,11 @@ class PublishedTables(NamedTuple):
 
 
 class SlotActivity(NamedTuple):
-    """A logical slot of this database; ``has_relay`` if a relay streams from it."""
+    """A logical slot of this database."""
 
     name: str
     plugin: str
     was_read: bool
-    has_relay: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -123,8 +122,10 @@ class SlotUse:
         needed = set().union(*needs)
         return [table for table in theirs if table.oid in needed]
 
-    def foreign_because(self) -> str:
+    def foreign_because(self, *, streams_other_tables: bool = False) -> str:
         """Return why the slot may be another consumer's; empty if nothing suggests it.
+
+        ``streams_other_tables`` says that a relay is reading it for none of our tables.
 
         If the slot has been read before, pending events from :meth:`unserved` tables
         are evidence too. They are not checked here, because that requires decoding the
@@ -149,7 +150,7 @@ class SlotUse:
         if slot.was_read:
             is_unused = not any(table.has_rows for table in ours)
             is_foreign = (
-                slot.has_relay
+                streams_other_tables
                 or not is_older
                 or (is_unused and any(table.has_rows for table in theirs))
             )

@@ -186,7 +186,7 @@ class Attempt(ABC):
         return replace(
             position,
             appends_once=self._sink.appends_once,
-            sink_digest=destination.sink if destination else None,
+            sink_digest=destination.address if destination else None,
         )
 
     def _annotated(self, position: Position) -> Position:

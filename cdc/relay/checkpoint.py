@@ -46,6 +46,9 @@ class Checkpointer:
         position: the last stored position, under this session's term.
         source: confirms stored positions to the slot.
         metrics: count acknowledged events, and show the confirmed position.
+        is_server_new: the store names an earlier start of the server. The position is
+            then written as soon as the stream has verified the WAL history, even
+            without events: if the slot is lost later, nothing else may prove it.
 
     """
 
@@ -55,7 +58,10 @@ class Checkpointer:
         position: Position,
         source: LiveSource,
         metrics: RelayMetrics,
+        *,
+        is_server_new: bool = False,
     ) -> None:
+        self._is_server_new = is_server_new
         self._store = store
         self._source = source
         self._metrics = metrics
@@ -166,6 +172,8 @@ class Checkpointer:
     def _wait_s(self) -> float | None:
         """Return the time until the next write; None if none is needed."""
         moved_by = self._target - self._stored.end_lsn
+        if self._is_server_new and (moved_by > 0 or self._may_rewrite()):
+            return 0.0
         pace = self._pace()
         if moved_by <= 0:
             if not pace.heartbeat_s or not self._may_rewrite():
@@ -218,7 +226,7 @@ class Checkpointer:
         )
         storing = store_position(self._store, self.annotate(position))
         position = await uncancelled(storing, "storing the position")
-        self._written_at = time.monotonic()
+        self._written_at, self._is_server_new = time.monotonic(), False
         # Keep the samples that arrived during the write.
         self._stored = position.with_coverage(
             samples=self._stored.coverage.samples

@@ -17,50 +17,56 @@ HANDOVER_S: Final = 300.0
 
 
 class Destination(NamedTuple):
-    """Digests of a relay's sink address and topic template.
+    """Digests of where a relay publishes.
 
     Relays of different releases compare them, so the digested text must not change.
+
+    Attributes:
+        address: how it reaches the sink. One sink may have several addresses.
+        route: the kind of sink, the place within it, and the topic template.
+
     """
 
-    sink: int
-    topics: int
+    address: int
+    route: int
 
     @classmethod
-    def of(cls, sink: str, topics: str) -> Self:
-        """Return the digests, each of which fits a Postgres ``int4``."""
-        return cls(_digest(sink), _digest(topics))
+    def of(cls, address: str, route: str) -> Self:
+        """Return the digests of two descriptions."""
+        return cls(digest_of(address), digest_of(route))
 
 
-class Stored(Enum):
-    """What a relay's own position store holds under the leader's name."""
+class LeadersPosition(Enum):
+    """Where a standby's own position store finds the position that the leader wrote."""
 
-    NOTHING = auto()
-    POSITION = auto()
-    POSITION_IN_SINK = auto()
-    """The sink itself has the position, so another address is only an alias for it."""
-
-
-def is_same_sink(ours: Destination, leaders: Destination, stored: Stored) -> bool:
-    """Return whether a relay publishes to the leader's sink, under any address."""
-    return ours.sink == leaders.sink or stored is Stored.POSITION_IN_SINK
+    NOWHERE = auto()
+    IN_DATABASE = auto()
+    """Relays share this store whatever their sinks are, so it proves nothing."""
+    IN_SINK = auto()
+    """Both relays reach the same sink, so their addresses are aliases."""
 
 
 def standby_limit_s(
-    ours: Destination, leaders: Destination, stored: Stored, handover_s: float | None
+    ours: Destination,
+    leaders: Destination,
+    position: LeadersPosition,
+    handover_s: float | None,
 ) -> float | None:
     """Return how long a relay may stand by; None if it has the leader's destination.
 
     ``handover_s`` is the value of ``CDC_HANDOVER_S``, where 0 means no limit.
     """
-    has_sink = is_same_sink(ours, leaders, stored)
-    if has_sink and ours.topics == leaders.topics:
+    has_route = ours.route == leaders.route
+    if ours == leaders or (has_route and position is LeadersPosition.IN_SINK):
         return None
     if handover_s is not None:
         return handover_s or math.inf
-    # Without the leader's position, a takeover would also drop its record of gaps.
-    return HANDOVER_S if has_sink or stored is not Stored.NOTHING else 0.0
+    # Each relay may have its own node of a cluster, or its own sidecar.
+    may_be_alias = has_route and position is LeadersPosition.IN_DATABASE
+    return math.inf if may_be_alias else HANDOVER_S
 
 
-def _digest(text: str) -> int:
+def digest_of(text: str) -> int:
+    """Return a digest that fits a Postgres ``int4`` and is not negative."""
     digest = hashlib.sha256(text.encode(errors="surrogateescape")).digest()
     return int.from_bytes(digest[:4], "big") >> 1

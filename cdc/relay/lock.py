@@ -17,12 +17,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from psycopg import sql
 
-from cdc.relay.destination import Destination
+from cdc.relay.destination import Destination, digest_of
 from slots.errors import ServerUnavailable, SlotError
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Coroutine, Sequence
 
+    from cdc.outbox import TableName
     from slots.postgres import Connection
 
 IDLE_LIMIT_S: Final = 60
@@ -37,7 +38,7 @@ _ANSWER_LIMIT_S: Final = 10.0
 # pg_locks shows the halves of the key as oids. A polling relay also locks the halves as
 # a pair (objsubid 2) once it publishes. Its locks alternate between two connections, so
 # pg_locks is read only once, for a consistent view. Any other pair that the leader
-# has locked is its destination.
+# has locked is its destination, unless it marks a table.
 _HOLDER: Final = """
 WITH locks AS MATERIALIZED (
     SELECT pid, objsubid, classid::int8, objid::int8,
@@ -51,7 +52,7 @@ SELECT l.pid, a.application_name, a.client_addr::text AS address,
                 WHERE s.active_pid = l.pid)
        OR EXISTS (SELECT FROM locks WHERE is_name AND objsubid = 2) AS streams,
        (SELECT ARRAY[classid, objid] FROM locks
-         WHERE NOT is_name AND objsubid = 2
+         WHERE NOT is_name AND objsubid = 2 AND classid <> (-1)::oid::int8
            AND pid IN (SELECT pid FROM locks WHERE is_name) LIMIT 1) AS announced
   FROM locks l LEFT JOIN pg_catalog.pg_stat_activity a ON a.pid = l.pid
  WHERE l.is_name AND l.objsubid = 1 ORDER BY l.pid
@@ -64,6 +65,15 @@ SELECT FROM pg_catalog.pg_replication_slots s
    AND l.locktype = 'advisory' AND l.objsubid = 1
    AND (l.classid::int8 << 32 | l.objid::int8) <> %s
 """
+_MARKED_TABLES: Final = """
+SELECT l.objid::int8 FROM pg_catalog.pg_replication_slots s
+  JOIN pg_catalog.pg_locks l ON l.pid = s.active_pid
+ WHERE s.slot_name = %s AND l.locktype = 'advisory' AND l.objsubid = 2
+   AND l.classid = (-1)::oid
+"""
+
+_MAX_MARKED_TABLES: Final = 16
+"""Each mark takes an entry of the server's shared lock table."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,6 +127,29 @@ async def announce(replication: Connection, destination: Destination | None) -> 
     if destination is not None:
         lock = sql.SQL("SELECT pg_catalog.pg_try_advisory_lock_shared({}, {})")
         await replication.row(lock.format(*destination), limit_s=_ANSWER_LIMIT_S)
+
+
+async def mark_tables(replication: Connection, tables: Sequence[TableName]) -> None:
+    """Show which tables a slot is read for, as shared locks on -1 and each digest."""
+    lock = sql.SQL("pg_catalog.pg_try_advisory_lock_shared(-1, {})")
+    locks = [lock.format(one) for one in _digests(tables[:_MAX_MARKED_TABLES])]
+    statement = sql.SQL("SELECT {}").format(sql.SQL(", ").join(locks))
+    await replication.row(statement, limit_s=_ANSWER_LIMIT_S)
+
+
+async def streams_other_tables(
+    connection: Connection, slot: str, tables: Sequence[TableName]
+) -> bool:
+    """Return whether the relay on a slot has marked tables, but none of these.
+
+    Releases before 0.3.0 mark no tables.
+    """
+    rows = await connection.rows(_MARKED_TABLES, [slot], limit_s=_ANSWER_LIMIT_S)
+    return bool(rows) and _digests(tables).isdisjoint(digest for (digest,) in rows)
+
+
+def _digests(tables: Sequence[TableName]) -> set[int]:
+    return {digest_of(f"{table.schema}.{table.name}") for table in tables}
 
 
 async def lock_holder(connection: Connection, name: str) -> LockHolder | None:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
-from cdc.relay.destination import Destination, Stored, is_same_sink, standby_limit_s
+from cdc.relay.destination import Destination, LeadersPosition, standby_limit_s
 from cdc.relay.leadership import parse_stored
 from cdc.relay.lock import lock_holder
 from cdc.relay.ownership import NameTaken, unused_names
@@ -46,11 +46,19 @@ class OtherDestination(NameTaken):
 
 @dataclass(frozen=True, slots=True)
 class Handover:
-    """A takeover that would change where events go; allowed for ``limit_s``."""
+    """A takeover that may change where events go; allowed for ``limit_s``."""
 
     limit_s: float
     reason: str
     remedy: str
+
+    @property
+    def advice(self) -> str:
+        """The remedy while the limit has not passed."""
+        return (
+            "none needed in a rolling update, or if both relays reach one sink;"
+            f" otherwise {self.remedy}"
+        )
 
 
 async def handover_from(
@@ -67,33 +75,34 @@ async def handover_from(
     if not (ours and theirs) or ours == theirs:
         return None
     async with positions:
-        stored = await _stored_in(positions, config.name, theirs)
-    limit_s = standby_limit_s(ours, theirs, stored, config.handover_s)
+        position = await _find_position(positions, config.name, theirs)
+    limit_s = standby_limit_s(ours, theirs, position, config.handover_s)
     if limit_s is None:
         return None
-    where = "other topics" if is_same_sink(ours, theirs, stored) else "another sink"
+    if ours.route == theirs.route:
+        effect = "another address: unless that is the same sink, a takeover"
+    else:
+        effect = "another sink or other topics: a takeover with these settings"
     return Handover(
         limit_s,
-        f"relay {config.name} is led by {leader}, which publishes to {where}: a"
-        " takeover with these settings would divert its events",
+        f"relay {config.name} is led by {leader}, which publishes to {effect} would"
+        " divert its events",
         f"for a second relay, set {await unused_names(connection, config)} and run"
         " `cdc init`; to replace that relay, stop it and then restart this one, or"
-        " allow a rolling update with CDC_HANDOVER_S=1h",
+        " allow a slow rolling update with CDC_HANDOVER_S=1h",
     )
 
 
-async def _stored_in(
+async def _find_position(
     positions: PositionStore, name: str, leader: Destination
-) -> Stored:
+) -> LeadersPosition:
     stored = await positions.read(name)
-    if stored is None:
-        return Stored.NOTHING
-    # A position that `cdc init` or an earlier run has left proves nothing, and neither
-    # does one in the source database.
-    is_leaders = parse_stored(stored).sink_digest == leader.sink
-    if is_leaders and not isinstance(positions, TablePositions):
-        return Stored.POSITION_IN_SINK
-    return Stored.POSITION
+    # `cdc init` or an earlier run may have left a position of the same name.
+    if stored is None or parse_stored(stored).sink_digest != leader.address:
+        return LeadersPosition.NOWHERE
+    if isinstance(positions, TablePositions):
+        return LeadersPosition.IN_DATABASE
+    return LeadersPosition.IN_SINK
 
 
 class Standby:
@@ -161,15 +170,17 @@ class Standby:
         if handover is None:
             self._compare_at = math.inf
             return
-        if is_new:
+        # A limit begins or ends if another leader takes over, or stores its position.
+        if is_new or math.inf in (self._deadline, handover.limit_s):
             self._deadline = now + handover.limit_s
-        if now >= self._deadline or not handover.limit_s:
+        if now >= self._deadline:
             raise OtherDestination(handover.reason, hint=handover.remedy)
         self._compare_at = min(self._deadline, now + _COMPARE_AGAIN_S)
         if is_new:
-            remedy = f"none needed in a rolling update; otherwise {handover.remedy}"
             _log.warning(
-                "standby_for_other_destination", reason=handover.reason, remedy=remedy
+                "standby_for_other_destination",
+                reason=handover.reason,
+                remedy=handover.advice,
             )
 
     def _leave_time_to_return(self) -> None:

@@ -400,7 +400,8 @@ class Settings(BaseSettings, _SinkGroups):
         None,
         description="how long a relay may stand by for a leader with another sink or"
         " other topics, as in a rolling update, before it stops with 4. 0 is no limit."
-        " If unset: 5 minutes, or not at all with another sink and position store",
+        " If unset: 5 minutes, or no limit if only the host differs and the position is"
+        " in the database",
     )
     startup_timeout_s: Seconds = Field(
         60.0,

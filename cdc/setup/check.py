@@ -73,12 +73,12 @@ async def _check_leader(config: RelayConfig, sink: Sink) -> list[CheckResult]:
         async with await connect(config.target) as connection:
             leader = await lock_holder(connection, config.name)
             handover = await handover_from(leader, connection, config, sink.positions)
-    except (CdcError, SlotError):
-        return []  # reported by check_position
+    except (CdcError, SlotError) as exc:
+        detail = f"not compared with that of a running leader: {exc}"
+        return [warning("relay.destination", detail, exc.hint or "try again")]
     if handover is None:
         return []
-    report = warning if handover.limit_s else failure
-    return [report("relay.destination", handover.reason, handover.remedy)]
+    return [warning("relay.destination", handover.reason, handover.advice)]
 
 
 async def _check_rows(

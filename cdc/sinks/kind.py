@@ -25,6 +25,19 @@ class OutboxNaming(NamedTuple):
     has_headers_column: bool
 
 
+class Location(NamedTuple):
+    """Where a sink is, without credentials.
+
+    Attributes:
+        address: how it is reached. Relays that share a sink may differ in this.
+        target: the place within it, such as an exchange. They never differ in this.
+
+    """
+
+    address: str
+    target: str = ""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SinkKind(Generic[GroupT]):
     """What the relay knows about a built-in sink before it creates one.
@@ -36,8 +49,8 @@ class SinkKind(Generic[GroupT]):
         group: the name of its settings group; ``kafka`` gives ``CDC_KAFKA__...``.
         settings: the model of that group.
         naming: returns how a row's destination is named.
-        address: returns what tells this sink from another of its kind, without
-            credentials. Relays of different releases compare it, so it must not change.
+        location: returns what tells this sink from another of its kind. Relays of
+            different releases compare it, so it must not change.
         topic_setting: the setting that holds the destination's template.
         check_topic: raises ValueError for a ``CDC_OUTBOX__TOPIC`` that can never give
             a legal name.
@@ -52,7 +65,7 @@ class SinkKind(Generic[GroupT]):
     group: str
     settings: type[GroupT]
     naming: Callable[[GroupT, OutboxNaming], Naming]
-    address: Callable[[GroupT], str]
+    location: Callable[[GroupT], Location]
     topic_setting: str = "CDC_OUTBOX__TOPIC"
     check_topic: Callable[[str], None] | None = None
     address_setting: str = ""

@@ -216,10 +216,11 @@ async def second_sink(system):
     await system.settle()
     async with JsonLines() as sink:
         await sink.open(None)
-        relay = await system.spawn_relay(sink.settings, on_interruption=lambda: None)
+        settings = sink.settings | {"CDC_HANDOVER_S": "0.1"}
+        relay = await system.spawn_relay(settings, on_interruption=lambda: None)
 
         async def is_decided():
-            return relay.has_ended or relay.state in {"standby", "streaming"}
+            return relay.has_ended or relay.state == "streaming"
 
         try:
             await until(is_decided, "the second relay is refused")

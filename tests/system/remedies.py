@@ -158,7 +158,8 @@ async def _note_reset_txids(system):
 
 def _note_unverified_history(system):
     """A server that cannot be verified counts as another one: no short id matches."""
-    system.history.unmatchable |= system.history.committed.keys()
+    if system.database.unverified_until:
+        system.history.unmatchable |= system.history.committed.keys()
 
 
 async def resnapshot(system, *options):

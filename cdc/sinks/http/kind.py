@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from cdc.sinks.http.endpoint import parse_url
 from cdc.sinks.http.settings import HttpSinkSettings
 from cdc.sinks.interface import NO_TASKS, Naming
-from cdc.sinks.kind import SinkKind
+from cdc.sinks.kind import Location, SinkKind
 
 if TYPE_CHECKING:
     from cdc.sinks.kind import OutboxNaming
@@ -17,13 +17,13 @@ def _naming(_settings: HttpSinkSettings, outbox: OutboxNaming) -> Naming:
     return Naming(outbox.topic, no_finished=NO_TASKS)
 
 
-def _address(settings: HttpSinkSettings) -> str:
+def _location(settings: HttpSinkSettings) -> Location:
     # The query is left out, because it often holds a token that is rotated.
     endpoint = parse_url(settings.url.get_secret_value())
-    return f"{endpoint.host}:{endpoint.port}{endpoint.path}"
+    return Location(f"{endpoint.host}:{endpoint.port}", endpoint.path)
 
 
 # The group `http` belongs to the relay's status endpoint.
 KIND: Final = SinkKind(
-    group="http_sink", settings=HttpSinkSettings, naming=_naming, address=_address
+    group="http_sink", settings=HttpSinkSettings, naming=_naming, location=_location
 )

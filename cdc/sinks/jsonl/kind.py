@@ -9,7 +9,7 @@ from cdc.outbox import check_topic
 from cdc.setting_types import check_topic_template
 from cdc.sinks.interface import Naming
 from cdc.sinks.jsonl.settings import JsonlSettings
-from cdc.sinks.kind import SinkKind
+from cdc.sinks.kind import Location, SinkKind
 
 if TYPE_CHECKING:
     from cdc.sinks.kind import OutboxNaming
@@ -20,14 +20,14 @@ def _naming(_settings: JsonlSettings, outbox: OutboxNaming) -> Naming:
     return Naming(outbox.topic, check_topic)
 
 
-def _address(settings: JsonlSettings) -> str:
-    return "-" if settings.path == "-" else os.path.realpath(settings.path)
+def _location(settings: JsonlSettings) -> Location:
+    return Location("-" if settings.path == "-" else os.path.realpath(settings.path))
 
 
 KIND: Final = SinkKind(
     group="jsonl",
     settings=JsonlSettings,
     naming=_naming,
-    address=_address,
+    location=_location,
     check_topic=check_topic_template,
 )

@@ -8,7 +8,7 @@ from cdc.outbox import check_topic
 from cdc.setting_types import check_topic_template
 from cdc.sinks.interface import NO_TASKS, Naming
 from cdc.sinks.kafka.settings import KafkaSettings
-from cdc.sinks.kind import SinkKind
+from cdc.sinks.kind import Location, SinkKind
 
 if TYPE_CHECKING:
     from cdc.sinks.kind import OutboxNaming
@@ -35,16 +35,16 @@ def _naming(_settings: KafkaSettings, outbox: OutboxNaming) -> Naming:
     return Naming(outbox.topic, check_topic, NO_TASKS)
 
 
-def _address(settings: KafkaSettings) -> str:
+def _location(settings: KafkaSettings) -> Location:
     brokers = sorted(one.strip() for one in settings.bootstrap_servers.split(","))
-    return f"{','.join(brokers)}/{settings.state_topic}"
+    return Location(",".join(brokers), settings.state_topic)
 
 
 KIND: Final = SinkKind(
     group="kafka",
     settings=KafkaSettings,
     naming=_naming,
-    address=_address,
+    location=_location,
     check_topic=check_topic_template,
     address_setting="CDC_KAFKA__BOOTSTRAP_SERVERS",
     table_defaults={"CDC_KAFKA__CREATE_TOPICS": True},

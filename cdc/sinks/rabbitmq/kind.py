@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from cdc.sinks.interface import NO_TASKS, Naming
-from cdc.sinks.kind import SinkKind
+from cdc.sinks.kind import Location, SinkKind
 from cdc.sinks.rabbitmq.address import parse_url
 from cdc.sinks.rabbitmq.destination import check_destination
 from cdc.sinks.rabbitmq.names import check_routing_key
@@ -42,17 +42,17 @@ def _naming(settings: RabbitmqSettings, outbox: OutboxNaming) -> Naming:
     return naming_of(settings)._replace(no_finished=no_finished)
 
 
-def _address(settings: RabbitmqSettings) -> str:
+def _location(settings: RabbitmqSettings) -> Location:
     broker = parse_url(settings.url.get_secret_value())
     nodes = ",".join(f"{host}:{port}" for host, port in sorted(broker.hosts))
-    return f"{nodes}/{broker.vhost}/{settings.exchange}"
+    return Location(nodes, f"{broker.vhost}/{settings.exchange}")
 
 
 KIND: Final = SinkKind(
     group="rabbitmq",
     settings=RabbitmqSettings,
     naming=_naming,
-    address=_address,
+    location=_location,
     topic_setting="CDC_RABBITMQ__ROUTING_KEY",
     topic_without_type="{aggregatetype}",
     sentences=_SENTENCES,

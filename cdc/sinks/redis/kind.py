@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from cdc.outbox import Template
 from cdc.sinks.interface import Naming
-from cdc.sinks.kind import SinkKind
+from cdc.sinks.kind import Location, SinkKind
 from cdc.sinks.redis.address import parse_url
 from cdc.sinks.redis.keys import check_key
 from cdc.sinks.redis.settings import RedisSettings
@@ -27,16 +27,16 @@ def _check_topic(template: str) -> None:
         raise ValueError(wrong)
 
 
-def _address(settings: RedisSettings) -> str:
+def _location(settings: RedisSettings) -> Location:
     server = parse_url(settings.url.get_secret_value())
-    return f"{server.host}:{server.port}/{server.database}"
+    return Location(f"{server.host}:{server.port}", str(server.database))
 
 
 KIND: Final = SinkKind(
     group="redis",
     settings=RedisSettings,
     naming=_naming,
-    address=_address,
+    location=_location,
     check_topic=_check_topic,
     sentences=dict.fromkeys(
         ("redis_not_durable", "redis_lost_writes", "task_for_another_broker"),

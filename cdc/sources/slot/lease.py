@@ -42,7 +42,7 @@ from cdc.relay.leadership import (
     store_position,
 )
 from cdc.relay.lease import LeaderLease
-from cdc.relay.lock import announce, confirm_lock, kept_alive, take_lock
+from cdc.relay.lock import announce, confirm_lock, kept_alive, mark_tables, take_lock
 from cdc.relay.ownership import NameTaken, require_stopped
 from cdc.retention import REMEDY
 from cdc.sources.slot.added_tables import new_tables, warn_of_earlier_rows
@@ -270,6 +270,12 @@ class Lease(RelayState, LeaderLease):
         """The slot's LSN when the lock was acquired, where the stream begins."""
         return self.server.slot_at or ZERO
 
+    @property
+    def is_server_new(self) -> bool:
+        """Whether the server was restarted or replaced since the stored position."""
+        known, started_us = self.position(), self.server.started_us
+        return known is not None and known.identity.server_started_us != started_us
+
     def resume_filter(self, tables: Collection[int]) -> ResumeFilter | None:
         """Return the filter for redelivered transactions; None if none is needed."""
         known = self.position()
@@ -322,7 +328,7 @@ class Lease(RelayState, LeaderLease):
             _log.warning("rows_not_in_stream", reason=left_out, remedy=REMEDY)
         # After a server restart, only the stream can verify the WAL history, and it
         # blocks further writes on a mismatch. So the server's new start time is not
-        # stored until the next write.
+        # stored until the next write, which follows that verification.
         proven_us = (self.position() or position).identity.server_started_us
         stored = await self.write(position.with_identity(server_started_us=proven_us))
         return stored.with_identity(
@@ -443,6 +449,7 @@ async def hold_leadership(
             could_lead,
         )
         await announce(replication, config.destination)
+        await mark_tables(replication, config.source.tables)
         async with _leading(config, positions, connection, replication) as lease:
             yield lease
 

@@ -11,7 +11,7 @@ from cdc.outbox import TableName
 from cdc.position.publication_changes import PUBLICATION_PART
 from cdc.position.verification import on_own_slot
 from cdc.relay.leadership import PREPARED, UnreadablePosition, parse_stored
-from cdc.relay.lock import has_other_leader, lock_holder
+from cdc.relay.lock import has_other_leader, lock_holder, streams_other_tables
 from cdc.relay.ownership import (
     NameTaken,
     other_tables,
@@ -133,7 +133,10 @@ async def require_unclaimed_slot(
     use = await read_slot_use(connection, config.source)
     if use is None:
         return
-    reason, theirs = use.foreign_because(), use.unserved()
+    is_theirs = await streams_other_tables(
+        connection, config.source.slot, config.source.tables
+    )
+    reason, theirs = use.foreign_because(streams_other_tables=is_theirs), use.unserved()
     if not reason and theirs and use.slot.was_read and can_adopt:
         names = tuple(TableName(table.schema, table.name) for table in theirs)
         source = replace(config.source, tables=names)

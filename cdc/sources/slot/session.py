@@ -231,7 +231,11 @@ class Session(Attempt):
             )
             batches = ReplicationSource(stream, assembler, relations, self._metrics)
             checkpointer = Checkpointer(
-                lease.positions, position, batches, self._metrics
+                lease.positions,
+                position,
+                batches,
+                self._metrics,
+                is_server_new=lease.is_server_new,
             )
             monitor = PublicationMonitor(
                 config.target,

@@ -27,14 +27,11 @@ if TYPE_CHECKING:
     from cdc.table.catalog.source_config import SourceConfig
     from slots.postgres import Connection
 
-# Unlike other consumers, a relay holds an advisory lock on its replication connection.
 _SLOTS: Final = """
 SELECT s.slot_name::text, s.plugin::text,
        s.active OR COALESCE(
            (SELECT total_txns > 0 FROM pg_catalog.pg_stat_replication_slots
-             WHERE slot_name = s.slot_name), false),
-       s.active AND EXISTS (SELECT FROM pg_catalog.pg_locks
-                             WHERE locktype = 'advisory' AND pid = s.active_pid)
+             WHERE slot_name = s.slot_name), false)
   FROM pg_catalog.pg_replication_slots s
  WHERE s.database = pg_catalog.current_database() AND NOT s.temporary
 """

@@ -24,6 +24,7 @@ only_polling = pytest.mark.parametrize("first", ["polling"], indirect=True)
 
 OTHER_TOPICS = {"CDC_OUTBOX__TOPIC": "billing"}
 WARNING = "standby_for_other_destination"
+BRIEFLY = {"CDC_HANDOVER_S": "0.1"}
 PUBLISHED = "walferry_events_published_total"
 
 
@@ -49,12 +50,12 @@ async def test_second_service_is_refused_even_across_the_leaders_restart(first):
 
     async with first.process() as leader:
         await leader.streaming()
-        async with second.process() as refused:
+        async with second.process(**BRIEFLY) as refused:
             stop = await refused.logged(event="giving_up")
             assert (await refused.get("/readyz"))[0] == 503
 
             async def status_shows_why():
-                return "another sink" in (await first.cdc("status"))[1]
+                return "another address" in (await first.cdc("status"))[1]
 
             await eventually(status_shows_why)
             assert await leader.stop() == 0
@@ -67,7 +68,6 @@ async def test_second_service_is_refused_even_across_the_leaders_restart(first):
 
     assert missed in first.ids()
     assert second.ids() == []
-    assert all(one["event"] != "standby" for one in refused.log)
     # The remedy for a second relay: afterwards both get every event.
     own = stop["remedy"].partition(";")[0]
     await second.follow(re.search("`(.*)`", own)[1], **settings_in(own))
@@ -82,21 +82,70 @@ async def test_refused_relay_can_replace_the_leader_as_printed(first):
 
     async with first.process() as leader:
         await leader.streaming()
-        await second.stops(CDC_JSONL__PATH="-")
-        _, remedy = await second.stops()
-        code, report, _ = await second.cdc("check")
-        assert code != 0
-        assert "relay.destination" in report
+        await second.stops(CDC_JSONL__PATH="-", **BRIEFLY)
+        _, remedy = await second.stops(**BRIEFLY)
+        assert "relay.destination" in await second.succeeds("check")
         assert "relay.destination" not in await first.succeeds("check")
         rolling = settings_in(remedy.partition(";")[2])
         async with second.process(**rolling) as successor:
             await successor.standing_by()
+            assert await successor.stop() == 0
+        assert await leader.stop() == 0
+
+    await second.publishes(1)
+
+
+@only_slot
+@pytest.mark.slow
+async def test_rolling_change_of_sink_and_position_store_needs_no_setting(first):
+    await first.succeeds("init")
+    second = with_own_file(first)
+
+    async with first.process() as leader:
+        await leader.streaming()
+        async with second.process() as successor:
+            await successor.standing_by()
+            assert (await successor.get("/readyz"))[0] == 200
             assert await leader.stop() == 0
             await second.has(await first.insert(), deadline_s=60)
-            assert await successor.stop() == 0
 
-    # The other remedy: the leader is stopped first.
-    await replace(first, path=first.path.with_name("third")).publishes(1)
+
+@pytest.mark.rabbitmq
+async def test_standby_with_its_own_address_for_one_broker_takes_over_at_once(
+    first, rabbitmq, topic
+):
+    first.overrides |= {
+        "CDC_SINK": "rabbitmq",
+        "CDC_RABBITMQ__URL": rabbitmq.url,
+        "CDC_RABBITMQ__EXCHANGE": topic,
+    }
+    alias = {"CDC_RABBITMQ__URL": rabbitmq.url.replace("127.0.0.1", "localhost")}
+    await first.succeeds("init", "--queue", topic)
+
+    async with first.process() as leader:
+        await leader.streaming()
+        await assert_is_refused(first, **alias)
+        async with first.process(**alias) as standby:
+            await standby.logged(event=WARNING)
+            assert await leader.stop() == 0
+            await first.insert()
+            await standby.shows(PUBLISHED, 1)
+
+    # A standby with a time limit would have waited for the leader to return.
+    assert "retrying" not in events_of(standby)
+
+
+@only_slot
+async def test_check_warns_if_it_cannot_see_the_leader(first):
+    await first.succeeds("init")
+    await first.source.execute("REVOKE SELECT ON pg_locks FROM PUBLIC")
+    role = f"{first.source.slot}_checker"
+    await first.source.execute(f"CREATE ROLE {role} LOGIN REPLICATION")
+    dsn = make_conninfo(first.source.dsn, user=role)
+
+    _, report, _ = await first.cdc("check", CDC_POSTGRES__DSN=dsn)
+
+    assert "relay.destination" in report
 
 
 @pytest.mark.parametrize("change", [{"CDC_SINK": "other:Sink"}, OTHER_TOPICS], ids=str)
@@ -120,7 +169,7 @@ async def test_relay_that_shares_the_position_stands_by_for_a_limited_time(
 async def assert_is_plain_standby(first, **changes):
     async with first.process() as leader:
         await leader.streaming()
-        async with first.process(**changes, CDC_HANDOVER_S="0.1") as standby:
+        async with first.process(**changes, **BRIEFLY) as standby:
             await standby.standing_by()
             assert await leader.stop() == 0
             await first.insert()
@@ -160,7 +209,7 @@ async def test_another_address_of_the_same_kafka_cluster_is_the_same_sink(
         await leader.streaming()
         elsewhere = {"CDC_KAFKA__STATE_TOPIC": f"{topic}.others"}
         await first.succeeds("init", **elsewhere)
-        await first.stops(**elsewhere)
+        await first.stops(**elsewhere, **BRIEFLY)
 
 
 def events_of(relay):
@@ -168,7 +217,7 @@ def events_of(relay):
 
 
 async def assert_is_refused(relay, **changes):
-    async with relay.process(**changes, CDC_HANDOVER_S="0.1") as second:
+    async with relay.process(**changes, **BRIEFLY) as second:
         await eventually(lambda: {"standby", "giving_up"} & {*events_of(second)})
         await eventually(lambda: "giving_up" in events_of(second), 5, what="a refusal")
 
@@ -261,10 +310,10 @@ async def test_destinations_are_compared_by_name_behind_pgbouncer(first):
         async with first.process() as leader, neighbour.process() as unrelated:
             await leader.streaming()
             await unrelated.streaming()
-            async with first.process(CDC_HANDOVER_S="0.1") as standby:
+            async with first.process(**BRIEFLY) as standby:
                 await standby.standing_by()
-                reason, _ = await with_own_file(first).stops()
-                assert "another sink" in reason
+                reason, _ = await with_own_file(first).stops(**BRIEFLY)
+                assert "another address" in reason
                 await standby.standing_by()
     assert WARNING not in events_of(standby)
 
@@ -278,7 +327,7 @@ async def test_refusal_outlasts_a_restart_of_postgres(
     second = with_own_file(first)
     async with first.process() as leader:
         await leader.streaming()
-        async with second.process() as refused:
+        async with second.process(**BRIEFLY) as refused:
             await refused.logged(event="giving_up")
             await asyncio.to_thread(server.restart)
             await leader.logged(event="retrying")

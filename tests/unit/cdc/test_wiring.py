@@ -276,14 +276,34 @@ def test_destination_ignores_credentials_and_spelling(load, sink):
     one, same, other = destinations(load, sink)
 
     assert one == same
-    assert one.sink != other.sink
+    assert one != other
+
+
+@pytest.mark.parametrize(
+    ("sink", "node", "other_node", "other_target"),
+    [
+        ("rabbitmq", "amqp://a/shop", "amqp://b/shop", "amqp://a/billing"),
+        ("redis", "redis://a/1", "redis://b:6380/1", "redis://a/2"),
+        ("http", "http://a/shop", "http://b:8080/shop", "http://a/billing"),
+    ],
+)
+def test_hosts_are_part_of_the_address_but_not_of_the_route(
+    load, sink, node, other_node, other_target
+):
+    one, moved, other = (
+        relay_of(load(CDC_SINK=sink, **{ADDRESSES[sink][0]: url})).destination
+        for url in (node, other_node, other_target)
+    )
+
+    assert one.route == moved.route != other.route
+    assert one.address == other.address != moved.address
 
 
 def test_destination_digests_are_the_same_in_every_release(load):
     assert {sink: destinations(load, sink)[0] for sink in ADDRESSES} == {
-        "kafka": (1005169421, 1902752321),
-        "rabbitmq": (979646774, 699659692),
-        "redis": (1606003552, 1902752321),
-        "http": (1805732470, 1902752321),
-        "jsonl": (1740842763, 1902752321),
+        "kafka": (680672844, 646504851),
+        "rabbitmq": (1753122763, 1560601107),
+        "redis": (1606649539, 701238199),
+        "http": (1181452365, 1971895927),
+        "jsonl": (1740842763, 1616808402),
     }

@@ -10,7 +10,7 @@ from tests.integration.sources.test_identity import insert, settings_in
 from tests.relays.harness import OPERATOR
 from tests.relays.to_file import FileRelay
 from tests.released.capture import CUSTOM_SINK
-from tests.servers.postgres import connect
+from tests.servers.postgres import OUTBOX, connect
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
@@ -348,3 +348,26 @@ async def test_polling_relay_can_stop_warning_of_another_relays_slot(first):
     own = settings_in(warning)
     assert "polling.slot" not in await second.succeeds("check", **own)
     await second.publishes(1, **own)
+
+
+async def test_standby_without_a_position_is_told_from_a_second_service_by_its_tables(
+    source_of, tmp_path
+):
+    source = await source_of("15", "wal2json")
+    first = Shop(source=source, path=tmp_path / "events")
+    first.overrides |= {"CDC_JSONL__PATH": "-"}
+    # Both tables predate the slot and have rows, so the catalog gives no hint.
+    for table in (first.table, "outbox"):
+        await source.execute(OUTBOX.replace("outbox", table))
+        await insert(first, table)
+    await source.create_slot()
+    await first.insert()
+
+    async with first.process() as leader:
+        await leader.shows("walferry_events_published_total", 1)
+        await first.stops(CDC_OUTBOX__TABLES="public.outbox")
+        async with first.process() as standby:
+            await standby.standing_by()
+            assert await leader.stop() == 0
+            await first.insert()
+            await standby.shows("walferry_events_published_total", 1)

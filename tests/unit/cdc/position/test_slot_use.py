@@ -26,7 +26,7 @@ from tests.unit.cdc.position.test_verification import seen
 
 OURS = OutboxTable(1, "public", "billing", is_ours=True, is_older=True, has_rows=True)
 THEIRS = OURS._replace(oid=2, name="outbox", is_ours=False)
-READ = SlotActivity("main", "wal2json", was_read=True, has_relay=False)
+READ = SlotActivity("main", "wal2json", was_read=True)
 UNREAD = READ._replace(was_read=False)
 YOUNG = OURS._replace(is_older=False)
 
@@ -43,7 +43,6 @@ def publication(name, *tables, is_open_ended=False):
         (READ, [THEIRS], True),
         (READ, [YOUNG, THEIRS], True),
         (READ, [OURS._replace(has_rows=False), THEIRS], True),
-        (READ._replace(has_relay=True), [OURS, THEIRS], True),
         (UNREAD, [OURS._replace(has_rows=False), THEIRS], False),
         (UNREAD, [YOUNG, THEIRS._replace(is_older=False)], False),
         (UNREAD, [YOUNG, THEIRS._replace(has_rows=False)], False),
@@ -55,6 +54,12 @@ def test_ownership_of_a_slot_without_a_publication_is_inferred_from_the_tables(
     slot, tables, is_foreign
 ):
     assert bool(SlotUse(slot=slot, tables=tables).foreign_because()) is is_foreign
+
+
+def test_slot_is_foreign_while_a_relay_reads_it_for_an_unserved_table():
+    use = SlotUse(slot=READ, tables=[OURS, THEIRS])
+
+    assert use.foreign_because(streams_other_tables=True)
 
 
 @pytest.mark.parametrize(

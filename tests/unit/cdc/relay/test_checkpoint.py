@@ -48,14 +48,20 @@ class Held(MemoryPositions):
 class Watched(ScriptedStream):
     """A checkpointer at position 100, and the stream that it confirms on."""
 
-    def __init__(self, store: MemoryPositions, **stored: Any) -> None:
+    def __init__(
+        self, store: MemoryPositions, *, is_server_new=False, **stored: Any
+    ) -> None:
         super().__init__()
         self.received(Lsn(1 << 62))
         self.store = store
         self.metrics = RelayMetrics()
         source = cast("Any", self)
         self.subject = Checkpointer(
-            store, stored_position(100, **stored), source, self.metrics
+            store,
+            stored_position(100, **stored),
+            source,
+            self.metrics,
+            is_server_new=is_server_new,
         )
 
     def acknowledge(self, position: Lsn) -> None:
@@ -375,3 +381,22 @@ async def test_large_position_of_many_tables_is_written_less_often() -> None:
         await there.has_confirmed(400)
 
     assert there.stored == [200, 400]
+
+
+@pytest.mark.parametrize("verified_at", [100, 101])
+async def test_new_server_is_stored_once_and_only_after_the_stream_verifies_it(
+    verified_at,
+):
+    never = WriteInterval(events_s=LONG_S, idle_s=LONG_S, idle_bytes=1 << 30)
+    seen = Watched(MemoryPositions(never), is_server_new=True)
+    async with seen.running():
+        seen.subject.acknowledge(Lsn(99), None)
+        await others_run()
+        assert seen.stored == []
+
+        seen.subject.acknowledge(Lsn(verified_at), None)
+        await others_run()
+        seen.subject.acknowledge(Lsn(102), None)
+        await others_run()
+
+    assert seen.stored == [verified_at]
