@@ -100,5 +100,6 @@ class BlindSpots:
                 " a row was inserted",
                 f"record it for new rows with `{statements}`, or name a time column"
                 " with CDC_RETENTION__AGE_COLUMN; `cdc replay --unproven --dry-run`"
-                " lists the rows that may predate the relay",
+                " lists the rows that may predate the relay; to accept these rows in an"
+                " incremental audit, run it once with --since and a later event's id",
             )

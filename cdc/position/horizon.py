@@ -121,6 +121,15 @@ def horizon_at(position: Position, lsn: Lsn) -> int | None:
     return max(known, default=None)
 
 
+def rewound(position: Position, lsn: Lsn) -> Position:
+    """Return a position without what it has learned about xids after ``lsn``.
+
+    A server whose WAL may have diverged after that LSN may assign those xids again.
+    """
+    samples = tuple(one for one in position.coverage.samples if one.lsn <= lsn)
+    return position.with_coverage(samples=samples, horizon=horizon_at(position, lsn))
+
+
 def read_back_from_ms(position: Position, horizon: int) -> int:
     """Return a time before which no transaction at or above ``horizon`` had begun.
 

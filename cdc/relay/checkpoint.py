@@ -48,7 +48,8 @@ class Checkpointer:
         metrics: count acknowledged events, and show the confirmed position.
         is_server_new: the store names an earlier start of the server. The position is
             then written as soon as the stream has verified the WAL history, even
-            without events: if the slot is lost later, nothing else may prove it.
+            without events: if the slot is lost later, nothing else may prove it. It is
+            written again once its newest sample gives it a horizon on this server.
 
     """
 
@@ -62,6 +63,8 @@ class Checkpointer:
         is_server_new: bool = False,
     ) -> None:
         self._is_server_new = is_server_new
+        samples = position.coverage.samples
+        self._sampled_at = samples[-1].lsn if is_server_new and samples else 0
         self._store = store
         self._source = source
         self._metrics = metrics
@@ -173,6 +176,8 @@ class Checkpointer:
         """Return the time until the next write; None if none is needed."""
         moved_by = self._target - self._stored.end_lsn
         if self._is_server_new and (moved_by > 0 or self._may_rewrite()):
+            return 0.0
+        if self._stored.end_lsn < self._sampled_at <= self._target:
             return 0.0
         pace = self._pace()
         if moved_by <= 0:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import re
 import time
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -65,11 +66,14 @@ SELECT FROM pg_catalog.pg_replication_slots s
    AND l.locktype = 'advisory' AND l.objsubid = 1
    AND (l.classid::int8 << 32 | l.objid::int8) <> %s
 """
-_MARKED_TABLES: Final = """
-SELECT l.objid::int8 FROM pg_catalog.pg_replication_slots s
-  JOIN pg_catalog.pg_locks l ON l.pid = s.active_pid
- WHERE s.slot_name = %s AND l.locktype = 'advisory' AND l.objsubid = 2
-   AND l.classid = (-1)::oid
+_STREAMED_TABLES: Final = """
+SELECT COALESCE(array_agg(l.objid::int8) FILTER (WHERE l.objsubid = 2
+                                                   AND l.classid = (-1)::oid), '{}'),
+       COALESCE(a.query, '')
+  FROM pg_catalog.pg_replication_slots s
+  JOIN pg_catalog.pg_locks l ON l.pid = s.active_pid AND l.locktype = 'advisory'
+  LEFT JOIN pg_catalog.pg_stat_activity a ON a.pid = l.pid
+ WHERE s.slot_name = %s GROUP BY a.query
 """
 
 _MAX_MARKED_TABLES: Final = 16
@@ -140,12 +144,16 @@ async def mark_tables(replication: Connection, tables: Sequence[TableName]) -> N
 async def streams_other_tables(
     connection: Connection, slot: str, tables: Sequence[TableName]
 ) -> bool:
-    """Return whether the relay on a slot has marked tables, but none of these.
-
-    Releases before 0.3.0 mark no tables.
-    """
-    rows = await connection.rows(_MARKED_TABLES, [slot], limit_s=_ANSWER_LIMIT_S)
-    return bool(rows) and _digests(tables).isdisjoint(digest for (digest,) in rows)
+    """Return whether a relay streams from a slot, and shows none of these tables."""
+    row = await connection.row(_STREAMED_TABLES, [slot], limit_s=_ANSWER_LIMIT_S)
+    if row is None:
+        return False
+    marked, command = row
+    if marked:
+        return _digests(tables).isdisjoint(marked)
+    # Releases before 0.3.0 mark nothing, but their wal2json options list the tables.
+    listed = set(re.split("[',]", command))
+    return listed.isdisjoint(f"{table.schema}.{table.name}" for table in tables)
 
 
 def _digests(tables: Sequence[TableName]) -> set[int]:

@@ -177,9 +177,7 @@ def own_names(
     default would change with the slot.
     """
     source = config.source
-    suffix = re.sub(r"[^a-z0-9]+", "_", str(source.tables[0]).lower())
-    suffix = suffix.removeprefix("public_")
-    name = stem = f"walferry_{suffix}"[:_MAX_IDENTIFIER]
+    name = stem = _named_after_table(config)
     number = 1
     while name == source.slot or name in taken:
         number += 1
@@ -190,3 +188,14 @@ def own_names(
     if source.uses_publication:
         settings.append(f"CDC_SLOT__PUBLICATION={name}")
     return " ".join(settings)
+
+
+def has_suggested_slot(config: RelayConfig) -> bool:
+    """Return whether the slot has a name that :func:`own_names` gives this relay."""
+    pattern = rf"{_named_after_table(config)}(_\d+)?"
+    return re.fullmatch(pattern, config.source.slot) is not None
+
+
+def _named_after_table(config: RelayConfig) -> str:
+    suffix = re.sub(r"[^a-z0-9]+", "_", str(config.source.tables[0]).lower())
+    return f"walferry_{suffix.removeprefix('public_')}"[:_MAX_IDENTIFIER]

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Final
 from psycopg import sql
 
 from cdc.parking.outcomes import is_unique
-from cdc.position import SourceMismatch, ended_by_ms, horizon_at, verify
+from cdc.position import SourceMismatch, ended_by_ms, verify
+from cdc.position.horizon import rewound
 from cdc.table.catalog.tables import read_tables
 from cdc.table.snapshot.reader import open_snapshot
 from cdc.wal import xids
@@ -156,11 +157,7 @@ async def check_horizon(
         return position, ""
     if last is not None and await _last_row_exists(connection, last, config):
         # If the server's WAL has diverged, it did so after that event.
-        samples = tuple(
-            one for one in position.coverage.samples if one.lsn <= last.end_lsn
-        )
-        horizon = horizon_at(position, last.end_lsn)
-        return position.with_coverage(samples=samples, horizon=horizon), ""
+        return rewound(position, last.end_lsn), ""
     ended_ms, started_ms = ended_by_ms(position, horizon), started_us // _MS
     limit_ms = ended_ms + _MARGIN_MS
     if started_ms >= ended_ms:

@@ -28,6 +28,7 @@ from cdc.position import (
     verify,
     waits_for_promotion,
 )
+from cdc.position.horizon import rewound
 from cdc.position.publication_changes import NAME, renamed_tables
 from cdc.relay.leadership import (
     LOCK_WAIT_S,
@@ -253,6 +254,12 @@ class Lease(RelayState, LeaderLease):
         if known is not None:
             self._verify(known)
             position = self.resumed(known)
+            if self.is_server_new:
+                # The stream can tell a restart from a restored volume only up to the
+                # last event, or the slot's own LSN.
+                last = position.last_transaction
+                proven = max(self.start, last.end_lsn if last else ZERO)
+                position = rewound(position, proven)
         elif self.config.first_snapshot:
             raise _first_start(
                 self.config.source.slot, is_there=server.slot is not None
@@ -275,6 +282,14 @@ class Lease(RelayState, LeaderLease):
         """Whether the server was restarted or replaced since the stored position."""
         known, started_us = self.position(), self.server.started_us
         return known is not None and known.identity.server_started_us != started_us
+
+    def unverified(self, position: Position) -> Position:
+        """Return a position to store before the stream has verified the WAL history.
+
+        It keeps the stored start time of the server; the new one would count as proof.
+        """
+        proven_us = (self.position() or position).identity.server_started_us
+        return position.with_identity(server_started_us=proven_us)
 
     def resume_filter(self, tables: Collection[int]) -> ResumeFilter | None:
         """Return the filter for redelivered transactions; None if none is needed."""
@@ -326,11 +341,7 @@ class Lease(RelayState, LeaderLease):
         warn_of_earlier_rows(position, new_tables(self.position(), tables))
         if self.position() is None and (left_out := await self.left_out(tables)):
             _log.warning("rows_not_in_stream", reason=left_out, remedy=REMEDY)
-        # After a server restart, only the stream can verify the WAL history, and it
-        # blocks further writes on a mismatch. So the server's new start time is not
-        # stored until the next write, which follows that verification.
-        proven_us = (self.position() or position).identity.server_started_us
-        stored = await self.write(position.with_identity(server_started_us=proven_us))
+        stored = await self.write(self.unverified(position))
         return stored.with_identity(
             server_started_us=position.identity.server_started_us
         )

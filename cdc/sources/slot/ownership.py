@@ -14,6 +14,7 @@ from cdc.relay.leadership import PREPARED, UnreadablePosition, parse_stored
 from cdc.relay.lock import has_other_leader, lock_holder, streams_other_tables
 from cdc.relay.ownership import (
     NameTaken,
+    has_suggested_slot,
     other_tables,
     require_own_position,
     unused_names,
@@ -126,7 +127,8 @@ async def require_unclaimed_slot(
 
     A relay that cannot store a position finds, at every start, a slot that has already
     been read. For such a relay, other tables' events in the slot do not count as
-    evidence.
+    evidence, and a slot that is named after its table is its own, because it cannot
+    adopt one.
     """
     await _require_no_other_relay(connection, config, positions)
     can_adopt = not isinstance(positions, NoPositions)
@@ -136,6 +138,8 @@ async def require_unclaimed_slot(
     is_theirs = await streams_other_tables(
         connection, config.source.slot, config.source.tables
     )
+    if not (can_adopt or is_theirs) and has_suggested_slot(config):
+        return
     reason, theirs = use.foreign_because(streams_other_tables=is_theirs), use.unserved()
     if not reason and theirs and use.slot.was_read and can_adopt:
         names = tuple(TableName(table.schema, table.name) for table in theirs)

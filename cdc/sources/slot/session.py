@@ -260,15 +260,18 @@ class Session(Attempt):
                 raise EventRefused(str(exc)) from exc
             if isinstance(exc, DecodingFailed):
                 await _advance_slot(lease, relay.confirmed)
-            await self._name_transaction(exc, relay)
+            await self._name_transaction(exc, lease, relay)
             raise
         except SourceMismatch as exc:
             if not exc.is_same_history:
                 # Only the stream shows this mismatch; store it for the next start.
-                await self._save(relay.position.with_recovery(doubt=str(exc)))
+                doubted = relay.position.with_recovery(doubt=str(exc))
+                await self._save(lease.unverified(doubted))
             raise exc.at(relay.position) from exc
 
-    async def _name_transaction(self, exc: CdcError, relay: Relay) -> None:
+    async def _name_transaction(
+        self, exc: CdcError, lease: Lease, relay: Relay
+    ) -> None:
         """Add a hint on how to skip the event or transaction that caused an error.
 
         Its commit LSN is stored, so that `cdc adopt` skips that one and no other.
@@ -295,7 +298,8 @@ class Session(Attempt):
         park = self._parking.remedy(exc.event_position)
         exc.hint = "; ".join(filter(None, (exc.hint, park, adopt)))
         failed = FailedTransaction(commit_lsn, is_decodable)
-        await self._save(relay.position.with_recovery(failed=failed))
+        position = self.trusted_position or lease.unverified(relay.position)
+        await self._save(position.with_recovery(failed=failed))
 
     def _status_interval_s(self, info: SourceInfo) -> float:
         interval_s, timeout_s = (

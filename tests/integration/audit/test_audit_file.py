@@ -174,6 +174,26 @@ async def test_audit_is_inconclusive_if_a_lost_row_has_neither_txid_nor_time(
     assert blind_spot["reason"].startswith("1 row ")
 
 
+async def test_later_id_accepts_rows_in_doubt_without_any_timestamp(
+    source_of, tmp_path
+):
+    shop = FileRelay(source=await source_of("15"), path=tmp_path / "events")
+    await shop.source.execute(OUTBOX.replace("created_at", "noted"))
+    await insert(shop.source, 1)
+    await run_as_printed(shop, "cdc init --yes")
+    await shop.source.execute("UPDATE outbox SET type = type")
+    await shop.source.execute("SELECT pg_stat_force_next_flush()")
+    (later,) = await insert(shop.source, 1)
+    await deliver(shop)
+    audit = ("audit", "--state", str(tmp_path / "state"))
+
+    for _ in range(2):
+        assert (await ask(shop, *audit))["blind_spots"]
+    await ask(shop, *audit, "--since", later)
+
+    assert (await ask(shop, *audit))["blind_spots"] == []
+
+
 async def test_identical_rows_of_two_tables_are_not_counted_as_extra_copies(shop):
     tables = {"CDC_OUTBOX__TABLES": "public.one,public.two"}
     for table in ("one", "two"):

@@ -26,6 +26,14 @@ if TYPE_CHECKING:
     from tests.servers.postgres import Source
 
 FOREIGN_WAL = "SELECT pg_logical_emit_message(false, 'foreign', repeat('x', 100000))"
+USE_XIDS = (
+    "DO $$ BEGIN FOR i IN 1..200 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP;"
+    " END $$"
+)
+INSERT = (
+    "INSERT INTO outbox (aggregatetype, aggregateid, type) VALUES ('order', 'k', 'T')"
+    " RETURNING id::text"
+)
 
 
 @pytest.fixture(params=[("15", "wal2json"), ("18", "pgoutput")], ids="-".join)
@@ -279,3 +287,35 @@ async def test_adding_an_outbox_table_passes_the_history_check(
     await forgetful.run_once(1, **BOTH)
 
     assert forgetful.position().recovery.doubt == ""
+
+
+async def test_xids_that_a_restored_volume_assigns_again_are_not_taken_as_published(
+    shop,
+):
+    """No event is lost with the restore, so the stream finds no mismatch."""
+    copy = await copied(shop)
+    async with shop.process():
+        await shop.source.execute(USE_XIDS)
+        used = await shop.source.value("SELECT pg_current_xact_id()::text::int8")
+        await eventually(lambda: (shop.position().coverage.horizon or 0) > used)
+    started_us = shop.position().identity.server_started_us
+    await shop.source.disconnect()
+    shop.source.server.stop()
+
+    async with put_back(copy, shop) as there:
+        await there.source.fetch(FOREIGN_WAL.replace("false", "true"))
+        async with there.process() as relay:
+            await eventually(
+                lambda: there.position().identity.server_started_us != started_us
+            )
+            assert await relay.stop() == 0
+        await there.source.slot_at_rest()
+        await there.source.fetch(
+            "SELECT pg_drop_replication_slot(%s)", there.source.slot
+        )
+        missed = await there.source.value(INSERT)
+        for _ in range(2):
+            await there.source.execute(USE_XIDS)
+        await there.succeeds("resnapshot", "--yes")
+
+    assert shop.ids()[3:] == [missed]

@@ -5,7 +5,14 @@ from dataclasses import dataclass, replace
 
 import pytest
 from psycopg.conninfo import make_conninfo
+from pydantic import SecretStr
 
+from cdc.relay.lock import take_lock
+from cdc.sources.slot.stream import ReplicationStream
+from cdc.wal import wal2json
+from slots import postgres
+from slots.lsn import ZERO
+from slots.postgres import Target
 from tests.integration.sources.test_identity import insert, settings_in
 from tests.relays.harness import OPERATOR
 from tests.relays.to_file import FileRelay
@@ -350,17 +357,22 @@ async def test_polling_relay_can_stop_warning_of_another_relays_slot(first):
     await second.publishes(1, **own)
 
 
-async def test_standby_without_a_position_is_told_from_a_second_service_by_its_tables(
-    source_of, tmp_path
-):
+async def beside_a_look_alike(source_of, tmp_path):
+    """Return a relay to stdout. Both tables predate the slot and have rows."""
     source = await source_of("15", "wal2json")
     first = Shop(source=source, path=tmp_path / "events")
     first.overrides |= {"CDC_JSONL__PATH": "-"}
-    # Both tables predate the slot and have rows, so the catalog gives no hint.
     for table in (first.table, "outbox"):
         await source.execute(OUTBOX.replace("outbox", table))
         await insert(first, table)
     await source.create_slot()
+    return first
+
+
+async def test_standby_without_a_position_is_told_from_a_second_service_by_its_tables(
+    source_of, tmp_path
+):
+    first = await beside_a_look_alike(source_of, tmp_path)
     await first.insert()
 
     async with first.process() as leader:
@@ -371,3 +383,37 @@ async def test_standby_without_a_position_is_told_from_a_second_service_by_its_t
             assert await leader.stop() == 0
             await first.insert()
             await standby.shows("walferry_events_published_total", 1)
+
+
+async def test_leader_of_an_earlier_release_is_recognized_by_its_wal2json_options(
+    source_of, tmp_path
+):
+    first = await beside_a_look_alike(source_of, tmp_path)
+    target = Target(dsn=SecretStr(first.source.dsn))
+    replication = await postgres.connect(target, replication=True)
+    options = wal2json.options([("public", first.table)])
+
+    async with ReplicationStream(replication, publication=None) as stream:
+        await take_lock(replication, first.name, wait_s=0)
+        await stream.start(first.source.slot, options, at=ZERO)
+        await first.stops(CDC_OUTBOX__TABLES="public.outbox")
+        async with first.process() as standby:
+            await standby.standing_by()
+
+
+async def test_printed_names_last_for_a_relay_without_a_position(source_of, tmp_path):
+    """Its outbox is unused, so each start looks like that of a second service."""
+    first = await beside_a_look_alike(source_of, tmp_path)
+    await first.source.execute(f"DROP TABLE {first.table}")
+    await first.source.execute(OUTBOX.replace("outbox", first.table))
+    _, remedy = await first.stops()
+    first.overrides |= settings_in(remedy)
+    await first.succeeds("init")
+    await first.source.execute("SELECT pg_drop_replication_slot(%s)", first.source.slot)
+
+    async with first.process() as leader:
+        await leader.streaming()
+        async with first.process() as standby:
+            await standby.standing_by()
+            assert await leader.stop() == 0
+            await standby.streaming()

@@ -18,7 +18,7 @@ from cdc.position import (
     read_back_from_ms,
     sampled,
 )
-from cdc.position.horizon import MAX_SAMPLES, passed, passed_below
+from cdc.position.horizon import MAX_SAMPLES, passed, passed_below, rewound
 from cdc.position.record import PollId, Savepoints
 from slots.lsn import Lsn
 from tests.unit.cdc.relay.parts import stored_position
@@ -212,3 +212,13 @@ def test_txid_tells_whether_a_polled_row_is_from_an_open_transactions_savepoint(
 
     rows = (50, 50), (52, 50), (52, 51), (53, 53), (55, 51)
     assert [row for row in rows if known.includes(*row)] == [(52, 51), (53, 53)]
+
+
+def test_rewinding_forgets_the_samples_and_the_horizon_after_an_lsn():
+    early, late = (TransactionSample(n, n, Lsn(n), n) for n in (10, 20))
+    position = acknowledged(sampled(sampled(stored_position(0), early), late), Lsn(30))
+
+    coverage = rewound(position, Lsn(15)).coverage
+
+    assert (coverage.horizon, coverage.samples) == (10, (early,))
+    assert rewound(position, Lsn(30)) == position

@@ -400,3 +400,16 @@ async def test_new_server_is_stored_once_and_only_after_the_stream_verifies_it(
         await others_run()
 
     assert seen.stored == [verified_at]
+
+
+async def test_first_horizon_on_a_new_server_is_stored_without_events():
+    never = WriteInterval(events_s=LONG_S, idle_s=LONG_S, idle_bytes=1 << 30)
+    sample = TransactionSample(7, 7, Lsn(105), 0)
+    seen = Watched(MemoryPositions(never), is_server_new=True, samples=(sample,))
+    async with seen.running():
+        for lsn in (100, 104, 105, 106):
+            seen.subject.acknowledge(Lsn(lsn), None)
+            await others_run()
+
+    assert seen.stored == [100, 105]
+    assert seen.written[-1].coverage.horizon == 7
