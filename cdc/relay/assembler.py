@@ -90,6 +90,7 @@ class Assembler:
         self._decode = decoder.decode
         self._relations = relations
         self._filter = resume_filter
+        self._on_verified: Callable[[], None] = lambda: None
         self._refusals = refusals or Refusals()
         self._batch_bytes = batch_bytes or BATCH_BYTES
         self._now_us = 0
@@ -117,6 +118,12 @@ class Assembler:
     def is_on_our_history(self) -> bool:
         """Whether the stream is verified to continue from the stored position."""
         return self._filter is None
+
+    def when_verified(self, callback: Callable[[], None]) -> None:
+        """Call back once :attr:`is_on_our_history` is true, which may be now."""
+        self._on_verified = callback
+        if self.is_on_our_history:
+            callback()
 
     @property
     def has_output(self) -> bool:
@@ -331,6 +338,7 @@ class Assembler:
         if self._filter is not None and self._filter.is_open:
             self._filter = None
             self._forget_mappers()
+            self._on_verified()
 
     def _is_redelivered(self) -> bool:
         """Return whether the open transaction's rows are already published."""

@@ -46,10 +46,6 @@ class Checkpointer:
         position: the last stored position, under this session's term.
         source: confirms stored positions to the slot.
         metrics: count acknowledged events, and show the confirmed position.
-        is_server_new: the store names an earlier start of the server. The position is
-            then written as soon as the stream has verified the WAL history, even
-            without events: if the slot is lost later, nothing else may prove it. It is
-            written again once its newest sample gives it a horizon on this server.
 
     """
 
@@ -59,12 +55,7 @@ class Checkpointer:
         position: Position,
         source: LiveSource,
         metrics: RelayMetrics,
-        *,
-        is_server_new: bool = False,
     ) -> None:
-        self._is_server_new = is_server_new
-        samples = position.coverage.samples
-        self._sampled_at = samples[-1].lsn if is_server_new and samples else 0
         self._store = store
         self._source = source
         self._metrics = metrics
@@ -74,7 +65,8 @@ class Checkpointer:
         self._written_at = float("-inf")
         self._began_at = time.monotonic()
         self._changed = asyncio.Event()
-        self._is_closed = False
+        self._is_closed = self._has_proof = False
+        self._sampled_at = 0
         self.annotate: Callable[[Position], Position] = lambda position: position
         """Adds what the session knows to each position before it is stored."""
 
@@ -134,6 +126,17 @@ class Checkpointer:
         )
         self._changed.set()
 
+    def store_proof(self) -> None:
+        """Write at once, because the stream has verified a new server's WAL history.
+
+        If the slot is lost later, nothing else may prove that. Another write follows
+        when the newest sample gives the position a horizon on this server.
+        """
+        samples = self._stored.coverage.samples
+        self._sampled_at = samples[-1].lsn if samples else 0
+        self._has_proof = True
+        self._changed.set()
+
     def close(self) -> None:
         """Make :meth:`run` return after the current write.
 
@@ -175,9 +178,7 @@ class Checkpointer:
     def _wait_s(self) -> float | None:
         """Return the time until the next write; None if none is needed."""
         moved_by = self._target - self._stored.end_lsn
-        if self._is_server_new and (moved_by > 0 or self._may_rewrite()):
-            return 0.0
-        if self._stored.end_lsn < self._sampled_at <= self._target:
+        if self._has_proof or self._stored.end_lsn < self._sampled_at <= self._target:
             return 0.0
         pace = self._pace()
         if moved_by <= 0:
@@ -225,18 +226,22 @@ class Checkpointer:
         return acknowledged(position, end_lsn)
 
     async def _write(self) -> None:
+        # A proof may come before the stream has acknowledged the stored LSN again.
+        is_only_proof = self._has_proof and self.is_up_to_date
+        self._has_proof = False
         position = self._advanced(
             replace(self._stored, last_transaction=self._last_transaction),
             self._target,
         )
         storing = store_position(self._store, self.annotate(position))
         position = await uncancelled(storing, "storing the position")
-        self._written_at, self._is_server_new = time.monotonic(), False
+        self._written_at = time.monotonic()
         # Keep the samples that arrived during the write.
         self._stored = position.with_coverage(
             samples=self._stored.coverage.samples
         ).with_identity(fingerprint=self._stored.identity.fingerprint)
-        self._confirm(position.end_lsn)
+        if not is_only_proof:
+            self._confirm(position.end_lsn)
 
     def _confirm(self, end_lsn: Lsn) -> None:
         if end_lsn > self._source.confirmed:

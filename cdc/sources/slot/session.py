@@ -231,12 +231,10 @@ class Session(Attempt):
             )
             batches = ReplicationSource(stream, assembler, relations, self._metrics)
             checkpointer = Checkpointer(
-                lease.positions,
-                position,
-                batches,
-                self._metrics,
-                is_server_new=lease.is_server_new,
+                lease.positions, position, batches, self._metrics
             )
+            if lease.is_server_new:
+                assembler.when_verified(checkpointer.store_proof)
             monitor = PublicationMonitor(
                 config.target,
                 source,

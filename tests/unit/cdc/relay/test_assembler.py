@@ -108,6 +108,18 @@ async def test_duplicates_are_dropped_and_counted_until_the_stored_position() ->
     assert played.skipped(SkipKind.REPEAT) == 3
 
 
+async def test_verification_is_reported_once_it_has_happened():
+    played, calls = Played(filter_at(2500, start=500, last_transaction=2000)), []
+    played.subject.when_verified(lambda: calls.append("waited"))
+
+    await played.play(*transaction(2000, relation(), event(1)))
+    assert calls == []
+    await played.play(*transaction(3000, event(2)), *transaction(4000, event(3)))
+    played.subject.when_verified(lambda: calls.append("at once"))
+
+    assert calls == ["waited", "at once"]
+
+
 async def test_history_is_verified_by_finding_the_last_published_transaction() -> None:
     played = Played(filter_at(1000 + COMMIT_SIZE, start=500, last_transaction=1000))
 

@@ -48,20 +48,14 @@ class Held(MemoryPositions):
 class Watched(ScriptedStream):
     """A checkpointer at position 100, and the stream that it confirms on."""
 
-    def __init__(
-        self, store: MemoryPositions, *, is_server_new=False, **stored: Any
-    ) -> None:
+    def __init__(self, store: MemoryPositions, **stored: Any) -> None:
         super().__init__()
         self.received(Lsn(1 << 62))
         self.store = store
         self.metrics = RelayMetrics()
         source = cast("Any", self)
         self.subject = Checkpointer(
-            store,
-            stored_position(100, **stored),
-            source,
-            self.metrics,
-            is_server_new=is_server_new,
+            store, stored_position(100, **stored), source, self.metrics
         )
 
     def acknowledge(self, position: Lsn) -> None:
@@ -383,31 +377,17 @@ async def test_large_position_of_many_tables_is_written_less_often() -> None:
     assert there.stored == [200, 400]
 
 
-@pytest.mark.parametrize("verified_at", [100, 101])
-async def test_new_server_is_stored_once_and_only_after_the_stream_verifies_it(
-    verified_at,
-):
-    never = WriteInterval(events_s=LONG_S, idle_s=LONG_S, idle_bytes=1 << 30)
-    seen = Watched(MemoryPositions(never), is_server_new=True)
-    async with seen.running():
-        seen.subject.acknowledge(Lsn(99), None)
-        await others_run()
-        assert seen.stored == []
-
-        seen.subject.acknowledge(Lsn(verified_at), None)
-        await others_run()
-        seen.subject.acknowledge(Lsn(102), None)
-        await others_run()
-
-    assert seen.stored == [verified_at]
-
-
-async def test_first_horizon_on_a_new_server_is_stored_without_events():
+async def test_proof_of_a_new_server_is_stored_at_once_but_confirms_nothing():
     never = WriteInterval(events_s=LONG_S, idle_s=LONG_S, idle_bytes=1 << 30)
     sample = TransactionSample(7, 7, Lsn(105), 0)
-    seen = Watched(MemoryPositions(never), is_server_new=True, samples=(sample,))
+    seen = Watched(MemoryPositions(never), samples=(sample,))
     async with seen.running():
-        for lsn in (100, 104, 105, 106):
+        await others_run()
+        seen.subject.store_proof()
+        await others_run()
+        assert (seen.stored, seen.confirmations) == ([100], [])
+
+        for lsn in (104, 105, 106):
             seen.subject.acknowledge(Lsn(lsn), None)
             await others_run()
 

@@ -1,4 +1,4 @@
-"""A relay that has verified a restarted server remembers that, even without events."""
+"""A relay stores that it has verified a restarted server, whatever its sink does."""
 
 import asyncio
 import json
@@ -24,11 +24,14 @@ DROP_SLOT = (
 )
 
 
-async def test_slot_lost_after_an_idle_restart_is_recovered_without_duplicates(
-    private_postgres, source_of, tmp_path, monkeypatch
+@pytest.mark.parametrize("is_stalled", [False, True], ids=["idle", "stalled"])
+async def test_slot_lost_after_a_restart_is_recovered_without_duplicates(
+    private_postgres, source_of, tmp_path, monkeypatch, is_stalled
 ):
     """The position table is the one store that an idle relay does not write to."""
     (tmp_path / "custom.py").write_text(CUSTOM_SINK)
+    stalled = CUSTOM_SINK.replace("sleep(0)", "sleep(3600)")
+    (tmp_path / "stalled.py").write_text(stalled)
     monkeypatch.chdir(tmp_path)
     server = private_postgres("15")
     source = await source_of("15", server=server)
@@ -49,9 +52,13 @@ async def test_slot_lost_after_an_idle_restart_is_recovered_without_duplicates(
         assert await relay.stop() == 0
     now_us = await source.value("SELECT (extract(epoch FROM now()) * 1e6)::int8")
     await source.disconnect()
-    await asyncio.to_thread(server.restart)
+    # A crash may move the slot back, so that the stream has to find the last event.
+    await asyncio.to_thread(server.restart, "immediate")
+    changes = {"CDC_SINK": "stalled:Sink"} if is_stalled else {}
+    if is_stalled:
+        await source.execute(INSERT)
 
-    async with shop.process() as relay:
+    async with shop.process(**changes) as relay:
         await eventually(lambda: exceeds("server_started_us", now_us))
         relay.signal(signal.SIGKILL)
     await eventually(lambda: source.fetch(DROP_SLOT))
@@ -60,4 +67,4 @@ async def test_slot_lost_after_an_idle_restart_is_recovered_without_duplicates(
 
     report = await shop.succeeds("resnapshot", "--yes", "--json")
 
-    assert json.loads(report)["published"] == 1
+    assert json.loads(report)["published"] == 1 + is_stalled
