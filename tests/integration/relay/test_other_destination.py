@@ -136,7 +136,11 @@ async def test_standby_with_its_own_address_for_one_broker_takes_over_at_once(
 
 
 @only_slot
-async def test_check_warns_if_it_cannot_see_the_leader(first):
+async def test_check_warns_if_it_cannot_see_the_leader(
+    first, private_postgres, source_of
+):
+    # The REVOKE would outlast the test in a pooled database.
+    first.source = await source_of("15", server=private_postgres("15"))
     await first.succeeds("init")
     await first.source.execute("REVOKE SELECT ON pg_locks FROM PUBLIC")
     role = f"{first.source.slot}_checker"
