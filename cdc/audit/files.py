@@ -1,7 +1,8 @@
 """The audit's local files: incremental state, metrics, and long lists of ids.
 
 An incremental audit stores the relay's *horizon*: the transaction id below which every
-event has been published. The next audit starts there.
+event has been published. The next audit starts there, unless the server may have
+assigned some of those ids again.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from cdc.errors import SettingsError
+from cdc.wal import xids
 from slots.text import shell_command
 
 if TYPE_CHECKING:
@@ -39,6 +41,9 @@ def audited_horizon(path: Path, position: Position) -> int | None:
             state["history"],
             int(state["horizon"]),
         )
+        started_us = position.identity.server_started_us
+        if state.get("server_started_us", started_us) != started_us:
+            horizon = int(state["horizon_after_restart"])
     except FileNotFoundError:
         return None
     except (OSError, ValueError, KeyError, TypeError) as exc:
@@ -57,6 +62,8 @@ def save_state(path: Path, position: Position) -> None:
         "relay": position.name,
         "history": _history(position),
         "horizon": position.coverage.horizon or 0,
+        "server_started_us": position.identity.server_started_us,
+        "horizon_after_restart": _horizon_after_restart(position),
     }
     replace_file(path, json.dumps(state).encode())
 
@@ -128,3 +135,20 @@ def _history(position: Position) -> str:
     return (
         f"{position.identity.system_id}.{position.identity.timeline}.{position.epoch}"
     )
+
+
+def _horizon_after_restart(position: Position) -> int:
+    """Return the part of the horizon that still holds on a restarted server.
+
+    That server may be a restored volume. A relay with a slot accepts it in the same
+    epoch if it has the last event, so any later xid may be assigned again. A polling
+    relay accepts it only if it has the poll that the horizon was taken from.
+    """
+    horizon, last = position.coverage.horizon or 0, position.last_transaction
+    if position.polling.poll is not None:
+        return horizon
+    if last is None:
+        return 0
+    if xids.precedes(last.xid, horizon):
+        return xids.full_at_or_before(last.xid, horizon) + 1
+    return horizon
