@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from cdc.audit.compare import Verdict
-from cdc.audit.files import audited_horizon, save_state
 from cdc.audit.ledger import open_ledger
 from cdc.audit.problems import losses_of
 from cdc.audit.reconcile import Reconciliation
 from cdc.audit.report import Report
+from cdc.audit.state import audited_horizon, next_state, read_state, save_state
 from cdc.audit.status import read_status
 from cdc.audit.trace import Trace
 from cdc.errors import OperatorNeeded, RequirementMissing
@@ -81,7 +81,12 @@ async def audit_outbox(
     async with remedies_of(sink):
         position = _auditable(await probe_of(settings).position(sink.positions))
         outcomes = await load_outcomes(sink, config.name, position)
-        bounds, scope = _scope(request, position)
+        horizon = state = None
+        if request.state is not None:
+            previous = read_state(request.state, position.name)
+            horizon = await audited_horizon(config, position, previous)
+            state = await next_state(config, position)
+        bounds, scope = _scope(request.since, position, horizon)
         tolerated = {} if request.is_strict else _tolerated(settings, position)
         report = Report(relay=config.name, scope=scope, tolerated=tolerated)
         report.losses = losses_of(position)
@@ -89,8 +94,8 @@ async def audit_outbox(
             await Reconciliation(
                 config, ledger, report, limit=request.limit, on_progress=on_progress
             ).run(reader, outcomes, bounds)
-    if request.state is not None and not (report.violations or report.in_doubt):
-        save_state(request.state, position)
+    if request.state and state and not (report.violations or report.in_doubt):
+        save_state(request.state, state)
     return report
 
 
@@ -108,10 +113,10 @@ def _auditable(position: Position | None) -> Position:
     return position
 
 
-def _scope(request: AuditRequest, position: Position) -> tuple[Bounds, str]:
-    since, horizon, words = request.since, None, []
-    if request.state and (horizon := audited_horizon(request.state, position)):
-        words.append("since the last audit")
+def _scope(
+    since: Since | None, position: Position, horizon: int | None
+) -> tuple[Bounds, str]:
+    words = ["since the last audit"] if horizon else []
     if since is not None:
         words.append(f"since {since}")
         if isinstance(since.value, Lsn):

@@ -1,14 +1,8 @@
-"""The audit's local files: incremental state, metrics, and long lists of ids.
-
-An incremental audit stores the relay's *horizon*: the transaction id below which every
-event has been published. The next audit starts there, unless the server may have
-assigned some of those ids again.
-"""
+"""Writes the audit's local files: its state, metrics, and long lists of ids."""
 
 from __future__ import annotations
 
 import hashlib
-import json
 import os
 import tempfile
 from contextlib import suppress
@@ -17,55 +11,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from cdc.errors import SettingsError
-from cdc.wal import xids
 from slots.text import shell_command
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from cdc.position import Position
 
-_STATE_VERSION: Final = 1
 _INLINE_IDS: Final = 100
-
-
-def audited_horizon(path: Path, position: Position) -> int | None:
-    """Return the xid at which the last incremental audit ended; None to audit all."""
-    hint = "name another file with --state, or delete it to audit all rows again"
-    try:
-        state = json.loads(path.read_bytes())
-        if state["version"] != _STATE_VERSION:
-            raise ValueError(f"its version is {state['version']}")  # noqa: TRY301
-        relay, history, horizon = (
-            state["relay"],
-            state["history"],
-            int(state["horizon"]),
-        )
-        started_us = position.identity.server_started_us
-        if state.get("server_started_us", started_us) != started_us:
-            horizon = int(state["horizon_after_restart"])
-    except FileNotFoundError:
-        return None
-    except (OSError, ValueError, KeyError, TypeError) as exc:
-        message = f"{path} is not a readable audit state: {exc}"
-        raise SettingsError(message, hint=hint) from exc
-    if relay != position.name:
-        raise SettingsError(f"{path} is the audit state of relay {relay}", hint=hint)
-    # After a failover or restore, transaction ids may be reused.
-    return horizon if history == _history(position) else None
-
-
-def save_state(path: Path, position: Position) -> None:
-    """Record that every row below a position's horizon is audited."""
-    state = {
-        "version": _STATE_VERSION,
-        "relay": position.name,
-        "history": _history(position),
-        "horizon": position.coverage.horizon or 0,
-        "server_started_us": position.identity.server_started_us,
-        "horizon_after_restart": _horizon_after_restart(position),
-    }
-    replace_file(path, json.dumps(state).encode())
 
 
 def require_writable(path: Path, option: str) -> None:
@@ -129,26 +81,3 @@ def _write_ids(ids: Iterator[str]) -> tuple[Path, list[str]]:
             path.with_name(f"walferry-missing-{digest.hexdigest():.16}")
         )
     return path, unfit
-
-
-def _history(position: Position) -> str:
-    return (
-        f"{position.identity.system_id}.{position.identity.timeline}.{position.epoch}"
-    )
-
-
-def _horizon_after_restart(position: Position) -> int:
-    """Return the part of the horizon that still holds on a restarted server.
-
-    That server may be a restored volume. A relay with a slot accepts it in the same
-    epoch if it has the last event, so any later xid may be assigned again. A polling
-    relay accepts it only if it has the poll that the horizon was taken from.
-    """
-    horizon, last = position.coverage.horizon or 0, position.last_transaction
-    if position.polling.poll is not None:
-        return horizon
-    if last is None:
-        return 0
-    if xids.precedes(last.xid, horizon):
-        return xids.full_at_or_before(last.xid, horizon) + 1
-    return horizon

@@ -244,7 +244,13 @@ async def test_incremental_audit_advances_only_without_findings(shop, tmp_path):
     stored = json.loads(state.read_text())
     state.write_text(json.dumps(stored | {"history": "another"}))
     assert (await ask(shop, *command))["rows"] == 7
-    for damage in ({"version": 2}, {"relay": "other"}, {"horizon": None}):
+    for damage in (
+        {"version": 2},
+        {"relay": "other"},
+        {"horizon": None},
+        {"horizon": float("inf")},
+        {"anchor": [1]},
+    ):
         state.write_text(json.dumps(stored | damage))
         code, _, err = await shop.cdc(*command)
         assert (code, "delete it to audit all rows" in err) == (2, True)

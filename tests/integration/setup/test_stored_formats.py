@@ -7,7 +7,7 @@ import psycopg
 import pytest
 from aiokafka import AIOKafkaProducer
 
-from cdc.audit.files import audited_horizon
+from cdc.audit.state import audited_horizon, read_state
 from cdc.outbox.event_position import EventPosition
 from cdc.parking.log import ParkedLog, event_in
 from cdc.parking.store import ParkingStore
@@ -15,7 +15,7 @@ from cdc.position import parse
 from cdc.settings.loading import validated
 from cdc.setup.row_checks import RowChecks
 from cdc.sinks.rabbitmq.prebuilt import prebuilt_message
-from cdc.wiring import mapping_of, sink_of
+from cdc.wiring import mapping_of, relay_of, sink_of
 from tests.relays.process import RelayProcess
 from tests.released.capture import LARGE, POLLING
 from tests.released.library import PARTITION, record, stream_numbering
@@ -203,12 +203,14 @@ async def test_skip_and_discard_records_are_intact(polled, project):
 
 
 @pytest.mark.parametrize("release", WITH_POLLING)
-async def test_audit_state_still_bounds_an_incremental_audit(polled, tmp_path):
+async def test_audit_state_still_bounds_an_incremental_audit(polled, project, tmp_path):
     files = polled["files"]
     stored = json.loads(files["polled.jsonl.position"])["polled"]["position"]
     position = parse(json.dumps(stored).encode())
 
-    horizon = audited_horizon(tmp_path / "polled.audit", position)
+    state = read_state(tmp_path / "polled.audit", "polled")
+    config = relay_of(validated(project.settings))
+    horizon = await audited_horizon(config, position, state)
 
     assert horizon == json.loads(files["polled.audit"])["horizon"]
 

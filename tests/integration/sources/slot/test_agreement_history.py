@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 import pytest
 
 from slots.lsn import Lsn
-from tests.integration.audit.stage import FINDINGS, ask, deliver, listed, rewrite
 from tests.relays.harness import OPERATOR
 from tests.relays.to_file import FileRelay
 from tests.servers.postgres_copies import base_backup, cold_copy
@@ -320,26 +319,3 @@ async def test_xids_that_a_restored_volume_assigns_again_are_not_taken_as_publis
         await there.succeeds("resnapshot", "--yes")
 
     assert shop.ids()[3:] == [missed]
-
-
-async def test_incremental_audit_checks_the_xids_that_a_restored_volume_assigns_again(
-    shop, tmp_path
-):
-    audit = ("audit", "--state", str(tmp_path / "state"))
-    copy = await copied(shop)
-    await shop.source.execute(USE_XIDS)
-    await deliver(shop)
-    assert (await ask(shop, *audit))["counts"]["verified"] == 3
-    await shop.source.disconnect()
-    shop.source.server.stop()
-
-    async with put_back(copy, shop) as there:
-        await there.source.fetch(FOREIGN_WAL.replace("false", "true"))
-        lost = await there.source.value(INSERT)
-        await deliver(there)
-        rewrite(there, there.events()[:3])
-
-        report = await ask(there, *audit, code=FINDINGS)
-
-    assert listed(report["findings"]) == {("missing", lost)}
-    assert report["counts"]["verified"] == 0

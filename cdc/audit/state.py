@@ -1,0 +1,158 @@
+"""The state file of an incremental audit, which says where the next audit starts.
+
+It holds the relay's *horizon*: the transaction id below which every event has been
+published. A restarted server may be a restored volume that assigns some of those ids
+again, and the relay need not notice that. So the file also holds an *anchor*: the
+newest row below the horizon. A server that has that row has the same history up to it.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from psycopg import sql
+
+from cdc.audit.files import replace_file
+from cdc.errors import SettingsError
+from cdc.table.catalog.row_transactions import ROW_XID
+from cdc.table.snapshot.bounds import Bounds
+from cdc.table.snapshot.query import rows_of
+from cdc.table.snapshot.reader import open_snapshot
+from slots.postgres import connect
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from cdc.position import Position
+    from cdc.relay.leadership import RelayConfig
+    from cdc.table.snapshot.query import OutboxTable
+
+_VERSION: Final = 1
+
+# The order is total, so that the same row is found again. Only that row is hashed.
+_NEWEST_ROW: Final = sql.SQL("""
+SELECT walferry_xid, pg_catalog.encode(pg_catalog.sha256(
+           pg_catalog.textsend(ROW({columns})::text)), 'hex')
+  FROM (SELECT {xid} AS walferry_xid, {columns} FROM {table} WHERE {xid} < {below}
+         ORDER BY walferry_xid DESC, tableoid DESC, ctid DESC LIMIT 1) AS newest
+""")
+
+
+class Anchor(NamedTuple):
+    """A row, identified by the transaction that wrote it and a digest of its values."""
+
+    xid: int
+    digest: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AuditState:
+    """What the last audit without findings has covered.
+
+    Attributes:
+        relay: the relay's name.
+        history: changes when the relay moves to another server or epoch.
+        horizon: every row below this transaction id is audited.
+        server_started_us: the server's start time; None in a file from release 0.2.0.
+        anchor: None if there was no row below the horizon.
+
+    """
+
+    relay: str
+    history: str
+    horizon: int
+    server_started_us: int | None
+    anchor: Anchor | None
+
+
+def read_state(path: Path, relay: str) -> AuditState | None:
+    """Return a relay's audit state; None if the file does not exist."""
+    hint = "name another file with --state, or delete it to audit all rows again"
+    try:
+        stored = json.loads(path.read_bytes())
+        if stored["version"] != _VERSION:
+            raise ValueError(f"its version is {stored['version']}")  # noqa: TRY301
+        anchor = None
+        if stored.get("anchor") is not None:
+            xid, digest = stored["anchor"]
+            anchor = Anchor(int(xid), digest)
+        state = AuditState(
+            relay=stored["relay"],
+            history=stored["history"],
+            horizon=int(stored["horizon"]),
+            server_started_us=stored.get("server_started_us"),
+            anchor=anchor,
+        )
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError, KeyError, TypeError, OverflowError) as exc:
+        message = f"{path} is not a readable audit state: {exc}"
+        raise SettingsError(message, hint=hint) from exc
+    if state.relay != relay:
+        message = f"{path} is the audit state of relay {state.relay}"
+        raise SettingsError(message, hint=hint)
+    return state
+
+
+def save_state(path: Path, state: AuditState) -> None:
+    """Replace the state file."""
+    replace_file(path, json.dumps({"version": _VERSION, **asdict(state)}).encode())
+
+
+async def next_state(config: RelayConfig, position: Position) -> AuditState:
+    """Return the state to save if an audit at this position has no findings."""
+    horizon = position.coverage.horizon or 0
+    return AuditState(
+        relay=position.name,
+        history=_history(position),
+        horizon=horizon,
+        server_started_us=position.identity.server_started_us,
+        anchor=await _newest_row(config, below=horizon),
+    )
+
+
+async def audited_horizon(
+    config: RelayConfig, position: Position, state: AuditState | None
+) -> int | None:
+    """Return the xid below which this server's rows are audited; None to audit all."""
+    if state is None or state.history != _history(position):
+        return None
+    if state.server_started_us in (None, position.identity.server_started_us):
+        return state.horizon
+    if state.anchor is None:
+        return None
+    horizon = state.anchor.xid + 1
+    return horizon if await _newest_row(config, below=horizon) == state.anchor else None
+
+
+def _history(position: Position) -> str:
+    identity = position.identity
+    return f"{identity.system_id}.{identity.timeline}.{position.epoch}"
+
+
+async def _newest_row(config: RelayConfig, *, below: int) -> Anchor | None:
+    async with (
+        await connect(config.target) as connection,
+        open_snapshot(connection, None) as snapshot,
+    ):
+        selection = await snapshot.select(config.source, config.mapping, Bounds())
+        newest = [
+            Anchor(int(xid), digest)
+            for table in selection.tables
+            for xid, digest in await connection.rows(_newest_row_query(table, below))
+        ]
+    return max(newest, default=None)
+
+
+def _newest_row_query(table: OutboxTable, below: int) -> sql.Composed:
+    names = {column.name for column in table.relation.columns}
+    if table.time_column is not None:
+        names.add(table.time_column)
+    return _NEWEST_ROW.format(
+        xid=ROW_XID,
+        columns=sql.SQL(", ").join(map(sql.Identifier, sorted(names))),
+        table=rows_of(table),
+        below=below,
+    )
