@@ -18,7 +18,7 @@ from cdc.audit.files import replace_file
 from cdc.errors import SettingsError
 from cdc.table.catalog.row_transactions import ROW_XID
 from cdc.table.snapshot.bounds import Bounds
-from cdc.table.snapshot.query import rows_of
+from cdc.table.snapshot.query import selected_rows
 from cdc.table.snapshot.reader import open_snapshot
 from slots.postgres import connect
 
@@ -31,12 +31,20 @@ if TYPE_CHECKING:
 
 _VERSION: Final = 1
 
-# The order is total, so that the same row is found again. Only that row is hashed.
+# Not every character of the database's encoding can be converted to the client's.
+_DIGEST: Final = sql.SQL("""
+pg_catalog.encode(pg_catalog.sha256(pg_catalog.convert_to(
+    ROW({})::text, pg_catalog.getdatabaseencoding())), 'hex')
+""")
+# The subquery and the CASE keep the server from hashing every row.
 _NEWEST_ROW: Final = sql.SQL("""
-SELECT walferry_xid, pg_catalog.encode(pg_catalog.sha256(
-           pg_catalog.textsend(ROW({columns})::text)), 'hex')
-  FROM (SELECT {xid} AS walferry_xid, {columns} FROM {table} WHERE {xid} < {below}
-         ORDER BY walferry_xid DESC, tableoid DESC, ctid DESC LIMIT 1) AS newest
+SELECT walferry_xid, {digest}
+  FROM (SELECT {xid} AS walferry_xid, {columns} FROM {rows} AND {xid} < {below}
+         ORDER BY walferry_xid DESC LIMIT 1) AS newest
+""")
+_SAME_ROW: Final = sql.SQL("""
+SELECT {xid}, {digest} FROM {rows}
+   AND CASE WHEN {xid} = {its_xid} THEN {digest} = {its_digest} END LIMIT 1
 """)
 
 
@@ -77,7 +85,7 @@ def read_state(path: Path, relay: str) -> AuditState | None:
         anchor = None
         if stored.get("anchor") is not None:
             xid, digest = stored["anchor"]
-            anchor = Anchor(int(xid), digest)
+            anchor = Anchor(int(xid), bytes.fromhex(digest).hex())
         state = AuditState(
             relay=stored["relay"],
             history=stored["history"],
@@ -109,7 +117,7 @@ async def next_state(config: RelayConfig, position: Position) -> AuditState:
         history=_history(position),
         horizon=horizon,
         server_started_us=position.identity.server_started_us,
-        anchor=await _newest_row(config, below=horizon),
+        anchor=max(await _find(config, _NEWEST_ROW, below=horizon), default=None),
     )
 
 
@@ -123,8 +131,9 @@ async def audited_horizon(
         return state.horizon
     if state.anchor is None:
         return None
-    horizon = state.anchor.xid + 1
-    return horizon if await _newest_row(config, below=horizon) == state.anchor else None
+    xid, digest = state.anchor
+    found = await _find(config, _SAME_ROW, its_xid=xid, its_digest=digest)
+    return xid + 1 if found else None
 
 
 def _history(position: Position) -> str:
@@ -132,27 +141,31 @@ def _history(position: Position) -> str:
     return f"{identity.system_id}.{identity.timeline}.{position.epoch}"
 
 
-async def _newest_row(config: RelayConfig, *, below: int) -> Anchor | None:
+async def _find(
+    config: RelayConfig, query: sql.SQL, **values: int | str
+) -> list[Anchor]:
+    """Run a query on each outbox table, and return the rows that it finds."""
     async with (
         await connect(config.target) as connection,
         open_snapshot(connection, None) as snapshot,
     ):
         selection = await snapshot.select(config.source, config.mapping, Bounds())
-        newest = [
-            Anchor(int(xid), digest)
-            for table in selection.tables
-            for xid, digest in await connection.rows(_newest_row_query(table, below))
-        ]
-    return max(newest, default=None)
+        found = []
+        for table in selection.tables:
+            columns = _columns(table)
+            composed = query.format(
+                xid=ROW_XID,
+                columns=columns,
+                digest=_DIGEST.format(columns),
+                rows=selected_rows(table, selection),
+                **values,
+            )
+            found += await connection.rows(composed)
+    return [Anchor(int(xid), digest) for xid, digest in found]
 
 
-def _newest_row_query(table: OutboxTable, below: int) -> sql.Composed:
+def _columns(table: OutboxTable) -> sql.Composed:
     names = {column.name for column in table.relation.columns}
     if table.time_column is not None:
         names.add(table.time_column)
-    return _NEWEST_ROW.format(
-        xid=ROW_XID,
-        columns=sql.SQL(", ").join(map(sql.Identifier, sorted(names))),
-        table=rows_of(table),
-        below=below,
-    )
+    return sql.SQL(", ").join(map(sql.Identifier, sorted(names)))

@@ -250,6 +250,7 @@ async def test_incremental_audit_advances_only_without_findings(shop, tmp_path):
         {"horizon": None},
         {"horizon": float("inf")},
         {"anchor": [1]},
+        {"anchor": [1, None]},
     ):
         state.write_text(json.dumps(stored | damage))
         code, _, err = await shop.cdc(*command)

@@ -3,11 +3,13 @@
 import asyncio
 
 import pytest
+from psycopg.conninfo import make_conninfo
 
 from tests.integration.audit.stage import (
     FINDINGS,
     ask,
     counted,
+    deliver,
     insert,
     listed,
     rewrite,
@@ -24,6 +26,21 @@ from tests.waiting import eventually
 pytestmark = pytest.mark.postgres
 
 NEWEST_XID = "SELECT max(xmin::text::int8) FROM outbox"
+
+# 0x81 has no equivalent in UTF-8. The second row is the newer one, and is filtered out.
+AWKWARD_OUTBOX = (
+    """CREATE TABLE outbox (
+        id uuid DEFAULT gen_random_uuid(), aggregatetype text DEFAULT 'order',
+        aggregateid text DEFAULT 'k', type text, payload text,
+        created_at timestamptz DEFAULT '2020-01-01')""",
+    r"INSERT INTO outbox (type, payload) VALUES ('T', convert_from('\x81', 'WIN1252'))",
+    "INSERT INTO outbox (type) VALUES ('private')",
+    """CREATE PUBLICATION walferry FOR TABLE outbox WHERE (type <> 'private')
+        WITH (publish = 'insert', publish_via_partition_root = true)""",
+    "CREATE ROLE auditor LOGIN REPLICATION",
+    """GRANT SELECT (id, aggregatetype, aggregateid, type, payload, created_at, xmin,
+        tableoid) ON outbox TO auditor""",
+)
 
 
 def only(source):
@@ -47,14 +64,19 @@ async def publish(shop, count):
         await relay.streaming()
         ids = await insert(shop.source, count)
         xid = await shop.source.value(NEWEST_XID)
-        await eventually(lambda: (shop.position().coverage.horizon or 0) > xid)
+
+        async def is_passed():
+            await shop.source.fetch("SELECT pg_logical_emit_message(true, 'tick', '')")
+            return (shop.position().coverage.horizon or 0) > xid
+
+        await eventually(is_passed)
         assert await relay.stop() == 0
     return ids
 
 
-async def audit(shop, *arguments, code=0):
+async def audit(shop, *arguments, **options):
     state = str(shop.path.with_name("state"))
-    return await ask(shop, "audit", "--state", state, *arguments, code=code)
+    return await ask(shop, "audit", "--state", state, *arguments, **options)
 
 
 async def audit_later_xids(shop, *, events):
@@ -127,3 +149,26 @@ async def test_plain_restart_does_not_bring_back_an_accepted_loss(shop):
     await publish(shop, 2)
 
     assert counted(await audit(shop)) == {"verified": 2}
+
+
+async def test_anchor_needs_no_more_than_the_audit_itself(
+    private_postgres, source_of, tmp_path
+):
+    source = await source_of("18", "pgoutput", server=private_postgres("18"))
+    await source.execute(
+        "CREATE DATABASE legacy ENCODING 'WIN1252' LOCALE 'C' TEMPLATE template0"
+    )
+    await source.disconnect()
+    source.database, source.dsn = "legacy", source.server.dsn("legacy")
+    for statement in AWKWARD_OUTBOX:
+        await source.execute(statement)
+    shop = FileRelay(source=source, path=tmp_path / "events")
+    await shop.succeeds("init", "--yes")
+    await deliver(shop)
+    auditor = {"CDC_POSTGRES__DSN": make_conninfo(source.dsn, user="auditor")}
+    await audit(shop, "--since", "2024-01-01", **auditor)
+    await source.execute("DELETE FROM outbox WHERE type = 'private'")
+    await source.disconnect()
+    await asyncio.to_thread(source.server.restart)
+
+    assert (await audit(shop, **auditor))["rows"] == 0
