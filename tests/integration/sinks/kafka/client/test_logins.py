@@ -11,6 +11,7 @@ import pytest
 from cdc.check_result import Status
 from cdc.errors import SinkUnavailable
 from cdc.local import LocalKafka, PortLease
+from cdc.local.ports import is_listening
 from cdc.sinks.kafka.client.cluster import KafkaClient
 from cdc.sinks.kafka.sink import KafkaSink
 from tests.conftest import KAFKA_VERSION
@@ -18,6 +19,7 @@ from tests.integration.sinks.kafka.client.test_access import carries
 from tests.integration.sinks.kafka.events import options
 from tests.servers.certificates import make_certificate
 from tests.servers.kafka_gateway import Gateway
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.kafka
 
@@ -132,6 +134,8 @@ async def test_mutual_tls_accepts_a_certificate_that_x509_strict_mode_rejects(
             "ssl.truststore.certificates": authority.chain,
         }
         with broker:
+            # The launcher waits only for its own listeners.
+            await eventually(lambda: is_listening(lease.port))
             accepted = await check("127.0.0.1", **trust, **leaf)
             anonymous = await check("127.0.0.1", **trust)
             untrusted = await check("127.0.0.1", **leaf)
