@@ -57,6 +57,8 @@ class ServerState:
         started_us: the postmaster's start time, in Unix microseconds.
         published: after a failover, where the newest event in the sink committed;
             the stored position may not include it yet. None if that is unknown.
+        slot_recreated: evidence that the slot was created after the server's WAL had
+            diverged from the stored position; empty if there is none.
 
     """
 
@@ -71,6 +73,7 @@ class ServerState:
     is_standby: bool = False
     started_us: int = 0
     published: Lsn | None = None
+    slot_recreated: str = ""
 
     def compared_with(self, position: Position) -> Comparison:
         """Return whether a position describes this database and these tables."""
@@ -429,4 +432,12 @@ def _verify_slot(position: Position, server: ServerState) -> None:
             MismatchCause.MOVED,
             f"slot {name} is at {at}, ahead of the relay's position {left_at}: it was"
             " advanced, recreated, or read by another program",
+        )
+    if server.slot_recreated:
+        raise _mismatch(
+            position,
+            server,
+            MismatchCause.DOUBT,
+            f"slot {name} at {at} was created on a restored server, and lacks the"
+            f" events committed before it: {server.slot_recreated}",
         )

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Final
 from psycopg import sql
 
 from cdc.parking.outcomes import is_unique
-from cdc.position import SourceMismatch, ended_by_ms, verify
+from cdc.position import SourceMismatch, verify
 from cdc.position.horizon import rewound
+from cdc.sources.slot.reused_xids import check_rows
 from cdc.table.catalog.tables import read_tables
-from cdc.table.snapshot.reader import open_snapshot
 from cdc.wal import xids
 from slots.errors import ServerRefused
 from slots.postgres import SCAN_LIMIT_S, statement_limit
@@ -32,11 +32,6 @@ START_TO_VERIFY: Final = (
     " mismatch"
 )
 """The remedy when the slot exists and only the WAL history is in doubt."""
-
-_MS: Final = 1000
-
-_MARGIN_MS: Final = 500
-"""A sample's clock is read just before its snapshot; a commit can fall in between."""
 
 _TRANSACTION: Final = """
 SELECT pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::int8,
@@ -147,8 +142,8 @@ async def check_horizon(
 
     Any of these is proof: the server has not restarted since the position was last
     confirmed; the last event's row exists, which proves the horizon as of that event;
-    or every row with an xid below the horizon is dated before the time by which those
-    transactions had ended.
+    or no transaction below the horizon is open, and all their rows are dated before the
+    time by which they had ended.
 
     Returns the same pair as :func:`check_history`.
     """
@@ -158,28 +153,17 @@ async def check_horizon(
     if last is not None and await _last_row_exists(connection, last, config):
         # If the server's WAL has diverged, it did so after that event.
         return rewound(position, last.end_lsn), ""
-    ended_ms, started_ms = ended_by_ms(position, horizon), started_us // _MS
-    limit_ms = ended_ms + _MARGIN_MS
-    if started_ms >= ended_ms:
-        # Rows written since the server started are newer than all those transactions.
-        limit_ms = min(limit_ms, started_ms)
-    async with open_snapshot(connection, None) as snapshot:
-        younger, undated = await snapshot.ages(
-            config.source, config.mapping, horizon=horizon, limit_ms=limit_ms
-        )
-    if younger:
-        return position, (
-            f"{counted(younger, 'row was', 'rows were')} written after this relay's"
-            " last check, by transactions that had ended by then: this server's WAL"
-            " history has diverged (a restored volume or backup)"
-        )
-    if undated:
+    rows = await check_rows(connection, position, config, started_us=started_us)
+    if rows.undated and not rows.divergence:
         return position, (
             "cannot verify that this server's WAL history contains the last delivered"
             " event: the server was restarted or replaced since, and"
-            f" {counted(undated, 'row has', 'rows have')} no usable timestamp"
+            f" {counted(rows.undated, 'row has', 'rows have')} no usable timestamp"
         )
-    return position, ""
+    return position, rows.divergence and (
+        f"{rows.divergence}: this server's WAL history has diverged (a restored volume"
+        " or backup)"
+    )
 
 
 async def _last_row_exists(

@@ -48,6 +48,7 @@ from cdc.relay.ownership import NameTaken, require_stopped
 from cdc.retention import REMEDY
 from cdc.sources.slot.added_tables import new_tables, warn_of_earlier_rows
 from cdc.sources.slot.ownership import require_own_slot
+from cdc.sources.slot.recreated_slot import recreated_because
 from cdc.sources.slot.requirements import require
 from cdc.sources.slot.server_checks import second_slot
 from cdc.table.catalog.coverage import cover
@@ -56,6 +57,7 @@ from cdc.table.catalog.history import (
     read_server_state,
     sample,
 )
+from cdc.table.catalog.identity import read_catalog
 from slots.catalog import get_slot
 from slots.errors import ServerUnavailable, SlotBusy
 from slots.lsn import ZERO, Lsn
@@ -449,10 +451,14 @@ async def hold_leadership(
     async with _connections(config.target) as (connection, replication):
 
         async def could_lead() -> None:
+            # Ownership comes first, or a second service would be told to alter the
+            # leader's publication. A mistyped name is reported as a missing table.
+            catalog = await read_catalog(connection, config.source, ())
+            if any(table.oid for table in catalog.tables):
+                async with positions:
+                    stored = await positions.read(config.name)
+                await require_own_slot(connection, config, positions, stored)
             await require(connection, config.source)
-            async with positions:
-                stored = await positions.read(config.name)
-            await require_own_slot(connection, config, positions, stored)
 
         await stand_by(
             lambda wait_s: take_lock(replication, config.name, wait_s=wait_s),
@@ -498,10 +504,15 @@ async def _read(
     replication: Connection,
 ) -> Kind:
     stored = await positions.read(config.name)
+    known = _readable(stored)
     async with replication.within(QUERY_TIMEOUT_S):
         taken = await sample(connection)
-        server = await read_server_state(
-            connection, replication, config.source, _readable(stored)
+        server = await read_server_state(connection, replication, config.source, known)
+    if known is not None:
+        server = replace(
+            server,
+            published=await _published(positions, known, server),
+            slot_recreated=await recreated_because(connection, config, known, server),
         )
     refusal = None
     try:
@@ -518,19 +529,18 @@ async def _read(
         stored=stored,
         sample=taken,
         refusal=refusal,
-        server=replace(server, published=await _published(positions, stored, server)),
+        server=server,
     )
 
 
 async def _published(
-    positions: PositionStore, stored: StoredPosition | None, server: ServerState
+    positions: PositionStore, known: Position, server: ServerState
 ) -> Lsn | None:
     """After a failover, return the commit LSN of the newest event in the sink.
 
     A relay that died with the primary may have published beyond its stored position.
     """
-    known = _readable(stored)
-    if known is None or known.identity.timeline not in server.switches:
+    if known.identity.timeline not in server.switches:
         return None
     newest = await positions.newest_published()
     if not newest:

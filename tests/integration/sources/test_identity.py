@@ -63,6 +63,19 @@ async def test_second_service_is_refused_and_gets_its_own_names(relay_of, kind):
     assert waiting in first.ids()
 
 
+async def test_second_service_is_not_told_to_alter_the_leaders_publication(relay_of):
+    first = await relay_of(FileRelay)
+    await first.source.execute("CREATE TABLE billing (LIKE outbox INCLUDING ALL)")
+    second = replace(first, path=first.path.with_name("billing"))
+    async with first.process() as running:
+        await running.streaming()
+        _, remedy = await second.stops(**BILLING)
+        own = settings_in(remedy.partition(";")[0]) | BILLING
+        await second.succeeds("init", **own)
+        async with second.process(**own):
+            await second.has(await insert(first, "billing"))
+
+
 async def test_init_of_a_second_service_refuses_to_take_a_stopped_relays_slot(relay_of):
     first = await relay_of(FileRelay)
     await first.run_once(1)

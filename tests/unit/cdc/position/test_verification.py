@@ -122,6 +122,7 @@ def test_unchanged_server_passes() -> None:
             r"\(idle_timeout\)",
         ),
         ({"slot": slot(1001)}, MismatchCause.MOVED, "recreated"),
+        ({"slot_recreated": "the evidence"}, MismatchCause.DOUBT, "the evidence"),
         ({"system_id": "2"}, MismatchCause.CLUSTER, "belongs to cluster 2"),
         ({"database": "other"}, MismatchCause.DATABASE, "not other"),
         ({"wal_position": Lsn(999)}, MismatchCause.BEHIND, "WAL ends at 0/3E7"),

@@ -1,0 +1,75 @@
+"""Detects a slot that was created on a restored server, behind the stored position.
+
+A slot between the last published event and the stored position is normally harmless: a
+restart has moved it back over WAL without events. A restored server reuses those LSNs,
+so a slot that is created there can look the same, although it lacks the events that
+were committed before it. The stream cannot tell the two apart.
+
+Ordinary restarts must not need an operator, so only evidence counts.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from cdc.errors import CdcError
+from cdc.sources.slot.reused_xids import check_rows
+from cdc.table.catalog.history import oldest_catalog
+from cdc.wal import xids
+from slots.errors import ServerRefused
+from slots.lsn import ZERO, Lsn
+
+if TYPE_CHECKING:
+    from cdc.position import Position, ServerState
+    from cdc.relay.leadership import RelayConfig
+    from slots.postgres import Connection
+
+# The LSN is NULL unless the server started with crash or backup recovery. That also
+# resets the statistics, which a clean restart keeps.
+_SINCE_START: Final = """
+SELECT pg_catalog.pg_last_wal_replay_lsn()::text,
+       EXISTS (SELECT FROM pg_catalog.pg_stat_replication_slots
+                WHERE slot_name = %s AND total_txns > 0)
+"""
+
+
+async def recreated_because(
+    connection: Connection, config: RelayConfig, known: Position, server: ServerState
+) -> str:
+    """Return evidence that the slot is from another WAL history; empty if none."""
+    slot_at, slot = server.slot_at, config.source.slot
+    if slot_at is None or not _is_unverifiable(slot_at, known, server):
+        return ""
+    xmin = await oldest_catalog(connection, slot)
+    later = [one.xmax for one in known.coverage.samples if one.lsn >= slot_at]
+    if xmin and later and xids.precedes(max(later), xmin):
+        return f"it begins at transaction {xmin}, which the relay had not reached"
+    try:
+        ((recovered_to, was_read),) = await connection.rows(_SINCE_START, [slot])
+        if recovered_to is not None:
+            is_newer = Lsn.parse(recovered_to) < slot_at
+            return is_newer * f"the WAL ended at {recovered_to} when the server started"
+        if was_read:
+            return ""
+        rows = await check_rows(connection, known, config, started_us=server.started_us)
+    except (ServerRefused, CdcError):
+        # Streaming needs neither these functions nor the privilege to read the tables.
+        return ""
+    return rows.divergence
+
+
+def _is_unverifiable(slot_at: Lsn, known: Position, server: ServerState) -> bool:
+    """Return whether only the slot's LSN vouches for a restarted server.
+
+    The stream verifies a slot before the last event, and the timeline switch verifies a
+    promoted standby.
+    """
+    identity, last = known.identity, known.last_transaction
+    return (
+        (last.end_lsn if last else ZERO) < slot_at < known.end_lsn
+        and identity.server_started_us not in (0, server.started_us)
+        and (identity.system_id, identity.timeline)
+        == (server.system_id, server.timeline)
+        and known.polling.poll is None
+        and not server.is_standby
+    )

@@ -1,0 +1,64 @@
+"""Searches the outbox for transaction ids that a restored server has assigned again."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from cdc.position import ended_by_ms
+from cdc.table.snapshot.reader import open_snapshot
+from slots.text import counted
+
+if TYPE_CHECKING:
+    from cdc.position import Position
+    from cdc.relay.leadership import RelayConfig
+    from slots.postgres import Connection
+
+_MS: Final = 1000
+
+_MARGIN_MS: Final = 500
+"""A sample's clock is read just before its snapshot; a commit can fall in between."""
+
+_IS_PRIMARY: Final = "SELECT NOT pg_catalog.pg_is_in_recovery()"
+
+
+class RowCheck(NamedTuple):
+    """What the rows below the horizon say about a restarted server.
+
+    Attributes:
+        divergence: evidence that their xids were assigned again; empty if none.
+        undated: the number of rows that prove nothing, because they have no time.
+
+    """
+
+    divergence: str = ""
+    undated: int = 0
+
+
+async def check_rows(
+    connection: Connection, position: Position, config: RelayConfig, *, started_us: int
+) -> RowCheck:
+    """Look for rows below the horizon that are too recent, or not yet committed."""
+    horizon = position.coverage.horizon
+    if horizon is None:
+        return RowCheck()
+    ended_ms, started_ms = ended_by_ms(position, horizon), started_us // _MS
+    limit_ms = ended_ms + _MARGIN_MS
+    if started_ms >= ended_ms:
+        # Rows written since the server started are newer than all those transactions.
+        limit_ms = min(limit_ms, started_ms)
+    async with open_snapshot(connection, None) as snapshot:
+        # A standby may list transactions that ended in a crash of its primary.
+        if snapshot.xmin < horizon and await connection.row(_IS_PRIMARY) == (True,):
+            return RowCheck(
+                f"transaction {snapshot.xmin} has not ended, although it had at this"
+                " relay's last check"
+            )
+        younger, undated = await snapshot.ages(
+            config.source, config.mapping, horizon=horizon, limit_ms=limit_ms
+        )
+    if not younger:
+        return RowCheck(undated=undated)
+    return RowCheck(
+        f"{counted(younger, 'row was', 'rows were')} written after this relay's last"
+        " check, by transactions that had ended by then"
+    )
