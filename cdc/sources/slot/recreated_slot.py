@@ -16,7 +16,7 @@ from cdc.errors import CdcError
 from cdc.sources.slot.reused_xids import check_rows
 from cdc.table.catalog.history import oldest_catalog
 from cdc.wal import xids
-from slots.errors import ServerRefused
+from slots.errors import QueryInterrupted, ServerRefused
 from slots.lsn import ZERO, Lsn
 
 if TYPE_CHECKING:
@@ -52,6 +52,8 @@ async def recreated_because(
         if was_read:
             return ""
         rows = await check_rows(connection, known, config, started_us=server.started_us)
+    except QueryInterrupted:
+        raise  # a lock, for example: the relay retries
     except (ServerRefused, CdcError):
         # Streaming needs neither these functions nor the privilege to read the tables.
         return ""

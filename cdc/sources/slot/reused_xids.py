@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cdc.position import ended_by_ms
@@ -26,7 +27,7 @@ class RowCheck(NamedTuple):
 
     Attributes:
         divergence: evidence that their xids were assigned again; empty if none.
-        undated: the number of rows that prove nothing, because they have no time.
+        undated: the number of rows that prove nothing, for lack of a usable time.
 
     """
 
@@ -53,11 +54,14 @@ async def check_rows(
                 f"transaction {snapshot.xmin} has not ended, although it had at this"
                 " relay's last check"
             )
-        younger, undated = await snapshot.ages(
-            config.source, config.mapping, horizon=horizon, limit_ms=limit_ms
-        )
-    if not younger:
-        return RowCheck(undated=undated)
+        ages = partial(snapshot.ages, config.source, config.mapping, horizon=horizon)
+        younger, undated = await ages(limit_ms=limit_ms)
+        if not younger:
+            return RowCheck(undated=undated)
+        in_future, _ = await ages(limit_ms=snapshot.at_ms + _MARGIN_MS)
+    if in_future:
+        # The column does not say when a row was written.
+        return RowCheck(undated=undated + younger)
     return RowCheck(
         f"{counted(younger, 'row was', 'rows were')} written after this relay's last"
         " check, by transactions that had ended by then"

@@ -63,6 +63,16 @@ async def pass_other_wal(shop):
     await shop.source.disconnect()
 
 
+async def assert_stops_after_a_lock(shop):
+    """A table that cannot be read yet is not taken as a lack of evidence."""
+    async with await connect(shop.source.dsn) as holder:
+        await holder.execute("BEGIN; LOCK outbox")
+        async with shop.process(with_http=False) as relay:
+            await eventually(lambda: "retrying" in relay.stderr)
+            await holder.execute("ROLLBACK")
+            assert await relay.exited(30.0) == OPERATOR, relay.stderr
+
+
 @pytest.mark.parametrize("evidence", ["end of recovery", "row's time", "slot's xid"])
 async def test_slot_created_behind_the_position_stops_the_relay(shop, evidence):
     if evidence == "end of recovery":
@@ -84,6 +94,8 @@ async def test_slot_created_behind_the_position_stops_the_relay(shop, evidence):
         await write_other_wal(source, segments=3, xid_rounds=2)
         assert stored.last_transaction.end_lsn < await there.slot_at() < stored.end_lsn
 
+        if evidence == "row's time":
+            await assert_stops_after_a_lock(there)
         assert "cdc resnapshot --since TIME (or --all)" in await there.refuses()
         await there.cdc("prune", "--keep", "1s", "--yes")
         await there.succeeds("resnapshot", "--all", "--yes")
@@ -93,7 +105,12 @@ async def test_slot_created_behind_the_position_stops_the_relay(shop, evidence):
 
 
 async def test_slot_that_a_crash_moved_back_is_accepted_after_another_restart(shop):
+    """Not even a published row that is dated in the future counts as evidence."""
     source = shop.source
+    future = await source.value(
+        "INSERT INTO outbox (aggregatetype, aggregateid, type, created_at)"
+        " VALUES ('order', 'k', 'T', now() + interval '2 hours') RETURNING id::text"
+    )
     await pass_other_wal(shop)
     await source.slot_at_rest()
     await source.fetch(COPY_SLOT, source.slot, "behind")
@@ -109,7 +126,7 @@ async def test_slot_that_a_crash_moved_back_is_accepted_after_another_restart(sh
 
     later = await shop.run_once(1)
 
-    assert shop.ids()[3:] == [waiting, *later]
+    assert shop.ids()[3:] == [future, waiting, *later]
 
 
 async def test_open_transaction_below_the_horizon_shows_a_restore(shop):
