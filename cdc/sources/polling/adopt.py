@@ -259,7 +259,9 @@ async def _rebuild(state: PollState) -> tuple[Position, list[str]]:
     oldest, newest = ends
     waiting = await state.unacknowledged(oldest)
     if newest.is_restored:
-        published = waiting[0].prev if waiting else newest.now
+        published = newest.now
+        if waiting:
+            published = await state.acknowledged_in(waiting[0], oldest)
         await _requeue(state, published, newest.max_seq, present.now)
         waiting, last = [replace(present, prev=BEFORE_ALL, now=REQUEUED)], present
     else:

@@ -72,6 +72,12 @@ SELECT md5(concat(
            (SELECT sum(relfilenode::int8) FROM pg_class
              WHERE oid = ANY ({sequences}::oid[]))))
   FROM pg_attribute WHERE attrelid = ANY ({tables}::regclass[]) AND attnum > 0)"""
+_AFTER: Final = """
+SELECT txid::text::int8
+  FROM (SELECT txid, sum(count(*)) OVER (ORDER BY max(seq), txid) AS upto
+          FROM ({rows}) AS polled GROUP BY txid) AS counted
+ WHERE upto > {done}
+"""
 
 
 class PolledTable(NamedTuple):
@@ -249,6 +255,14 @@ async def count_in_steps(
         count += sum(part.events for part in parts)
         max_seq = max([max_seq, *(part.max_seq for part in parts)])
     return count, max_seq
+
+
+async def transactions_after(
+    connection: Connection, rows: sql.Composable, done: int
+) -> list[int]:
+    """Return the transactions of a poll's ``rows`` that end after ``done`` events."""
+    query = sql.SQL(_AFTER).format(rows=rows, done=int(done))
+    return [txid for (txid,) in await connection.rows(query)]
 
 
 async def has_rows_in(

@@ -42,6 +42,11 @@ class Visibility(NamedTuple):
         running = sorted({*self.running, *range(self.xmax, xmax)} - ended)
         return Visibility(min(running, default=xmax), xmax, tuple(running))
 
+    def excluding(self, xids: Collection[int]) -> Visibility:
+        """Return a snapshot that does not show these transactions (64-bit ids)."""
+        running = sorted({*self.running, *xids})
+        return Visibility(min([self.xmin, *running]), self.xmax, tuple(running))
+
 
 BEFORE_ALL: Final = Visibility(1, 1)
 """A snapshot that sees only rows with txid 0, which predate the column.

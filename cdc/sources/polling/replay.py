@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import structlog
-from psycopg import sql
 
 from cdc.parking.entry import Outcome
 from cdc.position import copies_of
@@ -15,7 +14,12 @@ from cdc.recovery.unproven import publish_unproven
 from cdc.retention import unpublished_in
 from cdc.sources.polling.drain import drain
 from cdc.sources.polling.lease import PollLease, lead
-from cdc.sources.polling.outbox import count_between, rows_between, snapshot
+from cdc.sources.polling.outbox import (
+    count_between,
+    rows_between,
+    snapshot,
+    transactions_after,
+)
 from cdc.sources.polling.poll import Poll, Visibility
 from cdc.sources.polling.requeued import publish_requeued, share_run_id
 from cdc.table.snapshot.bounds import Bounds
@@ -27,13 +31,6 @@ if TYPE_CHECKING:
     from cdc.recovery.progress import Progress
     from cdc.recovery.publisher import RowPublisher
     from cdc.sources.polling.state import PollState
-
-_QUEUED: Final = """
-SELECT txid::text::int8
-  FROM (SELECT txid, sum(count(*)) OVER (ORDER BY max(seq), txid) AS upto
-          FROM ({rows}) AS polled GROUP BY txid) AS counted
- WHERE upto > {done}
-"""
 
 _log = structlog.get_logger("cdc.recovery")
 
@@ -116,9 +113,7 @@ async def _passed(state: PollState, number: int, newest: Poll) -> Visibility:
         async for poll in state.polls.after(number):
             if tables := state.outbox.of(poll):
                 rows = rows_between(tables, poll.prev, snapshot(poll.now))
-                query = sql.SQL(_QUEUED).format(
-                    rows=rows, done=int(number) - poll.first
-                )
-                queued.update(txid for (txid,) in await state.connection.rows(query))
+                done = number - poll.first
+                queued.update(await transactions_after(state.connection, rows, done))
     xmax = newest.now.xmax
     return Visibility(min(queued, default=xmax), xmax, tuple(sorted(queued)))

@@ -33,6 +33,9 @@ from cdc.sources.polling.outbox import (
     describe,
     identifier,
     oids_by_name,
+    rows_between,
+    snapshot,
+    transactions_after,
 )
 from cdc.sources.polling.ownership import require_own_polls
 from cdc.sources.polling.poll import Poll, Visibility
@@ -220,6 +223,27 @@ class PollState:
             return polls
         end, at_us = stored.end_lsn, stored.polling.poll.at_us
         return [poll for poll in polls if poll.end > end or poll.at_us > at_us]
+
+    async def acknowledged_in(self, poll: Poll, oldest: Poll) -> Visibility:
+        """Return a snapshot of what is published, given the first unacknowledged poll.
+
+        Its acknowledged transactions are included, unless its rows have changed.
+        """
+        number, stored = oldest.confirmed, self.stored
+        if stored and stored.polling.poll and poll.at_us <= stored.polling.poll.at_us:
+            number = max(number, stored.end_lsn)
+        tables = self.outbox.of(poll)
+        if number <= poll.first or not tables:
+            return poll.prev
+        # After a restore, new rows may have the same txids, but a higher seq.
+        rows = sql.SQL("SELECT * FROM ({}) AS polled WHERE seq <= {}").format(
+            rows_between(tables, poll.prev, snapshot(poll.now)), poll.max_seq
+        )
+        count = sql.SQL("SELECT count(*) FROM ({}) AS counted").format(rows)
+        if await self.connection.row(count) != (poll.events,):
+            return poll.prev
+        done = number - poll.first
+        return poll.now.excluding(await transactions_after(self.connection, rows, done))
 
     async def recounted(self, poll: Poll) -> Poll:
         """Return a poll with the number of its rows that the outbox has now."""

@@ -6,6 +6,7 @@ from contextlib import closing
 from dataclasses import replace
 
 import pytest
+from aiohttp import web
 from pydantic import SecretStr
 
 from cdc.sinks import StoredPosition
@@ -15,6 +16,7 @@ from slots.postgres import Target
 from tests.integration.sources.polling.relays import initialized, insert
 from tests.relays.harness import Relay
 from tests.servers.pgbouncer import pgbouncer
+from tests.servers.postgres import connect
 from tests.servers.postgres_copies import dump, promote, restore, standby_of
 from tests.servers.receiver import Receiver
 from tests.waiting import eventually
@@ -25,6 +27,10 @@ USE_NUMERIC_IDS = """
 CREATE SEQUENCE ids;
 ALTER TABLE outbox ALTER id DROP DEFAULT, ALTER id TYPE bigint USING 0,
     ALTER id SET DEFAULT nextval('ids')
+"""
+ACKNOWLEDGED = """
+SELECT max(((position ->> 'end_lsn')::pg_lsn - '0/0')::int8 - first)
+  FROM walferry_position, walferry_poll WHERE events > 0
 """
 
 
@@ -310,6 +316,45 @@ async def test_old_parked_event_does_not_make_a_restore_resend_published_rows(
             await eventually(lambda: pending in receiver.ids, what="the pending event")
 
     assert receiver.ids == [published, pending]
+
+
+async def test_restored_dump_does_not_resend_the_acknowledged_part_of_a_poll(
+    private_postgres, source_of
+):
+    server = private_postgres("15")
+    source, target = [await source_of("15", server=server) for _ in range(2)]
+    async with Receiver().listening() as receiver:
+        settings = {"CDC_NAME": "shop", "CDC_SOURCE": "polling", "CDC_SINK": "http"}
+        settings["CDC_HTTP_SINK__URL"] = receiver.url
+        relay = Relay(source=source, overrides=settings)
+        await relay.succeeds("init")
+        # One poll of several batches. Its last transaction has the lowest xid.
+        other, ids = await source.open(), []
+        async with await connect(source.dsn) as writer, writer.transaction():
+            await writer.execute("SELECT pg_current_xact_id()")
+            for _ in range(40):
+                ids += await insert(other, padding=10_000)
+            ids += await insert(writer)
+
+        async def respond(seen):
+            is_stuck = seen.headers["webhook-id"] == ids[-1]
+            return web.Response(status=503) if is_stuck else None
+
+        receiver.respond = respond
+        async with relay.process():
+            await eventually(lambda: source.value(ACKNOWLEDGED))
+        del receiver.respond
+        receiver.ids.clear()
+        script = await asyncio.to_thread(dump, server, source.dsn)
+        await asyncio.to_thread(restore, server, target.dsn, script)
+        moved, done = replace(relay, source=target), await target.value(ACKNOWLEDGED)
+
+        await moved.succeeds("adopt")
+        async with moved.process():
+            await eventually(lambda: ids[-1] in receiver.ids, what="the last event")
+
+    assert done > 0
+    assert receiver.ids == ids[done:]
 
 
 async def test_remedy_for_a_rejected_row_of_a_dump_resends_no_older_row(

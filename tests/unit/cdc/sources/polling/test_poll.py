@@ -59,6 +59,15 @@ def test_snapshot_is_extended_by_exactly_the_given_transactions(base, running, a
         assert shows(after, xid) == (shows(before, xid) or xid - base in added)
 
 
+def test_excluded_transactions_are_hidden_and_no_others():
+    before = Visibility(10, 20, (10, 15))
+
+    after = before.excluding([7, 12])
+
+    assert Visibility.parse(str(after)) == after
+    assert {xid for xid in range(20) if not shows(after, xid)} == {7, 10, 12, 15}
+
+
 def test_event_numbers_are_consecutive_until_the_timeline_changes():
     assert POLL.next_number(1) == 103
     assert replace(POLL, events=0).next_number(1) == 101
