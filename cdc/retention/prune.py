@@ -180,7 +180,8 @@ def _is_unproven(
     in_gap = is_in_a_gap(_gaps(position, partition), time_column, with_txid=with_txid)
     if not with_txid:
         return in_gap
-    return sql.SQL("({} OR {})").format(in_gap, is_copied(position))
+    copied = is_copied(position, with_seq="seq" in table.columns)
+    return sql.SQL("({} OR {})").format(in_gap, copied)
 
 
 class _TablePruner:

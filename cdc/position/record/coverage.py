@@ -92,6 +92,7 @@ class Copies(NamedTuple):
         savepoint_lead: the largest ``xmin - txid`` of a polled row.
         updates: the counters that show whether an outbox table was updated or
             rewritten; see :mod:`cdc.sources.polling.updates`.
+        old_seq: the highest ``seq`` when these limits were first recorded.
 
     """
 
@@ -101,6 +102,7 @@ class Copies(NamedTuple):
     updated_before: int
     savepoint_lead: int
     updates: str
+    old_seq: int = 0
 
 
 class SlotPeriod(NamedTuple):

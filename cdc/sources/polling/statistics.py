@@ -102,7 +102,8 @@ class Statistics:
         # `cdc adopt`, which raises the epoch, may have done so a moment ago.
         may_be_updated = reading.updates.are_any or position.epoch > 0
         xid = reading.next_xid if may_be_updated else newest.now.xmax
-        first = Copies(position.epoch, xid, NO_END, xid, 0, str(reading.updates))
+        updates = str(reading.updates)
+        first = Copies(position.epoch, xid, NO_END, xid, 0, updates, newest.max_seq)
         self._copies = (copies_of(position) or first)._replace(end=NO_END)
         self._note_updates(reading)
         self._due = 0.0

@@ -40,10 +40,11 @@ CASE WHEN {txid} BETWEEN 2 AND {xid}
 
 # An xmin far above the txid suggests a copied row. That is tested only below the
 # horizon: for newer rows, the position may not yet have recorded the savepoints and
-# updates that would explain it.
+# updates that would explain it. A txid of 0 is explained by an update only in a row
+# with an old seq, such as one that `cdc adopt` has reset.
 _IS_COPIED: Final = """((
 xmin <> txid::xid AND {xid} >= {since} AND {xid} < {end} {not_by_slot}
-AND (txid = '0' OR {txid} > {xid}
+AND (txid = '0' AND NOT ({is_old} AND {xid} < {updated_before}) OR {txid} > {xid}
      OR {xid} >= {updated_before} AND {xid} < {horizon}
         AND {xid} - {txid} > {savepoint_lead})) IS TRUE)"""
 
@@ -75,7 +76,7 @@ def is_in_a_gap(
     )
 
 
-def is_copied(position: Position) -> sql.Composable:
+def is_copied(position: Position, *, with_seq: bool = True) -> sql.Composable:
     """Return the condition for a row that polling has passed without selecting it.
 
     Its ``txid`` is 0, or was copied from another row. The table must have that column.
@@ -85,7 +86,9 @@ def is_copied(position: Position) -> sql.Composable:
         return sql.SQL("false")
     outside = sql.SQL(" AND NOT ({0} >= {1} AND {0} < {2})")
     periods = position.coverage.slot_periods
+    is_old = sql.SQL("seq BETWEEN 1 AND {}" if with_seq else "false")
     return sql.SQL(_IS_COPIED).format(
+        is_old=is_old.format(copies.old_seq),
         not_by_slot=sql.Composed([outside.format(ROW_XID, *one) for one in periods]),
         xid=ROW_XID,
         txid=_TXID,

@@ -1,6 +1,8 @@
 """Rows that polling cannot select are kept, or reported as lost."""
 
+import asyncio
 import json
+from dataclasses import replace
 
 import pytest
 
@@ -11,6 +13,7 @@ from tests.integration.sources.polling.relays import (
     polling_relay,
 )
 from tests.servers.postgres import OUTBOX, connect
+from tests.servers.postgres_copies import dump, restore
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
@@ -54,6 +57,35 @@ async def test_prune_keeps_copied_row_but_not_updated_or_savepoint_rows(relay):
 
     assert relay.ids()[4:] == [copy]
     assert await source.value(ROWS) == []
+
+
+async def test_updated_row_of_a_dump_is_pruned_but_a_new_row_without_txid_is_kept(
+    private_postgres, source_of, tmp_path
+):
+    server = private_postgres("15")
+    source, target = [await source_of("15", server=server) for _ in range(2)]
+    relay = await initialized(source, tmp_path)
+    await relay.run_once(1)
+    # `cdc adopt` does this to the published rows whose txid the new cluster may reuse.
+    await source.execute("UPDATE outbox SET txid = '0'")
+    script = await asyncio.to_thread(dump, server, source.dsn)
+    await asyncio.to_thread(restore, server, target.dsn, script)
+    moved = replace(relay, source=target)
+    await moved.succeeds("adopt")
+    await moved.run_once(1)
+    await moved.succeeds("replay", "--unproven", "--yes")
+    unpolled = await target.value(
+        "INSERT INTO outbox (aggregatetype, aggregateid, type, txid)"
+        " VALUES ('order', 'k', 'T', '0') RETURNING id::text"
+    )
+
+    await run_and_close(
+        target, "UPDATE outbox SET type = type", "SELECT pg_stat_force_next_flush()"
+    )
+    await moved.run_once(1)
+    await prune(moved)
+
+    assert await target.value(ROWS) == [unpolled]
 
 
 async def test_update_that_the_statistics_have_lost_keeps_rows_until_a_replay(relay):
