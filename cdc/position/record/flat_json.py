@@ -7,7 +7,7 @@ from dataclasses import fields
 from functools import cache
 from typing import Any, Final, get_args, get_origin, get_type_hints
 
-from cdc.position.record.coverage import Coverage, TransactionSample
+from cdc.position.record.coverage import Copies, Coverage, TransactionSample
 from cdc.position.record.identity import Identity
 from cdc.position.record.losses import KnownLosses
 from cdc.position.record.parking import ParkingState
@@ -67,6 +67,15 @@ def record_of(kind: Any, found: dict[str, Any]) -> Any:
     return kind(**values)
 
 
+def _completed(kind: type, members: list[Any]) -> list[Any]:
+    """Append the defaults of the fields that a stored tuple may lack."""
+    if kind is TransactionSample:
+        return [*members, [], [0, []]]
+    if kind is Copies and len(members) < len(Copies._fields):
+        return [*members, 0]
+    return members
+
+
 def _value(kind: Any, found: Any) -> Any:
     """Convert a JSON value to a field's type; raise TypeError if it does not fit.
 
@@ -81,11 +90,9 @@ def _value(kind: Any, found: Any) -> Any:
         return {name: _value(str, one) for name, one in _value(dict, found).items()}
     if kind is Unfinished:
         return record_of(kind, _value(dict, found))
-    if kind is TransactionSample:
-        found = [*_value(list, found), [], [0, []]]
     if issubclass(kind, tuple):
         types = _hints(kind).values()
-        members = zip(types, _value(list, found), strict=True)
+        members = zip(types, _completed(kind, _value(list, found)), strict=True)
         return kind(*(_value(type_, one) for type_, one in members))
     if type(found) is not (str if kind is Lsn else kind):
         raise TypeError(f"{found!r} is not of type {kind.__name__}")

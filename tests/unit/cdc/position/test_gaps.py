@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 
 from hypothesis import given
@@ -20,6 +21,7 @@ from cdc.position import (
     covering,
     gaps_of,
     interrupted,
+    parse,
     republished,
     uncovered_tables,
     with_gaps_published,
@@ -229,3 +231,13 @@ def test_position_with_the_maximum_number_of_tables_fits_in_a_kafka_record() -> 
     assert len(known.document()) < 1_000_000
     gaps = gaps_of(known, oids[0])
     assert all(any(gap.first <= xid < gap.end for gap in gaps) for xid in losses)
+
+
+def test_limits_for_copies_are_read_with_or_without_old_seq():
+    copies = Copies(position().epoch, 700, NO_END, 700, 0, "", 9)
+    document = json.loads(position().with_coverage(copies=copies).document())
+    assert parse(json.dumps(document).encode()).coverage.copies == copies
+
+    document["copies"].pop()
+
+    assert parse(json.dumps(document).encode()).coverage.copies.old_seq == 0
