@@ -177,6 +177,20 @@ async def test_resnapshot_does_not_resend_an_updated_row_that_was_compacted(shop
     assert (await shop.values("last"))[-1] == missed
 
 
+async def test_full_resnapshot_overwrites_a_value_that_the_database_has_lost(shop):
+    compacted, lost = await shop.stream("k", "k")
+    await shop.source.drop_slot()
+    await shop.lose_record_of(compacted)
+    await shop.source.execute("DELETE FROM outbox WHERE id = %s", lost)
+    kept = await shop.source.value(
+        "SELECT id::text FROM outbox WHERE aggregateid = 'k'"
+    )
+
+    await shop.run("resnapshot --all --yes")
+
+    assert await shop.values("k") == [compacted, lost, kept]
+
+
 @pytest.mark.parametrize("source", ["polling", "slot without seq"])
 async def test_replay_keeps_the_newest_value_of_a_key_if_the_parking_store_is_lost(
     shop, source
