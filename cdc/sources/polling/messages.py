@@ -53,9 +53,18 @@ def insert_prefix(oid: int, columns: int) -> bytes:
 
 def rows_changed(poll: Poll, found: int) -> PollMismatch:
     """Return the error for a poll whose events can no longer be numbered as before."""
-    return PollMismatch(
+    counts = (
         f"a poll counted {counted(poll.events, 'event')}, but the outbox now has"
-        f" {found:,}: rows were deleted before they were acknowledged, or a table was"
+        f" {found:,}"
+    )
+    if found > poll.events:
+        return PollMismatch(
+            f"{counts}: rows with a txid of that poll were copied in, or came with an"
+            " attached partition",
+            hint="to continue, and publish those rows too: cdc adopt",
+        )
+    return PollMismatch(
+        f"{counts}: rows were deleted before they were acknowledged, or a table was"
         " removed from CDC_OUTBOX__TABLES",
         hint="let the relay delete rows (CDC_RETENTION__KEEP_S); to continue without"
         " the deleted rows: cdc adopt",

@@ -13,7 +13,7 @@ from cdc.sinks import StoredPosition
 from cdc.sinks.stores.position_table import TablePositions
 from slots.errors import ServerUnavailable
 from slots.postgres import Target
-from tests.integration.sources.polling.relays import initialized, insert
+from tests.integration.sources.polling.relays import COPY, initialized, insert
 from tests.relays.harness import Relay
 from tests.servers.pgbouncer import pgbouncer
 from tests.servers.postgres import connect
@@ -29,7 +29,7 @@ ALTER TABLE outbox ALTER id DROP DEFAULT, ALTER id TYPE bigint USING 0,
     ALTER id SET DEFAULT nextval('ids')
 """
 ACKNOWLEDGED = """
-SELECT max(((position ->> 'end_lsn')::pg_lsn - '0/0')::int8 - first)
+SELECT greatest(0, max(((position ->> 'end_lsn')::pg_lsn - '0/0')::int8 - first))
   FROM walferry_position, walferry_poll WHERE events > 0
 """
 
@@ -396,6 +396,20 @@ async def test_row_deleted_from_an_unfinished_poll_stops_the_relay_with_a_remedy
 
     assert relay.ids() == ids
     assert "nothing to adopt" in (await relay.cdc("adopt"))[2]
+
+
+async def test_row_added_to_an_unfinished_poll_stops_the_relay_with_a_remedy(relay):
+    source = relay.source
+    stuck = await source.insert_event(headers=["not an object"])
+    await relay.stops(5, CDC_OUTBOX__COLUMNS__HEADERS="headers")
+    added = await source.value(COPY)
+
+    reason, remedy = await relay.stops()
+    await relay.follow(remedy)
+    later = await relay.run_once(1)
+
+    assert "deleted" not in reason + remedy
+    assert relay.ids() == [stuck, added, *later]
 
 
 async def test_emptied_poll_table_is_noticed_and_its_rows_can_be_replayed(relay):

@@ -152,9 +152,10 @@ def test_pages_and_slices_yield_the_frames_of_the_whole_poll():
     assert [frame[:17] for frame in frames] == [frame[:17] for frame in whole]
 
 
-def test_changed_row_count_stops_the_poll_before_its_first_row():
-    with pytest.raises(PollMismatch, match="now has 2"):
-        Framer(POLL, 0).frames(rows_of([2]))
+@pytest.mark.parametrize("found", [POLL.events - 1, POLL.events + 1])
+def test_changed_row_count_stops_the_poll_before_its_first_row(found):
+    with pytest.raises(PollMismatch, match=f"now has {found}"):
+        Framer(POLL, 0).frames(rows_of([found]))
 
 
 def test_cutoff_gives_each_transaction_to_exactly_one_source():
