@@ -92,7 +92,8 @@ class Copies(NamedTuple):
         savepoint_lead: the largest ``xmin - txid`` of a polled row.
         updates: the counters that show whether an outbox table was updated or
             rewritten; see :mod:`cdc.sources.polling.updates`.
-        old_seq: the highest ``seq`` when these limits were first recorded.
+        old_seq: the highest ``seq`` when these limits were first recorded. A row up
+            to it whose ``txid`` is 0 may be a restored row that was updated later.
 
     """
 
