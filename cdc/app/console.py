@@ -65,6 +65,7 @@ SENTENCES: Final[Mapping[str, str]] = {
     "catalog_not_read": "The publication could not be read: {reason}",
     "slot_advance_failed": "The slot could not be advanced: {reason}",
     "rows_not_in_stream": "{reason}",
+    "slot_unverified": "{reason}",
     "standby_awaited": "Delivery delayed: Postgres is waiting for a standby: {reason}",
     # The sink
     "position_store_made": "Position store: {what}",

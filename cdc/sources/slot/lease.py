@@ -512,7 +512,9 @@ async def _read(
         server = replace(
             server,
             published=await _published(positions, known, server),
-            slot_recreated=await recreated_because(connection, config, known, server),
+            slot_recreated=await recreated_because(
+                connection, config, known, server, is_leader=kind is not RelayState
+            ),
         )
     refusal = None
     try:

@@ -12,8 +12,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+import structlog
+
 from cdc.errors import CdcError
-from cdc.sources.slot.reused_xids import check_rows
+from cdc.sources.slot.reused_xids import RowCheck, check_rows
 from cdc.table.catalog.history import oldest_catalog
 from cdc.wal import xids
 from slots.errors import QueryInterrupted, ServerRefused
@@ -23,6 +25,8 @@ if TYPE_CHECKING:
     from cdc.position import Position, ServerState
     from cdc.relay.leadership import RelayConfig
     from slots.postgres import Connection
+
+_log = structlog.get_logger("cdc.relay")
 
 # The LSN is NULL unless the server started with crash or backup recovery. That also
 # resets the statistics, which a clean restart keeps.
@@ -34,9 +38,17 @@ SELECT pg_catalog.pg_last_wal_replay_lsn()::text,
 
 
 async def recreated_because(
-    connection: Connection, config: RelayConfig, known: Position, server: ServerState
+    connection: Connection,
+    config: RelayConfig,
+    known: Position,
+    server: ServerState,
+    *,
+    is_leader: bool,
 ) -> str:
-    """Return evidence that the slot is from another WAL history; empty if none."""
+    """Return evidence that the slot is from another WAL history; empty if none.
+
+    The leader warns if it cannot look for evidence.
+    """
     slot_at, slot = server.slot_at, config.source.slot
     if slot_at is None or not _is_unverifiable(slot_at, known, server):
         return ""
@@ -45,19 +57,35 @@ async def recreated_because(
     if xmin and later and xids.precedes(max(later), xmin):
         return f"it begins at transaction {xmin}, which the relay had not reached"
     try:
-        ((recovered_to, was_read),) = await connection.rows(_SINCE_START, [slot])
-        if recovered_to is not None:
-            is_newer = Lsn.parse(recovered_to) < slot_at
-            return is_newer * f"the WAL ended at {recovered_to} when the server started"
-        if was_read:
-            return ""
-        rows = await check_rows(connection, known, config, started_us=server.started_us)
+        evidence, undated = await _check_since_start(connection, config, known, server)
+        obstacle = bool(undated) * "outbox rows have no usable time"
     except QueryInterrupted:
         raise  # a lock, for example: the relay retries
-    except (ServerRefused, CdcError):
+    except (ServerRefused, CdcError) as exc:
         # Streaming needs neither these functions nor the privilege to read the tables.
-        return ""
-    return rows.divergence
+        evidence, obstacle = "", str(exc)
+    if obstacle and is_leader:
+        _log.warning(
+            "slot_unverified",
+            reason=f"slot {slot} is behind the stored position, and the relay cannot"
+            f" check whether the server was restored: {obstacle}",
+            remedy="nothing after an ordinary restart; if the slot was created after a"
+            " restore, stop the relay and run: cdc resnapshot --all",
+        )
+    return evidence
+
+
+async def _check_since_start(
+    connection: Connection, config: RelayConfig, known: Position, server: ServerState
+) -> RowCheck:
+    """Check where the server's recovery ended or, after a clean start, the rows."""
+    slot, slot_at = config.source.slot, server.slot_at or ZERO
+    ((recovered_to, was_read),) = await connection.rows(_SINCE_START, [slot])
+    if recovered_to is not None and Lsn.parse(recovered_to) < slot_at:
+        return RowCheck(f"the WAL ended at {recovered_to} when the server started")
+    if recovered_to is not None or was_read:
+        return RowCheck()
+    return await check_rows(connection, known, config, started_us=server.started_us)
 
 
 def _is_unverifiable(slot_at: Lsn, known: Position, server: ServerState) -> bool:

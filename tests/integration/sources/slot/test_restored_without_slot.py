@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from psycopg.conninfo import make_conninfo
 
 from tests.integration.sources.slot.test_agreement_history import (
     FOREIGN_WAL,
@@ -102,6 +103,33 @@ async def test_slot_created_behind_the_position_stops_the_relay(shop, evidence):
         later = await there.run_once(1)
 
     assert shop.ids()[3:] == [missed, *later]
+
+
+@pytest.mark.parametrize("obstacle", ["no usable time", "no privilege"])
+async def test_relay_warns_if_it_cannot_look_for_evidence(shop, obstacle):
+    copy = await copied(shop)
+    await pass_other_wal(shop)
+    shop.source.server.stop()
+
+    async with put_back(copy, shop) as there:
+        source, changes = there.source, {}
+        await source.fetch(DROP_SLOTS)
+        missed = await source.value(INSERT)
+        if obstacle == "no usable time":
+            await source.execute("UPDATE outbox SET created_at = '2999-01-01'")
+        else:
+            await source.execute("CREATE ROLE streamer LOGIN REPLICATION")
+            changes = {"CDC_POSTGRES__DSN": make_conninfo(source.dsn, user="streamer")}
+        await source.fetch(CREATE_SLOT, source.slot)
+        await write_other_wal(source, segments=3, xid_rounds=2)
+
+        async with there.process(**changes) as relay:
+            await relay.streaming()
+            warning = await relay.logged(event="slot_unverified")
+            assert await relay.stop() == 0
+        await there.follow(f"{warning['remedy']} --yes")
+
+    assert shop.ids()[3:] == [missed]
 
 
 async def test_slot_that_a_crash_moved_back_is_accepted_after_another_restart(shop):
