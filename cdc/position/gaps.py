@@ -144,8 +144,9 @@ def with_gaps_published(
         written: the tables with open writes when the snapshot was taken. Those rows
             are invisible to it, and missing from the stream too if they predate the
             table's coverage, so they stay in their gap.
-        xmin: the snapshot's xmin.
-        next_xid: the next unassigned xid at that time.
+        xmin: the oldest open transaction before the gaps were determined. Partitions
+            that it or a later one attaches may be missing from them.
+        next_xid: the next unassigned xid when the snapshot was taken.
 
     """
     proven = covering(position, tables, whole=tables, next_xid=next_xid)
@@ -155,17 +156,20 @@ def with_gaps_published(
         proven = proven.with_coverage(
             copies=copies._replace(since=xmin, updated_before=checked)
         )
+    earlier = {one.table: one.since for one in position.coverage.covered}
     return proven.with_coverage(
         covered=tuple(
-            covered._replace(
-                gaps=_joined(
+            Covered(
+                table,
+                min(since, max(earlier.get(table, 0), xmin)),
+                _joined(
                     gap._replace(first=max(gap.first, xmin))
-                    for gap in gaps_of(position, covered.table)
+                    for gap in gaps_of(position, table)
                 )
+                if table in written
+                else gaps,
             )
-            if covered.table in written
-            else covered
-            for covered in proven.coverage.covered
+            for table, since, gaps in proven.coverage.covered
         )
     )
 

@@ -6,7 +6,7 @@ skipped (:mod:`cdc.position.gaps`). Publishing them needs the relay's lock.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 from cdc.parking.entry import Outcome
 from cdc.position import with_gaps_published
@@ -28,6 +28,10 @@ if TYPE_CHECKING:
 
 BacklogReader: TypeAlias = "Callable[[DiskSet], Awaitable[None]]"
 
+_OLDEST_OPEN: Final = (
+    "SELECT pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::text::int8"
+)
+
 
 async def publish_unproven(
     run: RowPublisher,
@@ -36,13 +40,15 @@ async def publish_unproven(
     tables: Collection[int],
     *,
     backlog: BacklogReader | None = None,
-    polled: str | None = None,
+    polled: Callable[[], Awaitable[str]] | None = None,
 ) -> tuple[Position, Progress]:
     """Publish the unproven rows of all tables; return the position to store.
 
     Rows that the source has yet to deliver are omitted: those in a slot's ``backlog``,
-    or those that are not visible in the ``polled`` snapshot.
+    or those that are not visible in the snapshot that ``polled`` returns.
     """
+    # This comes first: a transaction that has yet to end may attach a partition.
+    ((xmin,),) = await connection.rows(_OLDEST_OPEN)
     # The gap for a lost parking store ends with this run: the store held no event of a
     # transaction that is still open.
     widened = position.with_coverage(covered=run.accounted(position).coverage.covered)
@@ -50,14 +56,14 @@ async def publish_unproven(
         gaps=await unpublished_in(connection, widened, tables),
         skipped={entry.event_id for entry in run.store.log.skipped.values()},
         position=widened,
-        polled=polled,
+        polled=await polled() if polled else None,
     )
     # Check before taking the snapshot: any later write is in the stream.
     written = [oid for oid in tables if await is_written_to(connection, oid)]
     async with open_snapshot(connection, None) as snapshot:
         progress = await publish_before_backlog(run, snapshot, bounds, widened, backlog)
     proven = with_gaps_published(
-        position, tables, written=written, xmin=snapshot.xmin, next_xid=snapshot.xmax
+        position, tables, written=written, xmin=xmin, next_xid=snapshot.xmax
     )
     return run.annotate(proven), progress
 

@@ -23,7 +23,7 @@ from cdc.relay.leadership import (
 )
 from cdc.relay.ownership import confirmed_move, other_tables, require_stopped
 from cdc.sources.polling.lease import PollLease, locked
-from cdc.sources.polling.outbox import snapshot
+from cdc.sources.polling.outbox import count_between, snapshot
 from cdc.sources.polling.poll import (
     BEFORE_ALL,
     REQUEUED,
@@ -266,12 +266,18 @@ async def _rebuild(state: PollState) -> tuple[Position, list[str]]:
         waiting, last = [replace(present, prev=BEFORE_ALL, now=REQUEUED)], present
     else:
         last = replace(newest, prev=newest.now, events=0)
-    waiting = [await state.recounted(poll) for poll in waiting]
+    waiting = [await _with_all_rows(state, poll) for poll in waiting]
     position = await _replace_polls(state, [*waiting, last], above=newest.end)
     events = sum(poll.events for poll in waiting)
     queued = counted(events, "unacknowledged event is", "unacknowledged events are")
     lines = [f"{queued} queued again"]
     return position.with_coverage(covered=()), [*lines, _UNPROVEN]
+
+
+async def _with_all_rows(state: PollState, poll: Poll) -> Poll:
+    tables = state.outbox.of(poll)
+    events, _ = await count_between(state.connection, tables, poll.prev, poll.now)
+    return replace(poll, events=events)
 
 
 async def _replace_polls(

@@ -59,8 +59,7 @@ def rows_changed(poll: Poll, found: int) -> PollMismatch:
     )
     if found > poll.events:
         return PollMismatch(
-            f"{counts}: rows with a txid of that poll were copied in, or came with an"
-            " attached partition",
+            f"{counts}: rows with a txid of that poll were copied in",
             hint="to continue, and publish those rows too: cdc adopt",
         )
     return PollMismatch(

@@ -81,18 +81,35 @@ SELECT txid::text::int8
 
 
 class PolledTable(NamedTuple):
-    """An outbox table; each column is a name and the oid of its type."""
+    """An outbox table; each column is a name and the oid of its type.
+
+    Attributes:
+        omitted: the constraints of the partitions that :attr:`polled` leaves out.
+
+    """
 
     name: TableName
     oid: int
     is_partitioned: bool
     columns: tuple[tuple[str, int], ...]
+    omitted: tuple[str, ...] = ()
 
     @property
     def source(self) -> sql.Composed:
         """The table in a FROM clause: with its partitions, without other children."""
         return sql.SQL("{}" if self.is_partitioned else "ONLY {}").format(
             identifier(self.name)
+        )
+
+    @property
+    def polled(self) -> sql.Composed:
+        """Like :attr:`source`, without the omitted partitions, and named ``r``."""
+        if not self.omitted:
+            return sql.SQL("{} AS r").format(self.source)
+        # The server deparsed these constraints.
+        either = sql.SQL(" OR ".join(f"({one})" for one in self.omitted))
+        return sql.SQL("(SELECT *, xmin FROM {} WHERE NOT ({})) AS r").format(
+            self.source, either
         )
 
 
@@ -197,7 +214,7 @@ def rows_where(conditions: Iterable[tuple[PolledTable, str]]) -> sql.Composable:
         [
             sql.SQL(
                 f"SELECT txid, seq, xmin, {table.oid}::int8 AS relid"  # noqa: S608
-                f" FROM {table.source.as_string()} WHERE {condition}"
+                f" FROM {table.polled.as_string()} WHERE {condition}"
             )
             for table, condition in conditions
         ]

@@ -26,6 +26,7 @@ from cdc.sources.polling.outbox import (
     snapshot,
     union_all,
 )
+from cdc.sources.polling.partitions import partitions_digest
 from cdc.sources.polling.survey import STEP_ROWS, survey, written_by
 from slots.postgres.steps import Steps
 
@@ -97,6 +98,8 @@ class Pages:
         self._start = 0
         # That transaction's current slice: how many rows precede it, and its first seq.
         self._sliced = 0, _LOWEST_SEQ
+        # The digest of the partitions from which the order was computed.
+        self._partitions = 0
 
     def shrink(self, slow: Page) -> None:
         """Make the following pages smaller than one whose query has timed out."""
@@ -117,16 +120,29 @@ class Pages:
             if len(self._next) >= self.steps.size or not (more := await order.fetch()):
                 break
             self._next += more
-        if self._next[0].events > self.steps.size:
-            return await self._slice(self._next[0], done - self._start)
-        return self._whole_transactions()
+        if self._next[0].events <= self.steps.size:
+            return self._whole_transactions()
+        page = await self._slice(self._next[0], done - self._start)
+        if await self._read_partitions() == self._partitions:
+            return page
+        # Only a new count shows whether the slice includes rows of a new partition.
+        order.close()
+        self._order, self._next, self._start = None, deque(), 0
+        self._sliced = 0, _LOWEST_SEQ
+        return await self.after(done)
 
     def close(self) -> None:
         """Delete the temporary database."""
         if self._order is not None:
             self._order.close()
 
+    async def _read_partitions(self) -> int:
+        query = sql.SQL("SELECT {}").format(partitions_digest(self._tables))
+        ((digest,),) = await self._connection.rows(query)
+        return int(digest)
+
     async def _sorted(self) -> _Order:
+        self._partitions = await self._read_partitions()
         poll, order, found = self._poll, _Order(), 0
         try:
             async for parts in survey(
@@ -187,7 +203,7 @@ class Pages:
     ) -> tuple[int, int]:
         """Return the number of a transaction's next rows, and their highest seq."""
         firsts = [
-            _FIRST_ROWS.format(table=table.source, txid=txid, low=low, size=size)
+            _FIRST_ROWS.format(table=table.polled, txid=txid, low=low, size=size)
             for table in tables
         ]
         query = _SLICE.format(rows=union_all(firsts), size=size)

@@ -24,6 +24,7 @@ from cdc.sources.polling.outbox import (
     rows_between,
     snapshot,
 )
+from cdc.sources.polling.partitions import partitions_digest
 from cdc.sources.polling.poll import Poll, Visibility
 from slots.errors import SlotError
 from slots.postgres import SCAN_LIMIT_S, Connection
@@ -73,10 +74,13 @@ _FIELDS: Final = """first, events, prev::text, now::text, tables, max_seq, timel
 # paused for so long that its successor's poll has been deleted, its own last poll is
 # gone too, and is_ours is false. The start time is compared because an earlier snapshot
 # must come from this server, and a pooler can hide a failover.
+#
+# ATTACH PARTITION does not wait for readers. If it commits after the count was planned,
+# the snapshot shows rows that the count has missed. The partitions' digest shows that.
 _APPEND: Final = """
 WITH found AS (
     SELECT events, greatest(highest, {max_seq}) AS max_seq,
-           {is_unchanged} AS is_unchanged,
+           {is_unchanged} AS is_unchanged, {digest} AS partitions,
            EXISTS (SELECT FROM {table} WHERE name = {name} AND first = {last})
            AND pg_postmaster_start_time() = {started} AS is_ours
       FROM ({count}) AS counted (events, highest)),
@@ -84,13 +88,14 @@ added AS (
     INSERT INTO {table}
     SELECT {name}, {first}, events, {prev}, {now}, {tables}, max_seq, {timeline}, {at}
       FROM found WHERE is_ours AND is_unchanged AND (events > 0 OR {even_empty})
-       AND events <= {most}
+       AND events <= {most} AND partitions = {partitions}
         ON CONFLICT DO NOTHING RETURNING {fields})
-SELECT is_unchanged, found.events, added.* FROM found LEFT JOIN added ON true
+SELECT is_unchanged, partitions, found.events, added.*
+  FROM found LEFT JOIN added ON true
 """
 _NOW: Final = """
 SELECT pg_current_snapshot()::text, statement_timestamp()::text,
-       pg_postmaster_start_time()::text
+       pg_postmaster_start_time()::text, {}
 """
 _CONFIRM: Final = """
 WITH deleted AS (
@@ -146,6 +151,7 @@ class PollTable:
         self.connection = connection
         self.table = table
         self._relay = relay
+        self._partitions = 0  # their digest, as last seen
 
     async def ends(self) -> tuple[Poll, Poll] | None:
         """Return the oldest and the newest poll; None if there is none."""
@@ -197,11 +203,34 @@ class PollTable:
 
         Raises TableAltered, or StreamLost if ``last`` is no longer the newest.
         """
+        while True:
+            is_unchanged, partitions, events, *added = await self._try_append(
+                last, outbox, timeline, even_empty=even_empty
+            )
+            if not is_unchanged:
+                raise TableAltered(
+                    "an outbox table was altered; reading its columns again"
+                )
+            if partitions == self._partitions:
+                break
+            self._partitions = partitions
+        if added[0] is not None:
+            return _poll(added)
+        if events or even_empty:
+            raise StreamLost(f"another process has changed table {self.table}")
+        return None
+
+    async def _try_append(
+        self, last: Poll, outbox: Outbox, timeline: int, *, even_empty: bool
+    ) -> Sequence[Any]:
+        """Run ``_APPEND``, after counting in steps if need be; return its row."""
 
         async def record(**counted: Any) -> Sequence[Any]:
             query = self._query(
                 _APPEND,
                 is_unchanged=outbox.is_unchanged,
+                digest=partitions_digest(outbox.tables),
+                partitions=self._partitions,
                 last=last.first,
                 first=last.next_number(timeline),
                 prev=snapshot(last.now),
@@ -217,7 +246,7 @@ class PollTable:
             return row
 
         try:
-            is_unchanged, events, *added = await record(
+            row = await record(
                 count=capped_count(
                     rows_between(outbox.tables, last.now, CURRENT_SNAPSHOT)
                 ),
@@ -229,21 +258,16 @@ class PollTable:
         except SlotError as exc:
             if not is_timeout(exc):
                 raise
-            is_unchanged, events, added = True, ONE_QUERY_ROWS + 1, []
-        if events > ONE_QUERY_ROWS:
-            counted = await self._count_backlog(last, outbox)
-            is_unchanged, events, *added = await record(**counted)
-        if not is_unchanged:
-            raise TableAltered("an outbox table was altered; reading its columns again")
-        if added[0] is not None:
-            return _poll(added)
-        if events or even_empty:
-            raise StreamLost(f"another process has changed table {self.table}")
-        return None
+        else:
+            _, _, events, *_ = row
+            if events <= ONE_QUERY_ROWS:
+                return row
+        return await record(**await self._count_backlog(last, outbox))
 
     async def _count_backlog(self, last: Poll, outbox: Outbox) -> dict[str, Any]:
         """Count in steps what has committed; return the values for ``_APPEND``."""
-        ((text, at, started),) = await self.connection.rows(_NOW)
+        query = sql.SQL(_NOW).format(partitions_digest(outbox.tables))
+        ((text, at, started, self._partitions),) = await self.connection.rows(query)
         now = Visibility.parse(text)
         events, max_seq = await count_in_steps(
             self.connection, outbox.tables, last.now, now

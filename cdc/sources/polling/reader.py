@@ -59,7 +59,7 @@ SELECT t.head || o.message
 _LOCK: Final = sql.SQL("SELECT FROM {}")
 _MESSAGES: Final = """
 SELECT seq, {message} AS message
-  FROM (SELECT r.seq, {values} FROM {table} AS r
+  FROM (SELECT r.seq, {values} FROM {table}
          WHERE r.txid = t.txid AND (t.relids IS NULL OR {oid} = ANY (t.relids))
            AND {in_page} OFFSET 0) AS v
 """
@@ -82,7 +82,7 @@ class PollReader:
     def __init__(self, target: Target) -> None:
         self._target = target
         self._connection: PooledConnection | None = None
-        self._messages: dict[tuple[int, str], sql.SQL] = {}
+        self._messages: dict[tuple[int, tuple[str, ...], str], sql.SQL] = {}
 
     async def rows(
         self, page: Page, done: int, *, is_slow: bool = False
@@ -150,7 +150,7 @@ class PollReader:
         )
 
     def _messages_of(self, table: PolledTable, in_page: str) -> sql.SQL:
-        key = table.oid, in_page
+        key = table.oid, table.omitted, in_page
         if key not in self._messages:
             text = _insert_messages(table, in_page).as_string(self._connection)
             self._messages[key] = sql.SQL(text)
@@ -168,7 +168,7 @@ def _insert_messages(table: PolledTable, in_page: str) -> sql.Composed:
     return sql.SQL(_MESSAGES).format(
         message=sql.SQL(" || ").join([prefix, *cells]),
         values=sql.SQL(", ").join(sql.SQL(_VALUE).format(*pair) for pair in names),
-        table=table.source,
+        table=table.polled,
         oid=table.oid,
         in_page=sql.SQL(in_page),
     )

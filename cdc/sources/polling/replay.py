@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import structlog
+from psycopg import sql
 
 from cdc.parking.entry import Outcome
 from cdc.position import copies_of
@@ -20,6 +21,7 @@ from cdc.sources.polling.outbox import (
     snapshot,
     transactions_after,
 )
+from cdc.sources.polling.partitions import as_counted
 from cdc.sources.polling.poll import Poll, Visibility
 from cdc.sources.polling.requeued import publish_requeued, share_run_id
 from cdc.table.snapshot.bounds import Bounds
@@ -34,6 +36,12 @@ if TYPE_CHECKING:
 
 _log = structlog.get_logger("cdc.recovery")
 
+_OMITTED: Final = """
+SELECT DISTINCT txid::text::int8
+  FROM (SELECT txid FROM ({}) AS every
+        EXCEPT ALL SELECT txid FROM ({}) AS counted) AS omitted
+"""
+
 
 async def replay_unproven(run: RowPublisher) -> Progress:
     """Publish the rows that polling may have missed, and record them as published.
@@ -44,10 +52,9 @@ async def replay_unproven(run: RowPublisher) -> Progress:
     async with lead(run.config, run.sink.positions) as lease:
         position, newest = await lease.next_position()
         await share_run_id(lease, run, position)
-        passed = await _passed(lease.state, position.end_lsn, newest)
         if run.dry_run or not await _has_new_copies(lease.state, position, newest):
-            return await _publish(run, lease, position, passed)
-        gaps = await _publish(run, lease, position, passed, with_copies=False)
+            return await _publish(run, lease, position, newest)
+        gaps = await _publish(run, lease, position, newest, with_copies=False)
     _log.info(
         "streaming_backlog",
         reason="queued events may be older than rows with a copied txid, and are"
@@ -57,20 +64,19 @@ async def replay_unproven(run: RowPublisher) -> Progress:
         await drain(lease, run.sink)
     async with lead(run.config, run.sink.positions) as lease:
         position, newest = await lease.next_position()
-        passed = await _passed(lease.state, position.end_lsn, newest)
         gaps.withheld.pop(Outcome.SKIPPED.value, None)  # they are counted again
-        return gaps.plus(await _publish(run, lease, position, passed))
+        return gaps.plus(await _publish(run, lease, position, newest))
 
 
 async def _publish(
     run: RowPublisher,
     lease: PollLease,
     position: Position,
-    passed: Visibility,
+    newest: Poll,
     *,
     with_copies: bool = True,
 ) -> Progress:
-    """Publish the unproven rows in the snapshot ``passed``, and store the position."""
+    """Publish the unproven rows that polling has passed, and store the position."""
     state = lease.state
     async with replace(run, leading=lease.leading) as leader:
         proven, progress = await publish_unproven(
@@ -78,7 +84,7 @@ async def _publish(
             state.connection,
             position if with_copies else position.with_coverage(copies=None),
             state.outbox.oids.values(),
-            polled=str(passed),
+            polled=partial(_passed, state, position.end_lsn, newest),
         )
         if not with_copies:
             proven = proven.with_coverage(copies=position.coverage.copies)
@@ -106,14 +112,28 @@ async def _has_new_copies(state: PollState, position: Position, newest: Poll) ->
         return await count(replace(in_gaps, position=position)) > await count(in_gaps)
 
 
-async def _passed(state: PollState, number: int, newest: Poll) -> Visibility:
-    """Return a snapshot that sees exactly the transactions before an event number."""
+async def _passed(state: PollState, number: int, newest: Poll) -> str:
+    """Return a snapshot that sees the transactions before an event number.
+
+    It also sees those with rows in a partition that their poll omits.
+    """
     queued = set(newest.now.running)
     async with statement_limit(state.connection, SCAN_LIMIT_S):
         async for poll in state.polls.after(number):
-            if tables := state.outbox.of(poll):
-                rows = rows_between(tables, poll.prev, snapshot(poll.now))
-                done = number - poll.first
-                queued.update(await transactions_after(state.connection, rows, done))
+            queued |= await _left_to_relay(state, poll, number - poll.first)
     xmax = newest.now.xmax
-    return Visibility(min(queued, default=xmax), xmax, tuple(sorted(queued)))
+    return str(Visibility(min(queued, default=xmax), xmax, tuple(sorted(queued))))
+
+
+async def _left_to_relay(state: PollState, poll: Poll, done: int) -> set[int]:
+    """Return the transactions after ``done`` events that a poll reads completely."""
+    connection, whole = state.connection, state.outbox.of(poll)
+    if not whole:
+        return set()
+    tables, _ = await as_counted(connection, whole, poll)
+    rows = partial(rows_between, prev=poll.prev, now=snapshot(poll.now))
+    queued = set(await transactions_after(connection, rows(tables), done))
+    if tables == whole:
+        return queued
+    omitted = sql.SQL(_OMITTED).format(rows(whole), rows(tables))
+    return queued - {txid for (txid,) in await connection.rows(omitted)}

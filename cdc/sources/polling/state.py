@@ -29,7 +29,6 @@ from cdc.sources.polling.outbox import (
     Outbox,
     PolledTable,
     committed_between,
-    count_between,
     describe,
     identifier,
     oids_by_name,
@@ -38,6 +37,7 @@ from cdc.sources.polling.outbox import (
     transactions_after,
 )
 from cdc.sources.polling.ownership import require_own_polls
+from cdc.sources.polling.partitions import as_counted
 from cdc.sources.polling.poll import Poll, Visibility
 from cdc.sources.polling.poll_table import PollTable
 from cdc.sources.polling.requirements import (
@@ -247,8 +247,7 @@ class PollState:
 
     async def recounted(self, poll: Poll) -> Poll:
         """Return a poll with the number of its rows that the outbox has now."""
-        tables = self.outbox.of(poll)
-        events, _ = await count_between(self.connection, tables, poll.prev, poll.now)
+        _, events = await as_counted(self.connection, self.outbox.of(poll), poll)
         return replace(poll, events=events)
 
     async def present(self) -> Poll:

@@ -14,10 +14,11 @@ from typing import TYPE_CHECKING, Final
 from psycopg import errors as pg_errors
 from psycopg import sql
 
-from cdc.errors import CdcError, StreamLost
+from cdc.errors import CdcError, PollMismatch, StreamLost
 from cdc.sources.polling.messages import Framer, relation_message, rows_changed
 from cdc.sources.polling.outbox import CURRENT_SNAPSHOT, rows_between
 from cdc.sources.polling.pages import Page, Pages
+from cdc.sources.polling.partitions import selections
 from cdc.sources.polling.reader import PollReader
 from cdc.sources.polling.spool import spooled
 from cdc.wal.frames import Frame, Keepalive
@@ -26,9 +27,10 @@ from slots.postgres.connection import configured
 from slots.postgres.steps import SHORT_TRANSACTIONS, is_timeout
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
+    from collections.abc import AsyncIterator, Callable, Sequence
 
     from cdc.sources.polling.lease import PollLease
+    from cdc.sources.polling.outbox import PolledTable
     from cdc.sources.polling.poll import Poll
     from cdc.sources.polling.statistics import Statistics
     from slots.lsn import Lsn
@@ -237,17 +239,34 @@ class PollStream:
 
     async def _emit(self, poll: Poll) -> None:
         framer, state = Framer(poll, self.confirmed), self._state
-        with closing(Pages(state.connection, poll, state.outbox.of(poll))) as pages:
+        candidates = selections(state.connection, state.outbox.of(poll), poll)
+        mismatches: list[PollMismatch] = []
+        async with aclosing(candidates):
+            async for tables in candidates:
+                try:
+                    await self._emit_from(tables, poll, framer)
+                except PollMismatch as exc:
+                    mismatches.append(exc)
+                else:
+                    break
+            else:
+                raise mismatches[0]
+        self._read_at = time.monotonic()
+        if not poll.events:
+            self._frames.append(Keepalive(poll.end, 0, reply_requested=False))
+            self._arrived.set()
+
+    async def _emit_from(
+        self, tables: Sequence[PolledTable], poll: Poll, framer: Framer
+    ) -> None:
+        """Emit a poll's remaining events; raise PollMismatch if the count differs."""
+        with closing(Pages(self._state.connection, poll, tables)) as pages:
             while framer.done < poll.events:
                 await self._taken.wait()
                 try:
                     await self._emit_page(poll, pages, framer)
                 except SlotError as exc:
                     _unless_locked(exc)
-        self._read_at = time.monotonic()
-        if not poll.events:
-            self._frames.append(Keepalive(poll.end, 0, reply_requested=False))
-            self._arrived.set()
 
     async def _emit_page(self, poll: Poll, pages: Pages, framer: Framer) -> None:
         """Emit the next page; if it times out before a new row, try a smaller one."""

@@ -37,7 +37,7 @@ class Table(Protocol):
     def oid(self) -> int: ...
 
     @property
-    def source(self) -> sql.Composed: ...
+    def polled(self) -> sql.Composed: ...
 
 
 class Part(NamedTuple):
@@ -91,7 +91,7 @@ async def _read(
     connection: Connection, table: Table, condition: sql.Composable, size: int
 ) -> list[Part]:
     query = _STEP.format(
-        oid=table.oid, table=table.source, condition=condition, size=size
+        oid=table.oid, table=table.polled, condition=condition, size=size
     )
     return [Part(*row) for row in await connection.rows(query)]
 

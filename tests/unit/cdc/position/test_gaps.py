@@ -110,6 +110,17 @@ def test_rows_invisible_to_the_snapshot_stay_in_their_gap() -> None:
     assert gaps_of(proven, RETURNS) == gaps_of(later, OUTBOX) == ()
 
 
+def test_partition_of_a_transaction_that_was_open_during_a_replay_has_a_gap() -> None:
+    begun = covering(position(), [OUTBOX], whole=(), next_xid=800)
+
+    proven = with_gaps_published(begun, [OUTBOX], written=[], xmin=850, next_xid=900)
+    again = with_gaps_published(proven, [OUTBOX], written=[], xmin=790, next_xid=950)
+
+    for one in proven, again:
+        assert gaps_of(one, OUTBOX, attached=849) == ()
+        assert [gap.end for gap in gaps_of(one, OUTBOX, attached=850)] == [851]
+
+
 def test_gap_records_the_time_of_its_newest_row() -> None:
     """That time identifies its rows after an UPDATE.
 

@@ -1,0 +1,104 @@
+"""Keeps ATTACH PARTITION from changing which rows a recorded poll consists of.
+
+A partition can arrive with rows whose ``txid`` falls within an earlier poll. That poll
+did not count them, so it is read without that partition. The rows stay unproven, like
+any others that a partition brings along.
+
+Polls do not store their partitions. The catalog suggests which ones came later, and the
+poll's count confirms it.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
+
+from cdc.sources.polling.outbox import count_between
+from cdc.table.catalog.xid_sql import full_xid
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Iterable, Sequence
+
+    from cdc.sources.polling.outbox import PolledTable
+    from cdc.sources.polling.poll import Poll
+    from slots.postgres import Connection
+
+_TREES: Final = "unnest({roots}::oid[]) AS root, pg_partition_tree(root) AS tree"
+_DIGEST: Final = f"(SELECT sum(relid::oid::int8)::int8 FROM {_TREES})"  # noqa: S608
+
+# A partition is identified by its constraint, which lets the planner skip it. A default
+# partition without siblings has none.
+_ATTACHED_SINCE: Final = f"""
+SELECT root::int8, coalesce(pg_get_partition_constraintdef(relid), 'true'), attached
+  FROM {_TREES}, LATERAL (
+       SELECT {{xid}} FROM pg_inherits WHERE inhrelid = relid) AS i (attached)
+ WHERE level > 0 AND attached >= {{since}} ORDER BY relid
+"""  # noqa: S608
+
+
+def partitions_digest(tables: Iterable[PolledTable]) -> sql.Composable:
+    """Return an SQL expression for a number that changes with the set of partitions."""
+    roots = _roots(tables)
+    return sql.SQL(_DIGEST).format(roots=roots) if roots else sql.SQL("0")
+
+
+async def selections(
+    connection: Connection, tables: Sequence[PolledTable], poll: Poll
+) -> AsyncGenerator[Sequence[PolledTable], None]:
+    """Yield the whole tables, and then each other selection that a poll may have seen.
+
+    The catalog is read again for each one, as more partitions may have been attached.
+    """
+    tried: list[Sequence[PolledTable]] = []
+    untried = [tables]
+    while untried:
+        tried.append(untried[0])
+        yield untried[0]
+        found = await _without_later_partitions(connection, tables, poll)
+        untried = [one for one in found if one != list(tables) and one not in tried]
+
+
+async def as_counted(
+    connection: Connection, tables: Sequence[PolledTable], poll: Poll
+) -> tuple[Sequence[PolledTable], int]:
+    """Return the selection that has as many rows as a poll counted, and that number.
+
+    If there is none, return the whole tables and the number that they have now.
+    """
+    counts = []
+    async with aclosing(selections(connection, tables, poll)) as candidates:
+        async for selection in candidates:
+            events, _ = await count_between(connection, selection, poll.prev, poll.now)
+            if events == poll.events:
+                return selection, events
+            counts.append(events)
+    return tables, counts[0]
+
+
+async def _without_later_partitions(
+    connection: Connection, tables: Sequence[PolledTable], poll: Poll
+) -> list[Sequence[PolledTable]]:
+    """Omit the partitions that were attached after a poll; then those that may be."""
+    if not (roots := _roots(tables)):
+        return []
+    now = poll.now
+    query = sql.SQL(_ATTACHED_SINCE).format(
+        roots=roots, xid=full_xid(sql.SQL("xmin")), since=now.xmin
+    )
+    # A snapshot lists no savepoints, so any xid from its xmin on may have been open.
+    certain, possible = defaultdict(list), defaultdict(list)
+    for root, constraint, xid in await connection.rows(query):
+        possible[root].append(constraint)
+        if xid >= now.xmax or xid in now.running:
+            certain[root].append(constraint)
+    return [
+        [table._replace(omitted=tuple(later[table.oid])) for table in tables]
+        for later in (certain, possible)
+    ]
+
+
+def _roots(tables: Iterable[PolledTable]) -> list[int]:
+    return [table.oid for table in tables if table.is_partitioned]

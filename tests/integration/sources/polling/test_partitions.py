@@ -1,0 +1,222 @@
+"""ATTACH PARTITION neither stops polling nor loses the rows that it brings."""
+
+import asyncio
+import json
+from contextlib import closing
+
+import pytest
+from pydantic import SecretStr
+
+from cdc.errors import PollMismatch
+from cdc.outbox import TableName
+from cdc.sources.polling.outbox import describe
+from cdc.sources.polling.pages import Pages
+from cdc.sources.polling.poll_table import PollTable
+from cdc.table.catalog.tables import read_tables
+from slots.postgres import Target
+from slots.postgres.connecting import connect_pooled
+from tests.integration.sources.polling.relays import COPY, initialized, insert
+from tests.relays.to_file import FileRelay
+from tests.servers.postgres import connect
+from tests.waiting import eventually
+
+pytestmark = pytest.mark.postgres
+
+PARTITIONED = """
+CREATE TABLE outbox (
+    id uuid DEFAULT gen_random_uuid(), aggregatetype text, aggregateid text, type text,
+    payload jsonb, headers jsonb, created_at timestamptz DEFAULT now()
+) PARTITION BY RANGE (created_at);
+CREATE TABLE recent PARTITION OF outbox FOR VALUES FROM ('2020-01-01') TO (MAXVALUE)
+"""
+ROWS = "SELECT coalesce(array_agg(id::text), '{}') FROM outbox"
+IS_WAITING = "SELECT EXISTS (SELECT FROM pg_locks WHERE pid = %s AND NOT granted)"
+
+
+@pytest.fixture
+async def source(source_of):
+    source = await source_of("18")
+    await source.execute(PARTITIONED)
+    return source
+
+
+@pytest.fixture
+async def relay(source, tmp_path):
+    return await initialized(source, tmp_path)
+
+
+async def load(connection, year):
+    """Create a table with one row, and return the row's id."""
+    await connection.execute(f"CREATE TABLE y{year} (LIKE outbox INCLUDING DEFAULTS)")
+    cursor = await connection.execute(
+        f"INSERT INTO y{year} (aggregatetype, aggregateid, type, created_at)"
+        f" VALUES ('order', 'old', 'created', '{year}-06-01') RETURNING id::text"
+    )
+    return (await cursor.fetchone())["id"]
+
+
+def attach(year):
+    return (
+        f"ALTER TABLE outbox ATTACH PARTITION y{year}"
+        f" FOR VALUES FROM ('{year}-01-01') TO ('{year + 1}-01-01')"
+    )
+
+
+async def leave_a_poll_unfinished(relay):
+    """Record a poll whose events are not published; return the id of its last one."""
+    stuck = await relay.source.insert_event(headers=["not an object"])
+    await relay.stops(5, CDC_OUTBOX__COLUMNS__HEADERS="headers")
+    await relay.source.execute("UPDATE outbox SET headers = NULL")
+    return stuck
+
+
+async def prune(relay):
+    arguments = "prune", "--keep", "0s", "--yes", "--json"
+    return json.loads(await relay.succeeds(*arguments))[0]
+
+
+async def test_rows_that_fall_within_an_unfinished_poll_are_left_to_a_replay(relay):
+    source = relay.source
+    async with await connect(source.dsn) as migration:
+        counted, later = await load(migration, 2000), await load(migration, 2001)
+    await source.execute(attach(2000))
+    stuck = await leave_a_poll_unfinished(relay)
+    await source.execute(attach(2001))
+
+    await relay.succeeds("init")
+    ids = [counted, stuck, *await relay.run_once(1)]
+    assert relay.ids() == ids
+    done = await prune(relay)
+    assert later in await source.value(ROWS)
+    await relay.follow(done["remedy"])
+
+    assert relay.ids() == [*ids, later]
+    assert relay.position().epoch == 0
+
+
+async def test_partition_of_a_savepoint_that_was_open_during_the_poll_is_omitted(relay):
+    source = relay.source
+    async with await connect(source.dsn) as migration:
+        await load(migration, 2000)
+        async with migration.transaction():
+            async with migration.transaction():
+                await migration.execute(attach(2000))
+            stuck = await leave_a_poll_unfinished(relay)
+
+    later = await relay.run_once(1)
+
+    assert relay.ids() == [stuck, *later]
+
+
+async def test_partition_that_is_attached_again_keeps_its_place_in_the_poll(relay):
+    source = relay.source
+    counted = await load(await source.open(), 2000)
+    await source.execute(attach(2000))
+    stuck = await leave_a_poll_unfinished(relay)
+    await source.execute(f"ALTER TABLE outbox DETACH PARTITION y2000; {attach(2000)}")
+
+    later = await relay.run_once(1)
+
+    assert relay.ids() == [counted, stuck, *later]
+
+
+async def test_copied_row_still_stops_the_relay(relay):
+    source = relay.source
+    attached = await load(await source.open(), 2000)
+    stuck = await leave_a_poll_unfinished(relay)
+    copied = await source.value(COPY)
+    await source.execute(attach(2000))
+
+    _, remedy = await relay.stops()
+    await relay.follow(remedy)
+    later = await relay.run_once(1)
+
+    assert relay.ids() == [attached, stuck, copied, *later]
+
+
+async def test_replay_does_not_leave_omitted_rows_to_the_relay(relay):
+    """One transaction wrote to the new partition alone, another also to the outbox."""
+    source = relay.source
+    async with await connect(source.dsn) as migration, migration.transaction():
+        await migration.execute("SELECT pg_current_xact_id()")
+        alone = await load(await source.open(), 2000)
+        mixed = await load(migration, 2001)
+        first = await source.insert_event(headers=["not an object"])
+        (second,) = await insert(migration)
+    stuck = await leave_a_poll_unfinished(relay)
+    await source.execute(f"{attach(2000)}; {attach(2001)}")
+
+    await relay.succeeds("replay", "--unproven", "--yes")
+    assert sorted(relay.ids()) == sorted([alone, mixed])
+    later = await relay.run_once(1)
+
+    assert relay.ids()[2:] == [first, second, stuck, *later]
+
+
+@pytest.mark.parametrize("kind", ["slot", "polling"])
+async def test_partition_that_is_attached_during_a_replay_stays_unproven(
+    source, tmp_path, kind
+):
+    path, overrides = tmp_path / "events.jsonl", {"CDC_SOURCE": kind}
+    relay = FileRelay(source=source, path=path, overrides=overrides)
+    await relay.succeeds("init")
+    async with await connect(source.dsn) as migration:
+        attached = await load(migration, 2000)
+        await relay.run_once(1)
+        async with migration.transaction():
+            await migration.execute(attach(2000))
+            await source.insert_event()
+            await relay.succeeds("replay", "--unproven", "--yes")
+    await relay.run_once(1)
+
+    done = await prune(relay)
+    assert attached in await source.value(ROWS)
+    await relay.follow(done["remedy"])
+
+    assert relay.ids().count(attached) == 1
+
+
+@pytest.fixture
+async def polls(relay):
+    """The relay's poll table, with its last poll and its description of the outbox."""
+    async with await connect_pooled(Target(dsn=SecretStr(relay.source.dsn))) as one:
+        name = await relay.source.value("SELECT name FROM walferry_poll")
+        table = PollTable(one, TableName("public", "walferry_poll"), name)
+        found = await read_tables(one, [TableName("public", "outbox")], "")
+        yield table, (await table.ends())[1], await describe(one, found)
+
+
+async def test_partition_that_is_attached_while_a_poll_is_planned_is_counted(
+    source, polls
+):
+    table, last, outbox = polls
+    last = await table.append(last, outbox, 1, even_empty=True)
+    await load(await source.open(), 2000)
+    await source.insert_event()
+    ((pid,),) = await table.connection.rows("SELECT pg_backend_pid()")
+
+    async with await connect(source.dsn) as other, other.transaction():
+        # The planner locks a partition after it has listed them all.
+        await other.execute("LOCK recent")
+        appending = asyncio.create_task(table.append(last, outbox, 1))
+        await eventually(lambda: source.value(IS_WAITING, pid))
+        await source.execute(attach(2000))
+
+    assert (await appending).events == 2
+
+
+async def test_slices_of_a_transaction_never_include_a_later_partition(source, polls):
+    table, last, outbox = polls
+    async with await connect(source.dsn) as writer, writer.transaction():
+        await insert(writer, 2)
+        await load(writer, 2000)
+        await insert(writer, 4)
+    poll = await table.append(last, outbox, 1)
+
+    with closing(Pages(table.connection, poll, outbox.tables)) as pages:
+        pages.shrink(await pages.after(0))
+        pages.steps.size = 2
+        assert (await pages.after(0)).span.events == 2
+        await source.execute(attach(2000))
+        with pytest.raises(PollMismatch):
+            await pages.after(2)
