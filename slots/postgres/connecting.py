@@ -6,11 +6,12 @@ import asyncio
 import json
 import os
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Final, cast
 
 import psycopg
 from psycopg.conninfo import make_conninfo
+from psycopg.types.datetime import DateLoader, TimestampLoader, TimestamptzLoader
 from psycopg.types.json import set_json_loads
 from psycopg.types.string import TextLoader
 
@@ -28,6 +29,7 @@ from slots.postgres.target import (
 
 if TYPE_CHECKING:
     from psycopg.abc import Buffer
+    from psycopg.adapt import Loader
 
     from slots.postgres.target import Target
 
@@ -99,6 +101,11 @@ _SHORTEST_TIMEOUT_S: Final = 2
 """The minimum connect_timeout; libpq rounds shorter ones up to it."""
 
 _TEXTS: Final = ("bpchar", "name", "text", "varchar")
+_TIMES: Final[dict[str, type[Loader]]] = {
+    "date": DateLoader,
+    "timestamp": TimestampLoader,
+    "timestamptz": TimestamptzLoader,
+}
 
 
 def _decoded(data: Buffer | str) -> str:
@@ -115,6 +122,20 @@ class _AnyText(TextLoader):
 
     def load(self, data: Buffer) -> str:
         return _decoded(data)
+
+
+@cache
+def _for_iso(loader: type[Loader]) -> type[Loader]:
+    """Return a loader that expects ISO dates, whatever the session's DateStyle.
+
+    A pooled connection sets the style per transaction, which psycopg does not see.
+    """
+
+    class IsoLoader(loader):  # type: ignore[valid-type,misc]
+        def __init__(self, oid: int, _context: object = None) -> None:
+            super().__init__(oid)
+
+    return IsoLoader
 
 
 async def connect(
@@ -162,6 +183,8 @@ async def connect(
         connection.address = address(target)
         for name in _TEXTS:
             connection.adapters.register_loader(name, _AnyText)
+        for name, loader in _TIMES.items():
+            connection.adapters.register_loader(name, _for_iso(loader))
         set_json_loads(lambda data: json.loads(_decoded(data)), connection)
         await _set_after_startup(connection, replication=replication, limit_s=timeout_s)
         return connection

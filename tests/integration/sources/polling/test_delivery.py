@@ -59,6 +59,16 @@ async def test_transactions_of_one_poll_are_ordered_by_their_last_insert(relay):
     assert relay.ids() == [first, *second, *last]
 
 
+async def test_database_may_have_another_date_style(relay):
+    source = relay.source
+    await source.execute(f"ALTER DATABASE {source.database} SET DateStyle = 'SQL, DMY'")
+
+    ids = await relay.run_once(1)
+    await relay.succeeds("prune", "--keep", "1h", "--yes")
+
+    assert relay.ids() == ids
+
+
 async def test_both_sources_publish_the_same_records(source_of, tmp_path):
     source, table = await source_of("15"), '"Sh%op"."out{box}"'
     await source.execute(f"""
