@@ -73,8 +73,10 @@ class NewerValues:
             for one in position.coverage.resnapshots
             if one.epoch in position.own_epochs
         }
-        # A transaction that was skipped is not pending, although it may lie ahead.
-        self._pending_from = "" if position.recovery.skipped else pending_from
+        # A transaction that was skipped is not pending, although it may lie ahead. So
+        # may a row that has lost the txid by which polling would select it.
+        may_lie_ahead = position.recovery.skipped or position.polling.poll
+        self._pending_from = "" if may_lie_ahead else pending_from
         # A transaction that the publication omitted is not pending either, because
         # accepting that loss does not move the slot.
         self._passed_below = (

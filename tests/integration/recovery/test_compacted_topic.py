@@ -107,6 +107,26 @@ async def test_replay_of_missed_rows_does_not_overwrite_a_later_resnapshot(
     assert await shop.values("older") == [before, newer]
 
 
+async def test_unconfirmed_record_does_not_hide_newer_rows_that_lost_their_txid(shop):
+    await shop.run("switch polling --yes")
+    shop.overrides |= {"CDC_SOURCE": "polling", "CDC_KAFKA__CREATE_TOPICS": "false"}
+    async with shop.process() as relay:
+        await relay.streaming()
+        # An event for a missing topic holds the position back.
+        await shop.source.insert_event(f"{shop.topic}.late")
+        await relay.shows("walferry_in_flight_events", 1)
+        older = await shop.insert("k")
+        await eventually(lambda: shop.values("k"))
+    await shop.source.execute("ALTER TABLE outbox DROP txid, DROP seq")
+    newer = await shop.insert("k")
+    await shop.topics.create(f"{shop.topic}.late", partitions=1)
+
+    for command in "init --upgrade --yes", "adopt", "replay --unproven --yes":
+        await shop.run(command)
+
+    assert await shop.values("k") == [older, newer]
+
+
 async def test_updated_row_without_txid_does_not_hide_a_newer_one(shop):
     await shop.source.execute("ALTER TABLE outbox DROP txid, DROP seq")
     old, newest = await shop.skip("k", "k")
