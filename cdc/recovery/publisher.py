@@ -114,6 +114,7 @@ class RowPublisher:
     _stack: AsyncExitStack = field(init=False)
     _limit: asyncio.Timeout = field(init=False)
     _unacknowledged: int = field(init=False)
+    _restored_seq: int = field(init=False, default=0)
     _connected: AsyncExitStack = field(default_factory=AsyncExitStack)
 
     async def __aenter__(self) -> Self:
@@ -163,7 +164,9 @@ class RowPublisher:
         return position
 
     def annotate(self, position: Position) -> Position:
-        """Return the position to store, noting the rows that were parked or skipped."""
+        """Return the position to store, noting parked, skipped and restored rows."""
+        restored_seq = max(position.coverage.restored_seq, self._restored_seq)
+        position = position.with_coverage(restored_seq=restored_seq)
         return self.store.annotate(position, self.config.source.time_column)
 
     async def publish(
@@ -198,7 +201,11 @@ class RowPublisher:
             began_at=time.monotonic(),
             is_dry_run=self.dry_run,
         )
-        outcomes = Outcomes(await self._position(handover), self.store.log)
+        position = await self._position(handover)
+        known_seq = position.coverage.restored_seq if position else 0
+        self._restored_seq = max(survey.restored_seq, known_seq)
+        survey = survey._replace(restored_seq=self._restored_seq)
+        outcomes = Outcomes(position, self.store.log)
         recording = None if self.dry_run else handover
         triage = Triage(self.store, config.parking, outcomes, recording, retries)
         triage.backlog = backlog

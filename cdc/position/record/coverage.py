@@ -146,6 +146,8 @@ class Coverage:
             polled.
         slot_periods: the transactions that a slot has read between two periods of
             polling. ``copies`` does not apply to them.
+        restored_seq: rows up to this ``seq`` have the ``txid`` of another cluster,
+            which this one may assign again; 0 if a recovery has found no such row.
 
     """
 
@@ -158,6 +160,7 @@ class Coverage:
     resnapshots: tuple[PastResnapshot, ...] = ()
     copies: Copies | None = None
     slot_periods: tuple[SlotPeriod, ...] = ()
+    restored_seq: int = 0
 
     @cached_property
     def by_table(self) -> Mapping[int, Covered]:

@@ -34,9 +34,11 @@ CASE WHEN pg_catalog.bool_and(
      THEN pg_catalog.pg_xact_commit_timestamp({txid}::xid) END NULLS FIRST""")
 # A new cluster reuses the txids of restored rows. Those rows are the ones whose txid is
 # newer than their xmin, and they are not part of the transaction that has it now.
+# After an UPDATE, only their seq shows that.
 _LAST_INSERT: Final = sql.SQL(
-    "pg_catalog.max(seq) OVER (PARTITION BY txid, txid::text::int8 > {}), seq"
-).format(ROW_XID)
+    "pg_catalog.max(seq) OVER (PARTITION BY txid, txid::text::int8 > {}, seq <= {}),"
+    " seq"
+)
 _TRAITS: Final = sql.SQL("""
 SELECT ARRAY(SELECT a.attname::text FROM pg_catalog.pg_attribute a
               WHERE a.attrelid = %(oid)s::oid AND a.attnum > 0 AND NOT a.attisdropped
@@ -103,11 +105,13 @@ def publishing_order(
     time_column: str | None,
     tracks_commits: bool,
     all_sequenced: bool = False,
+    restored_seq: int = 0,
 ) -> list[sql.Composable]:
     """Return the sort keys for publishing, the most reliable first.
 
     With ``all_sequenced`` every row is known to have a ``txid`` and a ``seq``, and the
-    fallback keys, which double the cost of the sort, are omitted.
+    fallback keys, which double the cost of the sort, are omitted. Rows up to
+    ``restored_seq`` come from another cluster.
     """
     keys: list[sql.Composable] = []
     if traits.is_sequenced:
@@ -121,7 +125,7 @@ def publishing_order(
                     written_at=COMMIT_TIME,
                 )
             )
-        keys.append(_LAST_INSERT)
+        keys.append(_LAST_INSERT.format(ROW_XID, restored_seq))
         if all_sequenced:
             return [*keys, *_PLACE]
     if tracks_commits and not traits.was_updated:

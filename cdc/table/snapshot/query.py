@@ -165,6 +165,7 @@ class Selection:
         until: the place of the last event; None unless the upper bound is an event.
         starts: by table oid, the ``ctid`` before which no row is selected, if a survey
             has found it; None if no row is selected at all.
+        restored_seq: rows up to this ``seq`` are known to come from another cluster.
 
     """
 
@@ -175,6 +176,7 @@ class Selection:
     since: EventPlace | None
     until: EventPlace | None
     starts: Mapping[int, str | None] = field(default_factory=dict)
+    restored_seq: int = 0
 
 
 def selected_rows(table: OutboxTable, selection: Selection) -> sql.Composed:
@@ -217,6 +219,7 @@ def rows_query(
         time_column=table.time_column if table.time_column in traits.readable else None,
         tracks_commits=selection.tracks_commits,
         all_sequenced=all_sequenced,
+        restored_seq=selection.restored_seq,
     )
     return (_SORTED_ROWS if table.is_partitioned else _ROWS_BY_ADDRESS).format(
         columns=_list(sql.Identifier(one.name) for one in table.relation.columns),

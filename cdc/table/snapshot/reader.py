@@ -197,7 +197,9 @@ class Snapshot:
         """
         selection = await self.select(config, mapping, bounds)
         if survey is not None:
-            selection = replace(selection, starts=survey.starts)
+            selection = replace(
+                selection, starts=survey.starts, restored_seq=survey.restored_seq
+            )
         await self._connection.run(_PLANNER, limit_s=_ANSWER_LIMIT_S)
         all_sequenced = survey is not None and not survey.disorder
         for table in selection.tables:

@@ -26,7 +26,8 @@ _GROUPS: Final = sql.SQL("""
 SELECT {is_published}, {is_in_bounds}, {is_recent},
        pg_catalog.count(*), pg_catalog.count(*) FILTER (WHERE {is_unsequenced}),
        {oldest_s}, pg_catalog.min({txid}), pg_catalog.min(ctid)::text,
-       pg_catalog.min({seq}), pg_catalog.max({seq}), pg_catalog.max({xid}), {latest}
+       pg_catalog.min({seq}), pg_catalog.max({seq}), pg_catalog.max({xid}), {latest},
+       pg_catalog.max({seq}) FILTER (WHERE {txid} > {written_by})
   FROM {rows} GROUP BY 1, 2, 3
 """)
 # The value is clamped before it is converted, which could otherwise overflow.
@@ -57,6 +58,7 @@ class Group(NamedTuple):
         first_ctid: the lowest physical address.
         last_xid: the newest transaction that wrote one of them. Only in a census.
         latest: their latest creation time, as text. Only in a census.
+        restored_seq: the highest ``seq`` of a row whose ``txid`` is newer than the row.
 
     """
 
@@ -72,6 +74,7 @@ class Group(NamedTuple):
     last_seq: int | None
     last_xid: int
     latest: str | None
+    restored_seq: int | None = None
 
     @property
     def is_selected(self) -> bool:
@@ -134,6 +137,7 @@ class Survey(NamedTuple):
         ambiguities: a message for each bounding time column whose zone is unknown.
         first_xid: a lower bound on their ``txid``; 0 if unknown.
         starts: see :class:`cdc.table.snapshot.query.Selection`.
+        restored_seq: rows up to this ``seq`` are known to come from another cluster.
 
     """
 
@@ -143,6 +147,7 @@ class Survey(NamedTuple):
     ambiguities: list[str]
     first_xid: int = 0
     starts: Mapping[int, str | None] = {}
+    restored_seq: int = 0
 
 
 class Census(NamedTuple):
@@ -174,6 +179,7 @@ def groups_query(
     is_sequenced = table.traits.is_sequenced
     parts: dict[str, sql.Composable] = {
         "oldest_s": oldest_s,
+        "written_by": ROW_XID,
         "is_unsequenced": _IS_UNSEQUENCED if is_sequenced else _TRUE,
         "txid": _TXID if is_sequenced else sql.SQL("0"),
         "seq": sql.SQL("seq") if is_sequenced else _NULL,
@@ -211,6 +217,7 @@ def survey_of(
     ]
     if sum(bool(summary.selected) for summary in summaries) > 1:
         disorder.append("the tables are published one after the other")
+    restored = (one.restored_seq for summary in summaries for one in summary.groups)
     zones = [summary.table.zones.ambiguity for summary in summaries if has_times]
     return Survey(
         rows=sum(group.rows for group in selected),
@@ -224,6 +231,7 @@ def survey_of(
             for summary in summaries
             if not summary.table.is_partitioned
         },
+        restored_seq=max(_numbers(restored), default=0),
     )
 
 
