@@ -156,12 +156,11 @@ def with_gaps_published(
         proven = proven.with_coverage(
             copies=copies._replace(since=xmin, updated_before=checked)
         )
-    earlier = {one.table: one.since for one in position.coverage.covered}
     return proven.with_coverage(
         covered=tuple(
             Covered(
                 table,
-                min(since, max(earlier.get(table, 0), xmin)),
+                min(since, xmin),
                 _joined(
                     gap._replace(first=max(gap.first, xmin))
                     for gap in gaps_of(position, table)

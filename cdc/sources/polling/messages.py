@@ -59,7 +59,8 @@ def rows_changed(poll: Poll, found: int) -> PollMismatch:
     )
     if found > poll.events:
         return PollMismatch(
-            f"{counts}: rows with a txid of that poll were copied in",
+            f"{counts}: rows with a txid of that poll were copied in, or came with a"
+            " new partition",
             hint="to continue, and publish those rows too: cdc adopt",
         )
     return PollMismatch(

@@ -84,7 +84,7 @@ class PolledTable(NamedTuple):
     """An outbox table; each column is a name and the oid of its type.
 
     Attributes:
-        omitted: the constraints of the partitions that :attr:`polled` leaves out.
+        omitted: an SQL condition for each partition that :attr:`polled` leaves out.
 
     """
 
@@ -106,7 +106,7 @@ class PolledTable(NamedTuple):
         """Like :attr:`source`, without the omitted partitions, and named ``r``."""
         if not self.omitted:
             return sql.SQL("{} AS r").format(self.source)
-        # The server deparsed these constraints.
+        # The server has quoted these conditions.
         either = sql.SQL(" OR ".join(f"({one})" for one in self.omitted))
         return sql.SQL("(SELECT *, xmin FROM {} WHERE NOT ({})) AS r").format(
             self.source, either

@@ -29,11 +29,16 @@ if TYPE_CHECKING:
 _TREES: Final = "unnest({roots}::oid[]) AS root, pg_partition_tree(root) AS tree"
 _DIGEST: Final = f"(SELECT sum(relid::oid::int8)::int8 FROM {_TREES})"  # noqa: S608
 
-# A partition is identified by its constraint, which lets the planner skip it. A default
-# partition without siblings has none.
+# A partition's constraint lets the planner skip it. Its oids are used instead if it has
+# none, or if that may name a type in a schema that the role cannot use.
 _ATTACHED_SINCE: Final = f"""
-SELECT root::int8, coalesce(pg_get_partition_constraintdef(relid), 'true'), attached
-  FROM {_TREES}, LATERAL (
+SELECT root::int8,
+       CASE WHEN strpos(bounds, '.') = 0 THEN bounds
+            ELSE format('tableoid = ANY (%L::oid[])',
+                        ARRAY(SELECT relid::oid FROM pg_partition_tree(tree.relid)))
+       END,
+       attached
+  FROM {_TREES}, pg_get_partition_constraintdef(relid) AS bounds, LATERAL (
        SELECT {{xid}} FROM pg_inherits WHERE inhrelid = relid) AS i (attached)
  WHERE level > 0 AND attached >= {{since}} ORDER BY relid
 """  # noqa: S608

@@ -5,6 +5,7 @@ import json
 from contextlib import closing
 
 import pytest
+from psycopg.conninfo import make_conninfo
 from pydantic import SecretStr
 
 from cdc.errors import PollMismatch
@@ -118,6 +119,34 @@ async def test_partition_that_is_attached_again_keeps_its_place_in_the_poll(rela
     later = await relay.run_once(1)
 
     assert relay.ids() == [counted, stuck, *later]
+
+
+async def test_partition_key_may_have_a_type_that_the_role_cannot_name(
+    private_postgres, source_of, tmp_path
+):
+    source = await source_of("18", server=private_postgres("18"))
+    await source.execute("""
+        CREATE SCHEMA private; CREATE TYPE private.age AS ENUM ('old', 'new');
+        CREATE TABLE outbox (
+            id uuid DEFAULT gen_random_uuid(), aggregatetype text, aggregateid text,
+            type text, payload jsonb, headers jsonb, created_at timestamptz,
+            age private.age DEFAULT 'new') PARTITION BY LIST (age);
+        CREATE TABLE recent PARTITION OF outbox FOR VALUES IN ('new')
+    """)
+    relay = await initialized(source, tmp_path)
+    await load(await source.open(), 2000)
+    stuck = await leave_a_poll_unfinished(relay)
+    await source.execute("""
+        CREATE ROLE poller LOGIN;
+        GRANT SELECT ON outbox TO poller; GRANT ALL ON walferry_poll TO poller;
+        UPDATE y2000 SET age = 'old';
+        ALTER TABLE outbox ATTACH PARTITION y2000 FOR VALUES IN ('old')
+    """)
+
+    dsn = make_conninfo(source.dsn, user="poller")
+    later = await relay.run_once(1, CDC_POSTGRES__DSN=dsn)
+
+    assert relay.ids() == [stuck, *later]
 
 
 async def test_copied_row_still_stops_the_relay(relay):

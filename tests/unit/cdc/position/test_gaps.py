@@ -114,11 +114,11 @@ def test_partition_of_a_transaction_that_was_open_during_a_replay_has_a_gap() ->
     begun = covering(position(), [OUTBOX], whole=(), next_xid=800)
 
     proven = with_gaps_published(begun, [OUTBOX], written=[], xmin=850, next_xid=900)
-    again = with_gaps_published(proven, [OUTBOX], written=[], xmin=790, next_xid=950)
+    older = with_gaps_published(begun, [OUTBOX], written=[], xmin=790, next_xid=900)
 
-    for one in proven, again:
-        assert gaps_of(one, OUTBOX, attached=849) == ()
-        assert [gap.end for gap in gaps_of(one, OUTBOX, attached=850)] == [851]
+    assert gaps_of(proven, OUTBOX, attached=849) == ()
+    assert [gap.end for gap in gaps_of(proven, OUTBOX, attached=850)] == [851]
+    assert [gap.end for gap in gaps_of(older, OUTBOX, attached=790)] == [791]
 
 
 def test_gap_records_the_time_of_its_newest_row() -> None:
