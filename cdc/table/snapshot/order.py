@@ -24,10 +24,11 @@ _TXID: Final = sql.SQL("NULLIF(txid, '0')")  # rows from before the column have 
 # A restored row keeps its txid, but this server's commit timestamp for that id is that
 # of an unrelated transaction. Such a txid is recognized by being older than the table
 # or newer than the row's xmin, or by having committed at a different time than the xmin
-# although the table was never updated.
+# although the table was never updated, or by the row's seq.
 _COMMITTED: Final = sql.SQL("""
 CASE WHEN pg_catalog.bool_and(
               {txid}::text::int8 BETWEEN {created_by} AND {xid}
+              AND (seq BETWEEN 1 AND {restored_seq}) IS NOT TRUE
               AND ({was_updated}
                    OR pg_catalog.pg_xact_commit_timestamp({txid}::xid) = {written_at})
           ) OVER ()
@@ -36,7 +37,7 @@ CASE WHEN pg_catalog.bool_and(
 # newer than their xmin, and they are not part of the transaction that has it now.
 # After an UPDATE, only their seq shows that.
 _LAST_INSERT: Final = sql.SQL(
-    "pg_catalog.max(seq) OVER (PARTITION BY txid, txid::text::int8 > {}, seq <= {}),"
+    "pg_catalog.max(seq) OVER (PARTITION BY txid, txid::text::int8 > {} OR seq <= {}),"
     " seq"
 )
 _TRAITS: Final = sql.SQL("""
@@ -120,6 +121,7 @@ def publishing_order(
                 _COMMITTED.format(
                     txid=_TXID,
                     created_by=traits.created_by,
+                    restored_seq=restored_seq,
                     xid=ROW_XID,
                     was_updated=traits.was_updated,
                     written_at=COMMIT_TIME,

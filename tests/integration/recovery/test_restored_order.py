@@ -5,14 +5,17 @@ import pytest
 from tests.integration.sources.polling.relays import insert
 from tests.relays.to_file import FileRelay
 from tests.servers.postgres import connect
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
 
 AS_IF_RESTORED = """
 INSERT INTO outbox (aggregatetype, aggregateid, type, txid)
-VALUES ('order', '1', 'created', (pg_current_xact_id()::text::int8 + 500)::text::xid8)
+SELECT 'order', '1', type, (pg_current_xact_id()::text::int8 + 500)::text::xid8
+  FROM unnest('{first,second,third}'::text[]) AS type
 RETURNING id::text
 """
+UPDATES = "SELECT pg_stat_get_tuples_updated('outbox'::regclass)"
 
 
 async def insert_in_transaction(connection, txid):
@@ -26,15 +29,19 @@ async def insert_in_transaction(connection, txid):
     return ids
 
 
+@pytest.mark.parametrize(
+    ("updated", "tracks_commits"), [("type = 'second'", "off"), ("true", "on")]
+)
 async def test_updated_row_of_a_dump_keeps_its_place(
-    private_postgres, source_of, tmp_path
+    private_postgres, source_of, tmp_path, updated, tracks_commits
 ):
-    source = await source_of("18", server=private_postgres("18"))
+    server = private_postgres("18", settings={"track_commit_timestamp": tracks_commits})
+    source = await source_of("18", server=server)
     shop = FileRelay(source=source, path=tmp_path / "events")
     await shop.succeeds("init", "--yes")
     await shop.run_once(1)
     await source.drop_slot()
-    ids = [await source.value(AS_IF_RESTORED)]
+    ids = [row["id"] for row in await source.fetch(AS_IF_RESTORED)]
     await shop.succeeds("resnapshot", "--all", "--yes")
 
     await source.drop_slot()
@@ -42,8 +49,10 @@ async def test_updated_row_of_a_dump_keeps_its_place(
     reused = await source.value("SELECT max(txid::text::int8) FROM outbox")
     async with await connect(source.dsn) as connection:
         ids += await insert_in_transaction(connection, reused)
-    await source.execute("UPDATE outbox SET type = 'migrated'")
-    # Without its record, the restored row is published again.
+    async with await connect(source.dsn) as migration:
+        await migration.execute(f"UPDATE outbox SET type = 'new' WHERE {updated}")
+    await eventually(lambda: source.value(UPDATES))
+    # Without their records, the restored rows are published again.
     shop.path.write_text("")
     await shop.succeeds("resnapshot", "--all", "--yes")
 
