@@ -101,7 +101,7 @@ class Reconciliation:
         """Audit the rows inside the bounds."""
         ledger = self._ledger
         if outcomes.position:
-            self._own_since = transaction_of(min(outcomes.position.own_epochs), 0)
+            self._own_since = transaction_of(*outcomes.position.history_start)
             self._samples = outcomes.position.coverage.samples
         await self._read_rows(outcomes, bounds)
         starts = self._starts(outcomes, bounds)

@@ -24,7 +24,13 @@ from cdc.position.record.coverage import (
 from cdc.position.record.identity import Identity, TableIdentity
 from cdc.position.record.losses import DeletedRows, KnownLosses, LostTopic, Outage
 from cdc.position.record.parking import ParkingState
-from cdc.position.record.polling import PollId, PollingState, Tally, WriteCounters
+from cdc.position.record.polling import (
+    TIMELINE_STEP,
+    PollId,
+    PollingState,
+    Tally,
+    WriteCounters,
+)
 from cdc.position.record.position import (
     LastStop,
     LastTransaction,
@@ -40,6 +46,7 @@ from cdc.position.record.recovery import (
 )
 
 __all__ = [
+    "TIMELINE_STEP",
     "Copies",
     "Coverage",
     "Covered",

@@ -1,7 +1,13 @@
 """The part of a position that only a polling relay stores."""
 
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+TIMELINE_STEP: Final = 1 << 40
+"""Event numbers jump by this much on a new timeline.
+
+The old primary may have used numbers that the promoted server does not know of.
+"""
 
 
 class PollId(NamedTuple):

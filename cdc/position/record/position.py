@@ -10,7 +10,7 @@ from cdc.position.record.flat_json import members_of, record_of
 from cdc.position.record.identity import Identity
 from cdc.position.record.losses import KnownLosses
 from cdc.position.record.parking import ParkingState
-from cdc.position.record.polling import PollingState
+from cdc.position.record.polling import TIMELINE_STEP, PollingState
 from cdc.position.record.recovery import RecoveryState
 from slots.lsn import Lsn
 
@@ -115,6 +115,17 @@ class Position:
         """The epochs whose transaction ids are known to be this server's."""
         switched = self.coverage.switch_epochs
         return switched if self.epoch in switched else (self.epoch,)
+
+    @property
+    def history_start(self) -> tuple[int, int]:
+        """The epoch and event number before which events may be another server's.
+
+        After a failover, polling keeps its epoch, but its event numbers jump.
+        """
+        poll = self.polling.poll
+        if poll is None or poll.first < TIMELINE_STEP:
+            return min(self.own_epochs), 0
+        return self.epoch, poll.first // TIMELINE_STEP * TIMELINE_STEP
 
     def epoch_at(self, lsn: int) -> int:
         """Return the epoch of a transaction that commits at ``lsn``.

@@ -15,6 +15,7 @@ from psycopg import sql
 from cdc.errors import OperatorNeeded, PollMismatch, SettingsError
 from cdc.position import Position, interrupted
 from cdc.position.identity import Verdict
+from cdc.position.record import TIMELINE_STEP
 from cdc.relay.leadership import (
     RelayConfig,
     UnreadablePosition,
@@ -27,7 +28,6 @@ from cdc.sources.polling.outbox import count_between, snapshot
 from cdc.sources.polling.poll import (
     BEFORE_ALL,
     REQUEUED,
-    TIMELINE_STEP,
     Poll,
     Visibility,
 )

@@ -5,18 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
-from cdc.position.record import PollId, TransactionSample
+from cdc.position.record import TIMELINE_STEP, PollId, TransactionSample
 from cdc.wal.xids import full_at_or_after
 from slots.lsn import Lsn
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
-
-TIMELINE_STEP: Final = 1 << 40
-"""Event numbers jump by this much on a new timeline.
-
-The old primary may have used numbers that the promoted server does not know of.
-"""
 
 
 class Visibility(NamedTuple):

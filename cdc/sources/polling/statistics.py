@@ -14,8 +14,7 @@ from psycopg import sql
 
 from cdc.position import Copies, copies_of
 from cdc.position.gaps import NO_END
-from cdc.position.record import SlotPeriod, Tally, WriteCounters
-from cdc.sources.polling.poll import TIMELINE_STEP
+from cdc.position.record import TIMELINE_STEP, SlotPeriod, Tally, WriteCounters
 from cdc.sources.polling.tally import tallied, with_loss
 from cdc.sources.polling.updates import Updates
 

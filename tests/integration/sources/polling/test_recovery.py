@@ -28,6 +28,13 @@ CREATE SEQUENCE ids;
 ALTER TABLE outbox ALTER id DROP DEFAULT, ALTER id TYPE bigint USING 0,
     ALTER id SET DEFAULT nextval('ids')
 """
+INSERT_AT = """
+DO $$ BEGIN
+    WHILE txid_current() < {xid} LOOP COMMIT; END LOOP;
+    INSERT INTO outbox (id, aggregatetype, aggregateid, type)
+    VALUES (1000, 'order', '1', '{type}');
+END $$
+"""
 ACKNOWLEDGED = """
 SELECT greatest(0, max(((position ->> 'end_lsn')::pg_lsn - '0/0')::int8 - first))
   FROM walferry_position, walferry_poll WHERE events > 0
@@ -80,6 +87,34 @@ async def test_failover_stops_only_if_published_events_were_lost(
 
     assert relay.ids() == ids
     assert relay.positions_increase()
+
+
+async def test_audit_does_not_compare_a_row_with_an_event_that_a_failover_lost(
+    private_postgres, source_of, tmp_path
+):
+    """The promoted server assigns that event's id and transaction id again."""
+    primary = private_postgres("15")
+    relay = await initialized(await source_of("15", server=primary), tmp_path)
+    await relay.source.execute(USE_NUMERIC_IDS)
+    await relay.run_once(1)
+    xid = await relay.source.value("SELECT txid_current() + 100")
+    with closing(standby_of(primary)) as standby:
+        if not standby.is_running:
+            standby.start()
+        promote(standby)
+        moved = relay.on(standby)
+        await relay.source.execute(INSERT_AT.format(xid=xid, type="lost"))
+        await relay.run_once(1)
+        await moved.source.execute(INSERT_AT.format(xid=xid, type="kept"))
+        await moved.succeeds("adopt")
+        await moved.source.execute("SELECT setval('ids', 100)")
+        await moved.run_once(1)
+        await moved.source.disconnect()
+
+        report = json.loads(await moved.succeeds("audit", "--json"))
+
+    assert relay.headers("cdc.xid").count(str(xid)) == 2
+    assert report["counts"]["verified"] == report["rows"] == 3
 
 
 async def test_pooler_does_not_hide_a_new_server_from_the_position_table(

@@ -25,7 +25,7 @@ from cdc.position import (
     Unfinished,
     parse,
 )
-from cdc.position.record import PollId
+from cdc.position.record import TIMELINE_STEP, PollId
 from slots.lsn import Lsn
 from tests.unit.cdc.position.positions import PARTS, position, positions
 
@@ -300,6 +300,15 @@ def test_xids_of_earlier_epochs_stay_valid_only_across_a_source_switch() -> None
     assert parse(switched.document()) == switched
     assert switched.own_epochs == (1, 2)
     assert position(8, epoch=3, switch_epochs=(1, 2)).own_epochs == (3,)
+
+
+def test_polling_history_starts_where_its_event_numbers_last_jumped() -> None:
+    switched = position(8, epoch=2, switch_epochs=(1, 2))
+    polled = switched.with_polling(poll=PollId(7, 0))
+    promoted = switched.with_polling(poll=PollId(3 * TIMELINE_STEP + 7, 0))
+
+    assert switched.history_start == polled.history_start == (1, 0)
+    assert promoted.history_start == (2, 3 * TIMELINE_STEP)
 
 
 def test_resumed_resnapshot_remembers_that_its_bounds_have_changed():
