@@ -84,11 +84,16 @@ async def test_slots_can_be_created_advanced_copied_and_dropped(
     assert await catalog.get_slot(stage.admin, "a") is None
 
 
-@pytest.mark.parametrize("major", ["15", "18"])
-async def test_poll_is_one_round_trip_under_5_ms(stage_of: StageOf, major: str) -> None:
+async def with_50_slots(stage_of, major):
     stage = await stage_of(major, max_replication_slots="60")
     for number in range(50):
         await catalog.create_slot(stage.admin, f"s{number}")
+    return stage
+
+
+@pytest.mark.parametrize("major", ["15", "18"])
+async def test_poll_is_one_round_trip(stage_of: StageOf, major: str) -> None:
+    stage = await with_50_slots(stage_of, major)
     with tempfile.TemporaryFile() as trace:
         stage.admin.pgconn.trace(trace.fileno())
         reading = await catalog.read(stage.admin)
@@ -98,6 +103,11 @@ async def test_poll_is_one_round_trip_under_5_ms(stage_of: StageOf, major: str) 
     assert len(reading.slots) == 50
     assert sent.count(b"Query") + sent.count(b"Sync") == 1
 
+
+@pytest.mark.slow
+@pytest.mark.parametrize("major", ["15", "18"])
+async def test_poll_costs_the_server_under_5_ms(stage_of: StageOf, major: str) -> None:
+    stage = await with_50_slots(stage_of, major)
     costs = []
     for _ in range(4):
         before = _cpu_ms(stage.admin.info.backend_pid)
