@@ -73,8 +73,8 @@ class NewerValues:
             for one in position.coverage.resnapshots
             if one.epoch in position.own_epochs
         }
-        # A transaction that was skipped is not pending, although it may lie ahead. So
-        # may a row that has lost the txid by which polling would select it.
+        # An unconfirmed record is normally newer than every row in a gap. That does not
+        # hold for a skipped transaction, nor for a polled row that has lost its txid.
         may_lie_ahead = position.recovery.skipped or position.polling.poll
         self._pending_from = "" if may_lie_ahead else pending_from
         # A transaction that the publication omitted is not pending either, because

@@ -275,6 +275,7 @@ async def _rebuild(state: PollState) -> tuple[Position, list[str]]:
 
 
 async def _with_all_rows(state: PollState, poll: Poll) -> Poll:
+    """Recount a poll for a new epoch, including partitions that were attached later."""
     tables = state.outbox.of(poll)
     events, _ = await count_between(state.connection, tables, poll.prev, poll.now)
     return replace(poll, events=events)

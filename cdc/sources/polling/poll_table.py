@@ -76,7 +76,8 @@ _FIELDS: Final = """first, events, prev::text, now::text, tables, max_seq, timel
 # must come from this server, and a pooler can hide a failover.
 #
 # ATTACH PARTITION does not wait for readers. If it commits after the count was planned,
-# the snapshot shows rows that the count has missed. The partitions' digest shows that.
+# the snapshot shows rows that the count has missed. A poll is therefore recorded only
+# if the digest of the partitions is the same as before the statement.
 _APPEND: Final = """
 WITH found AS (
     SELECT events, greatest(highest, {max_seq}) AS max_seq,
