@@ -11,11 +11,13 @@ This package does no I/O. It uses these terms:
 - Term: a counter that a relay increments whenever it starts to lead. The position with
   the highest term wins, so a replaced relay cannot overwrite its successor's.
 
-Start at ``record``, which defines what is stored. ``horizon`` and ``gaps`` determine
-which rows may be unpublished. ``verification`` compares the position with a server, and
-``publication_changes`` with the publication. ``resume`` continues from the position.
+Start at ``record``, which defines what is stored. ``horizon``, ``gaps`` and
+``attachments`` determine which rows may be unpublished. ``verification`` compares the
+position with a server, and ``publication_changes`` with the publication. ``resume``
+continues from the position.
 """
 
+from cdc.position.attachments import PartitionTrees, with_attachments
 from cdc.position.gaps import (
     UNCHANGED,
     LeftOut,
@@ -88,6 +90,7 @@ __all__ = [
     "MismatchCause",
     "Outage",
     "Overlap",
+    "PartitionTrees",
     "PastResnapshot",
     "Position",
     "Publication",
@@ -117,5 +120,6 @@ __all__ = [
     "verify",
     "verify_publication",
     "waits_for_promotion",
+    "with_attachments",
     "with_gaps_published",
 ]

@@ -17,6 +17,7 @@ from datetime import UTC, datetime
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from cdc.position.attachments import attachment_end
 from cdc.position.record import Covered, Gap, Latest
 
 if TYPE_CHECKING:
@@ -56,24 +57,31 @@ NO_LATEST_TIMES: Final[Mapping[int, Latest]] = {}
 
 
 def gaps_of(
-    position: Position, table: int, *, attached: int = 0, is_changed: bool = False
+    position: Position,
+    table: int,
+    *,
+    attached_by: Iterable[int] = (),
+    xmax: int = NO_END,
+    is_changed: bool = False,
 ) -> tuple[Gap, ...]:
     """Return the xid ranges in which a table or partition may have unpublished rows.
 
     Args:
         position: the stored position.
         table: the oid of the table; for a partition, that of its root.
-        attached: the transaction that attached the partition.
+        attached_by: the transactions that attached the partition and its ancestors.
+        xmax: that of a snapshot in which they have committed.
         is_changed: rows that predate the attachment may have a new ``xmin``.
 
     """
     covered = position.coverage.by_table.get(table)
     if covered is None:
         return EVERYTHING
-    if attached < covered.since:
+    later = [xid for xid in attached_by if xid >= covered.since]
+    if not later:
         return covered.gaps
-    # The attaching transaction is included, because it may have written the rows.
-    attached_rows = Gap(0, attached + 1, None if is_changed else UNCHANGED)
+    end = max(attachment_end(position, xid, xmax) for xid in later)
+    attached_rows = Gap(0, end, None if is_changed else UNCHANGED)
     return _joined([*covered.gaps, attached_rows])
 
 

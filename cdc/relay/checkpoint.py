@@ -15,7 +15,7 @@ import time
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from cdc.position import acknowledged, sampled
+from cdc.position import acknowledged, sampled, with_attachments
 from cdc.position.horizon import passed_below
 from cdc.relay.leadership import store_position
 from cdc.relay.supervisor import uncancelled
@@ -25,7 +25,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
 
     from cdc.metrics import RelayMetrics
-    from cdc.position import LastTransaction, Position, TransactionSample
+    from cdc.position import (
+        LastTransaction,
+        PartitionTrees,
+        Position,
+        TransactionSample,
+    )
     from cdc.position.window import SentBatch
     from cdc.relay.source import LiveSource
     from cdc.sinks import PositionStore, WriteInterval
@@ -67,6 +72,7 @@ class Checkpointer:
         self._changed = asyncio.Event()
         self._is_closed = self._has_proof = False
         self._sampled_at = 0
+        self._trees: PartitionTrees | None = None
         self.annotate: Callable[[Position], Position] = lambda position: position
         """Adds what the session knows to each position before it is stored."""
 
@@ -125,6 +131,11 @@ class Checkpointer:
             fingerprint=fingerprint
         )
         self._changed.set()
+
+    def note_partitions(self, trees: PartitionTrees | None) -> None:
+        """Include newly attached partitions in the next write."""
+        self._trees = trees
+        self._stored = with_attachments(self._stored, trees)
 
     def store_proof(self) -> None:
         """Write at once, because the stream has verified a new server's WAL history.
@@ -236,10 +247,12 @@ class Checkpointer:
         storing = store_position(self._store, self.annotate(position))
         position = await uncancelled(storing, "storing the position")
         self._written_at = time.monotonic()
-        # Keep the samples that arrived during the write.
-        self._stored = position.with_coverage(
-            samples=self._stored.coverage.samples
-        ).with_identity(fingerprint=self._stored.identity.fingerprint)
+        # Keep what was learned during the write.
+        self._stored = (
+            with_attachments(position, self._trees)
+            .with_coverage(samples=self._stored.coverage.samples)
+            .with_identity(fingerprint=self._stored.identity.fingerprint)
+        )
         if not is_only_proof:
             self._confirm(position.end_lsn)
 

@@ -168,7 +168,8 @@ def _gaps(position: Position, partition: Partition) -> tuple[Gap, ...]:
     return gaps_of(
         position,
         partition.root,
-        attached=partition.attached,
+        attached_by=partition.attached_by,
+        xmax=partition.xmax,
         is_changed=partition.is_changed,
     )
 

@@ -155,9 +155,16 @@ async def attach_partition(system):
     loaded = await application.load(archive)
     await system.write()
     bounds = f"FROM ('{year:04}-01-01') TO ('{year + 1:04}-01-01')"
-    await migrate(
-        system, f"ALTER TABLE {{table}} ATTACH PARTITION {archive} FOR VALUES {bounds}"
-    )
+    await application.commit()
+    async with await database.connect() as migration, migration.transaction():
+        if system.rng.random() < 0.5:
+            # These rows have higher transaction ids than the ATTACH.
+            await migration.execute("SELECT pg_current_xact_id()")
+            loaded |= await application.load(archive)
+        await migration.execute(
+            f"ALTER TABLE {table} ATTACH PARTITION {archive} FOR VALUES {bounds}"
+        )
+    await database.sql("SELECT pg_stat_force_next_flush()")
     system.history.backdated |= loaded
     system.note_gap(loaded)
     if system.rng.random() < 0.5:

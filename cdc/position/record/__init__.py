@@ -10,6 +10,7 @@ defines horizon, gap, history, epoch and term.
 """
 
 from cdc.position.record.coverage import (
+    Attachment,
     Copies,
     Coverage,
     Covered,
@@ -47,6 +48,7 @@ from cdc.position.record.recovery import (
 
 __all__ = [
     "TIMELINE_STEP",
+    "Attachment",
     "Copies",
     "Coverage",
     "Covered",

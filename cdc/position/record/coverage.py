@@ -76,6 +76,16 @@ class Covered(NamedTuple):
     gaps: tuple[Gap, ...]
 
 
+class Attachment(NamedTuple):
+    """A transaction that attached an existing table as a partition.
+
+    The rows that the table had at that point have xids below ``end``.
+    """
+
+    xid: int
+    end: int
+
+
 class Copies(NamedTuple):
     """Limits that identify rows copied into the outbox with their old ``txid``.
 
@@ -134,6 +144,8 @@ class Coverage:
             transactions are acknowledged. None until a first value is known.
         covered: the tables whose rows are published, with their gaps. Nothing is proven
             about any other table.
+        attachments: those of the current partitions, from their table's ``since`` on;
+            None if the relay has never recorded them.
         samples: recent snapshots of the server, newest last. Each one's xmin becomes
             the horizon once its LSN is acknowledged.
         running: the transactions that were open at the newest acknowledged sample, if
@@ -153,6 +165,7 @@ class Coverage:
 
     horizon: int | None = None
     covered: tuple[Covered, ...] = ()
+    attachments: tuple[Attachment, ...] | None = None
     samples: tuple[TransactionSample, ...] = ()
     running: Running | None = None
     additions_at_ms: int = 0
@@ -166,3 +179,8 @@ class Coverage:
     def by_table(self) -> Mapping[int, Covered]:
         """The entries of ``covered``, by oid."""
         return {covered.table: covered for covered in self.covered}
+
+    @cached_property
+    def attachment_ends(self) -> Mapping[int, int]:
+        """The ``end`` of each of the ``attachments``, by xid."""
+        return dict(self.attachments or ())

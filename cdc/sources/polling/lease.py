@@ -105,7 +105,9 @@ class PollLease(LeaderLease):
             if table.oid not in known and not await has_rows_in(
                 state.connection, table, since
             ):
-                whole = Covered(table.oid, newest.now.xmax, ())
+                # An open transaction may yet attach a partition.
+                first = newest.now.xmin if table.is_partitioned else newest.now.xmax
+                whole = Covered(table.oid, first, ())
                 # The table's undelivered rows may be below the horizon, so reset it.
                 position = position.with_coverage(
                     covered=(*position.coverage.covered, whole),

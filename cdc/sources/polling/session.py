@@ -158,6 +158,7 @@ class _Checkpointer(Checkpointer):
         self._stream = stream
         self._sample: TransactionSample | None = None
         stream.on_finding = self._changed.set
+        stream.on_partitions = self.note_partitions
 
     @property
     def position(self) -> Position:

@@ -21,6 +21,7 @@ from cdc.sources.polling.pages import Page, Pages
 from cdc.sources.polling.partitions import selections
 from cdc.sources.polling.reader import PollReader
 from cdc.sources.polling.spool import spooled
+from cdc.table.catalog.partition_trees import read_partition_trees
 from cdc.wal.frames import Frame, Keepalive
 from slots.errors import SlotError
 from slots.postgres.connection import configured
@@ -29,6 +30,7 @@ from slots.postgres.steps import SHORT_TRANSACTIONS, is_timeout
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence
 
+    from cdc.position import PartitionTrees
     from cdc.sources.polling.lease import PollLease
     from cdc.sources.polling.outbox import PolledTable
     from cdc.sources.polling.poll import Poll
@@ -66,6 +68,7 @@ class PollStream:
 
     Attributes:
         on_finding: called when the statistics reveal deleted or copied rows.
+        on_partitions: called with each reading of the partitioned tables.
 
     """
 
@@ -79,6 +82,7 @@ class PollStream:
     ) -> None:
         self.statistics = statistics
         self.on_finding: Callable[[], None] = lambda: None
+        self.on_partitions: Callable[[PartitionTrees | None], None] = lambda _: None
         self._must_store = False
         self._lease = lease
         self._state = state = lease.state
@@ -196,6 +200,8 @@ class PollStream:
     async def _poll_and_compare(self) -> Poll | None:
         """Poll, and now and then compare the result with the server's statistics."""
         reading = await self.statistics.read_if_due()
+        if reading is not None:
+            await self._read_partitions()
         poll = await self._poll()
         if poll is not None:
             self.newest, self._must_store = poll, False
@@ -205,6 +211,11 @@ class PollStream:
             self._must_store = poll is None
             self.on_finding()
         return poll
+
+    async def _read_partitions(self) -> None:
+        state = self._state
+        if roots := [one.oid for one in state.outbox.tables if one.is_partitioned]:
+            self.on_partitions(await read_partition_trees(state.connection, roots))
 
     async def _poll(self) -> Poll | None:
         """Record a poll if there are new rows; while idle, check read-only first."""

@@ -17,11 +17,14 @@ from cdc.position import SourceMismatch, verify_publication
 from cdc.sources.slot.former_tables import require_same_tables
 from cdc.sources.slot.requirements import still_covered
 from cdc.table.catalog.history import read_publication, sample
+from cdc.table.catalog.partition_trees import read_partition_trees
 from cdc.table.catalog.server import has_walsender
 from slots.errors import SlotError
 from slots.postgres import connect
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from cdc.outbox import TableName
     from cdc.position import Publication, TransactionSample
     from cdc.relay.checkpoint import Checkpointer
@@ -69,6 +72,7 @@ class PublicationMonitor:
         self._polled_at = time.monotonic()
         self._missing = 0
         self._previous: TransactionSample | None = None
+        self._partitioned: Collection[int] = info.tables.values()
 
     async def check(
         self, connection: Connection, only: TableName | None = None
@@ -144,6 +148,10 @@ class PublicationMonitor:
         # Sample first: rows below a sample's xmin may count as published only if a
         # later check shows that the publication was still complete.
         taken = self._previous = await sample(connection, self._previous)
+        if self._partitioned:
+            trees = await read_partition_trees(connection, self._partitioned)
+            self._partitioned = trees.attached.keys() if trees else ()
+            self._checkpointer.note_partitions(trees)
         now = await self.check(connection)
         if now.outside:
             # Raises, with the statement that fixes the publication.

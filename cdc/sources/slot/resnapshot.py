@@ -26,6 +26,7 @@ from cdc.position import (
     Unfinished,
     republished,
     verify,
+    with_attachments,
 )
 from cdc.recovery.newer_values import followed_by
 from cdc.recovery.publisher import RowPublisher, suggesting_park
@@ -41,6 +42,7 @@ from cdc.sources.slot.lease import lead
 from cdc.sources.slot.new_slot import create_new_slot, overlap_of, wait_for_transactions
 from cdc.sources.slot.resnapshot_plan import Plan, plan_resnapshot
 from cdc.table.catalog.history import read_server_state
+from cdc.table.catalog.partition_trees import read_partition_trees
 from cdc.table.snapshot.reader import open_snapshot
 from slots.catalog import (
     drop_slot,
@@ -241,6 +243,7 @@ class Resnapshot:
                 report = await _publish(
                     run, plan, lease, snapshot, begins_at, survey=census.survey
                 )
+                trees = await read_partition_trees(lease.connection, plan.tables)
                 past = await _with_this_run(run, plan, lease, snapshot, census)
                 left_out, doubts = census.left_out, None
                 if _covers_outage(lease, plan, position, left_out):
@@ -256,10 +259,9 @@ class Resnapshot:
             period = {"since_ms": outage.since_ms, "until_ms": outage.until_ms}
             if await had_no_deletes(lease.connection, doubts, **period):
                 outage = None
+        position = republished(position, left_out, next_xid=taken.xmax)
         position = (
-            replace(
-                republished(position, left_out, next_xid=taken.xmax), end_lsn=begins_at
-            )
+            replace(with_attachments(position, trees), end_lsn=begins_at)
             .with_recovery(overlap=overlap, unfinished=None, doubt="")
             .with_losses(outage=outage)
             .with_coverage(

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from cdc.position import Position, covering, uncovered_tables
+from cdc.position import Position, covering, uncovered_tables, with_attachments
 from cdc.table.catalog.history import (
     is_empty,
     is_written_to,
     latest_of,
     next_transaction,
 )
+from cdc.table.catalog.partition_trees import read_partition_trees
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -37,6 +38,8 @@ async def cover(
         is_quiet: the source captures the rows of every transaction that is still open.
 
     """
+    # This comes first: a table that is empty now may receive a loaded partition.
+    trees = await read_partition_trees(connection, tables.values())
     beginning = uncovered_tables(position, tables.values())
     whole, latest = set(), {}
     for table, oid in tables.items():
@@ -49,10 +52,11 @@ async def cover(
         newest = await latest_of(connection, table, time_column)
         if newest is not None:
             latest[oid] = newest
-    return covering(
+    covered = covering(
         position,
         tables.values(),
         whole=whole,
         next_xid=await next_transaction(connection),
         latest=latest,
     )
+    return with_attachments(covered, trees)

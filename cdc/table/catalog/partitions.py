@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Final
 from psycopg import sql
 
 from cdc.outbox import TableName
-from cdc.table.catalog.xid_sql import full_xid
+from cdc.table.catalog.partition_trees import ATTACHED_BY, WAS_ATTACHED
+from cdc.table.catalog.xid_sql import SNAPSHOT_XMAX
 
 if TYPE_CHECKING:
     from slots.postgres import Connection
@@ -16,26 +17,18 @@ if TYPE_CHECKING:
 # The upper bound counts only if the direct parent is range-partitioned on a single time
 # column; the leaves of a subpartitioned partition have their own bounds.
 #
-# ATTACH PARTITION updates the pg_attribute rows of user columns only, whereas CREATE
-# TABLE ... PARTITION OF writes them and those of the system columns in one command.
 # A rewrite gives a table a new relfilenode, and its rows a new xmin.
 _PARTITIONS: Final = sql.SQL("""
 SELECT (SELECT nspname::text FROM pg_catalog.pg_namespace WHERE oid = c.relnamespace)
            AS schema,
        c.relname::text AS name, c.oid::int8 AS oid,
        %(root)s::int8 AS root,
-       COALESCE((SELECT pg_catalog.max({transaction})
-                   FROM pg_catalog.pg_partition_ancestors(c.oid) AS a
-                   JOIN pg_catalog.pg_inherits i ON i.inhrelid = a.relid), 0)
-           AS attached,
-       (pg_catalog.pg_stat_get_tuples_updated(c.oid) > 0 OR c.relfilenode <> c.oid)
-       AND EXISTS (
-           SELECT FROM pg_catalog.pg_partition_ancestors(c.oid) AS a
-            WHERE a.relid <> %(root)s::oid AND NOT EXISTS (
-                SELECT FROM pg_catalog.pg_attribute own
-                  JOIN pg_catalog.pg_attribute system USING (attrelid)
-                 WHERE attrelid = a.relid AND own.attnum > 0 AND system.attnum = -1
-                   AND own.xmin = system.xmin AND own.cmin = system.cmin))
+       ARRAY(SELECT {attached_by}
+               FROM pg_catalog.pg_partition_ancestors(c.oid) AS a
+               JOIN pg_catalog.pg_inherits i ON i.inhrelid = a.relid
+              WHERE a.relid <> %(root)s::oid AND {was_attached}) AS attached_by,
+       {xmax} AS xmax,
+       pg_catalog.pg_stat_get_tuples_updated(c.oid) > 0 OR c.relfilenode <> c.oid
            AS is_changed,
        (SELECT bound[1]
           FROM pg_catalog.pg_inherits i
@@ -58,7 +51,7 @@ SELECT (SELECT nspname::text FROM pg_catalog.pg_namespace WHERE oid = c.relnames
        LATERAL (SELECT * FROM pg_catalog.pg_class WHERE oid = t.relid OFFSET 0) AS c
  WHERE c.relkind <> 'p'
  ORDER BY upper NULLS LAST, 2
-""").format(transaction=full_xid(sql.SQL("i.xmin")))
+""").format(attached_by=ATTACHED_BY, was_attached=WAS_ATTACHED, xmax=SNAPSHOT_XMAX)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,10 +60,11 @@ class Partition:
 
     Attributes:
         root: the oid of the partitioned table, or its own.
-        attached: the transaction that attached it or an ancestor; 0 if it is not a
-            partition. Rows of older transactions may predate the attachment.
-        is_changed: it existed before it was attached, and has been updated or
-            rewritten, so ``xmin`` no longer identifies the pre-existing rows.
+        attached_by: the transactions that attached it or an ancestor, if that was a
+            table of its own before.
+        xmax: that of the snapshot in which the partition was read.
+        is_changed: it has been updated or rewritten, so ``xmin`` no longer identifies
+            the rows that it had when it was attached.
         upper: the upper bound of a time range partition, as text; None for DEFAULT,
             MAXVALUE and any other table.
         row_estimate: from the planner's statistics.
@@ -83,7 +77,8 @@ class Partition:
     name: str
     oid: int
     root: int
-    attached: int
+    attached_by: list[int]
+    xmax: int
     is_changed: bool
     upper: str | None
     row_estimate: int

@@ -1,7 +1,6 @@
 """ATTACH PARTITION neither stops polling nor loses the rows that it brings."""
 
 import asyncio
-import json
 from contextlib import closing
 
 import pytest
@@ -16,21 +15,13 @@ from cdc.sources.polling.poll_table import PollTable
 from cdc.table.catalog.tables import read_tables
 from slots.postgres import Target
 from slots.postgres.connecting import connect_pooled
+from tests.integration.retention.attaching import PARTITIONED, ROWS, attach, load, prune
 from tests.integration.sources.polling.relays import COPY, initialized, insert
-from tests.relays.to_file import FileRelay
 from tests.servers.postgres import connect
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
 
-PARTITIONED = """
-CREATE TABLE outbox (
-    id uuid DEFAULT gen_random_uuid(), aggregatetype text, aggregateid text, type text,
-    payload jsonb, headers jsonb, created_at timestamptz DEFAULT now()
-) PARTITION BY RANGE (created_at);
-CREATE TABLE recent PARTITION OF outbox FOR VALUES FROM ('2020-01-01') TO (MAXVALUE)
-"""
-ROWS = "SELECT coalesce(array_agg(id::text), '{}') FROM outbox"
 IS_WAITING = "SELECT EXISTS (SELECT FROM pg_locks WHERE pid = %s AND NOT granted)"
 
 
@@ -46,34 +37,12 @@ async def relay(source, tmp_path):
     return await initialized(source, tmp_path)
 
 
-async def load(connection, year):
-    """Create a table with one row, and return the row's id."""
-    await connection.execute(f"CREATE TABLE y{year} (LIKE outbox INCLUDING DEFAULTS)")
-    cursor = await connection.execute(
-        f"INSERT INTO y{year} (aggregatetype, aggregateid, type, created_at)"
-        f" VALUES ('order', 'old', 'created', '{year}-06-01') RETURNING id::text"
-    )
-    return (await cursor.fetchone())["id"]
-
-
-def attach(year):
-    return (
-        f"ALTER TABLE outbox ATTACH PARTITION y{year}"
-        f" FOR VALUES FROM ('{year}-01-01') TO ('{year + 1}-01-01')"
-    )
-
-
 async def leave_a_poll_unfinished(relay):
     """Record a poll whose events are not published; return the id of its last one."""
     stuck = await relay.source.insert_event(headers=["not an object"])
     await relay.stops(5, CDC_OUTBOX__COLUMNS__HEADERS="headers")
     await relay.source.execute("UPDATE outbox SET headers = NULL")
     return stuck
-
-
-async def prune(relay):
-    arguments = "prune", "--keep", "0s", "--yes", "--json"
-    return json.loads(await relay.succeeds(*arguments))[0]
 
 
 async def test_rows_that_fall_within_an_unfinished_poll_are_left_to_a_replay(relay):
@@ -180,29 +149,6 @@ async def test_replay_does_not_leave_omitted_rows_to_the_relay(relay):
     later = await relay.run_once(1)
 
     assert relay.ids()[2:] == [first, second, stuck, *later]
-
-
-@pytest.mark.parametrize("kind", ["slot", "polling"])
-async def test_partition_that_is_attached_during_a_replay_stays_unproven(
-    source, tmp_path, kind
-):
-    path, overrides = tmp_path / "events.jsonl", {"CDC_SOURCE": kind}
-    relay = FileRelay(source=source, path=path, overrides=overrides)
-    await relay.succeeds("init")
-    async with await connect(source.dsn) as migration:
-        attached = await load(migration, 2000)
-        await relay.run_once(1)
-        async with migration.transaction():
-            await migration.execute(attach(2000))
-            await source.insert_event()
-            await relay.succeeds("replay", "--unproven", "--yes")
-    await relay.run_once(1)
-
-    done = await prune(relay)
-    assert attached in await source.value(ROWS)
-    await relay.follow(done["remedy"])
-
-    assert relay.ids().count(attached) == 1
 
 
 @pytest.fixture

@@ -116,9 +116,9 @@ def test_partition_of_a_transaction_that_was_open_during_a_replay_has_a_gap() ->
     proven = with_gaps_published(begun, [OUTBOX], written=[], xmin=850, next_xid=900)
     older = with_gaps_published(begun, [OUTBOX], written=[], xmin=790, next_xid=900)
 
-    assert gaps_of(proven, OUTBOX, attached=849) == ()
-    assert [gap.end for gap in gaps_of(proven, OUTBOX, attached=850)] == [851]
-    assert [gap.end for gap in gaps_of(older, OUTBOX, attached=790)] == [791]
+    assert gaps_of(proven, OUTBOX, attached_by=[849]) == ()
+    assert gaps_of(proven, OUTBOX, attached_by=[850]) == (Gap(0, NO_END, UNCHANGED),)
+    assert gaps_of(older, OUTBOX, attached_by=[790]) == (Gap(0, NO_END, UNCHANGED),)
 
 
 def test_gap_records_the_time_of_its_newest_row() -> None:
@@ -142,7 +142,7 @@ def test_gap_records_the_time_of_its_newest_row() -> None:
     def joined(*latest: Latest | None) -> Latest | None:
         gaps = tuple(Gap(n, n + 1, each) for n, each in enumerate(latest))
         known = position(covered=(Covered(OUTBOX, 0, gaps),))
-        (gap,) = gaps_of(known, OUTBOX, attached=1)
+        (gap,) = gaps_of(known, OUTBOX, attached_by=[1], xmax=2)
         return gap.latest
 
     assert joined(noon, one) == joined(one, noon) == one
@@ -153,8 +153,10 @@ def test_gap_records_the_time_of_its_newest_row() -> None:
 
 def test_rows_of_a_partition_attached_later_are_not_assumed_published() -> None:
     begun = covering(position(), [OUTBOX], whole={OUTBOX}, next_xid=800)
-    assert gaps_of(begun, OUTBOX, attached=799) == ()
-    assert gaps_of(begun, OUTBOX, attached=800) == (Gap(0, 801, UNCHANGED),)
+    assert gaps_of(begun, OUTBOX, attached_by=[799]) == ()
+    assert gaps_of(begun, OUTBOX, attached_by=[800], xmax=805) == (
+        Gap(0, 805, UNCHANGED),
+    )
 
     later = covering(
         interrupted(position(horizon=900, covered=begun.coverage.covered)),
@@ -162,13 +164,13 @@ def test_rows_of_a_partition_attached_later_are_not_assumed_published() -> None:
         whole=(),
         next_xid=950,
     )
-    assert gaps_of(later, OUTBOX, attached=850) == (
+    assert gaps_of(later, OUTBOX, attached_by=[850], xmax=851) == (
         Gap(0, 851, UNCHANGED),
         Gap(900, 950),
     )
 
     published = republished(later, {OUTBOX: LeftOut(0)}, next_xid=990)
-    assert gaps_of(published, OUTBOX, attached=850) == ()
+    assert gaps_of(published, OUTBOX, attached_by=[850]) == ()
 
 
 @given(
@@ -202,8 +204,10 @@ def test_newest_gaps_are_merged_at_the_limit() -> None:
 def test_updated_attached_partition_extends_the_gap_to_later_rows():
     begun = covering(position(), [OUTBOX], whole=[OUTBOX], next_xid=800)
 
-    assert gaps_of(begun, OUTBOX, attached=850, is_changed=True) == (Gap(0, 851),)
-    assert gaps_of(begun, OUTBOX, attached=799, is_changed=True) == ()
+    assert gaps_of(begun, OUTBOX, attached_by=[850], xmax=855, is_changed=True) == (
+        Gap(0, 855),
+    )
+    assert gaps_of(begun, OUTBOX, attached_by=[799], is_changed=True) == ()
 
 
 def test_record_of_copied_rows_applies_only_to_its_own_epoch():

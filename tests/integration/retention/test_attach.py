@@ -1,0 +1,130 @@
+"""The rows that ATTACH PARTITION brings are kept until a replay publishes them."""
+
+import asyncio
+
+import pytest
+
+from tests.integration.retention.attaching import PARTITIONED, ROWS, attach, load, prune
+from tests.relays.to_file import FileRelay
+from tests.servers.postgres import connect
+from tests.waiting import eventually
+
+pytestmark = pytest.mark.postgres
+
+INSERT = (
+    "INSERT INTO {} (aggregatetype, aggregateid, type, created_at)"
+    " VALUES ('order', 'late', 'created', '2000-06-01') RETURNING id::text"
+)
+IS_WAITING = "SELECT EXISTS (SELECT FROM pg_locks WHERE pid = %s AND NOT granted)"
+
+
+@pytest.fixture(params=["slot", "polling"])
+async def new_relay(request, source_of, tmp_path):
+    source = await source_of("18")
+    await source.execute(PARTITIONED)
+    path, overrides = tmp_path / "events.jsonl", {"CDC_SOURCE": request.param}
+    return FileRelay(source=source, path=path, overrides=overrides)
+
+
+@pytest.fixture
+async def relay(new_relay):
+    await new_relay.succeeds("init")
+    return new_relay
+
+
+async def assert_kept_until_replayed(relay, row):
+    await relay.run_once(1)
+    done = await prune(relay)
+    assert row in await relay.source.value(ROWS)
+    await relay.follow(done["remedy"])
+    assert relay.ids().count(row) == 1
+
+
+async def test_rows_that_are_newer_than_the_attaching_transaction_are_kept(relay):
+    await relay.run_once(1)
+    async with await connect(relay.source.dsn) as migration, migration.transaction():
+        await migration.execute("SELECT pg_current_xact_id()")
+        row = await load(await relay.source.open(), 2000)
+        await relay.run_once(1)
+        await migration.execute(attach(2000))
+
+    await assert_kept_until_replayed(relay, row)
+
+
+@pytest.mark.parametrize("new_relay", ["slot"], indirect=True)
+async def test_rows_that_are_loaded_in_a_savepoint_before_the_attach_are_kept(relay):
+    await relay.run_once(1)
+    async with await connect(relay.source.dsn) as migration, migration.transaction():
+        async with migration.transaction():
+            row = await load(migration, 2000)
+        await migration.execute(attach(2000))
+
+    await assert_kept_until_replayed(relay, row)
+
+
+@pytest.mark.parametrize("new_relay", ["slot"], indirect=True)
+async def test_rows_that_are_loaded_while_the_attach_waits_for_a_lock_are_kept(relay):
+    source = relay.source
+    await source.execute("CREATE TABLE rest PARTITION OF outbox DEFAULT")
+    await relay.run_once(1)
+    await load(await source.open(), 2000)
+    async with await connect(source.dsn) as reader, await connect(source.dsn) as ddl:
+        async with reader.transaction():
+            await reader.execute("SELECT count(*) FROM outbox")
+            attaching = asyncio.create_task(ddl.execute(attach(2000)))
+            await eventually(lambda: source.value(IS_WAITING, ddl.info.backend_pid))
+            row = await source.value(INSERT.format("y2000"))
+        await attaching
+
+    await assert_kept_until_replayed(relay, row)
+
+
+async def test_partition_that_is_attached_during_a_replay_stays_unproven(relay):
+    source = relay.source
+    async with await connect(source.dsn) as migration:
+        row = await load(migration, 2000)
+        await relay.run_once(1)
+        async with migration.transaction():
+            await migration.execute(attach(2000))
+            await source.insert_event()
+            await relay.succeeds("replay", "--unproven", "--yes")
+
+    await assert_kept_until_replayed(relay, row)
+
+
+@pytest.mark.parametrize("new_relay", ["polling"], indirect=True)
+async def test_rows_attached_by_a_transaction_older_than_the_relay_are_kept(new_relay):
+    relay, source = new_relay, new_relay.source
+    async with await connect(source.dsn) as migration, migration.transaction():
+        await migration.execute("SELECT pg_current_xact_id()")
+        await source.execute("SELECT pg_current_xact_id()")
+        await relay.succeeds("init")
+        row = await load(await source.open(), 2000)
+        await relay.run_once(1)
+        await migration.execute(attach(2000))
+
+    await assert_kept_until_replayed(relay, row)
+
+
+async def test_rows_written_after_a_running_relay_saw_the_partition_are_pruned(relay):
+    source = relay.source
+    async with relay.process() as process:
+        await process.streaming()
+        await source.execute("CREATE TABLE y2000 (LIKE outbox INCLUDING DEFAULTS)")
+        await source.execute(attach(2000))
+
+        async def has_recorded_it():
+            await relay.has(await source.insert_event())
+            return relay.position().coverage.attachments
+
+        await eventually(has_recorded_it)
+        row = await source.value(INSERT.format("outbox"))
+        await relay.has(row)
+        assert await process.stop() == 0
+
+    async def is_pruned():
+        await relay.run_once(1)
+        assert not (await prune(relay))["unproven"]
+        return row not in await source.value(ROWS)
+
+    await eventually(is_pruned)
