@@ -24,14 +24,15 @@ class PartitionTrees(NamedTuple):
     Attributes:
         xmin: every transaction below this one had ended.
         xmax: no transaction from this one on had ended.
-        attached: for each table's oid, the transactions that attached an existing
-            table to it or to one of its partitions.
+        added_by: for each table's oid, the transactions that added its partitions.
+        attached_by: those of them that appear to have attached an existing table.
 
     """
 
     xmin: int
     xmax: int
-    attached: Mapping[int, Collection[int]]
+    added_by: Mapping[int, Collection[int]]
+    attached_by: Collection[int]
 
 
 def with_attachments(position: Position, trees: PartitionTrees | None) -> Position:
@@ -44,15 +45,17 @@ def with_attachments(position: Position, trees: PartitionTrees | None) -> Positi
     # A transaction that is still open may yet attach a partition.
     covered = tuple(
         one._replace(since=min(one.since, trees.xmin))
-        if one.table in trees.attached
+        if one.table in trees.added_by
         else one
         for one in position.coverage.covered
     )
+    # A record outlasts the catalog's evidence, which a crash can erase.
+    attached = {*trees.attached_by, *position.coverage.attachment_ends}
     xids = {
         xid
         for one in covered
-        for xid in trees.attached.get(one.table, ())
-        if xid >= one.since
+        for xid in trees.added_by.get(one.table, ())
+        if xid >= one.since and xid in attached
     }
     attachments = tuple(
         Attachment(xid, attachment_end(position, xid, trees.xmax))

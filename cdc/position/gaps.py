@@ -60,7 +60,8 @@ def gaps_of(
     position: Position,
     table: int,
     *,
-    attached_by: Iterable[int] = (),
+    added_by: Iterable[int] = (),
+    attached_by: Collection[int] = (),
     xmax: int = NO_END,
     is_changed: bool = False,
 ) -> tuple[Gap, ...]:
@@ -69,7 +70,8 @@ def gaps_of(
     Args:
         position: the stored position.
         table: the oid of the table; for a partition, that of its root.
-        attached_by: the transactions that attached the partition and its ancestors.
+        added_by: the transactions that added the partition and its ancestors.
+        attached_by: those of them that appear to have attached an existing table.
         xmax: that of a snapshot in which they have committed.
         is_changed: rows that predate the attachment may have a new ``xmin``.
 
@@ -77,12 +79,17 @@ def gaps_of(
     covered = position.coverage.by_table.get(table)
     if covered is None:
         return EVERYTHING
-    later = [xid for xid in attached_by if xid >= covered.since]
-    if not later:
-        return covered.gaps
-    end = max(attachment_end(position, xid, xmax) for xid in later)
-    attached_rows = Gap(0, end, None if is_changed else UNCHANGED)
-    return _joined([*covered.gaps, attached_rows])
+    latest = None if is_changed else UNCHANGED
+    # A table that one transaction created, loaded and attached can pass for a partition
+    # that was created empty, so that transaction's own rows are always in doubt.
+    brought = [
+        Gap(0, attachment_end(position, xid, xmax), latest)
+        if xid in attached_by or xid in position.coverage.attachment_ends
+        else Gap(0, xid + 1, UNCHANGED)
+        for xid in added_by
+        if xid >= covered.since
+    ]
+    return _joined([*covered.gaps, *brought]) if brought else covered.gaps
 
 
 def copies_of(position: Position) -> Copies | None:

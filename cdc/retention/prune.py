@@ -168,6 +168,7 @@ def _gaps(position: Position, partition: Partition) -> tuple[Gap, ...]:
     return gaps_of(
         position,
         partition.root,
+        added_by=partition.added_by,
         attached_by=partition.attached_by,
         xmax=partition.xmax,
         is_changed=partition.is_changed,

@@ -6,12 +6,13 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from cdc.position import covering
+from cdc.position import covering, with_attachments
 from cdc.recovery.progress import ProgressLog
 from cdc.recovery.publisher import RowPublisher, suggesting_park
 from cdc.recovery.triage import Handover
 from cdc.relay.leadership import PREPARED
 from cdc.sources.polling.restored_rows import refuse_restored_rows
+from cdc.table.catalog.partition_trees import read_partition_trees
 from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.reader import open_snapshot
 
@@ -39,21 +40,21 @@ async def publish_existing_rows(
         on_progress=ProgressLog(),
         leading=partial(lease.leading, before_send=lease.lock.check),
     )
+    oids = state.outbox.oids.values()
     with suggesting_park():
         async with run, open_snapshot(state.connection, None) as snapshot:
             present = await state.present()
+            trees = await read_partition_trees(state.connection, oids)
             start = state.position_at(present.first, present)
             await on_start(lease, _placeholder(start), "publishing the existing rows")
             await run.publish(snapshot, Bounds(), Handover(start, start.end_lsn))
     await lease.confirm()
     first = await state.polls.insert(present)
-    oids = state.outbox.oids.values()
     position = covering(
         state.position_at(first.first, first), oids, whole=oids, next_xid=snapshot.xmax
     )
-    return replace(
-        lease, state=replace(state, stored=await lease.write(run.annotate(position)))
-    )
+    stored = await lease.write(run.annotate(with_attachments(position, trees)))
+    return replace(lease, state=replace(state, stored=stored))
 
 
 def _placeholder(start: Position) -> Position:

@@ -150,7 +150,7 @@ class PublicationMonitor:
         taken = self._previous = await sample(connection, self._previous)
         if self._partitioned:
             trees = await read_partition_trees(connection, self._partitioned)
-            self._partitioned = trees.attached.keys() if trees else ()
+            self._partitioned = trees.added_by.keys() if trees else ()
             self._checkpointer.note_partitions(trees)
         now = await self.check(connection)
         if now.outside:

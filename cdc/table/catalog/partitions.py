@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from psycopg import sql
 
 from cdc.outbox import TableName
-from cdc.table.catalog.partition_trees import ATTACHED_BY, WAS_ATTACHED
+from cdc.table.catalog.partition_trees import ADDED_BY, WAS_ATTACHED
 from cdc.table.catalog.xid_sql import SNAPSHOT_XMAX
 
 if TYPE_CHECKING:
@@ -23,10 +23,8 @@ SELECT (SELECT nspname::text FROM pg_catalog.pg_namespace WHERE oid = c.relnames
            AS schema,
        c.relname::text AS name, c.oid::int8 AS oid,
        %(root)s::int8 AS root,
-       ARRAY(SELECT {attached_by}
-               FROM pg_catalog.pg_partition_ancestors(c.oid) AS a
-               JOIN pg_catalog.pg_inherits i ON i.inhrelid = a.relid
-              WHERE a.relid <> %(root)s::oid AND {was_attached}) AS attached_by,
+       COALESCE(added_by, '{{}}') AS added_by,
+       COALESCE(attached_by, '{{}}') AS attached_by,
        {xmax} AS xmax,
        pg_catalog.pg_stat_get_tuples_updated(c.oid) > 0 OR c.relfilenode <> c.oid
            AS is_changed,
@@ -48,10 +46,15 @@ SELECT (SELECT nspname::text FROM pg_catalog.pg_namespace WHERE oid = c.relnames
        CURRENT_USER::text AS role
   FROM (SELECT relid FROM pg_catalog.pg_partition_tree(%(root)s::oid) WHERE isleaf
          UNION SELECT %(root)s::oid) AS t,
-       LATERAL (SELECT * FROM pg_catalog.pg_class WHERE oid = t.relid OFFSET 0) AS c
+       LATERAL (SELECT * FROM pg_catalog.pg_class WHERE oid = t.relid OFFSET 0) AS c,
+       LATERAL (SELECT pg_catalog.array_agg({added_by}),
+                       pg_catalog.array_agg({added_by}) FILTER (WHERE {was_attached})
+                  FROM pg_catalog.pg_partition_ancestors(c.oid) AS a
+                  JOIN pg_catalog.pg_inherits i ON i.inhrelid = a.relid
+                 WHERE a.relid <> %(root)s::oid) AS xids (added_by, attached_by)
  WHERE c.relkind <> 'p'
  ORDER BY upper NULLS LAST, 2
-""").format(attached_by=ATTACHED_BY, was_attached=WAS_ATTACHED, xmax=SNAPSHOT_XMAX)
+""").format(added_by=ADDED_BY, was_attached=WAS_ATTACHED, xmax=SNAPSHOT_XMAX)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,8 +63,8 @@ class Partition:
 
     Attributes:
         root: the oid of the partitioned table, or its own.
-        attached_by: the transactions that attached it or an ancestor, if that was a
-            table of its own before.
+        added_by: the transactions that made it and its ancestors partitions.
+        attached_by: those of them that appear to have attached an existing table.
         xmax: that of the snapshot in which the partition was read.
         is_changed: it has been updated or rewritten, so ``xmin`` no longer identifies
             the rows that it had when it was attached.
@@ -77,6 +80,7 @@ class Partition:
     name: str
     oid: int
     root: int
+    added_by: list[int]
     attached_by: list[int]
     xmax: int
     is_changed: bool

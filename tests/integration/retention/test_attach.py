@@ -16,6 +16,11 @@ INSERT = (
     " VALUES ('order', 'late', 'created', '2000-06-01') RETURNING id::text"
 )
 IS_WAITING = "SELECT EXISTS (SELECT FROM pg_locks WHERE pid = %s AND NOT granted)"
+WAITS_FOR_POLLS = """
+SELECT EXISTS (SELECT FROM pg_locks JOIN pg_database d ON d.oid = database
+                WHERE datname = current_database() AND NOT granted
+                  AND relation = 'walferry_poll'::regclass)
+"""
 
 
 @pytest.fixture(params=["slot", "polling"])
@@ -102,6 +107,44 @@ async def test_rows_attached_by_a_transaction_older_than_the_relay_are_kept(new_
         row = await load(await source.open(), 2000)
         await relay.run_once(1)
         await migration.execute(attach(2000))
+
+    await assert_kept_until_replayed(relay, row)
+
+
+@pytest.mark.parametrize("new_relay", ["slot"], indirect=True)
+@pytest.mark.parametrize("was_seen", [False, True])
+async def test_rows_are_kept_after_a_rolled_back_detach(relay, was_seen):
+    """Like WAL replay, it erases the command ids that tell ATTACH from PARTITION OF."""
+    await relay.run_once(1)
+    async with await connect(relay.source.dsn) as migration, migration.transaction():
+        row = await load(migration, 2000)
+        if was_seen:
+            async with migration.transaction():
+                cursor = await migration.execute(INSERT.format("y2000"))
+                row = (await cursor.fetchone())["id"]
+        await migration.execute(attach(2000))
+    if was_seen:
+        await relay.run_once(1)
+    await relay.source.execute(
+        "BEGIN; ALTER TABLE outbox DETACH PARTITION y2000; ROLLBACK"
+    )
+
+    await assert_kept_until_replayed(relay, row)
+
+
+@pytest.mark.parametrize("new_relay", ["polling"], indirect=True)
+async def test_rows_that_are_attached_during_the_first_snapshot_are_kept(new_relay):
+    relay, source = new_relay, new_relay.source
+    await relay.succeeds("init", CDC_SNAPSHOT="outbox")
+    row = await load(await source.open(), 2000)
+    async with await connect(source.dsn) as migration, migration.transaction():
+        await migration.execute(attach(2000))
+        await source.insert_event()
+        # The relay records its first poll after the snapshot, and waits there.
+        await migration.execute("LOCK TABLE walferry_poll IN SHARE MODE")
+        running = asyncio.create_task(relay.run_once(0, CDC_SNAPSHOT="outbox"))
+        await eventually(lambda: source.value(WAITS_FOR_POLLS))
+    await running
 
     await assert_kept_until_replayed(relay, row)
 

@@ -1,7 +1,9 @@
 """An attached partition's gap ends where the relay first saw the partition."""
 
 from cdc.position import (
+    UNCHANGED,
     Covered,
+    Gap,
     PartitionTrees,
     gaps_of,
     parse,
@@ -17,11 +19,13 @@ BEGUN = position(
 
 
 def seen(known, *xids, xmax, xmin=None):
-    return with_attachments(known, PartitionTrees(xmin or xmax, xmax, {OUTBOX: xids}))
+    trees = PartitionTrees(xmin or xmax, xmax, {OUTBOX: xids}, xids)
+    return with_attachments(known, trees)
 
 
 def ends(known, *xids):
-    return [gap.end for gap in gaps_of(known, OUTBOX, attached_by=xids, xmax=9000)]
+    gaps = gaps_of(known, OUTBOX, added_by=xids, attached_by=xids, xmax=9000)
+    return [gap.end for gap in gaps]
 
 
 def test_gap_ends_at_the_first_snapshot_that_shows_the_partition():
@@ -40,6 +44,14 @@ def test_all_rows_of_a_partition_that_the_relay_has_not_seen_are_in_the_gap():
     known = seen(BEGUN, xmax=810).with_coverage(horizon=2000)
 
     assert ends(BEGUN, 850) == ends(known, 850) == [9000]
+
+
+def test_record_applies_after_the_partition_has_come_to_look_like_a_created_one():
+    created = PartitionTrees(900, 900, {OUTBOX: [850, 870]}, ())
+    known = with_attachments(seen(BEGUN, 850, xmax=860), created)
+
+    assert gaps_of(known, OUTBOX, added_by=[850]) == (Gap(0, 860, UNCHANGED),)
+    assert gaps_of(known, OUTBOX, added_by=[870]) == (Gap(0, 871, UNCHANGED),)
 
 
 def test_record_is_removed_once_its_partition_is_dropped_or_replayed():

@@ -33,6 +33,10 @@ from tests.unit.cdc.position.positions import position
 OUTBOX, RETURNS = 16400, 16500
 
 
+def attached(xid):
+    return {"added_by": [xid], "attached_by": [xid]}
+
+
 def test_untracked_table_has_no_rows_known_to_be_published() -> None:
     """As in a position from an older release, or after adopting another cluster."""
     assert gaps_of(position(), OUTBOX) == EVERYTHING
@@ -116,9 +120,9 @@ def test_partition_of_a_transaction_that_was_open_during_a_replay_has_a_gap() ->
     proven = with_gaps_published(begun, [OUTBOX], written=[], xmin=850, next_xid=900)
     older = with_gaps_published(begun, [OUTBOX], written=[], xmin=790, next_xid=900)
 
-    assert gaps_of(proven, OUTBOX, attached_by=[849]) == ()
-    assert gaps_of(proven, OUTBOX, attached_by=[850]) == (Gap(0, NO_END, UNCHANGED),)
-    assert gaps_of(older, OUTBOX, attached_by=[790]) == (Gap(0, NO_END, UNCHANGED),)
+    assert gaps_of(proven, OUTBOX, **attached(849)) == ()
+    assert gaps_of(proven, OUTBOX, **attached(850)) == (Gap(0, NO_END, UNCHANGED),)
+    assert gaps_of(older, OUTBOX, **attached(790)) == (Gap(0, NO_END, UNCHANGED),)
 
 
 def test_gap_records_the_time_of_its_newest_row() -> None:
@@ -142,7 +146,7 @@ def test_gap_records_the_time_of_its_newest_row() -> None:
     def joined(*latest: Latest | None) -> Latest | None:
         gaps = tuple(Gap(n, n + 1, each) for n, each in enumerate(latest))
         known = position(covered=(Covered(OUTBOX, 0, gaps),))
-        (gap,) = gaps_of(known, OUTBOX, attached_by=[1], xmax=2)
+        (gap,) = gaps_of(known, OUTBOX, **attached(1), xmax=2)
         return gap.latest
 
     assert joined(noon, one) == joined(one, noon) == one
@@ -153,8 +157,8 @@ def test_gap_records_the_time_of_its_newest_row() -> None:
 
 def test_rows_of_a_partition_attached_later_are_not_assumed_published() -> None:
     begun = covering(position(), [OUTBOX], whole={OUTBOX}, next_xid=800)
-    assert gaps_of(begun, OUTBOX, attached_by=[799]) == ()
-    assert gaps_of(begun, OUTBOX, attached_by=[800], xmax=805) == (
+    assert gaps_of(begun, OUTBOX, **attached(799)) == ()
+    assert gaps_of(begun, OUTBOX, **attached(800), xmax=805) == (
         Gap(0, 805, UNCHANGED),
     )
 
@@ -164,13 +168,13 @@ def test_rows_of_a_partition_attached_later_are_not_assumed_published() -> None:
         whole=(),
         next_xid=950,
     )
-    assert gaps_of(later, OUTBOX, attached_by=[850], xmax=851) == (
+    assert gaps_of(later, OUTBOX, **attached(850), xmax=851) == (
         Gap(0, 851, UNCHANGED),
         Gap(900, 950),
     )
 
     published = republished(later, {OUTBOX: LeftOut(0)}, next_xid=990)
-    assert gaps_of(published, OUTBOX, attached_by=[850]) == ()
+    assert gaps_of(published, OUTBOX, **attached(850)) == ()
 
 
 @given(
@@ -204,10 +208,10 @@ def test_newest_gaps_are_merged_at_the_limit() -> None:
 def test_updated_attached_partition_extends_the_gap_to_later_rows():
     begun = covering(position(), [OUTBOX], whole=[OUTBOX], next_xid=800)
 
-    assert gaps_of(begun, OUTBOX, attached_by=[850], xmax=855, is_changed=True) == (
+    assert gaps_of(begun, OUTBOX, **attached(850), xmax=855, is_changed=True) == (
         Gap(0, 855),
     )
-    assert gaps_of(begun, OUTBOX, attached_by=[799], is_changed=True) == ()
+    assert gaps_of(begun, OUTBOX, **attached(799), is_changed=True) == ()
 
 
 def test_record_of_copied_rows_applies_only_to_its_own_epoch():
