@@ -23,8 +23,6 @@ from slots.errors import SlotError
 from slots.postgres import connect
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
-
     from cdc.outbox import TableName
     from cdc.position import Publication, TransactionSample
     from cdc.relay.checkpoint import Checkpointer
@@ -72,7 +70,7 @@ class PublicationMonitor:
         self._polled_at = time.monotonic()
         self._missing = 0
         self._previous: TransactionSample | None = None
-        self._partitioned: Collection[int] = info.tables.values()
+        self._may_have_partitions = True
 
     async def check(
         self, connection: Connection, only: TableName | None = None
@@ -148,9 +146,9 @@ class PublicationMonitor:
         # Sample first: rows below a sample's xmin may count as published only if a
         # later check shows that the publication was still complete.
         taken = self._previous = await sample(connection, self._previous)
-        if self._partitioned:
-            trees = await read_partition_trees(connection, self._partitioned)
-            self._partitioned = trees.added_by.keys() if trees else ()
+        if self._may_have_partitions:
+            trees = await read_partition_trees(connection, self._info.tables.values())
+            self._may_have_partitions = trees is not None
             self._checkpointer.note_partitions(trees)
         now = await self.check(connection)
         if now.outside:
