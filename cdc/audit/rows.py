@@ -259,7 +259,7 @@ def _dated(gap: Gap, column: str | None, position: Position) -> Gap:
     if column is None or gap.end == NO_END or latest == UNCHANGED or not samples:
         return gap
     now = f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S.%f}"
-    if latest is not None and latest.column == column and latest.time <= now:
+    if latest is not None and latest.applies_to(column) and latest.time <= now:
         return gap
     end_ms = read_back_from_ms(position, gap.end) or samples[0].at_ms
     end = datetime.fromtimestamp(end_ms / 1000, UTC)

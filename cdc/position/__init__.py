@@ -17,9 +17,13 @@ position with a server, and ``publication_changes`` with the publication. ``resu
 continues from the position.
 """
 
-from cdc.position.attachments import PartitionTrees, with_attachments
+from cdc.position.attachments import (
+    Lineage,
+    PartitionEvidence,
+    PartitionTrees,
+    with_attachments,
+)
 from cdc.position.gaps import (
-    UNCHANGED,
     LeftOut,
     copies_of,
     covering,
@@ -43,6 +47,7 @@ from cdc.position.publication_changes import (
     changed_since,
 )
 from cdc.position.record import (
+    UNCHANGED,
     Copies,
     Coverage,
     Covered,
@@ -87,9 +92,11 @@ __all__ = [
     "LastTransaction",
     "Latest",
     "LeftOut",
+    "Lineage",
     "MismatchCause",
     "Outage",
     "Overlap",
+    "PartitionEvidence",
     "PartitionTrees",
     "PastResnapshot",
     "Position",

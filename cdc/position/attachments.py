@@ -4,13 +4,18 @@ The catalog names the transaction that attached a table, but not when that commi
 Until then, newer transactions and its own savepoints may have written to the table,
 unseen by the relay. So the relay records the next transaction id at the moment when it
 first sees the partition. Rows from there on were written after the ATTACH.
+
+Two pieces of evidence do not survive a crash or failover: the command ids that tell an
+attached table from one that was created as a partition, and the statistics that show
+an UPDATE. Both count only for transactions that began after the last restart.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from cdc.position.record import Attachment
+from cdc.position.record import UNCHANGED, Attachment, Gap, Latest, PartitionCheck
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -18,21 +23,54 @@ if TYPE_CHECKING:
     from cdc.position.record import Position
 
 
+class PartitionEvidence(NamedTuple):
+    """What one snapshot shows about the transactions that added partitions.
+
+    Attributes:
+        xmax: no transaction from this one on had ended.
+        at_ms: when the snapshot was taken, in Unix milliseconds.
+        restarted_us: when the server last started or lost its statistics.
+        attached_by: the transactions that have attached an existing table.
+        overwritten: those whose command ids were overwritten, and so prove nothing.
+
+    """
+
+    xmax: int
+    at_ms: int = 0
+    restarted_us: int = 0
+    attached_by: Collection[int] = ()
+    overwritten: Collection[int] = ()
+
+
 class PartitionTrees(NamedTuple):
     """The partitioned outbox tables, as one snapshot sees them.
 
     Attributes:
         xmin: every transaction below this one had ended.
-        xmax: no transaction from this one on had ended.
         added_by: for each table's oid, the transactions that added its partitions.
-        attached_by: those of them that appear to have attached an existing table.
 
     """
 
     xmin: int
-    xmax: int
     added_by: Mapping[int, Collection[int]]
-    attached_by: Collection[int]
+    evidence: PartitionEvidence
+
+
+class Lineage(NamedTuple):
+    """How a partition came to be part of its table.
+
+    Attributes:
+        added_by: the transactions that added the partition and its ancestors.
+        is_changed: the statistics or the catalog show an UPDATE or a table rewrite.
+
+    """
+
+    added_by: Collection[int]
+    evidence: PartitionEvidence
+    is_changed: bool = False
+
+
+UNPARTITIONED: Final = Lineage((), PartitionEvidence(0))
 
 
 def with_attachments(position: Position, trees: PartitionTrees | None) -> Position:
@@ -42,6 +80,7 @@ def with_attachments(position: Position, trees: PartitionTrees | None) -> Positi
     """
     if trees is None:
         return position
+    evidence = trees.evidence
     # A transaction that is still open may yet attach a partition.
     covered = tuple(
         one._replace(since=min(one.since, trees.xmin))
@@ -49,29 +88,69 @@ def with_attachments(position: Position, trees: PartitionTrees | None) -> Positi
         else one
         for one in position.coverage.covered
     )
-    # A record outlasts the catalog's evidence, which a crash can erase.
-    attached = {*trees.attached_by, *position.coverage.attachment_ends}
-    xids = {
-        xid
+    found = {
+        xid: _attachment(position, xid, evidence)
         for one in covered
         for xid in trees.added_by.get(one.table, ())
-        if xid >= one.since and xid in attached
+        if xid >= one.since
     }
-    attachments = tuple(
-        Attachment(xid, attachment_end(position, xid, trees.xmax))
-        for xid in sorted(xids)
+    check = PartitionCheck(
+        restarted_us=evidence.restarted_us,
+        restarted_before=_restarted_before(position, evidence),
+        xmin=trees.xmin,
+        created=tuple(
+            sorted(xid for xid, one in found.items() if not one and xid >= trees.xmin)
+        ),
     )
-    return position.with_coverage(covered=covered, attachments=attachments)
+    return position.with_coverage(
+        covered=covered,
+        attachments=tuple(sorted(one for one in found.values() if one)),
+        partition_check=check,
+    )
 
 
-def attachment_end(position: Position, xid: int, xmax: int) -> int:
-    """Return an xid above those of all rows that a transaction's ATTACH brought along.
+def gap_of_addition(position: Position, xid: int, lineage: Lineage) -> Gap:
+    """Return the gap with the rows that a partition had when ``xid`` added it."""
+    attachment = _attachment(position, xid, lineage.evidence)
+    if attachment is None:
+        # Under an earlier release, an attached table may have come to look like a
+        # created one, so the transaction's own rows are always in doubt.
+        return Gap(0, xid + 1, UNCHANGED)
+    if lineage.is_changed:
+        return Gap(0, attachment.end)
+    if attachment.at_ms and xid < _restarted_before(position, lineage.evidence):
+        # An UPDATE may have left no trace, so the rows are recognized by their time.
+        seen_at = datetime.fromtimestamp(attachment.at_ms / 1000, UTC)
+        return Gap(0, attachment.end, Latest("", f"{seen_at:%Y-%m-%d %H:%M:%S.%f}+00"))
+    return Gap(0, attachment.end, UNCHANGED)
 
-    ``xmax`` is that of a snapshot in which the transaction has committed.
-    """
+
+def _attachment(
+    position: Position, xid: int, evidence: PartitionEvidence
+) -> Attachment | None:
+    """Return a transaction's attachment; None if it created its partitions empty."""
     coverage = position.coverage
+    if recorded := coverage.attachments_by_xid.get(xid):
+        return recorded
+    is_attached = xid in evidence.attached_by
     if coverage.attachments is None and xid < (coverage.horizon or 0):
         # An earlier release has passed it. Only its own xid separates the rows that it
         # brought from all those that have been published since.
-        return xid + 1
-    return coverage.attachment_ends.get(xid, xmax)
+        return Attachment(xid, xid + 1) if is_attached else None
+    check = coverage.partition_check
+    is_unseen = check is not None and xid >= check.xmin and xid not in check.created
+    is_unclear = xid in evidence.overwritten or xid < _restarted_before(
+        position, evidence
+    )
+    if is_attached or (is_unseen and is_unclear):
+        return Attachment(xid, evidence.xmax, evidence.at_ms)
+    return None
+
+
+def _restarted_before(position: Position, evidence: PartitionEvidence) -> int:
+    """Return an xid from which all transactions began after the last known restart."""
+    check = position.coverage.partition_check
+    if check is None:
+        return 0
+    is_same_run = check.restarted_us == evidence.restarted_us
+    return check.restarted_before if is_same_run else evidence.xmax

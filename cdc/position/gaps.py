@@ -17,12 +17,13 @@ from datetime import UTC, datetime
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from cdc.position.attachments import attachment_end
+from cdc.position.attachments import UNPARTITIONED, gap_of_addition
 from cdc.position.record import Covered, Gap, Latest
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
 
+    from cdc.position.attachments import Lineage
     from cdc.position.record import Copies, Position
 
 NO_END: Final = (1 << 63) - 1
@@ -33,10 +34,6 @@ MAX_GAPS: Final = 8
 
 _MAX_TOTAL_GAPS: Final = 3000
 """Many tables get fewer gaps each, so that the position fits in a Kafka record."""
-
-
-UNCHANGED: Final = Latest("", "")
-"""Marks rows assumed never to have been updated, so that their xids suffice."""
 
 
 class LeftOut(NamedTuple):
@@ -57,36 +54,18 @@ NO_LATEST_TIMES: Final[Mapping[int, Latest]] = {}
 
 
 def gaps_of(
-    position: Position,
-    table: int,
-    *,
-    added_by: Iterable[int] = (),
-    attached_by: Collection[int] = (),
-    xmax: int = NO_END,
-    is_changed: bool = False,
+    position: Position, table: int, partition: Lineage = UNPARTITIONED
 ) -> tuple[Gap, ...]:
     """Return the xid ranges in which a table or partition may have unpublished rows.
 
-    Args:
-        position: the stored position.
-        table: the oid of the table; for a partition, that of its root.
-        added_by: the transactions that added the partition and its ancestors.
-        attached_by: those of them that appear to have attached an existing table.
-        xmax: that of a snapshot in which they have committed.
-        is_changed: rows that predate the attachment may have a new ``xmin``.
-
+    For a partition, ``table`` is the oid of its root.
     """
     covered = position.coverage.by_table.get(table)
     if covered is None:
         return EVERYTHING
-    latest = None if is_changed else UNCHANGED
-    # A table that one transaction created, loaded and attached can pass for a partition
-    # that was created empty, so that transaction's own rows are always in doubt.
     brought = [
-        Gap(0, attachment_end(position, xid, xmax), latest)
-        if xid in attached_by or xid in position.coverage.attachment_ends
-        else Gap(0, xid + 1, UNCHANGED)
-        for xid in added_by
+        gap_of_addition(position, xid, partition)
+        for xid in partition.added_by
         if xid >= covered.since
     ]
     return _joined([*covered.gaps, *brought]) if brought else covered.gaps
@@ -284,6 +263,6 @@ def _later(one: Latest | None, other: Latest | None) -> Latest | None:
     """Return a time limit that holds for the rows of both gaps, if there is one."""
     if one is None or other is None:
         return None
-    if UNCHANGED in (one, other) or one.column == other.column:
-        return max(one, other)
-    return None
+    if one.column and other.column and one.column != other.column:
+        return None
+    return Latest(one.column or other.column, max(one.time, other.time))

@@ -157,29 +157,19 @@ async def unpublished_in(
     Partitions without a gap are omitted.
     """
     found = {
-        partition.oid: _gaps(position, partition)
+        partition.oid: gaps_of(position, partition.root, partition.lineage)
         for table in tables
         for partition in await read_partitions(connection, table)
     }
     return {partition: gaps for partition, gaps in found.items() if gaps}
 
 
-def _gaps(position: Position, partition: Partition) -> tuple[Gap, ...]:
-    return gaps_of(
-        position,
-        partition.root,
-        added_by=partition.added_by,
-        attached_by=partition.attached_by,
-        xmax=partition.xmax,
-        is_changed=partition.is_changed,
-    )
-
-
 def _is_unproven(
     position: Position, table: Table, partition: Partition, time_column: str | None
 ) -> sql.Composable:
     with_txid = has_txid(table)
-    in_gap = is_in_a_gap(_gaps(position, partition), time_column, with_txid=with_txid)
+    gaps = gaps_of(position, partition.root, partition.lineage)
+    in_gap = is_in_a_gap(gaps, time_column, with_txid=with_txid)
     if not with_txid:
         return in_gap
     copied = is_copied(position, with_seq="seq" in table.columns)

@@ -10,12 +10,14 @@ defines horizon, gap, history, epoch and term.
 """
 
 from cdc.position.record.coverage import (
+    UNCHANGED,
     Attachment,
     Copies,
     Coverage,
     Covered,
     Gap,
     Latest,
+    PartitionCheck,
     PastResnapshot,
     Running,
     Savepoints,
@@ -48,6 +50,7 @@ from cdc.position.record.recovery import (
 
 __all__ = [
     "TIMELINE_STEP",
+    "UNCHANGED",
     "Attachment",
     "Copies",
     "Coverage",
@@ -64,6 +67,7 @@ __all__ = [
     "Outage",
     "Overlap",
     "ParkingState",
+    "PartitionCheck",
     "PastResnapshot",
     "PollId",
     "PollingState",

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from slots.lsn import Lsn
 
@@ -41,10 +41,21 @@ class Running(NamedTuple):
 
 
 class Latest(NamedTuple):
-    """The newest timestamp among a gap's rows, as Postgres prints it in UTC."""
+    """The newest timestamp among a gap's rows, as Postgres prints it in UTC.
+
+    ``column`` is empty if the time was read from the clock instead of the rows.
+    """
 
     column: str
     time: str
+
+    def applies_to(self, column: str) -> bool:
+        """Return whether the time limits the values of this column."""
+        return bool(self.time) and self.column in (column, "")
+
+
+UNCHANGED: Final = Latest("", "")
+"""Marks rows assumed never to have been updated, so that their xids suffice."""
 
 
 class Gap(NamedTuple):
@@ -77,13 +88,33 @@ class Covered(NamedTuple):
 
 
 class Attachment(NamedTuple):
-    """A transaction that attached an existing table as a partition.
+    """A transaction that attached an existing table as a partition, or may have.
 
-    The rows that the table had at that point have xids below ``end``.
+    The rows that the table had at that point have xids below ``end``, and were written
+    before ``at_ms`` (Unix milliseconds), which is 0 if it is unknown.
     """
 
     xid: int
     end: int
+    at_ms: int = 0
+
+
+class PartitionCheck(NamedTuple):
+    """The relay's latest check for new partitions.
+
+    Attributes:
+        restarted_us: when the server had last started or lost its statistics.
+        restarted_before: transactions from this one on began after that; 0 if the relay
+            has seen no restart.
+        xmin: the relay has seen the partitions of all older transactions.
+        created: the newer transactions whose partitions it saw to be created empty.
+
+    """
+
+    restarted_us: int
+    restarted_before: int
+    xmin: int
+    created: tuple[int, ...] = ()
 
 
 class Copies(NamedTuple):
@@ -146,6 +177,7 @@ class Coverage:
             about any other table.
         attachments: those of the current partitions, from their table's ``since`` on;
             None if the relay has never recorded them.
+        partition_check: when the relay last recorded them.
         samples: recent snapshots of the server, newest last. Each one's xmin becomes
             the horizon once its LSN is acknowledged.
         running: the transactions that were open at the newest acknowledged sample, if
@@ -166,6 +198,7 @@ class Coverage:
     horizon: int | None = None
     covered: tuple[Covered, ...] = ()
     attachments: tuple[Attachment, ...] | None = None
+    partition_check: PartitionCheck | None = None
     samples: tuple[TransactionSample, ...] = ()
     running: Running | None = None
     additions_at_ms: int = 0
@@ -181,6 +214,6 @@ class Coverage:
         return {covered.table: covered for covered in self.covered}
 
     @cached_property
-    def attachment_ends(self) -> Mapping[int, int]:
-        """The ``end`` of each of the ``attachments``, by xid."""
-        return dict(self.attachments or ())
+    def attachments_by_xid(self) -> Mapping[int, Attachment]:
+        """The entries of ``attachments``, by xid."""
+        return {one.xid: one for one in self.attachments or ()}

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from psycopg import sql
 
-from cdc.position import PartitionTrees
+from cdc.position import PartitionEvidence, PartitionTrees
 from cdc.table.catalog.xid_sql import SNAPSHOT_XMAX, full_xid
 
 if TYPE_CHECKING:
@@ -14,11 +14,13 @@ if TYPE_CHECKING:
 
     from slots.postgres import Connection
 
-WAS_ATTACHED: Final = sql.SQL("""NOT EXISTS (
+_LOOKS_CREATED: Final = """EXISTS (
     SELECT FROM pg_catalog.pg_attribute own
       JOIN pg_catalog.pg_attribute system USING (attrelid)
      WHERE attrelid = i.inhrelid AND own.attnum > 0 AND system.attnum = -1
-       AND own.xmin = system.xmin AND own.cmin = system.cmin OFFSET 0)""")
+       AND own.xmin = system.xmin AND own.cmin = system.cmin {} OFFSET 0)"""
+
+WAS_ATTACHED: Final = sql.SQL("NOT " + _LOOKS_CREATED).format(sql.SQL(""))
 """Whether the partition of ``pg_inherits`` row ``i`` was a table of its own before.
 
 ATTACH PARTITION updates the pg_attribute rows of user columns only, whereas CREATE
@@ -27,22 +29,56 @@ table was created and attached in one transaction, only the command ids differ, 
 replay or a rolled-back change of these rows can make them equal.
 """
 
+IS_OVERWRITTEN: Final = sql.SQL("NOT " + _LOOKS_CREATED).format(
+    sql.SQL("AND own.xmax = '0' AND i.cmin::text::int8 > own.cmin::text::int8")
+)
+"""Whether that partition lacks the command ids that PARTITION OF leaves behind.
+
+A rolled-back change overwrites ``cmin``, and leaves its ``xmax`` until the row is
+frozen. A DETACH or DROP also overwrites the ``cmin`` of row ``i``, which PARTITION OF
+writes in a later command than the columns.
+"""
+
 ADDED_BY: Final = full_xid(sql.SQL("i.xmin"))
 """The transaction that wrote ``pg_inherits`` row ``i``."""
 
+NOW_MS: Final = sql.SQL(
+    "pg_catalog.ceil(extract(epoch FROM pg_catalog.clock_timestamp()) * 1000)::int8"
+)
+
+RESTARTED_US: Final = sql.SQL("""(
+    SELECT (extract(epoch FROM GREATEST(
+               pg_catalog.pg_postmaster_start_time(),
+               pg_catalog.pg_stat_get_bgwriter_stat_reset_time(),
+               pg_catalog.pg_stat_get_db_stat_reset_time(oid))) * 1000000)::int8
+      FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database())""")
+"""When the server last started or lost its statistics.
+
+After a backend has crashed, the server recovers without restarting its postmaster.
+"""
+
 # Unlike pg_partition_tree, this takes no locks, and so never waits for a migration.
 _TREES: Final = sql.SQL("""
-WITH RECURSIVE tree (root, relid, xid, was_attached) AS (
-    SELECT oid, oid, NULL::int8, false FROM pg_catalog.pg_class
+WITH RECURSIVE tree (root, relid, xid, was_attached, is_overwritten) AS (
+    SELECT oid, oid, NULL::int8, false, false FROM pg_catalog.pg_class
      WHERE oid = ANY (%s::oid[]) AND relkind = 'p'
      UNION ALL
-    SELECT root, i.inhrelid, {added_by}, {was_attached}
+    SELECT root, i.inhrelid, {added_by}, {was_attached}, {is_overwritten}
       FROM tree JOIN pg_catalog.pg_inherits i ON i.inhparent = relid)
 SELECT pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::text::int8,
-       {xmax}, root::int8, pg_catalog.array_remove(pg_catalog.array_agg(xid), NULL),
-       COALESCE(pg_catalog.array_agg(xid) FILTER (WHERE was_attached), '{{}}')
+       {xmax}, {now_ms}, {restarted_us},
+       root::int8, pg_catalog.array_remove(pg_catalog.array_agg(xid), NULL),
+       COALESCE(pg_catalog.array_agg(xid) FILTER (WHERE was_attached), '{{}}'),
+       COALESCE(pg_catalog.array_agg(xid) FILTER (WHERE is_overwritten), '{{}}')
   FROM tree GROUP BY root
-""").format(was_attached=WAS_ATTACHED, added_by=ADDED_BY, xmax=SNAPSHOT_XMAX)
+""").format(
+    added_by=ADDED_BY,
+    was_attached=WAS_ATTACHED,
+    is_overwritten=IS_OVERWRITTEN,
+    xmax=SNAPSHOT_XMAX,
+    now_ms=NOW_MS,
+    restarted_us=RESTARTED_US,
+)
 
 
 async def read_partition_trees(
@@ -52,7 +88,13 @@ async def read_partition_trees(
     rows = await connection.rows(_TREES, [list(tables)])
     if not rows:
         return None
-    xmin, xmax, *_ = rows[0]
-    added_by = {root: added for _, _, root, added, _ in rows}
-    attached_by = {xid for *_, attached in rows for xid in attached}
-    return PartitionTrees(xmin, xmax, added_by, attached_by)
+    xmin, xmax, at_ms, restarted_us, *_ = rows[0]
+    evidence = PartitionEvidence(
+        xmax,
+        at_ms,
+        restarted_us,
+        attached_by={xid for *_, attached, _ in rows for xid in attached},
+        overwritten={xid for *_, overwritten in rows for xid in overwritten},
+    )
+    added_by = {root: added for *_, root, added, _, _ in rows}
+    return PartitionTrees(xmin, added_by, evidence)

@@ -8,7 +8,14 @@ from typing import TYPE_CHECKING, Final
 from psycopg import sql
 
 from cdc.outbox import TableName
-from cdc.table.catalog.partition_trees import ADDED_BY, WAS_ATTACHED
+from cdc.position import Lineage, PartitionEvidence
+from cdc.table.catalog.partition_trees import (
+    ADDED_BY,
+    IS_OVERWRITTEN,
+    NOW_MS,
+    RESTARTED_US,
+    WAS_ATTACHED,
+)
 from cdc.table.catalog.xid_sql import SNAPSHOT_XMAX
 
 if TYPE_CHECKING:
@@ -25,7 +32,8 @@ SELECT (SELECT nspname::text FROM pg_catalog.pg_namespace WHERE oid = c.relnames
        %(root)s::int8 AS root,
        COALESCE(added_by, '{{}}') AS added_by,
        COALESCE(attached_by, '{{}}') AS attached_by,
-       {xmax} AS xmax,
+       COALESCE(overwritten, '{{}}') AS overwritten,
+       {xmax} AS xmax, {now_ms} AS at_ms, {restarted_us} AS restarted_us,
        pg_catalog.pg_stat_get_tuples_updated(c.oid) > 0 OR c.relfilenode <> c.oid
            AS is_changed,
        (SELECT bound[1]
@@ -48,26 +56,32 @@ SELECT (SELECT nspname::text FROM pg_catalog.pg_namespace WHERE oid = c.relnames
          UNION SELECT %(root)s::oid) AS t,
        LATERAL (SELECT * FROM pg_catalog.pg_class WHERE oid = t.relid OFFSET 0) AS c,
        LATERAL (SELECT pg_catalog.array_agg({added_by}),
-                       pg_catalog.array_agg({added_by}) FILTER (WHERE {was_attached})
+                       pg_catalog.array_agg({added_by}) FILTER (WHERE {was_attached}),
+                       pg_catalog.array_agg({added_by}) FILTER (WHERE {is_overwritten})
                   FROM pg_catalog.pg_partition_ancestors(c.oid) AS a
                   JOIN pg_catalog.pg_inherits i ON i.inhrelid = a.relid
-                 WHERE a.relid <> %(root)s::oid) AS xids (added_by, attached_by)
+                 WHERE a.relid <> %(root)s::oid)
+           AS xids (added_by, attached_by, overwritten)
  WHERE c.relkind <> 'p'
  ORDER BY upper NULLS LAST, 2
-""").format(added_by=ADDED_BY, was_attached=WAS_ATTACHED, xmax=SNAPSHOT_XMAX)
+""").format(
+    added_by=ADDED_BY,
+    was_attached=WAS_ATTACHED,
+    is_overwritten=IS_OVERWRITTEN,
+    xmax=SNAPSHOT_XMAX,
+    now_ms=NOW_MS,
+    restarted_us=RESTARTED_US,
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Partition:
     """A leaf partition or unpartitioned table, and the current role's privileges on it.
 
+    The fields from ``added_by`` to ``is_changed`` are the parts of :attr:`lineage`.
+
     Attributes:
         root: the oid of the partitioned table, or its own.
-        added_by: the transactions that made it and its ancestors partitions.
-        attached_by: those of them that appear to have attached an existing table.
-        xmax: that of the snapshot in which the partition was read.
-        is_changed: it has been updated or rewritten, so ``xmin`` no longer identifies
-            the rows that it had when it was attached.
         upper: the upper bound of a time range partition, as text; None for DEFAULT,
             MAXVALUE and any other table.
         row_estimate: from the planner's statistics.
@@ -82,7 +96,10 @@ class Partition:
     root: int
     added_by: list[int]
     attached_by: list[int]
+    overwritten: list[int]
     xmax: int
+    at_ms: int
+    restarted_us: int
     is_changed: bool
     upper: str | None
     row_estimate: int
@@ -93,6 +110,13 @@ class Partition:
     @property
     def table_name(self) -> TableName:
         return TableName(self.schema, self.name)
+
+    @property
+    def lineage(self) -> Lineage:
+        evidence = PartitionEvidence(
+            self.xmax, self.at_ms, self.restarted_us, self.attached_by, self.overwritten
+        )
+        return Lineage(self.added_by, evidence, self.is_changed)
 
 
 async def read_partitions(connection: Connection, table: int) -> list[Partition]:

@@ -102,16 +102,16 @@ def _is_in(gap: Gap, time_column: str | None) -> sql.Composable:
     ended = sql.SQL("{} >= {}").format(ROW_XID, gap.end)
     if gap.latest == UNCHANGED:
         return sql.SQL("({} AND NOT {})").format(began, ended)
-    if gap.latest is None or gap.latest.column != time_column:
+    if not (gap.latest and time_column and gap.latest.applies_to(time_column)):
         return began
     return sql.SQL("({} AND NOT ({} AND ({} > {}) IS TRUE))").format(
-        began, ended, sql.Identifier(gap.latest.column), gap.latest.time
+        began, ended, sql.Identifier(time_column), gap.latest.time
     )
 
 
 def _is_in_by_txid(gap: Gap, time_column: str | None) -> sql.Composable:
     # A txid may have been copied, so the row's time is still used where it is known.
-    is_timed = gap.latest is not None and gap.latest.column == time_column
+    is_timed = gap.latest and time_column and gap.latest.applies_to(time_column)
     written = gap if is_timed else gap._replace(latest=UNCHANGED)
     return sql.SQL(_IS_IN_BY_TXID).format(
         txid=_TXID,

@@ -2,6 +2,8 @@
 
 import json
 
+from tests.servers.postgres import connect
+
 PARTITIONED = """
 CREATE TABLE outbox (
     id uuid DEFAULT gen_random_uuid(), aggregatetype text, aggregateid text, type text,
@@ -9,6 +11,10 @@ CREATE TABLE outbox (
 ) PARTITION BY RANGE (created_at);
 CREATE TABLE recent PARTITION OF outbox FOR VALUES FROM ('2020-01-01') TO (MAXVALUE)
 """
+INSERT = (
+    "INSERT INTO {} (aggregatetype, aggregateid, type, created_at)"
+    " VALUES ('order', 'late', 'created', '2000-06-01') RETURNING id::text"
+)
 ROWS = "SELECT coalesce(array_agg(id::text), '{}') FROM outbox"
 
 
@@ -27,6 +33,25 @@ def attach(year):
         f"ALTER TABLE outbox ATTACH PARTITION y{year}"
         f" FOR VALUES FROM ('{year}-01-01') TO ('{year + 1}-01-01')"
     )
+
+
+async def create_load_and_attach(source, year):
+    """Do all that in one transaction; return the id of a row from a savepoint."""
+    async with await connect(source.dsn) as migration, migration.transaction():
+        await load(migration, year)
+        async with migration.transaction():
+            cursor = await migration.execute(INSERT.format(f"y{year}"))
+            row = (await cursor.fetchone())["id"]
+        await migration.execute(attach(year))
+    return row
+
+
+async def assert_kept_until_replayed(relay, row):
+    await relay.run_once(1)
+    done = await prune(relay)
+    assert row in await relay.source.value(ROWS)
+    await relay.follow(done["remedy"])
+    assert relay.ids().count(row) == 1
 
 
 async def prune(relay):

@@ -4,17 +4,22 @@ import asyncio
 
 import pytest
 
-from tests.integration.retention.attaching import PARTITIONED, ROWS, attach, load, prune
+from tests.integration.retention.attaching import (
+    INSERT,
+    PARTITIONED,
+    ROWS,
+    assert_kept_until_replayed,
+    attach,
+    create_load_and_attach,
+    load,
+    prune,
+)
 from tests.relays.to_file import FileRelay
 from tests.servers.postgres import connect
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
 
-INSERT = (
-    "INSERT INTO {} (aggregatetype, aggregateid, type, created_at)"
-    " VALUES ('order', 'late', 'created', '2000-06-01') RETURNING id::text"
-)
 IS_WAITING = "SELECT EXISTS (SELECT FROM pg_locks WHERE pid = %s AND NOT granted)"
 WAITS_FOR_POLLS = """
 SELECT EXISTS (SELECT FROM pg_locks JOIN pg_database d ON d.oid = database
@@ -35,14 +40,6 @@ async def new_relay(request, source_of, tmp_path):
 async def relay(new_relay):
     await new_relay.succeeds("init")
     return new_relay
-
-
-async def assert_kept_until_replayed(relay, row):
-    await relay.run_once(1)
-    done = await prune(relay)
-    assert row in await relay.source.value(ROWS)
-    await relay.follow(done["remedy"])
-    assert relay.ids().count(row) == 1
 
 
 async def test_rows_that_are_newer_than_the_attaching_transaction_are_kept(relay):
@@ -112,22 +109,21 @@ async def test_rows_attached_by_a_transaction_older_than_the_relay_are_kept(new_
 
 
 @pytest.mark.parametrize("new_relay", ["slot"], indirect=True)
-@pytest.mark.parametrize("was_seen", [False, True])
-async def test_rows_are_kept_after_a_rolled_back_detach(relay, was_seen):
+@pytest.mark.parametrize(
+    ("change", "was_seen"),
+    [
+        ("ALTER TABLE outbox DETACH PARTITION y2000", True),
+        ("ALTER TABLE outbox DETACH PARTITION y2000", False),
+        ("ALTER TABLE y2000 ALTER type SET STATISTICS 5", False),
+    ],
+)
+async def test_rows_are_kept_after_a_rolled_back_change(relay, change, was_seen):
     """Like WAL replay, it erases the command ids that tell ATTACH from PARTITION OF."""
     await relay.run_once(1)
-    async with await connect(relay.source.dsn) as migration, migration.transaction():
-        row = await load(migration, 2000)
-        if was_seen:
-            async with migration.transaction():
-                cursor = await migration.execute(INSERT.format("y2000"))
-                row = (await cursor.fetchone())["id"]
-        await migration.execute(attach(2000))
+    row = await create_load_and_attach(relay.source, 2000)
     if was_seen:
         await relay.run_once(1)
-    await relay.source.execute(
-        "BEGIN; ALTER TABLE outbox DETACH PARTITION y2000; ROLLBACK"
-    )
+    await relay.source.execute(f"BEGIN; {change}; ROLLBACK")
 
     await assert_kept_until_replayed(relay, row)
 

@@ -4,6 +4,9 @@ from cdc.position import (
     UNCHANGED,
     Covered,
     Gap,
+    Latest,
+    Lineage,
+    PartitionEvidence,
     PartitionTrees,
     gaps_of,
     parse,
@@ -18,14 +21,36 @@ BEGUN = position(
 )
 
 
+NOON_MS = 12 * 3600 * 1000
+NOON = Latest("", "1970-01-01 12:00:00.000000+00")
+
+
+def evidence(xmax, attached_by=(), *, restarted_us=0, overwritten=()):
+    return PartitionEvidence(xmax, NOON_MS, restarted_us, attached_by, overwritten)
+
+
+def checked(known, xids, shown, *, xmin=None):
+    return with_attachments(
+        known, PartitionTrees(xmin or shown.xmax, {OUTBOX: xids}, shown)
+    )
+
+
+def gap(known, xid, shown):
+    (found,) = gaps_of(known, OUTBOX, Lineage([xid], shown))
+    return found
+
+
+def recorded(known):
+    return {one.xid: one.end for one in known.coverage.attachments}
+
+
 def seen(known, *xids, xmax, xmin=None):
-    trees = PartitionTrees(xmin or xmax, xmax, {OUTBOX: xids}, xids)
-    return with_attachments(known, trees)
+    return checked(known, xids, evidence(xmax, xids), xmin=xmin)
 
 
 def ends(known, *xids):
-    gaps = gaps_of(known, OUTBOX, added_by=xids, attached_by=xids, xmax=9000)
-    return [gap.end for gap in gaps]
+    gaps = gaps_of(known, OUTBOX, Lineage(xids, evidence(9000, xids)))
+    return [one.end for one in gaps]
 
 
 def test_gap_ends_at_the_first_snapshot_that_shows_the_partition():
@@ -47,20 +72,57 @@ def test_all_rows_of_a_partition_that_the_relay_has_not_seen_are_in_the_gap():
 
 
 def test_record_applies_after_the_partition_has_come_to_look_like_a_created_one():
-    created = PartitionTrees(900, 900, {OUTBOX: [850, 870]}, ())
-    known = with_attachments(seen(BEGUN, 850, xmax=860), created)
+    known = checked(seen(BEGUN, 850, xmax=860), [850, 870], evidence(900))
 
-    assert gaps_of(known, OUTBOX, added_by=[850]) == (Gap(0, 860, UNCHANGED),)
-    assert gaps_of(known, OUTBOX, added_by=[870]) == (Gap(0, 871, UNCHANGED),)
+    assert gap(known, 850, evidence(950)) == Gap(0, 860, UNCHANGED)
+    assert gap(known, 870, evidence(950)) == Gap(0, 871, UNCHANGED)
+
+
+def test_partition_that_is_first_seen_after_a_restart_counts_as_attached():
+    known, restarted = seen(BEGUN, xmax=810), evidence(900, restarted_us=1)
+
+    assert gap(known, 850, restarted) == Gap(0, 900, NOON)
+    assert recorded(checked(known, [850], restarted)) == {850: 900}
+
+
+def test_restart_casts_doubt_on_a_prepared_transaction_but_not_on_a_later_one():
+    known = checked(seen(BEGUN, xmax=810), [], evidence(900, restarted_us=1), xmin=850)
+
+    later = checked(known, [850, 900], evidence(950, restarted_us=1))
+
+    assert recorded(later) == {850: 950}
+
+
+def test_unseen_partition_with_overwritten_command_ids_counts_as_attached():
+    known = checked(seen(BEGUN, xmax=810), [850], evidence(900, overwritten=[850]))
+
+    assert recorded(known) == {850: 900}
+
+
+def test_partition_that_was_seen_to_be_created_empty_stays_so():
+    known = checked(seen(BEGUN, xmax=810), [820, 850], evidence(900), xmin=830)
+    erased = evidence(950, restarted_us=1, overwritten=[820, 850])
+
+    assert recorded(checked(known, [820, 850], erased)) == {}
+
+
+def test_attached_rows_are_recognized_by_their_time_after_a_restart():
+    known = seen(BEGUN, 850, xmax=860)
+    restarted = evidence(900, [850], restarted_us=1)._replace(at_ms=2 * NOON_MS)
+
+    assert gap(known, 850, restarted) == Gap(0, 860, NOON)
+    assert gap(checked(known, [850], restarted), 850, restarted) == Gap(0, 860, NOON)
+    assert NOON.applies_to("created_at")
+    assert not UNCHANGED.applies_to("created_at")
 
 
 def test_record_is_removed_once_its_partition_is_dropped_or_replayed():
     known = seen(BEGUN, 700, 820, 850, 870, xmax=900)
     replayed = with_gaps_published(known, [OUTBOX], written=[], xmin=860, next_xid=900)
 
-    assert list(known.coverage.attachment_ends) == [820, 850, 870]
-    assert seen(known, 850, xmax=950).coverage.attachment_ends == {850: 900}
-    assert seen(replayed, 850, 870, xmax=950).coverage.attachment_ends == {870: 900}
+    assert list(recorded(known)) == [820, 850, 870]
+    assert recorded(seen(known, 850, xmax=950)) == {850: 900}
+    assert recorded(seen(replayed, 850, 870, xmax=950)) == {870: 900}
 
 
 def test_transaction_that_is_open_when_coverage_begins_may_attach_a_partition():
@@ -76,6 +138,8 @@ def test_upgrade_does_not_widen_the_gaps_that_an_earlier_release_has_passed():
 
     assert ends(older, 850) == ends(upgraded, 850) == [851]
     assert ends(upgraded, 2010) == [2050]
+    assert gap(upgraded, 850, evidence(2100, restarted_us=1)) == Gap(0, 851, UNCHANGED)
+    assert gap(older, 870, evidence(2100, overwritten=[870])).end == 871
 
 
 def test_unpartitioned_outbox_has_no_record():

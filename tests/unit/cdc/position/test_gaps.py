@@ -17,6 +17,8 @@ from cdc.position import (
     Gap,
     Latest,
     LeftOut,
+    Lineage,
+    PartitionEvidence,
     copies_of,
     covering,
     gaps_of,
@@ -33,8 +35,8 @@ from tests.unit.cdc.position.positions import position
 OUTBOX, RETURNS = 16400, 16500
 
 
-def attached(xid):
-    return {"added_by": [xid], "attached_by": [xid]}
+def attached(xid, xmax=NO_END, *, is_changed=False):
+    return Lineage([xid], PartitionEvidence(xmax, attached_by=[xid]), is_changed)
 
 
 def test_untracked_table_has_no_rows_known_to_be_published() -> None:
@@ -120,9 +122,9 @@ def test_partition_of_a_transaction_that_was_open_during_a_replay_has_a_gap() ->
     proven = with_gaps_published(begun, [OUTBOX], written=[], xmin=850, next_xid=900)
     older = with_gaps_published(begun, [OUTBOX], written=[], xmin=790, next_xid=900)
 
-    assert gaps_of(proven, OUTBOX, **attached(849)) == ()
-    assert gaps_of(proven, OUTBOX, **attached(850)) == (Gap(0, NO_END, UNCHANGED),)
-    assert gaps_of(older, OUTBOX, **attached(790)) == (Gap(0, NO_END, UNCHANGED),)
+    assert gaps_of(proven, OUTBOX, attached(849)) == ()
+    assert gaps_of(proven, OUTBOX, attached(850)) == (Gap(0, NO_END, UNCHANGED),)
+    assert gaps_of(older, OUTBOX, attached(790)) == (Gap(0, NO_END, UNCHANGED),)
 
 
 def test_gap_records_the_time_of_its_newest_row() -> None:
@@ -146,21 +148,20 @@ def test_gap_records_the_time_of_its_newest_row() -> None:
     def joined(*latest: Latest | None) -> Latest | None:
         gaps = tuple(Gap(n, n + 1, each) for n, each in enumerate(latest))
         known = position(covered=(Covered(OUTBOX, 0, gaps),))
-        (gap,) = gaps_of(known, OUTBOX, **attached(1), xmax=2)
+        (gap,) = gaps_of(known, OUTBOX, attached(1, xmax=2))
         return gap.latest
 
     assert joined(noon, one) == joined(one, noon) == one
     assert joined(noon, UNCHANGED) == noon
+    assert joined(noon, Latest("", "13:00")) == noon._replace(time="13:00")
     assert joined(noon, None) is joined(None, noon) is None
     assert joined(noon, Latest("sent_at", "13:00")) is None
 
 
 def test_rows_of_a_partition_attached_later_are_not_assumed_published() -> None:
     begun = covering(position(), [OUTBOX], whole={OUTBOX}, next_xid=800)
-    assert gaps_of(begun, OUTBOX, **attached(799)) == ()
-    assert gaps_of(begun, OUTBOX, **attached(800), xmax=805) == (
-        Gap(0, 805, UNCHANGED),
-    )
+    assert gaps_of(begun, OUTBOX, attached(799)) == ()
+    assert gaps_of(begun, OUTBOX, attached(800, xmax=805)) == (Gap(0, 805, UNCHANGED),)
 
     later = covering(
         interrupted(position(horizon=900, covered=begun.coverage.covered)),
@@ -168,13 +169,13 @@ def test_rows_of_a_partition_attached_later_are_not_assumed_published() -> None:
         whole=(),
         next_xid=950,
     )
-    assert gaps_of(later, OUTBOX, **attached(850), xmax=851) == (
+    assert gaps_of(later, OUTBOX, attached(850, xmax=851)) == (
         Gap(0, 851, UNCHANGED),
         Gap(900, 950),
     )
 
     published = republished(later, {OUTBOX: LeftOut(0)}, next_xid=990)
-    assert gaps_of(published, OUTBOX, **attached(850)) == ()
+    assert gaps_of(published, OUTBOX, attached(850)) == ()
 
 
 @given(
@@ -208,10 +209,10 @@ def test_newest_gaps_are_merged_at_the_limit() -> None:
 def test_updated_attached_partition_extends_the_gap_to_later_rows():
     begun = covering(position(), [OUTBOX], whole=[OUTBOX], next_xid=800)
 
-    assert gaps_of(begun, OUTBOX, **attached(850), xmax=855, is_changed=True) == (
+    assert gaps_of(begun, OUTBOX, attached(850, xmax=855, is_changed=True)) == (
         Gap(0, 855),
     )
-    assert gaps_of(begun, OUTBOX, **attached(799), is_changed=True) == ()
+    assert gaps_of(begun, OUTBOX, attached(799, is_changed=True)) == ()
 
 
 def test_record_of_copied_rows_applies_only_to_its_own_epoch():
