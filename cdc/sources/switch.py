@@ -221,6 +221,7 @@ def _successor_position(old: Position, new: Position) -> Position:
             # Samples hold LSNs of the old source.
             samples=(),
             switch_epochs=(*old.own_epochs, old.epoch + 1),
+            history_at_switch=old.history_start,
         ),
     )
 

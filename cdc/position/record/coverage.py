@@ -154,6 +154,13 @@ class SlotPeriod(NamedTuple):
     end: int
 
 
+class HistoryStart(NamedTuple):
+    """The epoch and event number before which events may be another server's."""
+
+    epoch: int
+    number: int
+
+
 class PastResnapshot(NamedTuple):
     """A finished resnapshot, whose events are newer than all rows below ``follows``.
 
@@ -185,6 +192,7 @@ class Coverage:
         additions_at_ms: identifies the last record of added tables that was applied.
         switch_epochs: the latest consecutive epochs between which only the source
             changed (``cdc switch``), so that they share their transaction ids.
+        history_at_switch: where the server's history began at the last of these.
         resnapshots: the latest resnapshots that left unproven or skipped rows behind.
         copies: the limits that identify copied rows; None if the relay has never
             polled.
@@ -203,6 +211,7 @@ class Coverage:
     running: Running | None = None
     additions_at_ms: int = 0
     switch_epochs: tuple[int, ...] = ()
+    history_at_switch: HistoryStart | None = None
     resnapshots: tuple[PastResnapshot, ...] = ()
     copies: Copies | None = None
     slot_periods: tuple[SlotPeriod, ...] = ()

@@ -5,7 +5,7 @@ import re
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, Final, NamedTuple, Self
 
-from cdc.position.record.coverage import Coverage
+from cdc.position.record.coverage import Coverage, HistoryStart
 from cdc.position.record.flat_json import members_of, record_of
 from cdc.position.record.identity import Identity
 from cdc.position.record.losses import KnownLosses
@@ -117,15 +117,17 @@ class Position:
         return switched if self.epoch in switched else (self.epoch,)
 
     @property
-    def history_start(self) -> tuple[int, int]:
-        """The epoch and event number before which events may be another server's.
+    def history_start(self) -> HistoryStart:
+        """The first event that is known to be this server's.
 
         After a failover, polling keeps its epoch, but its event numbers jump.
         """
-        poll = self.polling.poll
-        if poll is None or poll.first < TIMELINE_STEP:
-            return min(self.own_epochs), 0
-        return self.epoch, poll.first // TIMELINE_STEP * TIMELINE_STEP
+        poll, inherited = self.polling.poll, self.coverage.history_at_switch
+        if poll is not None and poll.first >= TIMELINE_STEP:
+            return HistoryStart(self.epoch, poll.first // TIMELINE_STEP * TIMELINE_STEP)
+        if inherited and self.epoch in self.coverage.switch_epochs:
+            return inherited
+        return HistoryStart(min(self.own_epochs), 0)
 
     def epoch_at(self, lsn: int) -> int:
         """Return the epoch of a transaction that commits at ``lsn``.

@@ -111,10 +111,13 @@ async def test_audit_does_not_compare_a_row_with_an_event_that_a_failover_lost(
         await moved.run_once(1)
         await moved.source.disconnect()
 
-        report = json.loads(await moved.succeeds("audit", "--json"))
+        polling = json.loads(await moved.succeeds("audit", "--json"))
+        await moved.succeeds("switch", "slot")
+        slot = json.loads(await moved.succeeds("audit", "--json", CDC_SOURCE="slot"))
 
     assert relay.headers("cdc.xid").count(str(xid)) == 2
-    assert report["counts"]["verified"] == report["rows"] == 3
+    for report in (polling, slot):
+        assert report["counts"]["verified"] == report["rows"] == 3
 
 
 async def test_pooler_does_not_hide_a_new_server_from_the_position_table(

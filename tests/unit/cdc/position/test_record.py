@@ -311,6 +311,15 @@ def test_polling_history_starts_where_its_event_numbers_last_jumped() -> None:
     assert promoted.history_start == (2, 3 * TIMELINE_STEP)
 
 
+def test_history_start_survives_a_switch_but_not_a_new_history() -> None:
+    polled = position(8, epoch=1).with_polling(poll=PollId(3 * TIMELINE_STEP + 7, 0))
+    kept = {"switch_epochs": (1, 2), "history_at_switch": polled.history_start}
+    switched = position(8, epoch=2, **kept)
+
+    assert parse(switched.document()).history_start == (1, 3 * TIMELINE_STEP)
+    assert position(8, epoch=3, **kept).history_start == (3, 0)
+
+
 def test_resumed_resnapshot_remembers_that_its_bounds_have_changed():
     first = Unfinished(run_id="run", bounds={"all": ""}, began_at_ms=1)
     second = parse(
