@@ -210,7 +210,7 @@ class Parking:
 
         Call it before the record is stored.
         """
-        return self._store.annotate(position, self._settings.time_column)
+        return self._store.annotate(position)
 
     def check_before_writing(self, check: Callable[[], None]) -> None:
         """Call ``check`` before each write to the store, until the context exits."""

@@ -30,7 +30,6 @@ class ParkingSettings(NamedTuple):
 
     Attributes:
         parks_key: whether later events with the key of a parked one are parked, too.
-        time_column: tells when a row was written.
 
     """
 
@@ -38,7 +37,6 @@ class ParkingSettings(NamedTuple):
     mapping: EventMapping
     policy: Policy = "stop"
     parks_key: bool = True
-    time_column: str = "created_at"
 
 
 class Refusals:

@@ -161,12 +161,12 @@ class ParkingStore:
                 " store no longer has them: it was deleted, emptied or renamed"
             )
 
-    def annotate(self, position: Position, time_column: str) -> Position:
+    def annotate(self, position: Position) -> Position:
         """Return the position with a summary of the parked and skipped events."""
         log = self.log
         if self._unrecorded is not None:
             first, last = self._unrecorded.full(position)
-            position = unproven_between(position, first, last, time_column)
+            position = unproven_between(position, first, last)
             if last < (position.coverage.horizon or 0):
                 # An earlier write has already stored these transactions as unproven.
                 self._unrecorded = None

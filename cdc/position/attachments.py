@@ -3,11 +3,13 @@
 The catalog names the transaction that attached a table, but not when that committed.
 Until then, newer transactions and its own savepoints may have written to the table,
 unseen by the relay. So the relay records the next transaction id at the moment when it
-first sees the partition. Rows from there on were written after the ATTACH.
+first sees the partition. Rows from there on were written after the ATTACH, or updated.
+The statistics cannot rule out an UPDATE, because they lag and can be reset, so the
+relay records the time as well. A partition that is still empty has brought no rows.
 
-Two pieces of evidence do not survive a crash or failover: the command ids that tell an
-attached table from one that was created as a partition, and the statistics that show
-an UPDATE. Both count only for transactions that began after the last restart.
+The command ids that tell an attached table from one that was created as a partition do
+not survive a crash or failover. They count only for transactions that began after the
+last restart.
 """
 
 from __future__ import annotations
@@ -32,6 +34,7 @@ class PartitionEvidence(NamedTuple):
         restarted_us: when the server last started or lost its statistics.
         attached_by: the transactions that have attached an existing table.
         overwritten: those whose command ids were overwritten, and so prove nothing.
+        empty: those of them whose partitions are all known to be empty.
 
     """
 
@@ -40,6 +43,7 @@ class PartitionEvidence(NamedTuple):
     restarted_us: int = 0
     attached_by: Collection[int] = ()
     overwritten: Collection[int] = ()
+    empty: Collection[int] = ()
 
 
 class PartitionTrees(NamedTuple):
@@ -118,8 +122,7 @@ def gap_of_addition(position: Position, xid: int, lineage: Lineage) -> Gap:
         return Gap(0, xid + 1, UNCHANGED)
     if lineage.is_changed:
         return Gap(0, attachment.end)
-    if attachment.at_ms and xid < _restarted_before(position, lineage.evidence):
-        # An UPDATE may have left no trace, so the rows are recognized by their time.
+    if attachment.at_ms:
         seen_at = datetime.fromtimestamp(attachment.at_ms / 1000, UTC)
         return Gap(0, attachment.end, Latest("", f"{seen_at:%Y-%m-%d %H:%M:%S.%f}+00"))
     return Gap(0, attachment.end, UNCHANGED)
@@ -143,7 +146,8 @@ def _attachment(
         position, evidence
     )
     if is_attached or (is_unseen and is_unclear):
-        return Attachment(xid, evidence.xmax, evidence.at_ms)
+        end = 0 if xid in evidence.empty else evidence.xmax
+        return Attachment(xid, end, evidence.at_ms)
     return None
 
 

@@ -18,7 +18,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cdc.position.attachments import UNPARTITIONED, gap_of_addition
-from cdc.position.record import Covered, Gap, Latest
+from cdc.position.record import UNCHANGED, Covered, Gap, Latest
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
@@ -183,9 +183,7 @@ def interrupted(position: Position) -> Position:
     )
 
 
-def unproven_between(
-    position: Position, first: int, last: int, time_column: str
-) -> Position:
+def unproven_between(position: Position, first: int, last: int) -> Position:
     """Return the position with a gap for xids ``first`` to ``last`` in every table.
 
     Rows written in savepoints have higher xids than their transaction. The gap
@@ -196,7 +194,7 @@ def unproven_between(
     end, latest = NO_END, None
     if ended is not None:
         at = datetime.fromtimestamp(ended.at_ms // 1000 + 1, UTC)
-        end, latest = ended.xmax, Latest(time_column, f"{at:%Y-%m-%d %H:%M:%S}+00")
+        end, latest = ended.xmax, Latest("", f"{at:%Y-%m-%d %H:%M:%S}+00")
     # Do not merge a gap that has no end yet: the others would lose their upper xid and
     # the time of their newest row.
     new = Gap(first, end, latest)
@@ -263,6 +261,8 @@ def _later(one: Latest | None, other: Latest | None) -> Latest | None:
     """Return a time limit that holds for the rows of both gaps, if there is one."""
     if one is None or other is None:
         return None
+    if UNCHANGED in (one, other):
+        return max(one, other)
     if one.column and other.column and one.column != other.column:
         return None
-    return Latest(one.column or other.column, max(one.time, other.time))
+    return Latest(one.column and other.column, max(one.time, other.time))

@@ -167,7 +167,7 @@ class RowPublisher:
         """Return the position to store, noting parked, skipped and restored rows."""
         restored_seq = max(position.coverage.restored_seq, self._restored_seq)
         position = position.with_coverage(restored_seq=restored_seq)
-        return self.store.annotate(position, self.config.source.time_column)
+        return self.store.annotate(position)
 
     async def publish(
         self,

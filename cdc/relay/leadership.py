@@ -98,7 +98,6 @@ class RelayConfig:
             self.mapping,
             self.on_refused,
             self.parks_key,
-            self.source.time_column,
         )
 
 

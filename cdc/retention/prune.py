@@ -165,11 +165,15 @@ async def unpublished_in(
 
 
 def _is_unproven(
-    position: Position, table: Table, partition: Partition, time_column: str | None
+    position: Position,
+    table: Table,
+    partition: Partition,
+    time_column: str | None,
+    zones: tuple[str, ...],
 ) -> sql.Composable:
     with_txid = has_txid(table)
     gaps = gaps_of(position, partition.root, partition.lineage)
-    in_gap = is_in_a_gap(gaps, time_column, with_txid=with_txid)
+    in_gap = is_in_a_gap(gaps, time_column, zones, with_txid=with_txid)
     if not with_txid:
         return in_gap
     copied = is_copied(position, with_seq="seq" in table.columns)
@@ -268,7 +272,9 @@ class _TablePruner:
                 id_column=ids[0] if ids else None,
                 keep_s=retention.keep_s,
                 horizon=min([horizon, *(relay.horizon for relay in others)]),
-                is_unproven=_is_unproven(position, table, partition, column),
+                is_unproven=_is_unproven(
+                    position, table, partition, column, zones.possible
+                ),
                 row_filter=table.row_filter,
                 limit=retention.batch_rows,
             )

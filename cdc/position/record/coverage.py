@@ -43,7 +43,8 @@ class Running(NamedTuple):
 class Latest(NamedTuple):
     """The newest timestamp among a gap's rows, as Postgres prints it in UTC.
 
-    ``column`` is empty if the time was read from the clock instead of the rows.
+    ``column`` is empty if the time may have been read from the clock instead of the
+    rows. It must then be converted for a column that holds local times.
     """
 
     column: str
@@ -91,7 +92,8 @@ class Attachment(NamedTuple):
     """A transaction that attached an existing table as a partition, or may have.
 
     The rows that the table had at that point have xids below ``end``, and were written
-    before ``at_ms`` (Unix milliseconds), which is 0 if it is unknown.
+    before ``at_ms`` (Unix milliseconds), which is 0 if it is unknown. ``end`` is 0 if
+    the table was empty.
     """
 
     xid: int

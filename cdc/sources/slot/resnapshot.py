@@ -209,15 +209,24 @@ class Resnapshot:
                 )
             raise
 
-    async def _replace_slot(
-        self, run: RowPublisher, plan: Plan, lease: Lease
-    ) -> Report:
-        # Check before storing anything: an unfinished resnapshot may drop the slot
-        # without confirmation.
+    async def _check_first(self, plan: Plan, lease: Lease) -> Slot | None:
+        """Run the checks that precede any change; return the slot to be dropped.
+
+        An unfinished resnapshot may drop the slot without confirmation, and a mistyped
+        bound must not cost the slot.
+        """
         slot = await self._wait_until_unused(plan, lease)
+        async with open_snapshot(lease.connection, None) as trial:
+            await trial.select(self._config.source, self._config.mapping, plan.bounds)
         is_whole = slot is not None and not slot.is_lost
         if is_whole and plan.position.recovery.unfinished is None:
             await wait_for_transactions(lease, timeout_s=self._request.slot_timeout_s)
+        return slot
+
+    async def _replace_slot(
+        self, run: RowPublisher, plan: Plan, lease: Lease
+    ) -> Report:
+        slot = await self._check_first(plan, lease)
         position, begun = self._marked_unfinished(plan, run.run_id)
         run.run_id = begun.run_id
         position = await lease.write(position)

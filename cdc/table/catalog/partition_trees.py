@@ -57,16 +57,29 @@ RESTARTED_US: Final = sql.SQL("""(
 After a backend has crashed, the server recovers without restarting its postmaster.
 """
 
-# Unlike pg_partition_tree, this takes no locks, and so never waits for a migration.
+# Unlike pg_partition_tree, this avoids waiting for a migration: only pg_relation_size
+# takes a lock, and a partition that is locked exclusively counts as loaded.
 _TREES: Final = sql.SQL("""
-WITH RECURSIVE tree (root, relid, xid, was_attached, is_overwritten) AS (
-    SELECT oid, oid, NULL::int8, false, false FROM pg_catalog.pg_class
+WITH RECURSIVE tree (root, relid, xid, path, was_attached, is_overwritten) AS (
+    SELECT oid, oid, NULL::int8, '{{}}'::int8[], false, false FROM pg_catalog.pg_class
      WHERE oid = ANY (%s::oid[]) AND relkind = 'p'
      UNION ALL
-    SELECT root, i.inhrelid, {added_by}, {was_attached}, {is_overwritten}
-      FROM tree JOIN pg_catalog.pg_inherits i ON i.inhparent = relid)
+    SELECT root, i.inhrelid, {added_by}, path || {added_by},
+           {was_attached}, {is_overwritten}
+      FROM tree JOIN pg_catalog.pg_inherits i ON i.inhparent = relid),
+doubted AS (SELECT xid FROM tree WHERE is_overwritten),
+loaded AS (
+    SELECT pg_catalog.unnest(path) FROM tree
+     WHERE CASE WHEN NOT path && ARRAY(TABLE doubted) THEN false
+           ELSE (SELECT CASE WHEN relkind <> 'r' THEN relkind <> 'p'
+                             WHEN relid = ANY (ARRAY(
+                                 SELECT relation FROM pg_catalog.pg_locks
+                                  WHERE mode = 'AccessExclusiveLock')) THEN true
+                             ELSE pg_catalog.pg_relation_size(oid) IS DISTINCT FROM 0
+                        END
+                   FROM pg_catalog.pg_class WHERE oid = relid) END)
 SELECT pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::text::int8,
-       {xmax}, {now_ms}, {restarted_us},
+       {xmax}, {now_ms}, {restarted_us}, ARRAY(TABLE doubted EXCEPT TABLE loaded),
        root::int8, pg_catalog.array_remove(pg_catalog.array_agg(xid), NULL),
        COALESCE(pg_catalog.array_agg(xid) FILTER (WHERE was_attached), '{{}}'),
        COALESCE(pg_catalog.array_agg(xid) FILTER (WHERE is_overwritten), '{{}}')
@@ -88,13 +101,14 @@ async def read_partition_trees(
     rows = await connection.rows(_TREES, [list(tables)])
     if not rows:
         return None
-    xmin, xmax, at_ms, restarted_us, *_ = rows[0]
+    xmin, xmax, at_ms, restarted_us, empty, *_ = rows[0]
     evidence = PartitionEvidence(
         xmax,
         at_ms,
         restarted_us,
         attached_by={xid for *_, attached, _ in rows for xid in attached},
         overwritten={xid for *_, overwritten in rows for xid in overwritten},
+        empty=set(empty),
     )
     added_by = {root: added for *_, root, added, _, _ in rows}
     return PartitionTrees(xmin, added_by, evidence)

@@ -15,12 +15,13 @@ from typing import TYPE_CHECKING, Final
 from psycopg import sql
 
 from cdc.position import UNCHANGED, copies_of
+from cdc.table.catalog.time_zones import latest_local
 from cdc.table.catalog.xid_sql import full_xid
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from cdc.position import Gap, Position
+    from cdc.position import Gap, Latest, Position
     from cdc.table.catalog.tables import Table
 
 COMMIT_TIME: Final = sql.SQL("pg_catalog.pg_xact_commit_timestamp(xmin)")
@@ -55,7 +56,11 @@ def has_txid(table: Table) -> bool:
 
 
 def is_in_a_gap(
-    gaps: Iterable[Gap], time_column: str | None, *, with_txid: bool = False
+    gaps: Iterable[Gap],
+    time_column: str | None,
+    zones: tuple[str, ...],
+    *,
+    with_txid: bool = False,
 ) -> sql.Composed:
     """Return the condition for a row in a range that the relay may have missed.
 
@@ -66,11 +71,12 @@ def is_in_a_gap(
     Args:
         gaps: the gaps of the table or partition that stores the row.
         time_column: the column with the row's creation time.
+        zones: the time zones that its values may be in; empty for ``timestamptz``.
         with_txid: the table has a ``txid`` column.
 
     """
     is_in = _is_in_by_txid if with_txid else _is_in
-    conditions = [is_in(gap, time_column) for gap in gaps]
+    conditions = [is_in(gap, time_column, zones) for gap in gaps]
     return sql.SQL("({})").format(
         sql.SQL(" OR ").join(conditions or [sql.SQL("false")])
     )
@@ -97,7 +103,7 @@ def is_copied(position: Position, *, with_seq: bool = True) -> sql.Composable:
     )
 
 
-def _is_in(gap: Gap, time_column: str | None) -> sql.Composable:
+def _is_in(gap: Gap, time_column: str | None, zones: tuple[str, ...]) -> sql.Composable:
     began = sql.SQL("{} >= {}").format(ROW_XID, gap.first)
     ended = sql.SQL("{} >= {}").format(ROW_XID, gap.end)
     if gap.latest == UNCHANGED:
@@ -105,11 +111,23 @@ def _is_in(gap: Gap, time_column: str | None) -> sql.Composable:
     if not (gap.latest and time_column and gap.latest.applies_to(time_column)):
         return began
     return sql.SQL("({} AND NOT ({} AND ({} > {}) IS TRUE))").format(
-        began, ended, sql.Identifier(time_column), gap.latest.time
+        began, ended, sql.Identifier(time_column), _limit(gap.latest, zones)
     )
 
 
-def _is_in_by_txid(gap: Gap, time_column: str | None) -> sql.Composable:
+def _limit(latest: Latest, zones: tuple[str, ...]) -> sql.Composable:
+    """Return the highest value that a gap's rows can have in the time column."""
+    time = sql.Literal(latest.time)
+    if latest.column or not zones:
+        return time
+    # After gaps were merged, the time may also be a row's own, and so already local.
+    local = latest_local(sql.SQL("{}::timestamptz").format(time), zones)
+    return sql.SQL("GREATEST({}::timestamp, {})").format(time, local)
+
+
+def _is_in_by_txid(
+    gap: Gap, time_column: str | None, zones: tuple[str, ...]
+) -> sql.Composable:
     # A txid may have been copied, so the row's time is still used where it is known.
     is_timed = gap.latest and time_column and gap.latest.applies_to(time_column)
     written = gap if is_timed else gap._replace(latest=UNCHANGED)
@@ -118,8 +136,8 @@ def _is_in_by_txid(gap: Gap, time_column: str | None) -> sql.Composable:
         xid=ROW_XID,
         first=gap.first,
         end=gap.end,
-        written=_is_in(written, time_column),
-        without_txid=_is_in(gap, time_column),
+        written=_is_in(written, time_column, zones),
+        without_txid=_is_in(gap, time_column, zones),
     )
 
 

@@ -328,13 +328,13 @@ def in_a_gap(
 
     With the relay's position, it includes the rows that polling did not select.
     """
-    with_txid = table.traits.is_sequenced
+    with_txid, zones = table.traits.is_sequenced, table.zones.possible
     partitions = defaultdict[tuple["Gap", ...], list[int]](list)
     for partition, its_gaps in gaps.items():
         partitions[its_gaps].append(partition)
     conditions = [
         sql.SQL("(tableoid = ANY ({}::oid[]) AND {})").format(
-            oids, is_in_a_gap(its_gaps, table.time_column, with_txid=with_txid)
+            oids, is_in_a_gap(its_gaps, table.time_column, zones, with_txid=with_txid)
         )
         for its_gaps, oids in partitions.items()
     ]

@@ -51,7 +51,7 @@ async def test_each_row_is_classified_by_its_delivery_outcome():
             [rejected(1, event_id=UUID), rejected(2, is_skipped=True), rejected(3)]
         )
         await store.settle([store.log.entries[at(3)]], Outcome.DISCARDED)
-        position = store.annotate(stored_position(horizon=6), "at")
+        position = store.annotate(stored_position(horizon=6))
     outcomes = await load_outcomes(sink, NAME, position)
 
     rows = enumerate([UUID, *"23456"], start=1)
@@ -151,11 +151,11 @@ async def test_skip_that_cannot_be_recorded_is_stored_as_an_undelivered_xid_rang
             sink.parking.failing = SinkDenied()
         await store.keep([rejected(7, is_skipped=True)])
 
-    position = store.annotate(stored_position(covered=(Covered(1, 1, ()),)), "at")
+    position = store.annotate(stored_position(covered=(Covered(1, 1, ()),)))
     assert gaps_of(position, 1) == (Gap(7, NO_END),)
     later = position.with_coverage(samples=(TransactionSample(8, 12, Lsn(9), 500),))
-    ended = Gap(7, 12, Latest("at", "1970-01-01 00:00:01+00"))
-    assert gaps_of(store.annotate(later, "at"), 1) == (ended,)
+    ended = Gap(7, 12, Latest("", "1970-01-01 00:00:01+00"))
+    assert gaps_of(store.annotate(later), 1) == (ended,)
 
 
 async def test_oldest_discard_records_are_dropped_once_they_cannot_be_resent(

@@ -74,7 +74,7 @@ def test_all_rows_of_a_partition_that_the_relay_has_not_seen_are_in_the_gap():
 def test_record_applies_after_the_partition_has_come_to_look_like_a_created_one():
     known = checked(seen(BEGUN, 850, xmax=860), [850, 870], evidence(900))
 
-    assert gap(known, 850, evidence(950)) == Gap(0, 860, UNCHANGED)
+    assert gap(known, 850, evidence(950)) == Gap(0, 860, NOON)
     assert gap(known, 870, evidence(950)) == Gap(0, 871, UNCHANGED)
 
 
@@ -114,6 +114,13 @@ def test_attached_rows_are_recognized_by_their_time_after_a_restart():
     assert gap(checked(known, [850], restarted), 850, restarted) == Gap(0, 860, NOON)
     assert NOON.applies_to("created_at")
     assert not UNCHANGED.applies_to("created_at")
+
+
+def test_partition_that_was_empty_when_first_seen_has_no_gap():
+    known = checked(BEGUN, [850], evidence(860, [850])._replace(empty=[850]))
+    updated = Lineage([850], evidence(900, [850]), is_changed=True)
+
+    assert gaps_of(known, OUTBOX, updated) == ()
 
 
 def test_record_is_removed_once_its_partition_is_dropped_or_replayed():

@@ -153,7 +153,7 @@ def test_gap_records_the_time_of_its_newest_row() -> None:
 
     assert joined(noon, one) == joined(one, noon) == one
     assert joined(noon, UNCHANGED) == noon
-    assert joined(noon, Latest("", "13:00")) == noon._replace(time="13:00")
+    assert joined(noon, Latest("", "13:00")) == Latest("", "13:00")
     assert joined(noon, None) is joined(None, noon) is None
     assert joined(noon, Latest("sent_at", "13:00")) is None
 

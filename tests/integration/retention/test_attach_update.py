@@ -1,0 +1,88 @@
+"""The rows of an attached partition are kept if the statistics show no UPDATE."""
+
+import pytest
+
+from tests.integration.retention.attaching import (
+    INSERT,
+    PARTITIONED,
+    ROWS,
+    assert_kept_until_replayed,
+    attach,
+    load,
+    prune,
+)
+from tests.relays.to_file import FileRelay
+from tests.waiting import eventually
+
+pytestmark = pytest.mark.postgres
+
+UNCOUNTED_UPDATE = "SET track_counts = off; UPDATE {} SET type = type"
+IN_LOCAL_TIME = """
+CREATE TABLE outbox (
+    id uuid DEFAULT gen_random_uuid(), aggregatetype text, aggregateid text, type text,
+    payload jsonb, headers jsonb,
+    created_at timestamp DEFAULT (now() AT TIME ZONE '{}')
+) PARTITION BY LIST (aggregatetype);
+CREATE TABLE orders PARTITION OF outbox FOR VALUES IN ('order')
+"""
+LOAD_INVOICE = """
+INSERT INTO invoices (aggregatetype, aggregateid, type) VALUES ('invoice', '1', 'sent')
+RETURNING id::text
+"""
+
+
+@pytest.fixture
+def relay_on(source_of, tmp_path):
+    async def start(outbox):
+        source = await source_of("18")
+        await source.execute(outbox)
+        relay = FileRelay(source=source, path=tmp_path / "events.jsonl")
+        await relay.succeeds("init")
+        await relay.run_once(1)
+        return relay
+
+    return start
+
+
+async def test_rows_are_kept_before_their_update_is_counted(relay_on):
+    relay = await relay_on(PARTITIONED)
+    row = await load(await relay.source.open(), 2000)
+    await relay.source.execute(attach(2000))
+    await relay.run_once(1)
+    await relay.source.execute(UNCOUNTED_UPDATE.format("y2000"))
+
+    await assert_kept_until_replayed(relay, row)
+
+
+@pytest.mark.parametrize("zone", ["Asia/Tokyo", "America/Los_Angeles"])
+async def test_updated_rows_in_local_time_are_kept(relay_on, zone):
+    relay = await relay_on(IN_LOCAL_TIME.format(zone))
+    source = relay.source
+    await source.execute("CREATE TABLE invoices (LIKE outbox INCLUDING DEFAULTS)")
+    row = await source.value(LOAD_INVOICE)
+    await source.execute(
+        "ALTER TABLE outbox ATTACH PARTITION invoices FOR VALUES IN ('invoice')"
+    )
+    await relay.run_once(1)
+    await source.execute(UNCOUNTED_UPDATE.format("invoices"))
+
+    await assert_kept_until_replayed(relay, row)
+
+
+async def test_partition_that_was_attached_empty_is_pruned_after_an_update(relay_on):
+    relay = await relay_on(PARTITIONED)
+    source = relay.source
+    await source.execute("CREATE TABLE y2000 (LIKE outbox INCLUDING DEFAULTS)")
+    await source.execute(attach(2000))
+    await relay.run_once(1)
+    row = await source.value(INSERT.format("outbox"))
+    await source.execute("UPDATE y2000 SET type = type")
+    await source.execute("SELECT pg_stat_force_next_flush()")
+
+    async def is_pruned():
+        await relay.run_once(1)
+        assert not (await prune(relay))["unproven"]
+        return row not in await source.value(ROWS)
+
+    await eventually(is_pruned)
+    assert row in relay.ids()
