@@ -7,7 +7,7 @@ example because the table was not in the publication at the time.
 from __future__ import annotations
 
 from contextlib import aclosing
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from psycopg import sql
@@ -38,6 +38,8 @@ if TYPE_CHECKING:
 _ALL: Final = sql.SQL("")
 _FIRST_XID: Final = 3
 """A lower ``txid`` marks a row that predates the column, or a restored one."""
+_MAX_UTC_OFFSET: Final = timedelta(hours=14)
+"""How far a local time can be ahead of UTC without being in the future."""
 
 _INSERT_COMMIT_TIME: Final = sql.SQL(
     "CASE WHEN xmin <> txid::xid AND txid::xid <> '0'::xid"
@@ -239,7 +241,7 @@ def _gap_conditions(
     if position is None:
         return sql.SQL("false"), sql.SQL("false")
     dated = {
-        oid: tuple(_dated(gap, table.time_column, position) for gap in some)
+        oid: tuple(_dated(gap, table, position) for gap in some)
         for oid, some in gaps.items()
     }
     exact = {
@@ -249,18 +251,19 @@ def _gap_conditions(
     return in_a_gap(table, dated, position), in_a_gap(table, exact, position)
 
 
-def _dated(gap: Gap, column: str | None, position: Position) -> Gap:
+def _dated(gap: Gap, table: OutboxTable, position: Position) -> Gap:
     """Give a closed gap an end time, unless its own rows supplied a usable one.
 
     Without an end time, any later row could be a row of the gap that was updated.
     Pruning has to assume that, but an audit that did would never report a loss again.
     """
-    samples, latest = position.coverage.samples, gap.latest
+    samples, latest, column = position.coverage.samples, gap.latest, table.time_column
     if column is None or gap.end == NO_END or latest == UNCHANGED or not samples:
         return gap
-    now = f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S.%f}"
+    ahead = _MAX_UTC_OFFSET if table.zones.possible else timedelta()
+    now = f"{datetime.now(UTC) + ahead:%Y-%m-%d %H:%M:%S.%f}"
     if latest is not None and latest.applies_to(column) and latest.time <= now:
         return gap
     end_ms = read_back_from_ms(position, gap.end) or samples[0].at_ms
     end = datetime.fromtimestamp(end_ms / 1000, UTC)
-    return gap._replace(latest=Latest(column, end.isoformat()))
+    return gap._replace(latest=Latest("", end.isoformat()))

@@ -194,6 +194,34 @@ async def test_later_id_accepts_rows_in_doubt_without_any_timestamp(
     assert (await ask(shop, *audit))["blind_spots"] == []
 
 
+@pytest.mark.parametrize(
+    "default",
+    [
+        "now() AT TIME ZONE 'Asia/Tokyo'",
+        "now() AT TIME ZONE 'UTC' + interval '9 hours'",
+        "now() AT TIME ZONE 'America/Los_Angeles'",
+    ],
+    ids=["east", "east, zone unknown", "west"],
+)
+async def test_updated_row_in_local_time_stays_in_its_gap(source_of, tmp_path, default):
+    shop = FileRelay(source=await source_of("18"), path=tmp_path / "events")
+    await shop.source.execute(OUTBOX)
+    await shop.source.execute(
+        "ALTER TABLE outbox ALTER created_at TYPE timestamp,"
+        f" ALTER created_at SET DEFAULT ({default})"
+    )
+    await insert(shop.source, 1)
+    await run_as_printed(shop, "cdc init --yes")
+    await shop.source.execute("UPDATE outbox SET type = type")
+    _, lost = await insert(shop.source, 2)
+    await deliver(shop)
+    rewrite(shop, shop.events()[:1])
+
+    report = await ask(shop, "audit", code=FINDINGS)
+
+    assert listed(report["findings"]) == {("missing", lost)}
+
+
 async def test_identical_rows_of_two_tables_are_not_counted_as_extra_copies(shop):
     tables = {"CDC_OUTBOX__TABLES": "public.one,public.two"}
     for table in ("one", "two"):
