@@ -138,7 +138,7 @@ async def revoke_grants(system):
 
 
 @step("maintenance", 4, table=("range",))
-async def attach_partition(system):
+async def attach_partition(system, *, was_attached_empty=False):
     """Load old rows into a table, attach that to the outbox, and maybe update them."""
     application, database = system.application, system.database
     table, year = application.tables[0], 2000 - max(system.history.committed)
@@ -152,24 +152,51 @@ async def attach_partition(system):
         f"CREATE TABLE {archive} (LIKE {table} INCLUDING DEFAULTS);"
         f" ALTER TABLE {archive} ALTER created_at SET DEFAULT '{year:04}-06-01'"
     )
+    bounds = f"FROM ('{year:04}-01-01') TO ('{year + 1:04}-01-01')"
+    attach = f"ALTER TABLE {table} ATTACH PARTITION {archive} FOR VALUES {bounds}"
+    if was_attached_empty:
+        await database.sql(attach)
+        await _show_new_partition(system)
+        await application.commit()
+        await database.sql(f"ALTER TABLE {table} DETACH PARTITION {archive}")
     loaded = await application.load(archive)
     await system.write()
-    bounds = f"FROM ('{year:04}-01-01') TO ('{year + 1:04}-01-01')"
     await application.commit()
     async with await database.connect() as migration, migration.transaction():
         if system.rng.random() < 0.5:
             # These rows have higher transaction ids than the ATTACH.
             await migration.execute("SELECT pg_current_xact_id()")
             loaded |= await application.load(archive)
-        await migration.execute(
-            f"ALTER TABLE {table} ATTACH PARTITION {archive} FOR VALUES {bounds}"
-        )
+        await migration.execute(attach)
     await database.sql("SELECT pg_stat_force_next_flush()")
     system.history.backdated |= loaded
     system.note_gap(loaded)
     if system.rng.random() < 0.5:
-        await database.sql(f"UPDATE {archive} SET type = type")
+        if system.rng.random() < 0.7:
+            await _show_new_partition(system)
+        # Statistics can lag behind an UPDATE or be reset, as if they were off.
+        counts = system.rng.choice(["on", "off"])
+        await database.sql(
+            f"SET LOCAL track_counts = {counts}; UPDATE {archive} SET type = type"
+        )
         system.history.note_rewrite()
+    await _after_new_partition(system)
+
+
+@step("maintenance", 2, table=("range",))
+async def reattach_partition(system):
+    """Attach an empty table ahead of time; then detach, load and attach it again."""
+    await attach_partition(system, was_attached_empty=True)
+
+
+async def _show_new_partition(system):
+    """Restart the relays, which check the partitions when they start."""
+    await _after_new_partition(system)
+    await system.stop_relays()
+    await system.settle()
+
+
+async def _after_new_partition(system):
     if system.settings["server"].endswith("wal2json"):
         await system.stop_relays()
         system.may_stop = system.source == "slot"

@@ -437,6 +437,16 @@ async def resnapshot(system):
 
 
 @step("command")
+async def mistyped_resnapshot(system):
+    """A bound that names no event is refused, and the slot keeps what is waiting."""
+    if system.source == "slot":
+        await system.settle()
+        await system.stop_relays()
+        await system.write()
+        await system.cdc("resnapshot", "--since", "1h", "--yes", codes=(2,))
+
+
+@step("command")
 async def switch(system):
     """Switch between the slot and polling while the application keeps writing."""
     target = "slot" if system.source == "polling" else "polling"

@@ -31,12 +31,13 @@ RETURNING id::text
 """
 
 
-@pytest.fixture
-def relay_on(source_of, tmp_path):
+@pytest.fixture(params=["slot", "polling"])
+def relay_on(request, source_of, tmp_path):
     async def start(outbox):
         source = await source_of("18")
         await source.execute(outbox)
-        relay = FileRelay(source=source, path=tmp_path / "events.jsonl")
+        path, overrides = tmp_path / "events.jsonl", {"CDC_SOURCE": request.param}
+        relay = FileRelay(source=source, path=path, overrides=overrides)
         await relay.succeeds("init")
         await relay.run_once(1)
         return relay
