@@ -216,8 +216,9 @@ class Resnapshot:
         bound must not cost the slot.
         """
         slot = await self._wait_until_unused(plan, lease)
+        config = self._config
         async with open_snapshot(lease.connection, None) as trial:
-            await trial.select(self._config.source, self._config.mapping, plan.bounds)
+            await trial.check_bounds(config.source, config.mapping, plan.bounds)
         is_whole = slot is not None and not slot.is_lost
         if is_whole and plan.position.recovery.unfinished is None:
             await wait_for_transactions(lease, timeout_s=self._request.slot_timeout_s)

@@ -105,6 +105,14 @@ class Snapshot:
         self.xmax = int(row[1])
         self.at_ms: int = row[4]
 
+    async def check_bounds(
+        self, config: SourceConfig, mapping: EventMapping, bounds: Bounds
+    ) -> None:
+        """Raise if the bounds cannot be applied to every table; this scans no rows."""
+        selection = await self.select(config, mapping, bounds)
+        for table in selection.tables:
+            selected_rows(table, selection)
+
     async def count(
         self, config: SourceConfig, mapping: EventMapping, bounds: Bounds
     ) -> int:

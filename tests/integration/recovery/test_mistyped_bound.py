@@ -8,17 +8,22 @@ from tests.relays.to_file import FileRelay
 pytestmark = pytest.mark.postgres
 
 
-async def test_bound_that_names_no_event_leaves_the_slot_alone(source_of, tmp_path):
+@pytest.mark.parametrize(
+    ("bound", "code"),
+    [("1h", 2), ("2026-01-01T00:00Z", 3)],
+    ids=["no such event", "no time column"],
+)
+async def test_unusable_bound_leaves_the_slot_alone(source_of, tmp_path, bound, code):
     source = await source_of("18")
-    await source.execute(PARTITIONED)
+    await source.execute(PARTITIONED.replace("created_at", "occurred"))
     relay = FileRelay(source=source, path=tmp_path / "events.jsonl")
     await relay.succeeds("init")
     await relay.run_once(1)
     waiting = await source.insert_event()
 
-    status, *_ = await relay.cdc("resnapshot", "--since", "1h", "--yes")
+    status, *_ = await relay.cdc("resnapshot", "--since", bound, "--yes")
 
-    assert status == 2
+    assert status == code
     assert relay.position().recovery.unfinished is None
     await relay.run_once(1)
     assert waiting in relay.ids()

@@ -12,6 +12,7 @@ from tests.integration.retention.attaching import (
     prune,
 )
 from tests.relays.to_file import FileRelay
+from tests.servers.postgres import connect
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
@@ -68,6 +69,21 @@ async def test_updated_rows_in_local_time_are_kept(relay_on, zone):
     await source.execute(UNCOUNTED_UPDATE.format("invoices"))
 
     await assert_kept_until_replayed(relay, row)
+
+
+@pytest.mark.parametrize("relay_on", ["slot"], indirect=True)
+async def test_relay_starts_while_a_migration_locks_an_attached_partition(relay_on):
+    relay = await relay_on(PARTITIONED)
+    source = relay.source
+    await source.execute("CREATE TABLE y2000 (LIKE outbox INCLUDING DEFAULTS)")
+    await source.execute(attach(2000))
+    await relay.run_once(1)
+
+    async with await connect(source.dsn) as migration, migration.transaction():
+        await migration.execute("TRUNCATE y2000")
+        (event,) = await relay.run_once(1)
+
+    assert relay.ids().count(event) == 1
 
 
 async def test_partition_that_was_attached_empty_is_pruned_after_an_update(relay_on):
