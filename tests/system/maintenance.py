@@ -152,6 +152,9 @@ async def attach_partition(system, *, was_attached_empty=False):
         f"CREATE TABLE {archive} (LIKE {table} INCLUDING DEFAULTS);"
         f" ALTER TABLE {archive} ALTER created_at SET DEFAULT '{year:04}-06-01'"
     )
+    if system.rng.random() < 0.5:
+        # Like the rows of an outbox that is older than its txid column.
+        await database.sql(f"ALTER TABLE {archive} ALTER txid SET DEFAULT '0'")
     bounds = f"FROM ('{year:04}-01-01') TO ('{year + 1:04}-01-01')"
     attach = f"ALTER TABLE {table} ATTACH PARTITION {archive} FOR VALUES {bounds}"
     if was_attached_empty:
