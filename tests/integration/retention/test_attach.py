@@ -128,6 +128,18 @@ async def test_rows_are_kept_after_a_rolled_back_change(relay, change, was_seen)
     await assert_kept_until_replayed(relay, row)
 
 
+@pytest.mark.parametrize("new_relay", ["slot"], indirect=True)
+async def test_rows_are_kept_after_a_rolled_back_change_and_a_freeze(relay):
+    """The slot's ``catalog_xmin`` keeps VACUUM from clearing the change's ``xmax``."""
+    source = relay.source
+    await relay.run_once(1)
+    row = await create_load_and_attach(source, 2000)
+    await source.execute("BEGIN; ALTER TABLE y2000 ALTER id SET STATISTICS 5; ROLLBACK")
+    await source.execute("VACUUM FREEZE pg_attribute")
+
+    await assert_kept_until_replayed(relay, row)
+
+
 @pytest.mark.parametrize("new_relay", ["polling"], indirect=True)
 async def test_rows_that_are_attached_during_the_first_snapshot_are_kept(new_relay):
     relay, source = new_relay, new_relay.source
