@@ -145,11 +145,7 @@ def with_gaps_published(
     """
     proven = covering(position, tables, whole=tables, next_xid=next_xid)
     if copies := copies_of(position):
-        # Above the horizon, a copied row still looks like one inserted in a savepoint.
-        checked = max(copies.updated_before, position.coverage.horizon or 0)
-        proven = proven.with_coverage(
-            copies=copies._replace(since=xmin, updated_before=checked)
-        )
+        proven = proven.with_coverage(copies=copies._replace(since=xmin, found=None))
     return proven.with_coverage(
         covered=tuple(
             Covered(

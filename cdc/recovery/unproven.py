@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from cdc.parking.entry import Outcome
 from cdc.position import with_gaps_published
+from cdc.position.gaps import NO_END
 from cdc.recovery.disk_set import DiskSet
 from cdc.recovery.triage import Handover
 from cdc.retention import unpublished_in
@@ -55,7 +56,7 @@ async def publish_unproven(
     bounds = Bounds(
         gaps=await unpublished_in(connection, widened, tables),
         skipped={entry.event_id for entry in run.store.log.skipped.values()},
-        position=widened,
+        position=for_replay(widened),
         polled=await polled() if polled else None,
     )
     # Check before taking the snapshot: any later write is in the stream.
@@ -66,6 +67,15 @@ async def publish_unproven(
         position, tables, written=written, xmin=xmin, next_xid=snapshot.xmax
     )
     return run.annotate(proven), progress
+
+
+def for_replay(position: Position) -> Position:
+    """Return the position by which a replay selects copied rows.
+
+    A replay ends the doubt about every existing row, so it has to include the copies
+    that are newer than the horizon.
+    """
+    return position.with_coverage(horizon=NO_END)
 
 
 async def publish_before_backlog(

@@ -24,6 +24,7 @@ from cdc.sinks.stores.no_positions import NoPositions
 from cdc.source_names import SourceName
 from cdc.sources.cutoff import CutoffFilter
 from cdc.sources.polling import poll_table
+from cdc.sources.polling.copied_rows import watching_for_copies
 from cdc.sources.polling.drain import drain
 from cdc.sources.polling.lease import PollLease, locked
 from cdc.sources.polling.poll_table import PollTable
@@ -31,7 +32,6 @@ from cdc.sources.polling.requirements import has_slot
 from cdc.sources.polling.restored_rows import refuse_restored_rows
 from cdc.sources.polling.setup import NO_DELETES, prepare_tables
 from cdc.sources.polling.state import load_state, read_state
-from cdc.sources.polling.statistics import watching_for_copies
 from cdc.sources.registry import source_named
 from cdc.sources.slot.drain import SlotDrain
 from cdc.sources.slot.init import init

@@ -205,6 +205,39 @@ async def _after_new_partition(system):
         system.may_stop = system.source == "slot"
 
 
+@step("maintenance", 6, source=("polling",), retention=("off", "1s"))
+async def import_rows(system):
+    """Copy rows in with their ``txid``, then update or rewrite the table, and prune."""
+    application, database = system.application, system.database
+    if system.source != "polling":
+        return
+    table, imported = application.tables[0], f"import_{max(system.history.committed)}"
+    await system.unblock()
+    await database.sql(f"CREATE TABLE {imported} (LIKE {table} INCLUDING ALL)")
+    # Retention pauses: rows that are deleted between two counts can hide a copy.
+    await system.stop_relays()
+    system.is_observed = True
+    try:
+        await system.catch_up()
+        await system.stop_relays()
+        system.note_gap(await application.load(imported))
+        await system.settle()
+        await _fall_behind(system)
+        await database.sql(_COPY_ROWS.format(new=table, old=imported))
+        if system.rng.random() < 0.5:
+            await rewrite_table(system)
+        else:
+            await migrate(system, "UPDATE {table} SET type = type")
+            await system.note_update()
+            system.history.note_rewrite()
+        await system.stop_relays()
+        await system.catch_up()
+    finally:
+        system.is_observed = False
+        await system.stop_relays()
+    await steps.prune(system)
+
+
 @step("maintenance")
 async def rewrite_table(system):
     await _fall_behind(system)

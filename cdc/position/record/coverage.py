@@ -119,6 +119,17 @@ class PartitionCheck(NamedTuple):
     created: tuple[int, ...] = ()
 
 
+class FoundCopies(NamedTuple):
+    """The txids from ``first`` up to ``end`` have more rows than polling selected.
+
+    Transaction ``since`` or a later one wrote the additional rows.
+    """
+
+    first: int
+    end: int
+    since: int
+
+
 class Copies(NamedTuple):
     """Limits that identify rows copied into the outbox with their old ``txid``.
 
@@ -131,12 +142,17 @@ class Copies(NamedTuple):
         since: row versions of older transactions are described by the gaps alone.
         end: the first transaction after a switch to a slot, which does publish copied
             rows.
-        updated_before: row versions of older transactions may be updates.
+        updated_before: row versions of older transactions may be updates, and a census
+            has looked for copies among them.
         savepoint_lead: the largest ``xmin - txid`` of a polled row.
         updates: the counters that show whether an outbox table was updated or
             rewritten; see :mod:`cdc.sources.polling.updates`.
         old_seq: the highest ``seq`` when these limits were first recorded. A row up
             to it whose ``txid`` is 0 may be a restored row that was updated later.
+        reported_before: the statistics show updates by older transactions. The next
+            census raises ``updated_before`` to this.
+        found: the copies that a census has revealed. Updates and savepoints do not
+            excuse rows within these limits.
 
     """
 
@@ -147,6 +163,8 @@ class Copies(NamedTuple):
     savepoint_lead: int
     updates: str
     old_seq: int = 0
+    reported_before: int = 0
+    found: FoundCopies | None = None
 
 
 class SlotPeriod(NamedTuple):

@@ -67,12 +67,12 @@ def record_of(kind: Any, found: dict[str, Any]) -> Any:
     return kind(**values)
 
 
-def _completed(kind: type, members: list[Any]) -> list[Any]:
+def _completed(kind: Any, members: list[Any]) -> list[Any]:
     """Append the defaults of the fields that a stored tuple may lack."""
     if kind is TransactionSample:
         return [*members, [], [0, []]]
-    if kind in (Attachment, Copies) and len(members) < len(_hints(kind)):
-        return [*members, 0]
+    if kind is Attachment or kind is Copies:
+        return list(kind(*members))
     return members
 
 

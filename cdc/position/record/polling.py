@@ -55,6 +55,31 @@ class Tally(NamedTuple):
     period_ms: int
 
 
+class Census(NamedTuple):
+    """A count of the outbox rows that polling has passed, by ranges of ``txid``.
+
+    Attributes:
+        epoch: the epoch in which it was taken.
+        tables: the sum of the counted tables' oids.
+        shift: a row belongs to the bucket ``txid >> shift``.
+        buckets: each bucket that has rows, with their number.
+        settled: polling had passed all transactions below this one.
+        xmin: rows that were copied in by older transactions are included.
+        poll: the newest poll that ``polled`` includes.
+        polled: how many events were polled after the counted ones.
+
+    """
+
+    epoch: int
+    tables: int
+    shift: int
+    buckets: tuple[tuple[int, int], ...]
+    settled: int
+    xmin: int
+    poll: PollId
+    polled: int
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PollingState:
     """A polling relay's progress. Every LSN in its position is an event number.
@@ -64,9 +89,11 @@ class PollingState:
         recounts: how often deleted rows have shifted the numbers within a poll.
         tally: the comparison of polled rows with the server's insert count; None until
             the relay has run.
+        census: the latest one; None until one is complete.
 
     """
 
     poll: PollId | None = None
     recounts: int = 0
     tally: Tally | None = None
+    census: Census | None = None

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from cdc.errors import EventRefused
 from cdc.metrics import RelayMetrics
 from cdc.relay.draining import Draining
+from cdc.sources.polling.copied_rows import recounted
 from cdc.sources.polling.session import PollSession
 
 if TYPE_CHECKING:
@@ -36,6 +37,7 @@ async def drain(lease: PollLease, sink: Sink) -> tuple[Position, Poll]:
     """Publish every committed event; return the position and the last poll."""
     state = lease.state
     position, newest = await lease.next_position()
+    position = await recounted(state, position, newest)
     last = (
         await state.polls.append(
             newest, state.outbox, state.server.timeline, even_empty=True

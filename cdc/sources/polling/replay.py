@@ -10,9 +10,9 @@ import structlog
 from psycopg import sql
 
 from cdc.parking.entry import Outcome
-from cdc.position import copies_of
-from cdc.recovery.unproven import publish_unproven
+from cdc.recovery.unproven import for_replay, publish_unproven
 from cdc.retention import unpublished_in
+from cdc.sources.polling.copied_rows import recounted
 from cdc.sources.polling.drain import drain
 from cdc.sources.polling.lease import PollLease, lead
 from cdc.sources.polling.outbox import (
@@ -51,6 +51,7 @@ async def replay_unproven(run: RowPublisher) -> Progress:
     """
     async with lead(run.config, run.sink.positions) as lease:
         position, newest = await lease.next_position()
+        position = await recounted(lease.state, position, newest)
         await share_run_id(lease, run, position)
         if run.dry_run or not await _has_new_copies(lease.state, position, newest):
             return await _publish(run, lease, position, newest)
@@ -96,8 +97,6 @@ async def _publish(
 
 async def _has_new_copies(state: PollState, position: Position, newest: Poll) -> bool:
     """Return whether a copied row outside the gaps may be newer than a queued event."""
-    if copies_of(position) is None:
-        return False
     waiting = [one async for one in state.polls.after(position.end_lsn) if one.events]
     since = waiting[0].prev if waiting else newest.now
     connection, config = state.connection, state.config
@@ -109,7 +108,8 @@ async def _has_new_copies(state: PollState, position: Position, newest: Poll) ->
             return False
         count = partial(view.count, config.source, config.mapping)
         in_gaps = Bounds(horizon=since.xmin, gaps=gaps, polled=str(since))
-        return await count(replace(in_gaps, position=position)) > await count(in_gaps)
+        with_copies = replace(in_gaps, position=for_replay(position))
+        return await count(with_copies) > await count(in_gaps)
 
 
 async def _passed(state: PollState, number: int, newest: Poll) -> str:

@@ -18,8 +18,8 @@ from cdc.relay_states import State
 from cdc.sinks import PositionStore, WriteInterval, remedies_of
 from cdc.sources.polling.first_snapshot import publish_existing_rows
 from cdc.sources.polling.lease import PollLease, lead
+from cdc.sources.polling.missed_rows import MissedRows
 from cdc.sources.polling.requeued import has_requeued, recover_requeued
-from cdc.sources.polling.statistics import Statistics
 from cdc.sources.polling.stream import PollStream
 from cdc.wal import pgoutput
 
@@ -79,14 +79,14 @@ class PollSession(Attempt):
             self._parking.for_history(lease.history),
         ):
             self._parking.check_before_writing(lease.lock.check)
-            statistics = await Statistics.resume(lease.state, position, newest)
-            position = self._with_sink(statistics.annotate(position))
+            missed = await MissedRows.resume(lease.state, position, newest)
+            position = self._with_sink(missed.annotate(position))
             position = await lease.write(position)
             await lease.lock.announce(self._config.destination)
             self._metrics.sessions.inc()
             self._metrics.show_losses(position.losses)
             self._metrics.confirmed(position.end_lsn)
-            stream = PollStream(lease, position.end_lsn, newest, statistics, interval_s)
+            stream = PollStream(lease, position.end_lsn, newest, missed, interval_s)
             mapping = replace(self._config.mapping, epoch=position.epoch)
             relations = _Relations(mapping)
             refusals = self._parking.refusals(position.end_lsn, position)
@@ -171,7 +171,7 @@ class _Checkpointer(Checkpointer):
 
     def _wait_s(self) -> float | None:
         # Deleted rows are reported even while an undelivered event holds the position.
-        if self._stream.statistics.deleted_rows != self._stored.losses.deleted_rows:
+        if self._stream.missed.deleted.rows != self._stored.losses.deleted_rows:
             return self._written_at + self._pace().events_s - time.monotonic()
         return super()._wait_s()
 
@@ -182,6 +182,6 @@ class _Checkpointer(Checkpointer):
         self._sample = newest.sample
         position = acknowledged(sampled(position, self._sample), end_lsn)
         position = position.with_polling(poll=newest.id)
-        position = self._stream.statistics.annotate(position)
+        position = self._stream.missed.annotate(position)
         self._metrics.show_losses(position.losses)
         return position

@@ -11,12 +11,12 @@ from cdc.outbox import TableName
 from cdc.relay.leadership import RelayConfig, stored_position
 from cdc.relay.ownership import own_names
 from cdc.sources.polling import poll_table
+from cdc.sources.polling.copied_rows import watching_for_copies
 from cdc.sources.polling.lease import lead
 from cdc.sources.polling.ownership import require_own_polls
 from cdc.sources.polling.requirements import check_polling, grant, has_slot, identify
 from cdc.sources.polling.restored_rows import refuse_restored_rows
 from cdc.sources.polling.state import inspect, open_connection, refuse_slot_relay
-from cdc.sources.polling.statistics import watching_for_copies
 from cdc.table.catalog.history import is_empty
 from cdc.table.catalog.server import ServerInfo, read_server
 from cdc.table.catalog.tables import read_tables

@@ -1,8 +1,8 @@
 """Reads the server's statistics for the outbox, to detect what polling cannot see.
 
 They reveal rows that were deleted before they were polled (see
-:mod:`cdc.sources.polling.tally`). They also show whether the outbox was updated. If it
-was not, a row whose ``xmin`` is much newer than its ``txid`` must have been copied in.
+:mod:`cdc.sources.polling.tally`). They also show whether the outbox was updated, which
+:mod:`cdc.sources.polling.copied_rows` needs to know.
 """
 
 from __future__ import annotations
@@ -12,9 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
 from psycopg import sql
 
-from cdc.position import Copies, copies_of
-from cdc.position.gaps import NO_END
-from cdc.position.record import TIMELINE_STEP, SlotPeriod, Tally, WriteCounters
+from cdc.position.record import TIMELINE_STEP, Tally, WriteCounters
 from cdc.sources.polling.tally import tallied, with_loss
 from cdc.sources.polling.updates import Updates
 
@@ -41,6 +39,7 @@ SELECT md5(concat_ws(' ', string_agg(oid::text, ',' ORDER BY oid),
        coalesce(sum(pg_stat_get_mod_since_analyze(oid)), 0)::int8,
        coalesce(sum(relfilenode::int8) FILTER (WHERE relfilenode <> oid), 0)::int8,
        coalesce(sum(oid::int8), 0)::int8,
+       pg_snapshot_xmin(pg_current_snapshot())::text::int8,
        pg_snapshot_xmax(pg_current_snapshot())::text::int8
   FROM pg_class
  WHERE oid = ANY ({plain}::oid[] || ARRAY(
@@ -51,26 +50,16 @@ _DIGEST_LENGTH: Final = 8
 
 
 class Reading(NamedTuple):
-    """The counters, the signs of updates and rewrites, and the next transaction id."""
+    """The counters, the signs of updates and rewrites, and a snapshot's bounds."""
 
     counters: WriteCounters
     updates: Updates
+    xmin: int
     next_xid: int
 
 
-class Statistics:
-    """Uses table statistics to detect outbox rows that polling has missed.
-
-    Such a row was deleted before a poll saw it, or was copied in with an old ``txid``.
-    The findings are stored with the position.
-
-    Attributes:
-        deleted_rows: the rows known to have been deleted before a poll, if any.
-
-    """
-
-    _tally: Tally
-    _copies: Copies
+class StatisticsReader:
+    """Reads the statistics of a relay's tables."""
 
     def __init__(self, state: PollState) -> None:
         self._connection = state.connection
@@ -84,49 +73,60 @@ class Statistics:
             .as_bytes(state.connection)
         )
         self._due = 0.0
-        self._polled = 0
-        self.deleted_rows: DeletedRows | None = None
+
+    async def read(self) -> Reading:
+        """Take a reading."""
+        ((scope, *counts, files, parts, xmin, xmax),) = await self._connection.script(
+            self._query
+        )
+        counters = WriteCounters(scope[:_DIGEST_LENGTH], *counts)
+        return Reading(counters, Updates(counters.updated, files, parts), xmin, xmax)
+
+    async def read_if_due(self) -> Reading | None:
+        """Take a reading, unless this method has done so recently."""
+        began = time.monotonic()
+        if began < self._due:
+            return None
+        reading = await self.read()
+        ended = time.monotonic()
+        self._due = ended + max(_INTERVAL_S, _PAUSE_FACTOR * (ended - began))
+        return reading
+
+
+class DeletionWatch:
+    """Detects rows that were deleted before a poll saw them.
+
+    Attributes:
+        rows: the loss that is known so far, if any.
+
+    """
+
+    def __init__(self, tally: Tally, polled: int, rows: DeletedRows | None) -> None:
+        self._tally = tally
+        self._polled = polled
+        self.rows = rows
 
     @classmethod
-    async def resume(cls, state: PollState, position: Position, newest: Poll) -> Self:
-        """Continue from a stored position, or take a first reading."""
-        self = cls(state)
-        reading, tally = await self._read(), position.polling.tally
+    async def resume(
+        cls, state: PollState, position: Position, newest: Poll, reading: Reading
+    ) -> Self:
+        """Continue from a stored position, or start from this reading."""
+        tally = position.polling.tally
         if tally is None or not 0 <= newest.end - tally.number < TIMELINE_STEP // 2:
             credit = await _count_rows(state)
             tally = Tally(reading.counters, int(newest.end), credit, 0, _now_ms())
-        self._tally, self._polled = tally, newest.end - tally.number
-        self.deleted_rows = position.losses.deleted_rows
-        # Rows since the newest poll can be judged only if none can have been updated.
-        # `cdc adopt`, which raises the epoch, may have done so a moment ago.
-        may_be_updated = reading.updates.are_any or position.epoch > 0
-        xid = reading.next_xid if may_be_updated else newest.now.xmax
-        updates = str(reading.updates)
-        first = Copies(position.epoch, xid, NO_END, xid, 0, updates, newest.max_seq)
-        self._copies = (copies_of(position) or first)._replace(end=NO_END)
-        self._note_updates(reading)
-        self._due = 0.0
-        return self
-
-    async def read_if_due(self) -> Reading | None:
-        """Take a reading, unless the last one is recent."""
-        return await self._read() if time.monotonic() >= self._due else None
+        return cls(tally, newest.end - tally.number, position.losses.deleted_rows)
 
     def note_poll(self, poll: Poll) -> None:
         """Count the rows of a new poll."""
         self._polled += poll.events
 
-    def note_lead(self, lead: int) -> None:
-        """Record the largest ``xmin - txid`` among the rows of a poll."""
-        if lead > self._copies.savepoint_lead:
-            self._copies = self._copies._replace(savepoint_lead=lead)
-
     def compare(self, reading: Reading, newest: Poll) -> bool:
         """Apply statistics that were read before the latest poll.
 
-        Returns True if they revealed a change that should be stored immediately.
+        Returns True if they revealed a loss.
         """
-        before, now_ms = (self.deleted_rows, self._copies), _now_ms()
+        now_ms = _now_ms()
         self._tally, lost = tallied(
             self._tally,
             reading.counters,
@@ -135,54 +135,13 @@ class Statistics:
             now_ms=now_ms,
         )
         self._polled = 0
-        self.deleted_rows = with_loss(self.deleted_rows, lost, now_ms)
-        self._note_updates(reading)
-        return (self.deleted_rows, self._copies) != before
+        self.rows = with_loss(self.rows, lost, now_ms)
+        return lost > 0
 
     def annotate(self, position: Position) -> Position:
-        """Return the position with the current findings on deleted and copied rows."""
-        # The periods of another epoch have lost their meaning along with its limits.
-        periods = position.coverage.slot_periods if copies_of(position) else ()
-        return (
-            position.with_coverage(copies=self._copies, slot_periods=periods)
-            .with_polling(tally=self._tally)
-            .with_losses(deleted_rows=self.deleted_rows)
-        )
-
-    def _note_updates(self, reading: Reading) -> None:
-        copies = self._copies
-        if reading.updates.have_grown_since(Updates.parse(copies.updates)):
-            copies = copies._replace(updated_before=reading.next_xid)
-        self._copies = copies._replace(updates=str(reading.updates))
-
-    async def _read(self) -> Reading:
-        began = time.monotonic()
-        ((scope, *counts, files, parts, next_xid),) = await self._connection.script(
-            self._query
-        )
-        ended = time.monotonic()
-        self._due = ended + max(_INTERVAL_S, _PAUSE_FACTOR * (ended - began))
-        counters = WriteCounters(scope[:_DIGEST_LENGTH], *counts)
-        return Reading(counters, Updates(counters.updated, files, parts), next_xid)
-
-
-async def watching_for_copies(
-    state: PollState, position: Position, first: Poll
-) -> Position:
-    """Return the position with which polling begins, or resumes after a slot.
-
-    Rows that are copied in before the relay next starts are then recognized, too.
-    """
-    periods: tuple[SlotPeriod, ...] = ()
-    if known := copies_of(position):
-        periods = (
-            *position.coverage.slot_periods,
-            SlotPeriod(known.end, first.now.xmin),
-        )
-        periods = tuple(one for one in periods if max(one.first, known.since) < one.end)
-    statistics = await Statistics.resume(state, position, first)
-    copies = statistics.annotate(position).coverage.copies
-    return position.with_coverage(copies=copies, slot_periods=periods)
+        """Return the position with the current tally and loss."""
+        position = position.with_polling(tally=self._tally)
+        return position.with_losses(deleted_rows=self.rows)
 
 
 async def _count_rows(state: PollState) -> int:

@@ -32,9 +32,10 @@ if TYPE_CHECKING:
 
     from cdc.position import PartitionTrees
     from cdc.sources.polling.lease import PollLease
+    from cdc.sources.polling.missed_rows import MissedRows
     from cdc.sources.polling.outbox import PolledTable
     from cdc.sources.polling.poll import Poll
-    from cdc.sources.polling.statistics import Statistics
+    from cdc.sources.polling.statistics import Reading
     from slots.lsn import Lsn
 
 QUERY_S: Final = 2.0
@@ -63,11 +64,11 @@ class PollStream:
         lease: the leader's lease.
         start: events below this number are acknowledged and stored.
         newest: the last poll in the table.
-        statistics: notified of every poll.
+        missed: notified of every poll.
         interval_s: the time between polls; None reads only the recorded polls.
 
     Attributes:
-        on_finding: called when the statistics reveal deleted or copied rows.
+        on_finding: called when ``missed`` has a finding that should be stored.
         on_partitions: called with each reading of the partitioned tables.
 
     """
@@ -77,10 +78,10 @@ class PollStream:
         lease: PollLease,
         start: Lsn,
         newest: Poll,
-        statistics: Statistics,
+        missed: MissedRows,
         interval_s: float | None,
     ) -> None:
-        self.statistics = statistics
+        self.missed = missed
         self.on_finding: Callable[[], None] = lambda: None
         self.on_partitions: Callable[[PartitionTrees | None], None] = lambda _: None
         self._must_store = False
@@ -165,16 +166,19 @@ class PollStream:
         while True:
             began = time.monotonic()
             self.check_held()
+            poll = reading = None
             try:
-                is_due = await self._is_scan_due(interval_s)
-                poll = await self._poll_and_compare() if is_due else None
+                if await self._is_scan_due(interval_s):
+                    poll, reading = await self._poll_and_compare()
             except SlotError as exc:
                 _unless_locked(exc)
-                poll = None
             if poll is not None:
                 await self._emit(poll)
             elif began - self._read_at > _READER_IDLE_S:
                 await self._reader.close()
+            # This may count rows, so it waits until the poll's events are on their way.
+            if reading is not None and await self.missed.copied.check(reading):
+                self._store_finding(needs_poll=True)
             if poll is None or began - self._recorded_at > _CONFIRM_S:
                 await self._record_confirmed()
             await asyncio.sleep(max(0.0, began + interval_s - time.monotonic()))
@@ -197,20 +201,23 @@ class PollStream:
         self._scanned = time.monotonic(), now
         return True
 
-    async def _poll_and_compare(self) -> Poll | None:
+    async def _poll_and_compare(self) -> tuple[Poll | None, Reading | None]:
         """Poll, and now and then compare the result with the server's statistics."""
-        reading = await self.statistics.read_if_due()
+        reading = await self.missed.statistics.read_if_due()
         if reading is not None:
             await self._read_partitions()
         poll = await self._poll()
         if poll is not None:
             self.newest, self._must_store = poll, False
-            self.statistics.note_poll(poll)
-        if reading is not None and self.statistics.compare(reading, self.newest):
-            # An idle relay stores no position, so force an empty poll.
-            self._must_store = poll is None
-            self.on_finding()
-        return poll
+            self.missed.note_poll(poll)
+        if reading is not None and self.missed.deleted.compare(reading, self.newest):
+            self._store_finding(needs_poll=poll is None)
+        return poll, reading
+
+    def _store_finding(self, *, needs_poll: bool) -> None:
+        # An idle relay stores no position, so force an empty poll.
+        self._must_store = needs_poll
+        self.on_finding()
 
     async def _read_partitions(self) -> None:
         state = self._state
@@ -337,7 +344,7 @@ class PollStream:
 
     def _enqueue_rows(self, rows: list[memoryview], framer: Framer) -> None:
         self._frames += framer.frames(rows)
-        self.statistics.note_lead(framer.savepoint_lead)
+        self.missed.copied.note_lead(framer.savepoint_lead)
         rows.clear()
         # Make the reader wait only if there are new frames. While it has read only
         # duplicates, _stream_directly has no deadline to end that wait.

@@ -59,9 +59,10 @@ async def survey(
     tables: Sequence[Table],
     prev: Visibility,
     now: Visibility,
+    step_rows: int = STEP_ROWS,
 ) -> AsyncIterator[list[Part]]:
     """Yield the rows that only the later snapshot shows, summarized by transaction."""
-    steps = Steps(STEP_ROWS)
+    steps = Steps(step_rows)
 
     async def step(table: Table, condition: sql.Composable) -> tuple[list[Part], bool]:
         """Return the first rows that match, and whether more may follow."""

@@ -1,7 +1,7 @@
 """Tells from two readings whether an outbox table was updated. Does no I/O.
 
-An update makes every earlier copied row pass for published, so a change of the counters
-that has another explanation must not count as one.
+After an update, only a census can tell a copied row from a published one. So a change
+of the counters that has another explanation must not count as an update.
 """
 
 from __future__ import annotations

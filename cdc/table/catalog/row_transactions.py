@@ -47,7 +47,10 @@ _IS_COPIED: Final = """((
 xmin <> txid::xid AND {xid} >= {since} AND {xid} < {end} {not_by_slot}
 AND (txid = '0' AND NOT ({is_old} AND {xid} < {updated_before}) OR {txid} > {xid}
      OR {xid} >= {updated_before} AND {xid} < {horizon}
-        AND {xid} - {txid} > {savepoint_lead})) IS TRUE)"""
+        AND {xid} - {txid} > {savepoint_lead}) OR {is_found}) IS TRUE)"""
+
+_IS_FOUND: Final = """
+xmin <> txid::xid AND {txid} >= {first} AND {txid} < {end} AND {xid} >= {since}"""
 
 
 def has_txid(table: Table) -> bool:
@@ -93,7 +96,11 @@ def is_copied(position: Position, *, with_seq: bool = True) -> sql.Composable:
     outside = sql.SQL(" AND NOT ({0} >= {1} AND {0} < {2})")
     periods = position.coverage.slot_periods
     is_old = sql.SQL("seq BETWEEN 1 AND {}" if with_seq else "false")
+    is_found: sql.Composable = sql.SQL("false")
+    if found := copies.found:
+        is_found = sql.SQL(_IS_FOUND).format(xid=ROW_XID, txid=_TXID, **found._asdict())
     return sql.SQL(_IS_COPIED).format(
+        is_found=is_found,
         is_old=is_old.format(copies.old_seq),
         not_by_slot=sql.Composed([outside.format(ROW_XID, *one) for one in periods]),
         xid=ROW_XID,

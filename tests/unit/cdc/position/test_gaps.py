@@ -29,7 +29,7 @@ from cdc.position import (
     with_gaps_published,
 )
 from cdc.position.gaps import EVERYTHING, MAX_GAPS, NO_END
-from cdc.position.record import TableIdentity
+from cdc.position.record import FoundCopies, TableIdentity
 from tests.unit.cdc.position.positions import position
 
 OUTBOX, RETURNS = 16400, 16500
@@ -223,13 +223,14 @@ def test_record_of_copied_rows_applies_only_to_its_own_epoch():
     assert copies_of(replace(polled, epoch=polled.epoch + 1)) is None
 
 
-def test_replay_marks_copied_rows_below_the_xid_horizon_as_published():
-    copies = Copies(position().epoch, 700, NO_END, 700, 0, "")
+def test_replay_marks_copied_rows_as_published():
+    found = FoundCopies(5, 6, 710)
+    copies = Copies(position().epoch, 700, NO_END, 700, 0, "", found=found)
     polled = position().with_coverage(copies=copies, horizon=780)
 
     proven = with_gaps_published(polled, [OUTBOX], written=[], xmin=790, next_xid=800)
 
-    assert copies_of(proven) == copies._replace(since=790, updated_before=780)
+    assert copies_of(proven) == copies._replace(since=790, found=None)
 
 
 def test_position_with_the_maximum_number_of_tables_fits_in_a_kafka_record() -> None:
@@ -258,6 +259,6 @@ def test_limits_for_copies_are_read_with_or_without_old_seq():
     document = json.loads(position().with_coverage(copies=copies).document())
     assert parse(json.dumps(document).encode()).coverage.copies == copies
 
-    document["copies"].pop()
+    del document["copies"][Copies._fields.index("old_seq") :]
 
     assert parse(json.dumps(document).encode()).coverage.copies.old_seq == 0

@@ -1,0 +1,177 @@
+"""A row with a copied ``txid`` stays until a replay, whatever happens to the table."""
+
+import json
+
+import pytest
+
+from tests.integration.sources.polling.relays import initialized, insert
+from tests.servers.postgres import OUTBOX, connect
+from tests.waiting import eventually
+
+pytestmark = pytest.mark.postgres
+
+ROWS = "SELECT coalesce(array_agg(id::text), '{}') FROM outbox"
+IMPORT = "INSERT INTO outbox SELECT * FROM imported RETURNING id::text"
+CHANGES = {
+    "other row": "UPDATE outbox SET type = type WHERE aggregateid <> 'copy'",
+    "all rows": "UPDATE outbox SET type = type",
+    "rewrite": "ALTER TABLE outbox ADD noise real DEFAULT random()",
+    "vacuum full": "VACUUM FULL outbox",
+}
+
+
+async def load(source):
+    """Write a row to another table, with a txid that the next poll passes."""
+    await source.execute(
+        "CREATE TABLE imported (LIKE outbox INCLUDING ALL);"
+        " INSERT INTO imported (aggregatetype, aggregateid, type)"
+        " VALUES ('order', 'copy', 'Placed')"
+    )
+
+
+async def change(source, statement):
+    async with await connect(source.dsn) as connection:
+        await connection.execute(statement)
+        await connection.execute("SELECT pg_stat_force_next_flush()")
+        await connection.execute("SELECT")
+
+
+async def prune(relay):
+    out = await relay.succeeds("prune", "--keep", "0s", "--yes", "--json")
+    return json.loads(out)[0]
+
+
+async def assert_kept_until_a_replay(relay, copy):
+    done = await prune(relay)
+    assert await relay.source.value(ROWS) == [copy]
+    assert copy not in relay.ids()
+
+    await relay.follow(done["remedy"])
+    await prune(relay)
+
+    assert relay.ids().count(copy) == 1
+    assert await relay.source.value(ROWS) == []
+
+
+@pytest.mark.parametrize("polls_in_between", [False, True])
+@pytest.mark.parametrize("kind", CHANGES)
+async def test_copy_is_kept_after_a_migration(relay, kind, polls_in_between):
+    source = relay.source
+    await relay.run_once(1)
+    await load(source)
+    await relay.run_once(1)
+    await relay.run_once(0)
+    copy = await source.value(IMPORT)
+    if polls_in_between:
+        await relay.run_once(1)
+
+    await change(source, CHANGES[kind])
+    await relay.run_once(1)
+
+    await assert_kept_until_a_replay(relay, copy)
+
+
+async def test_running_relay_finds_a_copy_that_is_updated_at_once(relay):
+    source = relay.source
+    async with relay.process() as process:
+        await process.streaming()
+        await load(source)
+        await relay.has(await source.insert_event())
+        await change(source, f"{IMPORT}; UPDATE outbox SET type = type")
+        copy = await source.value("SELECT id::text FROM imported")
+        await eventually(lambda: relay.position().coverage.copies.found)
+        await relay.has(await source.insert_event())
+        assert await process.stop() == 0
+
+    await relay.follow((await prune(relay))["remedy"])
+
+    assert relay.ids().count(copy) == 1
+
+
+async def test_copy_is_kept_although_a_savepoint_was_as_far_from_its_txid(relay):
+    source = relay.source
+    async with await connect(source.dsn) as one, one.transaction():
+        await insert(one)
+        for _ in range(200):
+            await source.execute("SELECT pg_current_xact_id()")
+        async with one.transaction():
+            await insert(one)
+    await load(source)
+    await relay.run_once(1)
+    await relay.run_once(0)
+
+    copy = await source.value(IMPORT)
+    await relay.run_once(1)
+
+    await assert_kept_until_a_replay(relay, copy)
+
+
+async def test_replay_publishes_a_copy_that_the_relay_has_not_seen(relay):
+    await load(relay.source)
+    await relay.run_once(1)
+    await prune(relay)  # this hides the copy from the next count
+    copy = await relay.source.value(IMPORT)
+
+    await relay.succeeds("replay", "--unproven", "--yes")
+    await relay.run_once(1)
+    await prune(relay)
+
+    assert relay.ids().count(copy) == 1
+    assert await relay.source.value(ROWS) == []
+
+
+async def test_copy_is_kept_after_a_switch_to_a_slot_and_an_update(relay):
+    source = relay.source
+    await load(source)
+    await relay.run_once(1)
+    copy = await source.value(IMPORT)
+    await relay.succeeds("switch", "slot", "--yes")
+    relay.overrides["CDC_SOURCE"] = "slot"
+
+    await change(source, CHANGES["all rows"])
+    await relay.run_once(1)
+    await prune(relay)
+
+    assert copy in await source.value(ROWS)
+
+
+async def test_large_outbox_is_counted_between_polls(relay):
+    source = relay.source
+    await load(source)
+    async with relay.process() as process:
+        await process.streaming()
+        async with await connect(source.dsn) as connection:
+            ids = await insert(connection, 65_000)
+        await relay.has(ids[-1])
+        assert await process.stop() == 0
+    copy = await source.value(IMPORT)
+    await change(source, "UPDATE outbox SET type = type WHERE seq < 3")
+
+    async with relay.process() as process:
+        await process.streaming()
+        await eventually(lambda: relay.position().coverage.copies.found, 30)
+        await relay.has(await source.insert_event())
+        assert await process.stop() == 0
+
+    out = await relay.succeeds("prune", "--keep", "0s", "--dry-run", "--json")
+    assert 1 <= json.loads(out)[0]["unproven"] <= 3
+    assert copy not in relay.ids()
+
+
+async def test_rows_of_an_added_table_are_not_taken_for_copies(source_of, tmp_path):
+    source = await source_of("18")
+    await source.execute(f"{OUTBOX}; {OUTBOX.replace('outbox', 'other')}")
+    both = {"CDC_OUTBOX__TABLES": "public.outbox,public.other"}
+    relay = await initialized(source, tmp_path, CDC_NAME="setup", **both)
+    await relay.succeeds("destroy", "--yes", CDC_NAME="setup", **both)
+    await relay.succeeds("init")
+    await source.execute(
+        "INSERT INTO other (aggregatetype, aggregateid, type) VALUES ('a', '1', 't')"
+    )
+    await relay.run_once(1)
+    await relay.run_once(0)
+
+    await relay.run_once(1, **both)
+    await relay.run_once(1, **both)
+
+    assert relay.position().coverage.copies.found is None
