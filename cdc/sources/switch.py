@@ -24,9 +24,9 @@ from cdc.sinks.stores.no_positions import NoPositions
 from cdc.source_names import SourceName
 from cdc.sources.cutoff import CutoffFilter
 from cdc.sources.polling import poll_table
-from cdc.sources.polling.copied_rows import watching_for_copies
 from cdc.sources.polling.drain import drain
 from cdc.sources.polling.lease import PollLease, locked
+from cdc.sources.polling.missed_rows import watching_for_copies
 from cdc.sources.polling.poll_table import PollTable
 from cdc.sources.polling.requirements import has_slot
 from cdc.sources.polling.restored_rows import refuse_restored_rows

@@ -36,8 +36,8 @@ class Histogram:
             self.shift += 1
 
 
-def copied_between(before: Census, after: Census) -> FoundCopies | None:
-    """Return the txids that have gained rows which no poll selected, if any have.
+def copied_between(before: Census, after: Census) -> tuple[int, FoundCopies | None]:
+    """Return a lower bound of the new rows that no poll selected, and their txids.
 
     Both censuses must count their polled events up to the same poll.
     """
@@ -46,17 +46,15 @@ def copied_between(before: Census, after: Census) -> FoundCopies | None:
     present = _widened(after.buckets, shift - after.shift)
     # Polled events can be in any bucket from this one on, so those are compared as one.
     open_bucket = before.settled >> shift
-    grown = [one for one in present if present[one] > expected[one]]
-    recent_growth = sum(
-        present[one] - expected[one]
-        for one in present.keys() | expected.keys()
-        if one >= open_bucket
-    )
-    if recent_growth <= before.polled - after.polled:
-        grown = [one for one in grown if one < open_bucket]
+    growth = {one: present[one] - expected[one] for one in {*present, *expected}}
+    recent = sum(rows for one, rows in growth.items() if one >= open_bucket)
+    recent = max(0, recent - (before.polled - after.polled))
+    grown = [one for one in growth if growth[one] > 0 and (recent or one < open_bucket)]
     if not grown:
-        return None
-    return FoundCopies(min(grown) << shift, (max(grown) + 1) << shift, before.xmin)
+        return 0, None
+    rows = recent + sum(growth[one] for one in grown if one < open_bucket)
+    first, end = min(grown) << shift, (max(grown) + 1) << shift
+    return rows, FoundCopies(first, end, before.xmin)
 
 
 def has_shrunk(before: Census, after: Census) -> bool:

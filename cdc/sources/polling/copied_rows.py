@@ -17,16 +17,15 @@ from psycopg import errors as pg_errors
 
 from cdc.position import Copies, copies_of
 from cdc.position.gaps import NO_END
-from cdc.position.record import Census, SlotPeriod
+from cdc.position.record import Census
 from cdc.sources.polling.census import Histogram, copied_between, has_shrunk, joined
 from cdc.sources.polling.poll import BEFORE_ALL
-from cdc.sources.polling.statistics import StatisticsReader
 from cdc.sources.polling.survey import survey
 from cdc.sources.polling.updates import Updates
 from slots.errors import SlotError
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Callable
 
     from cdc.position import Position
     from cdc.position.record import WriteCounters
@@ -37,7 +36,6 @@ if TYPE_CHECKING:
 
 _STEP_ROWS: Final = 5000
 _ROWS_PER_READING: Final = 10_000
-_ROWS_AT_START: Final = 50_000
 _QUERY_COST_ROWS: Final = 100
 """A query takes about as long as counting this many rows."""
 
@@ -59,11 +57,17 @@ class _Count:
 
 
 class CopiedRows:
-    """What a polling relay knows about copied rows; it is stored with the position."""
+    """What a polling relay knows about copied rows; it is stored with the position.
+
+    Attributes:
+        on_found: called with the number of copies that a census has revealed.
+
+    """
 
     def __init__(
         self, state: PollState, position: Position, newest: Poll, reading: Reading
     ) -> None:
+        self.on_found: Callable[[int], None] = lambda _: None
         # Rows since the newest poll can be judged only if none can have been updated.
         # `cdc adopt`, which raises the epoch, may have done so a moment ago.
         may_be_updated = reading.updates.are_any or position.epoch > 0
@@ -83,10 +87,9 @@ class CopiedRows:
     async def resume(
         cls, state: PollState, position: Position, newest: Poll, reading: Reading
     ) -> Self:
-        """Continue from a stored position, and count the rows of a small outbox."""
+        """Continue from a stored position."""
         self = cls(state, position, newest, reading)
         self._census = await _stored_census(state, position, newest)
-        await self.check(reading, _ROWS_AT_START)
         return self
 
     def note_poll(self, poll: Poll) -> None:
@@ -102,6 +105,10 @@ class CopiedRows:
         """Record the largest ``xmin - txid`` among the rows of a poll."""
         if lead > self._copies.savepoint_lead:
             self._copies = self._copies._replace(savepoint_lead=lead)
+
+    def end_pause(self) -> None:
+        """Let the next check begin a count, if the outbox has changed."""
+        self._pause_until = 0.0
 
     async def check(self, reading: Reading, rows: float = _ROWS_PER_READING) -> bool:
         """Apply a reading of the statistics, and count up to ``rows`` more rows.
@@ -175,8 +182,10 @@ class CopiedRows:
             poll=self._newest.id,
             polled=count.polled,
         )
+        rows, found = copied_between(before, after) if before else (0, None)
+        self.on_found(rows)
         self._copies = copies._replace(
-            found=joined(copies.found, before and copied_between(before, after)),
+            found=joined(copies.found, found),
             updated_before=max(
                 copies.updated_before, min(copies.reported_before, after.xmin)
             ),
@@ -184,33 +193,6 @@ class CopiedRows:
         self._count, self._counted_at = None, count.reading.counters
         self._pause_until = now + max(_MIN_PAUSE_S, _PAUSE_FACTOR * (now - count.began))
         return before is not None and has_shrunk(before, after)
-
-
-async def recounted(state: PollState, position: Position, newest: Poll) -> Position:
-    """Return the position after a complete census, however long that takes."""
-    reading = await StatisticsReader(state).read()
-    copied = await CopiedRows.resume(state, position, newest, reading)
-    await copied.check(reading, math.inf)
-    return copied.annotate(position)
-
-
-async def watching_for_copies(
-    state: PollState, position: Position, first: Poll
-) -> Position:
-    """Return the position with which polling begins, or resumes after a slot.
-
-    Rows that are copied in before the relay next starts are then recognized, too.
-    """
-    periods: tuple[SlotPeriod, ...] = ()
-    if known := copies_of(position):
-        periods = (
-            *position.coverage.slot_periods,
-            SlotPeriod(known.end, first.now.xmin),
-        )
-        periods = tuple(one for one in periods if max(one.first, known.since) < one.end)
-    reading = await StatisticsReader(state).read()
-    copied = await CopiedRows.resume(state, position, first, reading)
-    return copied.annotate(position).with_coverage(slot_periods=periods)
 
 
 async def _stored_census(

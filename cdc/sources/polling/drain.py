@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from cdc.errors import EventRefused
 from cdc.metrics import RelayMetrics
 from cdc.relay.draining import Draining
-from cdc.sources.polling.copied_rows import recounted
+from cdc.sources.polling.missed_rows import recounted
 from cdc.sources.polling.session import PollSession
 
 if TYPE_CHECKING:

@@ -12,9 +12,9 @@ from psycopg import sql
 from cdc.parking.entry import Outcome
 from cdc.recovery.unproven import for_replay, publish_unproven
 from cdc.retention import unpublished_in
-from cdc.sources.polling.copied_rows import recounted
 from cdc.sources.polling.drain import drain
 from cdc.sources.polling.lease import PollLease, lead
+from cdc.sources.polling.missed_rows import recounted
 from cdc.sources.polling.outbox import (
     count_between,
     rows_between,

@@ -11,8 +11,8 @@ from cdc.outbox import TableName
 from cdc.relay.leadership import RelayConfig, stored_position
 from cdc.relay.ownership import own_names
 from cdc.sources.polling import poll_table
-from cdc.sources.polling.copied_rows import watching_for_copies
 from cdc.sources.polling.lease import lead
+from cdc.sources.polling.missed_rows import watching_for_copies
 from cdc.sources.polling.ownership import require_own_polls
 from cdc.sources.polling.requirements import check_polling, grant, has_slot, identify
 from cdc.sources.polling.restored_rows import refuse_restored_rows

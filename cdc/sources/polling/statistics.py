@@ -121,27 +121,37 @@ class DeletionWatch:
         """Count the rows of a new poll."""
         self._polled += poll.events
 
+    def note_copies(self, rows: int) -> None:
+        """Account for inserts that no poll selects, although their rows exist."""
+        self._tally = self._tally._replace(credit=self._tally.credit + rows)
+
+    def suspects_loss(self, reading: Reading, newest: Poll) -> bool:
+        """Return whether :meth:`compare` would report a loss."""
+        return self._tallied(reading, newest)[1] > 0
+
     def compare(self, reading: Reading, newest: Poll) -> bool:
         """Apply statistics that were read before the latest poll.
 
         Returns True if they revealed a loss.
         """
-        now_ms = _now_ms()
-        self._tally, lost = tallied(
-            self._tally,
-            reading.counters,
-            polled=self._polled,
-            number=int(newest.end),
-            now_ms=now_ms,
-        )
+        self._tally, lost = self._tallied(reading, newest)
         self._polled = 0
-        self.rows = with_loss(self.rows, lost, now_ms)
+        self.rows = with_loss(self.rows, lost, _now_ms())
         return lost > 0
 
     def annotate(self, position: Position) -> Position:
         """Return the position with the current tally and loss."""
         position = position.with_polling(tally=self._tally)
         return position.with_losses(deleted_rows=self.rows)
+
+    def _tallied(self, reading: Reading, newest: Poll) -> tuple[Tally, int]:
+        return tallied(
+            self._tally,
+            reading.counters,
+            polled=self._polled,
+            number=int(newest.end),
+            now_ms=_now_ms(),
+        )
 
 
 async def _count_rows(state: PollState) -> int:

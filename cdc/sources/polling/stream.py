@@ -210,7 +210,7 @@ class PollStream:
         if poll is not None:
             self.newest, self._must_store = poll, False
             self.missed.note_poll(poll)
-        if reading is not None and self.missed.deleted.compare(reading, self.newest):
+        if reading is not None and await self.missed.compare(reading, self.newest):
             self._store_finding(needs_poll=poll is None)
         return poll, reading
 

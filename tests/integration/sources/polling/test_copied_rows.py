@@ -158,6 +158,33 @@ async def test_large_outbox_is_counted_between_polls(relay):
     assert copy not in relay.ids()
 
 
+@pytest.mark.parametrize("is_running", [False, True])
+async def test_copies_beside_deleted_rows_are_not_reported_as_a_loss(relay, is_running):
+    source = relay.source
+    await source.execute("CREATE TABLE imported (LIKE outbox INCLUDING ALL)")
+    emit = "INSERT INTO {} (aggregatetype, aggregateid, type) SELECT 'a', '1', 't'"
+    await source.execute(f"{emit.format('imported')} FROM generate_series(1, 99)")
+    async with relay.process() as process:
+        await process.streaming()
+        await change(source, emit.format("outbox"))
+        await eventually(relay.ids)
+        assert await process.stop() == 0
+    await relay.run_once(0)
+    both = f"DELETE FROM outbox; {IMPORT}"
+
+    if not is_running:
+        await change(source, both)
+    async with relay.process() as process:
+        await process.streaming()
+        if is_running:
+            await change(source, both)
+        await eventually(lambda: relay.position().coverage.copies.found, 30)
+        await relay.has(await source.insert_event())
+        assert await process.stop() == 0
+
+    assert relay.position().losses.deleted_rows is None
+
+
 async def test_rows_of_an_added_table_are_not_taken_for_copies(source_of, tmp_path):
     source = await source_of("18")
     await source.execute(f"{OUTBOX}; {OUTBOX.replace('outbox', 'other')}")

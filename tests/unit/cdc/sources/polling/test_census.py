@@ -40,7 +40,7 @@ def test_polled_and_deleted_rows_are_no_copies(old, new, later, rng):
     left = [txid for txid in old + new if rng.random() < 0.9]
     before, after = census(old, polled=len(new) + later), census(left, polled=later)
 
-    assert copied_between(before, after) is None
+    assert copied_between(before, after) == (0, None)
     assert has_shrunk(before, after) == (len(left) < len(old + new))
 
 
@@ -50,16 +50,16 @@ def test_polled_and_deleted_rows_are_no_copies(old, new, later, rng):
 def test_every_copy_is_found_if_no_row_was_deleted(old, new, later, copies):
     before = census(old, polled=len(new) + later)
 
-    found = copied_between(before, census(old + new + copies, polled=later))
+    rows, found = copied_between(before, census(old + new + copies, polled=later))
 
-    assert found.since == XMIN
+    assert (rows, found.since) == (len(copies), XMIN)
     assert all(found.first <= txid < found.end for txid in copies)
 
 
 def test_deleting_other_transactions_does_not_hide_a_copy():
     before = census(range(1000, 4000), polled=7)
 
-    found = copied_between(before, census([*range(2000, 4000), 3500]))
+    _, found = copied_between(before, census([*range(2000, 4000), 3500]))
 
     assert found.first <= 3500 < found.end <= found.first + 128
 
