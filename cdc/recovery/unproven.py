@@ -41,23 +41,27 @@ async def publish_unproven(
     tables: Collection[int],
     *,
     backlog: BacklogReader | None = None,
-    polled: Callable[[], Awaitable[str]] | None = None,
+    polled: Callable[[], Awaitable[tuple[str, Collection[int]]]] | None = None,
 ) -> tuple[Position, Progress]:
     """Publish the unproven rows of all tables; return the position to store.
 
     Rows that the source has yet to deliver are omitted: those in a slot's ``backlog``,
-    or those that are not visible in the snapshot that ``polled`` returns.
+    or those that are not visible in the snapshot that ``polled`` returns. It also
+    returns the transactions in that snapshot whose rows outside the gaps are queued.
     """
     # This comes first: a transaction that has yet to end may attach a partition.
     ((xmin,),) = await connection.rows(_OLDEST_OPEN)
     # The gap for a lost parking store ends with this run: the store held no event of a
     # transaction that is still open.
     widened = position.with_coverage(covered=run.accounted(position).coverage.covered)
+    gaps = await unpublished_in(connection, widened, tables)
+    passed, queued = await polled() if polled else (None, ())
     bounds = Bounds(
-        gaps=await unpublished_in(connection, widened, tables),
+        gaps=gaps,
         skipped={entry.event_id for entry in run.store.log.skipped.values()},
         position=for_replay(widened),
-        polled=await polled() if polled else None,
+        polled=passed,
+        queued=queued,
     )
     # Check before taking the snapshot: any later write is in the stream.
     written = [oid for oid in tables if await is_written_to(connection, oid)]

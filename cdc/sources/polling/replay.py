@@ -112,28 +112,35 @@ async def _has_new_copies(state: PollState, position: Position, newest: Poll) ->
         return await count(with_copies) > await count(in_gaps)
 
 
-async def _passed(state: PollState, number: int, newest: Poll) -> str:
+async def _passed(state: PollState, number: int, newest: Poll) -> tuple[str, set[int]]:
     """Return a snapshot that sees the transactions before an event number.
 
-    It also sees those with rows in a partition that their poll omits.
+    It also sees those with rows in a partition that their poll omits. These are
+    returned too, because the relay has yet to publish their other rows.
     """
-    queued = set(newest.now.running)
+    queued, omitted = set(newest.now.running), set[int]()
     async with statement_limit(state.connection, SCAN_LIMIT_S):
         async for poll in state.polls.after(number):
-            queued |= await _left_to_relay(state, poll, number - poll.first)
+            left, partly = await _left_to_relay(state, poll, number - poll.first)
+            queued |= left - partly
+            omitted |= left & partly
     xmax = newest.now.xmax
-    return str(Visibility(min(queued, default=xmax), xmax, tuple(sorted(queued))))
+    return str(
+        Visibility(min(queued, default=xmax), xmax, tuple(sorted(queued)))
+    ), omitted
 
 
-async def _left_to_relay(state: PollState, poll: Poll, done: int) -> set[int]:
-    """Return the transactions after ``done`` events that a poll reads completely."""
+async def _left_to_relay(
+    state: PollState, poll: Poll, done: int
+) -> tuple[set[int], set[int]]:
+    """Return the transactions after ``done`` events, and those with omitted rows."""
     connection, whole = state.connection, state.outbox.of(poll)
     if not whole:
-        return set()
+        return set(), set()
     tables, _ = await as_counted(connection, whole, poll)
     rows = partial(rows_between, prev=poll.prev, now=snapshot(poll.now))
     queued = set(await transactions_after(connection, rows(tables), done))
     if tables == whole:
-        return queued
+        return queued, set()
     omitted = sql.SQL(_OMITTED).format(rows(whole), rows(tables))
-    return queued - {txid for (txid,) in await connection.rows(omitted)}
+    return queued, {txid for (txid,) in await connection.rows(omitted)}

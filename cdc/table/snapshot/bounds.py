@@ -77,6 +77,8 @@ class Bounds:
         skipped: ids of further rows that pass the ``gaps`` filter.
         ids: only rows with these ids; an empty string stands for NULL.
         polled: only rows whose ``txid`` is visible in this ``pg_snapshot``.
+        queued: transactions whose rows in no gap are waiting to be published, and so
+            are not taken for copies.
         txid: only rows with this value in the column ``txid``.
         any_zone: if the zone of a time column is unknown, allow for every zone, not
             just for UTC and the server's defaults.
@@ -92,6 +94,7 @@ class Bounds:
     skipped: Collection[str] = ()
     ids: Collection[str] | None = None
     polled: str | None = None
+    queued: Collection[int] = ()
     txid: int | None = None
     any_zone: bool = False
 

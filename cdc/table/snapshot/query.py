@@ -297,7 +297,7 @@ def _bounds(table: OutboxTable, selection: Selection) -> Iterator[sql.Composable
         yield sql.SQL("{} >= {}").format(ROW_XID, bounds.horizon)
     if bounds.gaps is not None:
         yield sql.SQL("({} OR {})").format(
-            in_a_gap(table, bounds.gaps, bounds.position),
+            in_a_gap(table, bounds.gaps, bounds.position, bounds.queued),
             _of_ids(table, bounds.skipped),
         )
     if bounds.ids is not None:
@@ -323,10 +323,12 @@ def in_a_gap(
     table: OutboxTable,
     gaps: Mapping[int, tuple[Gap, ...]],
     position: Position | None = None,
+    queued: Collection[int] = (),
 ) -> sql.Composed:
     """Return the condition for rows in the xid ranges ``gaps``, by partition oid.
 
-    With the relay's position, it includes the rows that polling did not select.
+    With the relay's position, it includes the rows that polling did not select, except
+    for those of the ``queued`` transactions.
     """
     with_txid, zones = table.traits.is_sequenced, table.zones.possible
     partitions = defaultdict[tuple["Gap", ...], list[int]](list)
@@ -339,7 +341,8 @@ def in_a_gap(
         for its_gaps, oids in partitions.items()
     ]
     if position is not None and with_txid:
-        conditions.append(sql.Composed([is_copied(position)]))
+        copied = sql.SQL("({} AND txid <> ALL ({}::xid8[]))")
+        conditions.append(copied.format(is_copied(position), [*map(str, queued)]))
     return sql.SQL("({})").format(sql.SQL(" OR ").join([*conditions, sql.SQL("false")]))
 
 
