@@ -81,6 +81,18 @@ def copies_of(position: Position) -> Copies | None:
     return copies if copies and copies.epoch in position.own_epochs else None
 
 
+def for_replay(position: Position) -> Position:
+    """Return the position by which a replay selects copied rows.
+
+    Above the horizon, a row that looks copied may have an update that is not known yet.
+    It is left for a later replay, unless a census has found that there are copies.
+    """
+    copies = copies_of(position)
+    return (
+        position.with_coverage(horizon=NO_END) if copies and copies.found else position
+    )
+
+
 def uncovered_tables(position: Position, tables: Iterable[int]) -> list[int]:
     """Return the tables whose new rows are not yet recorded as being published.
 
@@ -145,7 +157,11 @@ def with_gaps_published(
     """
     proven = covering(position, tables, whole=tables, next_xid=next_xid)
     if copies := copies_of(position):
-        proven = proven.with_coverage(copies=copies._replace(since=xmin, found=None))
+        checked = min(xmin, for_replay(position).coverage.horizon or 0)
+        copies = copies._replace(
+            since=xmin, updated_before=max(copies.updated_before, checked), found=None
+        )
+        proven = proven.with_coverage(copies=copies)
     return proven.with_coverage(
         covered=tuple(
             Covered(

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from cdc.parking.entry import Outcome
 from cdc.position import with_gaps_published
-from cdc.position.gaps import NO_END
+from cdc.position.gaps import for_replay
 from cdc.recovery.disk_set import DiskSet
 from cdc.recovery.triage import Handover
 from cdc.retention import unpublished_in
@@ -71,15 +71,6 @@ async def publish_unproven(
         position, tables, written=written, xmin=xmin, next_xid=snapshot.xmax
     )
     return run.annotate(proven), progress
-
-
-def for_replay(position: Position) -> Position:
-    """Return the position by which a replay selects copied rows.
-
-    A replay ends the doubt about every existing row, so it has to include the copies
-    that are newer than the horizon.
-    """
-    return position.with_coverage(horizon=NO_END)
 
 
 async def publish_before_backlog(

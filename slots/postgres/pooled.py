@@ -39,6 +39,9 @@ _READ_COMMITTED: Final = b"BEGIN ISOLATION LEVEL READ COMMITTED;"
 _SETTINGS_RESULTS: Final = 2
 """How many results precede those of the query in ``with_settings``."""
 
+_UNSET: Final = "\0"
+"""The old value of a setting that was left to the server."""
+
 _POOLER_REMEDY: Final = (
     "with a pooler, check that it is not paused and has a free server connection"
     f" (PgBouncer: SHOW DATABASES, SHOW POOLS); otherwise {ServerUnavailable.hint}"
@@ -57,8 +60,9 @@ class PooledConnection(Connection):
 
     async def configure(self, settings: Mapping[str, str]) -> dict[str, str]:
         """Change settings for this and later transactions; return the old values."""
-        before = {name: self._settings.get(name, "") for name in settings}
-        self._settings |= settings
+        before = {name: self._settings.get(name, _UNSET) for name in settings}
+        changed = self._settings | dict(settings)
+        self._settings = {name: one for name, one in changed.items() if one != _UNSET}
         # Not set_config(): SET TRANSACTION SNAPSHOT must come before any query.
         self._set_local = _set_local(self._settings, self)
         # One statement is cheaper, which matters for a query that runs all the time.

@@ -221,7 +221,7 @@ async def import_rows(system):
         await system.catch_up()
         await system.stop_relays()
         system.note_gap(await application.load(imported))
-        await system.settle()
+        await system.catch_up()  # a copy within an unfinished poll needs `cdc adopt`
         await _fall_behind(system)
         await database.sql(_COPY_ROWS.format(new=table, old=imported))
         if system.rng.random() < 0.5:

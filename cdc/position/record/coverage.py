@@ -139,7 +139,8 @@ class Copies(NamedTuple):
 
     Attributes:
         epoch: the epoch in which these transaction ids are valid.
-        since: row versions of older transactions are described by the gaps alone.
+        since: in row versions of older transactions, a ``txid`` of 0 or from another
+            cluster is no sign of a copy.
         end: the first transaction after a switch to a slot, which does publish copied
             rows.
         updated_before: row versions of older transactions may be updates, and a census

@@ -19,7 +19,7 @@ from cdc.position import Copies, copies_of
 from cdc.position.gaps import NO_END
 from cdc.position.record import Census
 from cdc.sources.polling.census import Histogram, copied_between, has_shrunk, joined
-from cdc.sources.polling.poll import BEFORE_ALL
+from cdc.sources.polling.poll import Visibility
 from cdc.sources.polling.survey import survey
 from cdc.sources.polling.updates import Updates
 from slots.errors import SlotError
@@ -33,6 +33,9 @@ if TYPE_CHECKING:
     from cdc.sources.polling.state import PollState
     from cdc.sources.polling.statistics import Reading
     from cdc.sources.polling.survey import Part
+
+_FROM_ZERO: Final = Visibility(0, 0)
+"""Includes rows whose ``txid`` was reset to 0 after a restore, and copies of them."""
 
 _STEP_ROWS: Final = 5000
 _ROWS_PER_READING: Final = 10_000
@@ -118,11 +121,7 @@ class CopiedRows:
         before = self._copies
         self._note_updates(reading)
         if self._count is None and self._is_count_due(reading):
-            tables, newest = self._state.outbox.tables, self._newest
-            steps = survey(
-                self._state.connection, tables, BEFORE_ALL, newest.now, _STEP_ROWS
-            )
-            self._count = _Count(newest, reading, steps)
+            self._count = _Count(self._newest, reading, self._steps())
         count, were_deleted = self._count, False
         if count is not None and await self._advance(count, rows):
             were_deleted = self._conclude(count)
@@ -151,6 +150,13 @@ class CopiedRows:
         # Deleted rows can hide a copy, so an old census is of little use.
         has_changed = census.polled > 0 or reading.counters != self._counted_at
         return has_changed and time.monotonic() >= self._pause_until
+
+    def _steps(self) -> AsyncIterator[list[Part]]:
+        # No update excuses these rows, so they need not be counted.
+        obvious = (f"txid = '0' AND seq > {self._copies.old_seq:d}",)
+        tables = [one._replace(omitted=obvious) for one in self._state.outbox.tables]
+        now = self._newest.now
+        return survey(self._state.connection, tables, _FROM_ZERO, now, _STEP_ROWS)
 
     async def _advance(self, count: _Count, rows: float) -> bool:
         """Count about this many rows; return True if none are left."""

@@ -84,7 +84,7 @@ class PolledTable(NamedTuple):
     """An outbox table; each column is a name and the oid of its type.
 
     Attributes:
-        omitted: an SQL condition for each partition that :attr:`polled` leaves out.
+        omitted: SQL conditions for the partitions or rows that :attr:`polled` omits.
 
     """
 
@@ -103,10 +103,10 @@ class PolledTable(NamedTuple):
 
     @property
     def polled(self) -> sql.Composed:
-        """Like :attr:`source`, without the omitted partitions, and named ``r``."""
+        """Like :attr:`source`, without the omitted rows, and named ``r``."""
         if not self.omitted:
             return sql.SQL("{} AS r").format(self.source)
-        # The server has quoted these conditions.
+        # Any names and values in these conditions are already quoted.
         either = sql.SQL(" OR ".join(f"({one})" for one in self.omitted))
         return sql.SQL("(SELECT *, xmin FROM {} WHERE NOT ({})) AS r").format(
             self.source, either

@@ -10,7 +10,8 @@ import structlog
 from psycopg import sql
 
 from cdc.parking.entry import Outcome
-from cdc.recovery.unproven import for_replay, publish_unproven
+from cdc.position.gaps import for_replay
+from cdc.recovery.unproven import publish_unproven
 from cdc.retention import unpublished_in
 from cdc.sources.polling.drain import drain
 from cdc.sources.polling.lease import PollLease, lead

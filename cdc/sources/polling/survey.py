@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from psycopg import sql
 
+from slots.postgres.connection import configured
 from slots.postgres.steps import Steps
 
 if TYPE_CHECKING:
@@ -20,6 +21,9 @@ if TYPE_CHECKING:
     from slots.postgres import Connection
 
 STEP_ROWS: Final = 50_000
+
+_IN_INDEX_ORDER: Final = {"enable_bitmapscan": "off"}
+"""Without statistics, the planner would sort all remaining rows for each step."""
 
 # WITH TIES, because the next step begins after the last seq of this one.
 _STEP: Final = sql.SQL("""
@@ -94,7 +98,8 @@ async def _read(
     query = _STEP.format(
         oid=table.oid, table=table.polled, condition=condition, size=size
     )
-    return [Part(*row) for row in await connection.rows(query)]
+    async with configured(connection, _IN_INDEX_ORDER):
+        return [Part(*row) for row in await connection.rows(query)]
 
 
 def _ended_between(prev: Visibility, now: Visibility) -> list[Sequence[int]]:
@@ -113,6 +118,11 @@ def _ended_between(prev: Visibility, now: Visibility) -> list[Sequence[int]]:
 
 def _among(txids: Sequence[int]) -> sql.Composed:
     if isinstance(txids, range):
+        if not txids.start:
+            # The rows that predate both columns cannot be divided into steps.
+            return sql.SQL("(txid, seq) > ('0', 0) AND txid < {}").format(
+                str(txids.stop)
+            )
         between = sql.SQL("txid >= {} AND txid < {}")
         return between.format(str(txids.start), str(txids.stop))
     return written_by(txids)

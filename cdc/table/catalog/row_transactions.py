@@ -44,9 +44,10 @@ CASE WHEN {txid} BETWEEN 2 AND {xid}
 # updates that would explain it. A txid of 0 is explained by an update only in a row
 # with an old seq, such as one that `cdc adopt` has reset.
 _IS_COPIED: Final = """((
-xmin <> txid::xid AND {xid} >= {since} AND {xid} < {end} {not_by_slot}
-AND (txid = '0' AND NOT ({is_old} AND {xid} < {updated_before}) OR {txid} > {xid}
-     OR {xid} >= {updated_before} AND {xid} < {horizon}
+xmin <> txid::xid AND {xid} < {end} {not_by_slot}
+AND ({xid} >= {since}
+     AND (txid = '0' AND NOT ({is_old} AND {xid} < {updated_before}) OR {txid} > {xid})
+     OR txid <> '0' AND {xid} >= {updated_before} AND {xid} < {horizon}
         AND {xid} - {txid} > {savepoint_lead}) OR {is_found}) IS TRUE)"""
 
 _IS_FOUND: Final = """

@@ -109,7 +109,6 @@ async def test_copy_is_kept_although_a_savepoint_was_as_far_from_its_txid(relay)
 async def test_replay_publishes_a_copy_that_the_relay_has_not_seen(relay):
     await load(relay.source)
     await relay.run_once(1)
-    await prune(relay)  # this hides the copy from the next count
     copy = await relay.source.value(IMPORT)
 
     await relay.succeeds("replay", "--unproven", "--yes")
@@ -118,6 +117,70 @@ async def test_replay_publishes_a_copy_that_the_relay_has_not_seen(relay):
 
     assert relay.ids().count(copy) == 1
     assert await relay.source.value(ROWS) == []
+
+
+async def test_replay_does_not_prove_a_copy_that_it_could_not_recognize(relay):
+    await load(relay.source)
+    await relay.run_once(1)
+    await relay.source.execute("DELETE FROM outbox")  # hides it from the next count
+    copy = await relay.source.value(IMPORT)
+
+    await relay.succeeds("replay", "--unproven", "--yes")
+    await relay.run_once(1)
+    await prune(relay)
+
+    assert copy in [*relay.ids(), *await relay.source.value(ROWS)]
+
+
+async def test_replay_does_not_select_rows_of_an_unreported_update(relay):
+    await relay.run_once(3)
+    await relay.source.execute(f"SET LOCAL track_counts = off; {CHANGES['all rows']}")
+    relay.path.write_text("")  # or the replay would omit what the sink holds
+
+    await relay.succeeds("replay", "--unproven", "--yes")
+
+    assert relay.ids() == []
+
+
+async def test_updated_copy_of_a_restored_row_is_kept(source_of, tmp_path):
+    """Such a row has a txid of 0 and a seq from before the relay began."""
+    source = await source_of("18")
+    relay = await initialized(source, tmp_path, CDC_NAME="earlier")
+    await relay.succeeds("destroy", "--yes", CDC_NAME="earlier")
+    await insert(await source.open(), 3)
+    await relay.succeeds("init")
+    await relay.run_once(1)
+    await relay.succeeds("replay", "--unproven", "--yes")
+    await load(source)
+    await source.execute("UPDATE imported SET txid = '0'")
+    copy = await source.value(IMPORT)
+
+    await change(source, CHANGES["all rows"])
+    await relay.run_once(1)
+
+    await assert_kept_until_a_replay(relay, copy)
+
+
+async def test_count_of_a_table_without_statistics_reads_each_row_once(relay):
+    source, rows = relay.source, 200_000
+    await change(
+        source,
+        "ALTER TABLE outbox SET (autovacuum_enabled = off);"
+        " INSERT INTO outbox (aggregatetype, aggregateid, type, txid)"
+        " SELECT 'a', '1', 't', (3 + n / 2000)::text::xid8"
+        f" FROM generate_series(1, {rows}) n",
+    )
+
+    await relay.succeeds("switch", "slot", "--yes")
+
+    async def index_reads():
+        read = await source.value(
+            "SELECT sum(idx_tup_read) FROM pg_stat_user_indexes"
+            " WHERE relname = 'outbox'"
+        )
+        return read >= rows and read
+
+    assert await eventually(index_reads) < 5 * rows
 
 
 async def test_copy_is_kept_after_a_switch_to_a_slot_and_an_update(relay):

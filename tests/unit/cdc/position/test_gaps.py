@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -223,14 +224,16 @@ def test_record_of_copied_rows_applies_only_to_its_own_epoch():
     assert copies_of(replace(polled, epoch=polled.epoch + 1)) is None
 
 
-def test_replay_marks_copied_rows_as_published():
-    found = FoundCopies(5, 6, 710)
+@pytest.mark.parametrize(("found", "limit"), [(None, 780), (FoundCopies(5, 6, 7), 790)])
+def test_replay_proves_rows_above_the_horizon_only_if_copies_were_found(found, limit):
     copies = Copies(position().epoch, 700, NO_END, 700, 0, "", found=found)
     polled = position().with_coverage(copies=copies, horizon=780)
 
     proven = with_gaps_published(polled, [OUTBOX], written=[], xmin=790, next_xid=800)
 
-    assert copies_of(proven) == copies._replace(since=790, found=None)
+    assert copies_of(proven) == copies._replace(
+        since=790, updated_before=limit, found=None
+    )
 
 
 def test_position_with_the_maximum_number_of_tables_fits_in_a_kafka_record() -> None:
