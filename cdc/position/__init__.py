@@ -25,7 +25,6 @@ from cdc.position.attachments import (
 )
 from cdc.position.gaps import (
     LeftOut,
-    copies_of,
     covering,
     gaps_of,
     interrupted,
@@ -48,7 +47,6 @@ from cdc.position.publication_changes import (
 )
 from cdc.position.record import (
     UNCHANGED,
-    Copies,
     Coverage,
     Covered,
     DeletedRows,
@@ -82,7 +80,6 @@ __all__ = [
     "ROW_FILTER",
     "STORAGE",
     "UNCHANGED",
-    "Copies",
     "Coverage",
     "Covered",
     "DeletedRows",
@@ -109,7 +106,6 @@ __all__ = [
     "Unfinished",
     "acknowledged",
     "changed_since",
-    "copies_of",
     "covering",
     "ended_by_ms",
     "first_position",

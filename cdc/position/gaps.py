@@ -18,13 +18,13 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cdc.position.attachments import UNPARTITIONED, gap_of_addition
-from cdc.position.record import UNCHANGED, Covered, Gap, Latest
+from cdc.position.record import UNCHANGED, Covered, Gap, Latest, Receipts
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
 
     from cdc.position.attachments import Lineage
-    from cdc.position.record import Copies, Position
+    from cdc.position.record import Position
 
 NO_END: Final = (1 << 63) - 1
 """The end of a gap that is still open; above every transaction id."""
@@ -71,25 +71,22 @@ def gaps_of(
     return _joined([*covered.gaps, *brought]) if brought else covered.gaps
 
 
-def copies_of(position: Position) -> Copies | None:
-    """Return the xid limits that identify rows copied in from another table.
+def without_horizon(position: Position) -> Position:
+    """Return a position by which every row without a receipt is unproven.
 
-    Such rows keep their original ``txid``. Returns None if no limits are recorded, or
-    if they come from an epoch that may belong to another server.
+    The caller must itself exclude the rows that polling has yet to read.
     """
-    copies = position.coverage.copies
-    return copies if copies and copies.epoch in position.own_epochs else None
+    return position.with_coverage(horizon=NO_END)
 
 
-def for_replay(position: Position) -> Position:
-    """Return the position by which a replay selects copied rows.
-
-    Above the horizon, a row that looks copied may have an update that is not known yet.
-    It is left for a later replay, unless a census has found that there are copies.
-    """
-    copies = copies_of(position)
-    return (
-        position.with_coverage(horizon=NO_END) if copies and copies.found else position
+def with_gaps(position: Position, gaps: Mapping[int, Iterable[Gap]]) -> Position:
+    """Return the position with further gaps, by table."""
+    most = _max_gaps_per_table(position)
+    return position.with_coverage(
+        covered=tuple(
+            one._replace(gaps=_joined([*one.gaps, *gaps.get(one.table, ())], most))
+            for one in position.coverage.covered
+        )
     )
 
 
@@ -156,12 +153,11 @@ def with_gaps_published(
 
     """
     proven = covering(position, tables, whole=tables, next_xid=next_xid)
-    if copies := copies_of(position):
-        checked = min(xmin, for_replay(position).coverage.horizon or 0)
-        copies = copies._replace(
-            since=xmin, updated_before=max(copies.updated_before, checked), found=None
-        )
-        proven = proven.with_coverage(copies=copies)
+    if receipts := position.polling.receipts:
+        # Polling has not read these rows, so they need a backfill.
+        running = tuple(xid for xid in receipts.running if xid >= xmin)
+        since = min(max(receipts.since, xmin), next_xid)
+        proven = proven.with_polling(receipts=Receipts(receipts.schema, since, running))
     return proven.with_coverage(
         covered=tuple(
             Covered(
@@ -186,13 +182,7 @@ def interrupted(position: Position) -> Position:
     next starts streaming.
     """
     open_gap = Gap(position.coverage.horizon or 0, NO_END)
-    most = _max_gaps_per_table(position)
-    return position.with_coverage(
-        covered=tuple(
-            covered._replace(gaps=_joined([*covered.gaps, open_gap], most))
-            for covered in position.coverage.covered
-        )
-    )
+    return with_gaps(position, dict.fromkeys(position.coverage.by_table, (open_gap,)))
 
 
 def unproven_between(position: Position, first: int, last: int) -> Position:

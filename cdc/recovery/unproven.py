@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from cdc.parking.entry import Outcome
 from cdc.position import with_gaps_published
-from cdc.position.gaps import for_replay
+from cdc.position.gaps import without_horizon
 from cdc.recovery.disk_set import DiskSet
 from cdc.recovery.triage import Handover
 from cdc.retention import unpublished_in
@@ -59,7 +59,7 @@ async def publish_unproven(
     bounds = Bounds(
         gaps=gaps,
         skipped={entry.event_id for entry in run.store.log.skipped.values()},
-        position=for_replay(widened),
+        position=without_horizon(widened),
         polled=passed,
         queued=queued,
     )

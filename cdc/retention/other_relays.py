@@ -14,6 +14,7 @@ from psycopg import sql
 from cdc.outbox import TableName
 from cdc.position import horizon_at
 from cdc.position.publication_changes import PUBLICATION_PART
+from cdc.table.catalog.receipts import relay_names
 from cdc.table.catalog.row_transactions import has_txid
 from cdc.table.catalog.source_config import PGOUTPUT
 from cdc.table.catalog.statements import statement
@@ -53,7 +54,7 @@ SELECT name, pg_catalog.min(CASE
   FROM (SELECT name, first, events, confirmed, prev, now, tables,
                xmin <> txid::xid AS is_restored,
                pg_catalog.max(first) OVER (PARTITION BY name) AS newest
-          FROM {polls} WHERE name <> {relay}) AS polls
+          FROM {polls} WHERE name = ANY ({relays}::text[])) AS polls
  WHERE tables ? {name} OR pg_catalog.jsonb_path_exists(tables, {has_oid}::jsonpath)
  GROUP BY name HAVING pg_catalog.bool_or(first = newest) ORDER BY name
 """)
@@ -101,9 +102,10 @@ async def _polling(
     for schema, name, role, is_readable, may_matter in poll_tables:
         polls = TableName(schema, name)
         if is_readable:
+            relays = await relay_names(connection, sql.Identifier(schema, name))
             query = _POLLING.format(
                 polls=sql.Identifier(schema, name),
-                relay=position.name,
+                relays=[relay for relay in relays if relay != position.name],
                 name=str(table.table_name),
                 has_oid=f"$.* ? (@ == {table.oid})",
             )

@@ -34,7 +34,8 @@ from cdc.retention.rows import (
 )
 from cdc.table.catalog.history import server_started
 from cdc.table.catalog.partitions import Partition, read_partitions
-from cdc.table.catalog.row_transactions import has_txid, is_copied, is_in_a_gap
+from cdc.table.catalog.receipts import is_unpolled
+from cdc.table.catalog.row_transactions import has_txid, is_in_a_gap
 from cdc.table.catalog.statements import statement
 from cdc.table.catalog.tables import TIME_TYPES, read_tables, require_privileges
 from cdc.table.catalog.time_zones import read_zones
@@ -170,14 +171,17 @@ def _is_unproven(
     partition: Partition,
     time_column: str | None,
     zones: tuple[str, ...],
+    *,
+    id_column: str | None,
 ) -> sql.Composable:
     with_txid = has_txid(table)
     gaps = gaps_of(position, partition.root, partition.lineage)
     in_gap = is_in_a_gap(gaps, time_column, zones, with_txid=with_txid)
-    if not with_txid:
+    if position.polling.receipts is None:
         return in_gap
-    copied = is_copied(position, with_seq="seq" in table.columns)
-    return sql.SQL("({} OR {})").format(in_gap, copied)
+    if not with_txid or "seq" not in table.columns:
+        return sql.SQL("true")  # a migration has just dropped the evidence
+    return sql.SQL("({} OR {})").format(in_gap, is_unpolled(position, id_column))
 
 
 class _TablePruner:
@@ -249,12 +253,12 @@ class _TablePruner:
         )
         if zones.ambiguity:
             self._done.warn(f"rows are kept up to 26 hours longer: {zones.ambiguity}")
-        ids = [name for name in retention.id_columns if name in table.columns]
+        id_column = next((c for c in retention.id_columns if c in table.columns), None)
         # A row that changes after this has a transaction id above the horizon.
         null_ids = self._held.null_ids
         changed = (
-            await changed_in(self._connection, table, ids[0], null_ids, position)
-            if ids and null_ids
+            await changed_in(self._connection, table, id_column, null_ids, position)
+            if id_column and null_ids
             else []
         )
         if changed:
@@ -269,11 +273,16 @@ class _TablePruner:
                 zones=zones.possible,
                 held=self._held,
                 was_without_id=may_be_one_of(changed, table),
-                id_column=ids[0] if ids else None,
+                id_column=id_column,
                 keep_s=retention.keep_s,
                 horizon=min([horizon, *(relay.horizon for relay in others)]),
                 is_unproven=_is_unproven(
-                    position, table, partition, column, zones.possible
+                    position,
+                    table,
+                    partition,
+                    column,
+                    zones.possible,
+                    id_column=id_column,
                 ),
                 row_filter=table.row_filter,
                 limit=retention.batch_rows,

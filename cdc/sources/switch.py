@@ -24,10 +24,11 @@ from cdc.sinks.stores.no_positions import NoPositions
 from cdc.source_names import SourceName
 from cdc.sources.cutoff import CutoffFilter
 from cdc.sources.polling import poll_table
+from cdc.sources.polling.copied_rows import with_copies_in_gaps
 from cdc.sources.polling.drain import drain
 from cdc.sources.polling.lease import PollLease, locked
-from cdc.sources.polling.missed_rows import watching_for_copies
 from cdc.sources.polling.poll_table import PollTable
+from cdc.sources.polling.receipt_upkeep import ROWS_AT_START, backfilled
 from cdc.sources.polling.requirements import has_slot
 from cdc.sources.polling.restored_rows import refuse_restored_rows
 from cdc.sources.polling.setup import NO_DELETES, prepare_tables
@@ -120,7 +121,7 @@ async def _to_polling(
             replace(await state.present(), prev=cut, now=cut)
         )
         position = _successor_position(stored, state.position_at(first.first, first))
-        position = await watching_for_copies(state, position, first)
+        position = await backfilled(state, position, first, ROWS_AT_START)
         await PollLease(state, lock, sink.positions).write(position)
         return [
             *done,
@@ -139,6 +140,7 @@ async def _to_slot(slot: RelayConfig, polling: RelayConfig, sink: Sink) -> list[
             await _refuse_other_slot(connection, slot, sink, stored)
             state = await load_state(connection, polling, sink.positions)
             lease = PollLease(state, lock, sink.positions)
+            await refuse_restored_rows(connection, polling.source.tables)
             # Store a position first, so that the new slot is not mistaken for the
             # relay's source.
             position, _ = await lease.next_position()
@@ -147,7 +149,7 @@ async def _to_slot(slot: RelayConfig, polling: RelayConfig, sink: Sink) -> list[
             )
             done = await _hand_over_to_slot(lease, slot, sink)
         if table := await poll_table.find(connection, polling):
-            await PollTable(connection, table, polling.name).clear()
+            await PollTable(connection, table, polling.name).remove_relay()
         return done
 
 
@@ -196,6 +198,7 @@ async def _hand_over_to_slot(
     try:
         await await_open_transactions(connection)
         stored, last = await drain(lease, sink)
+        stored = await with_copies_in_gaps(lease.state, stored, last.now)
     except CdcError as exc:
         exc.hint = (
             f"slot {source.slot} retains WAL until `cdc switch slot` succeeds, or"

@@ -109,14 +109,13 @@ async def compare_findings(system, report, lost=()):
 
 
 async def unproven_rows(system):
-    """Without a gap, pruning calls no more rows unproven than may pass for copies."""
+    """Without a gap, pruning calls no row unproven, even after updates and crashes."""
     await system.catch_up()
-    allowed = system.updates.like_copies & await system.application.rows()
     words = "prune", "--keep", "1s", "--dry-run", "--json"
     result = await system.cdc(*words, changes={"CDC_RETENTION__TIME_ZONE": TIME_ZONE})
     unproven = sum(table["unproven"] for table in result.json)
-    if unproven > len(allowed):
-        raise Violation("needlessly unproven", f"{unproven} rows, not {len(allowed)}")
+    if unproven:
+        raise Violation("needlessly unproven", f"{unproven} rows")
 
 
 async def status(system, *, is_healed=False):

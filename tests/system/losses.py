@@ -121,7 +121,7 @@ async def _excuses(system, loss, numbers):
     reused = {one.headers["id"] for one in held}  # a lossy failover reissues numbers
     true_for = {
         "expired": loss.expired,
-        "unproven": history.unproven | system.updates.like_copies,
+        "unproven": history.unproven,
         "inconclusive": history.undated | loss.ageless,
         "discarded": history.discarded,
         "changed": {n for n in numbers if history.committed[n].id in reused},
@@ -237,7 +237,6 @@ async def _stray(system, loss, topic, key=None):
         f" aggregateid = '{event.key}' WHERE id = '{event.id}';"
         " SELECT pg_stat_force_next_flush()"
     )
-    await system.note_update(f"id = '{event.id}'")
     loss.strays.add(event.number)
 
 

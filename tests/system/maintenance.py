@@ -83,7 +83,6 @@ async def drop_mapped_column(system):
     application.table_without_type = application.tables[0]
     await system.write()
     await migrate(system, _RESTORE_TYPE)
-    await system.note_update()
     application.table_without_type = None
     history.note_rewrite()
     await _restart(system)
@@ -207,34 +206,28 @@ async def _after_new_partition(system):
 
 @step("maintenance", 6, source=("polling",), retention=("off", "1s"))
 async def import_rows(system):
-    """Copy rows in with their ``txid``, then update or rewrite the table, and prune."""
+    """Copy rows in with their ``txid`` between two prunes, and change their xmin."""
     application, database = system.application, system.database
     if system.source != "polling":
         return
     table, imported = application.tables[0], f"import_{max(system.history.committed)}"
     await system.unblock()
     await database.sql(f"CREATE TABLE {imported} (LIKE {table} INCLUDING ALL)")
-    # Retention pauses: rows that are deleted between two counts can hide a copy.
-    await system.stop_relays()
-    system.is_observed = True
-    try:
-        await system.catch_up()
+    await system.write()
+    system.note_gap(await application.load(imported))
+    await system.write()
+    await system.catch_up()  # a copy within an unfinished poll needs `cdc adopt`
+    await _fall_behind(system)
+    await system.cdc("prune", "--keep", "0s", "--yes")
+    await database.sql(_COPY_ROWS.format(new=table, old=imported))
+    if system.rng.random() < 0.5:
+        await rewrite_table(system)
+    else:
+        await migrate(system, "UPDATE {table} SET type = type")
+        system.history.note_rewrite()
+    if system.rng.random() < 0.5:
         await system.stop_relays()
-        system.note_gap(await application.load(imported))
-        await system.catch_up()  # a copy within an unfinished poll needs `cdc adopt`
-        await _fall_behind(system)
-        await database.sql(_COPY_ROWS.format(new=table, old=imported))
-        if system.rng.random() < 0.5:
-            await rewrite_table(system)
-        else:
-            await migrate(system, "UPDATE {table} SET type = type")
-            await system.note_update()
-            system.history.note_rewrite()
-        await system.stop_relays()
-        await system.catch_up()
-    finally:
-        system.is_observed = False
-        await system.stop_relays()
+    await system.catch_up()
     await steps.prune(system)
 
 

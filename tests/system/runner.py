@@ -102,19 +102,12 @@ async def _heal(system):
 
 
 async def _prove_rows(system):
-    """Replay the unproven rows; an update may have added only those of the model."""
-    history, updates = system.history, system.updates
-    has_gaps = system.has_skipped_gap or history.unproven
-    has_only_polled = system.settings["source"] == "polling" and not history.polled
-    # Around a gap, pruning keeps more updated rows than the model can name.
-    if updates.were_made and has_only_polled and not has_gaps:
-        await system.stop_relays()  # the next one reads the statistics
-        await diagnostics.unproven_rows(system)
-    has_copies = bool(updates.like_copies)
-    if has_gaps or has_copies:
+    """Replay the rows in gaps; no other row of a polling relay may be unproven."""
+    history = system.history
+    if system.has_skipped_gap or history.unproven:
         await system.catch_up()
         await steps.replay_unproven(system)
-    if has_copies:
+    elif system.settings["source"] == "polling" and not history.polled:
         await diagnostics.unproven_rows(system)
 
 

@@ -220,8 +220,6 @@ async def restart_postgres(system):
     mode = system.rng.choice(["fast", "immediate"])
     await system.database.stop(mode)
     await system.database.start()
-    if mode == "immediate":
-        system.updates.note_crash()
     system.history.renumbered |= system.history.committed.keys()
 
 
@@ -249,7 +247,6 @@ async def lose_slot(system):
 
 async def _fail_over(system, *, keeps_slot, wal_end=None):
     await system.database.fail_over(wal_end=wal_end, keeps_slot=keeps_slot)
-    system.updates.note_crash()
     system.is_just_promoted = not keeps_slot
 
 
@@ -317,11 +314,8 @@ async def rewrite_rows(system):
         f"ALTER TABLE {{table}} ALTER type TYPE varchar({length}) USING type || ''",
         "VACUUM FULL {table}",
     ]
-    statement = system.rng.choice(statements)
-    await migrate(system, statement)
+    await migrate(system, system.rng.choice(statements))
     system.history.note_rewrite()
-    if statement.startswith("UPDATE"):
-        await system.note_update(_EVEN)
 
 
 @step("ddl")
@@ -424,7 +418,6 @@ async def replay_unproven(system):
     late = system.history.late_recoveries if system.has_skipped_gap else set()
     async with new_runs(system, late):
         await remedies.run_to_end(system, "replay", "--unproven")
-    system.updates.note_replay()
 
 
 @step("command")
@@ -460,7 +453,6 @@ async def switch(system):
         await remedies.run_to_end(system, "switch", target, may_crash=True)
     if target == "slot":
         history.polled = history.committed.keys() - history.before_polling
-        system.updates.note_polling(has_read=True)  # it has published the backlog
     system.source = target
     system.application.has_sequence = True
 

@@ -21,7 +21,6 @@ from tests.system.oracle import History, anomalies
 from tests.system.redis_streams import RedisStreams
 from tests.system.relay import Relay
 from tests.system.remedies import Undecided, apply_remedy
-from tests.system.updates import Updates
 from tests.system.waiting import PATIENCE_S, Violation, until
 
 _BROKERS = {
@@ -63,8 +62,7 @@ class System(contextlib.AsyncExitStack):
         self.settings = settings
         self.history = History(settings)
         self.source = settings["source"]
-        self.updates = Updates()
-        self.relays, self._relays_at_update = [], []
+        self.relays = []
         self.relay_count = 1
         self.stops = 0
         self.missing_topics = []
@@ -111,13 +109,6 @@ class System(contextlib.AsyncExitStack):
         """These events may arrive only with ``cdc replay --unproven``."""
         self.has_skipped_gap = self.has_open_gap = True
         self.history.in_skipped_gap |= numbers
-
-    async def note_update(self, condition="true"):
-        """These rows of the first table were updated, and the statistics show it."""
-        if self.source == "polling" or self.history.polled:
-            table = self.application.tables[0]
-            self.updates.note_update(await self.application.rows(condition, [table]))
-            self._relays_at_update = list(self.relays)
 
     @property
     def conditions(self):
@@ -328,10 +319,6 @@ class System(contextlib.AsyncExitStack):
             await self.operate_until(is_decided, f"event {n} arrives")
             if self.stops == stops:
                 break
-        if self.source == "polling":
-            started = [one for one in self.relays if one not in self._relays_at_update]
-            has_read = any(relay.state == "streaming" for relay in started)
-            self.updates.note_polling(has_read=has_read)
 
     async def catch_up(self):
         """Wait until the source has been read and confirmed to its present end."""

@@ -119,62 +119,6 @@ class PartitionCheck(NamedTuple):
     created: tuple[int, ...] = ()
 
 
-class FoundCopies(NamedTuple):
-    """The txids from ``first`` up to ``end`` have more rows than polling selected.
-
-    Transaction ``since`` or a later one wrote the additional rows.
-    """
-
-    first: int
-    end: int
-    since: int
-
-
-class Copies(NamedTuple):
-    """Limits that identify rows copied into the outbox with their old ``txid``.
-
-    Polling never selects such a row. Its ``xmin`` is far from its ``txid``, but that is
-    also true of a row that was updated, or inserted in a savepoint; these limits
-    exclude both cases. All transaction ids are 64-bit.
-
-    Attributes:
-        epoch: the epoch in which these transaction ids are valid.
-        since: in row versions of older transactions, a ``txid`` of 0 or from another
-            cluster is no sign of a copy.
-        end: the first transaction after a switch to a slot, which does publish copied
-            rows.
-        updated_before: row versions of older transactions may be updates, and a census
-            has looked for copies among them.
-        savepoint_lead: the largest ``xmin - txid`` of a polled row.
-        updates: the counters that show whether an outbox table was updated or
-            rewritten; see :mod:`cdc.sources.polling.updates`.
-        old_seq: the highest ``seq`` when these limits were first recorded. A row up
-            to it whose ``txid`` is 0 may be a restored row that was updated later.
-        reported_before: the statistics show updates by older transactions. The next
-            census raises ``updated_before`` to this.
-        found: the copies that a census has revealed. Updates and savepoints do not
-            excuse rows within these limits.
-
-    """
-
-    epoch: int
-    since: int
-    end: int
-    updated_before: int
-    savepoint_lead: int
-    updates: str
-    old_seq: int = 0
-    reported_before: int = 0
-    found: FoundCopies | None = None
-
-
-class SlotPeriod(NamedTuple):
-    """The full transaction ids from ``first`` up to, but excluding, ``end``."""
-
-    first: int
-    end: int
-
-
 class HistoryStart(NamedTuple):
     """The epoch and event number before which events may be another server's."""
 
@@ -215,10 +159,6 @@ class Coverage:
             changed (``cdc switch``), so that they share their transaction ids.
         history_at_switch: where the server's history began at the last of these.
         resnapshots: the latest resnapshots that left unproven or skipped rows behind.
-        copies: the limits that identify copied rows; None if the relay has never
-            polled.
-        slot_periods: the transactions that a slot has read between two periods of
-            polling. ``copies`` does not apply to them.
         restored_seq: rows up to this ``seq`` have the ``txid`` of another cluster,
             which this one may assign again; 0 if a recovery has found no such row.
 
@@ -234,8 +174,6 @@ class Coverage:
     switch_epochs: tuple[int, ...] = ()
     history_at_switch: HistoryStart | None = None
     resnapshots: tuple[PastResnapshot, ...] = ()
-    copies: Copies | None = None
-    slot_periods: tuple[SlotPeriod, ...] = ()
     restored_seq: int = 0
 
     @cached_property

@@ -7,7 +7,7 @@ from dataclasses import fields
 from functools import cache
 from typing import Any, Final, get_args, get_origin, get_type_hints
 
-from cdc.position.record.coverage import Attachment, Copies, Coverage, TransactionSample
+from cdc.position.record.coverage import Attachment, Coverage, TransactionSample
 from cdc.position.record.identity import Identity
 from cdc.position.record.losses import KnownLosses
 from cdc.position.record.parking import ParkingState
@@ -71,7 +71,7 @@ def _completed(kind: Any, members: list[Any]) -> list[Any]:
     """Append the defaults of the fields that a stored tuple may lack."""
     if kind is TransactionSample:
         return [*members, [], [0, []]]
-    if kind is Attachment or kind is Copies:
+    if kind is Attachment:
         return list(kind(*members))
     return members
 

@@ -55,29 +55,24 @@ class Tally(NamedTuple):
     period_ms: int
 
 
-class Census(NamedTuple):
-    """A count of the outbox rows that polling has passed, by ranges of ``txid``.
+class Receipts(NamedTuple):
+    """Where the receipts of polled rows are, and which rows may still lack theirs.
+
+    See :mod:`cdc.table.catalog.receipts`.
 
     Attributes:
-        epoch: the epoch in which it was taken.
-        tables: the sum of the counted tables' oids.
-        shift: a row belongs to the bucket ``txid >> shift``.
-        buckets: each bucket that has rows, with their number.
-        settled: polling had passed all transactions below this one.
-        xmin: rows that were copied in by older transactions are included.
-        poll: the newest poll that ``polled`` includes.
-        polled: how many events were polled after the counted ones.
+        schema: the schema of the poll table.
+        since: row versions of older transactions are published unless they are in a
+            gap, although no poll may have written their receipts.
+        running: the exceptions, which were still open at that point.
+        is_backfilled: those row versions have their receipts now.
 
     """
 
-    epoch: int
-    tables: int
-    shift: int
-    buckets: tuple[tuple[int, int], ...]
-    settled: int
-    xmin: int
-    poll: PollId
-    polled: int
+    schema: str
+    since: int
+    running: tuple[int, ...] = ()
+    is_backfilled: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -89,11 +84,11 @@ class PollingState:
         recounts: how often deleted rows have shifted the numbers within a poll.
         tally: the comparison of polled rows with the server's insert count; None until
             the relay has run.
-        census: the latest one; None until one is complete.
+        receipts: None in a position from 0.2.0, which wrote no receipts.
 
     """
 
     poll: PollId | None = None
     recounts: int = 0
     tally: Tally | None = None
-    census: Census | None = None
+    receipts: Receipts | None = None

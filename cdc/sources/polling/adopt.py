@@ -292,7 +292,8 @@ async def _replace_polls(
             replace(poll, first=number, timeline=state.server.timeline)
         )
         number = newest.end
-    return state.position_at(start, newest)
+    # The stored limits of the receipts may be transaction ids of another cluster.
+    return state.position_at(start, newest).with_polling(receipts=None)
 
 
 async def _requeue(

@@ -48,4 +48,4 @@ async def _plan_polls(
         if backlog.events:
             pending = counted(backlog.events, "event is", "events are")
             teardown.obstacles.append(f"{pending} pending")
-    teardown.removals.append(Removal(f"its rows in table {table}", polls.clear))
+    teardown.removals.append(Removal(f"its rows in table {table}", polls.remove_relay))

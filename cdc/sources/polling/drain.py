@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 from cdc.errors import EventRefused
 from cdc.metrics import RelayMetrics
 from cdc.relay.draining import Draining
-from cdc.sources.polling.missed_rows import recounted
 from cdc.sources.polling.session import PollSession
 
 if TYPE_CHECKING:
@@ -37,7 +36,6 @@ async def drain(lease: PollLease, sink: Sink) -> tuple[Position, Poll]:
     """Publish every committed event; return the position and the last poll."""
     state = lease.state
     position, newest = await lease.next_position()
-    position = await recounted(state, position, newest)
     last = (
         await state.polls.append(
             newest, state.outbox, state.server.timeline, even_empty=True
@@ -45,8 +43,4 @@ async def drain(lease: PollLease, sink: Sink) -> tuple[Position, Poll]:
         or newest
     )
     session = _PollDrain(state.config, sink, RelayMetrics(), on_state=lambda *_: None)
-    position = await session.drain(lease, position, last)
-    # The slot that takes over publishes every insert, whatever its txid.
-    copies = position.coverage.copies
-    ended = copies and copies._replace(end=last.now.xmax)
-    return position.with_coverage(copies=ended), last
+    return await session.drain(lease, position, last), last

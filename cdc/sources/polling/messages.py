@@ -19,15 +19,12 @@ if TYPE_CHECKING:
     from cdc.outbox import TableName
     from cdc.sources.polling.poll import Poll
 
-ROW_HEAD: Final = struct.Struct("!6xqqq4xI")
+ROW_HEAD: Final = struct.Struct("!6xqqqI")
 """What precedes the Insert message in a row of binary COPY.
 
 It holds the number of events that the query selects, the number up to the end of the
 row's transaction, the number in that transaction, and the transaction's id.
 """
-
-_LEAD: Final = struct.Struct("!30xI")
-"""The field of ``ROW_HEAD`` with the largest ``xmin - txid`` of the whole query."""
 
 _BEGIN: Final = struct.Struct("!cQqI")
 _COMMIT: Final = struct.Struct("!cxQQq")
@@ -92,14 +89,12 @@ class Framer:
 
     Attributes:
         done: how many of the poll's events have been framed, or were acknowledged.
-        savepoint_lead: the largest ``xmin - txid`` among its rows.
 
     """
 
     def __init__(self, poll: Poll, start: int) -> None:
         self._poll = poll
         self.done = max(0, start - poll.first)
-        self.savepoint_lead = 0
         self._index: int | None = None
         self._span = Span(0, poll.events)
 
@@ -122,7 +117,6 @@ class Framer:
                 if total != expected:
                     raise rows_changed(poll, poll.events - expected + total)
                 index = begin + before
-                (self.savepoint_lead,) = _LEAD.unpack_from(row)
             index += 1
             if index <= self.done:
                 continue

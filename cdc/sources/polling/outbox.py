@@ -27,6 +27,9 @@ PLANNER: Final = {"enable_seqscan": "off"}
 The column only grows, and is 0 in rows that predate it.
 """
 
+DURABLE: Final = {"synchronous_commit": "on"}
+"""Makes commits durable, whatever the role's or the server's default."""
+
 ONE_QUERY_ROWS: Final = 5 * STEP_ROWS
 """A larger poll is counted and read in steps."""
 
@@ -84,7 +87,9 @@ class PolledTable(NamedTuple):
     """An outbox table; each column is a name and the oid of its type.
 
     Attributes:
-        omitted: SQL conditions for the partitions or rows that :attr:`polled` omits.
+        id_column: the column with the event id; None if there is none.
+        omitted: SQL conditions for the partitions that :attr:`polled` omits.
+        selected: the select list of the queries that find its rows.
 
     """
 
@@ -92,7 +97,9 @@ class PolledTable(NamedTuple):
     oid: int
     is_partitioned: bool
     columns: tuple[tuple[str, int], ...]
+    id_column: str | None = None
     omitted: tuple[str, ...] = ()
+    selected: str = "txid, seq"
 
     @property
     def source(self) -> sql.Composed:
@@ -144,8 +151,10 @@ class Outbox:
         return [one for one in self.tables if poll.covers(str(one.name), one.oid)]
 
 
-async def describe(connection: Connection, tables: Sequence[Table]) -> Outbox:
-    """Read the columns of existing tables."""
+async def describe(
+    connection: Connection, tables: Sequence[Table], id_columns: Sequence[str] = ()
+) -> Outbox:
+    """Read the columns of existing tables, whose id is in one of ``id_columns``."""
     oids = [table.oid or 0 for table in tables]
     sequences = tuple(oid for (oid,) in await connection.rows(_SEQUENCES, [oids]))
     # The digest comes first, so that a concurrent change invalidates it.
@@ -156,7 +165,13 @@ async def describe(connection: Connection, tables: Sequence[Table]) -> Outbox:
     for oid, name, type_oid in await connection.rows(_COLUMNS, [list(columns)]):
         columns[oid].append((name, type_oid))
     described = [
-        PolledTable(table.table_name, oid, table.is_partitioned, tuple(found))
+        PolledTable(
+            table.table_name,
+            oid,
+            table.is_partitioned,
+            tuple(found),
+            next((name for name in id_columns if name in table.columns), None),
+        )
         for table, (oid, found) in zip(tables, columns.items(), strict=True)
     ]
     return Outbox(tuple(described), layout, sequences)
@@ -208,12 +223,12 @@ def union_all(queries: Sequence[sql.Composable]) -> sql.Composable:
 def rows_where(conditions: Iterable[tuple[PolledTable, str]]) -> sql.Composable:
     """Return a query for each table's rows that meet its SQL condition.
 
-    It selects ``txid``, ``seq``, ``xmin`` and ``relid``.
+    It selects the table's ``selected`` columns, and its oid as ``relid``.
     """
     return union_all(
         [
             sql.SQL(
-                f"SELECT txid, seq, xmin, {table.oid}::int8 AS relid"  # noqa: S608
+                f"SELECT {table.selected}, {table.oid}::int8 AS relid"  # noqa: S608
                 f" FROM {table.polled.as_string()} WHERE {condition}"
             )
             for table, condition in conditions

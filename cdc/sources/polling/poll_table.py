@@ -26,8 +26,9 @@ from cdc.sources.polling.outbox import (
 )
 from cdc.sources.polling.partitions import partitions_digest
 from cdc.sources.polling.poll import Poll, Visibility
+from cdc.table.catalog.receipts import NAME_PREFIX, POLL_TABLE, relay_names
 from slots.errors import SlotError
-from slots.postgres import SCAN_LIMIT_S, Connection
+from slots.postgres import SCAN_LIMIT_S, Connection, statement_limit
 from slots.postgres.connection import client_limit
 from slots.postgres.steps import is_timeout
 
@@ -37,7 +38,6 @@ if TYPE_CHECKING:
     from cdc.relay.leadership import RelayConfig
     from slots.postgres.pooled import PooledConnection
 
-NAME: Final = "walferry_poll"
 PRIVILEGES: Final = ("SELECT", "INSERT", "UPDATE", "DELETE")
 
 _CREATE: Final = """\
@@ -110,14 +110,14 @@ RETURNING first
 
 def default_name(config: RelayConfig) -> TableName:
     """Return where a new poll table goes: next to the first outbox table."""
-    return TableName(config.source.tables[0].schema, NAME)
+    return TableName(config.source.tables[0].schema, POLL_TABLE)
 
 
 async def find(connection: Connection, config: RelayConfig) -> TableName | None:
     """Return the poll table in the schemas of the outbox tables, if there is one."""
     schemas = [table.schema for table in config.source.tables]
-    row = await connection.row(_FIND, {"table": NAME, "schemas": schemas})
-    return None if row is None else TableName(row[0], NAME)
+    row = await connection.row(_FIND, {"table": POLL_TABLE, "schemas": schemas})
+    return None if row is None else TableName(row[0], POLL_TABLE)
 
 
 def create_statement(table: TableName) -> str:
@@ -311,7 +311,8 @@ class PollTable:
         """Return the names of other relays that poll any of these tables."""
         query = self._query(
             "SELECT DISTINCT name FROM {table} WHERE name <> {name}"
-            " AND tables ?| {tables} ORDER BY 1",
+            " AND name = ANY ({names}::text[]) AND tables ?| {tables} ORDER BY 1",
+            names=await relay_names(self.connection, identifier(self.table)),
             tables=list(oids_by_name(outbox.tables)),
         )
         return [name for (name,) in await self.connection.rows(query)]
@@ -321,6 +322,15 @@ class PollTable:
         await self.connection.run(
             self._query("DELETE FROM {table} WHERE name = {name}")
         )
+
+    async def remove_relay(self) -> None:
+        """Delete all polls and receipts of the relay."""
+        query = self._query(
+            "DELETE FROM {table} WHERE name IN ({name}, {receipts})",
+            receipts=NAME_PREFIX + self._relay,
+        )
+        async with statement_limit(self.connection, SCAN_LIMIT_S):
+            await self.connection.run(query)
 
     async def _polls(self, query: LiteralString, **values: Any) -> list[Poll]:
         rows = await self.connection.rows(self._query(query, **values))

@@ -56,4 +56,5 @@ class PollingProbe:
             if state.stored is None:
                 return None
             await state.verify(is_leader=False)
-            return state.stored.with_identity(server_started_us=state.server.started_us)
+            stored = state.with_current_schema(state.stored)
+            return stored.with_identity(server_started_us=state.server.started_us)

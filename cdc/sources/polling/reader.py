@@ -8,7 +8,7 @@ from psycopg import generators, pq, sql
 from psycopg.errors import error_from_result
 
 from cdc.sources.polling.messages import insert_prefix
-from cdc.sources.polling.outbox import GROUP, PLANNER, PolledTable, union_all
+from cdc.sources.polling.outbox import DURABLE, GROUP, PLANNER, PolledTable, union_all
 from slots.postgres import SCAN_LIMIT_S, Target, translated
 from slots.postgres.connecting import connect_pooled
 from slots.postgres.steps import LONG_STATEMENTS, SHORT_S, SHORT_TRANSACTIONS
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from psycopg.pq.abc import PGresult
 
     from cdc.sources.polling.pages import Page
+    from cdc.sources.polling.receipt_store import ReceiptStore
     from slots.postgres.pooled import PooledConnection
 
 PIECE_BYTES: Final = 256 << 10
@@ -42,14 +43,11 @@ COPY (
 SELECT t.head || o.message
   FROM (SELECT txid, first, last, relids,
                int8send(total::int8) || int8send(upto::int8) || int8send(events)
-               || int4send(lead) || xidsend(txid::xid) AS head
+               || xidsend(txid::xid) AS head
           FROM (SELECT txid, min(seq) AS first, max(seq) AS last, count(*) AS events,
                        {relids} AS relids,
                        sum(count(*)) OVER (ORDER BY max(seq), txid) AS upto,
-                       sum(count(*)) OVER () AS total,
-                       greatest(0, max(max(
-                           (xmin::text::int8 - txid::xid::text::int8)::bit(32)::int4)
-                           FILTER (WHERE xmin <> txid::xid)) OVER ()) AS lead
+                       sum(count(*)) OVER () AS total
                   FROM ({rows}) AS polled GROUP BY txid) AS counted
          WHERE upto > {done} OR upto = total ORDER BY last, txid OFFSET 0) AS t,
        LATERAL ({messages} OFFSET 0) AS o
@@ -79,7 +77,8 @@ _CELL: Final = "coalesce('t' || int4send(length({0})) || {0}, 'n')"
 class PollReader:
     """Reads polls on a separate connection, which it closes to abandon a COPY."""
 
-    def __init__(self, target: Target) -> None:
+    def __init__(self, target: Target, receipts: ReceiptStore) -> None:
+        self._receipts = receipts
         self._target = target
         self._connection: PooledConnection | None = None
         self._messages: dict[tuple[int, tuple[str, ...], str], sql.SQL] = {}
@@ -88,6 +87,8 @@ class PollReader:
         self, page: Page, done: int, *, is_slow: bool = False
     ) -> AsyncGenerator[list[memoryview], None]:
         """Yield a page's rows in chunks, resuming after ``done`` events of its poll.
+
+        Their receipts are committed first.
 
         Only whole transactions are skipped, and never the last one, so the caller must
         drop the remaining duplicates. The server holds a snapshot and table locks until
@@ -111,6 +112,7 @@ class PollReader:
         )
         pgconn = connection.pgconn
         try:
+            await self._receipts.add(connection, page._replace(tables=tables))
             with translated():
                 pgconn.send_query(connection.with_settings(query.as_bytes(connection)))
                 _raise_errors(await connection.wait(generators.execute(pgconn)))
@@ -133,7 +135,9 @@ class PollReader:
         if self._connection is None:
             self._connection = await connect_pooled(self._target)
             self._connection.limit_s = SCAN_LIMIT_S
-            await self._connection.configure(PLANNER | SHORT_TRANSACTIONS | _STALLED)
+            await self._connection.configure(
+                PLANNER | DURABLE | SHORT_TRANSACTIONS | _STALLED
+            )
         return self._connection
 
     def _all_messages(

@@ -10,12 +10,11 @@ import structlog
 from psycopg import sql
 
 from cdc.parking.entry import Outcome
-from cdc.position.gaps import for_replay
+from cdc.position.gaps import without_horizon
 from cdc.recovery.unproven import publish_unproven
 from cdc.retention import unpublished_in
 from cdc.sources.polling.drain import drain
 from cdc.sources.polling.lease import PollLease, lead
-from cdc.sources.polling.missed_rows import recounted
 from cdc.sources.polling.outbox import (
     count_between,
     rows_between,
@@ -24,7 +23,9 @@ from cdc.sources.polling.outbox import (
 )
 from cdc.sources.polling.partitions import as_counted
 from cdc.sources.polling.poll import Poll, Visibility
+from cdc.sources.polling.receipt_upkeep import backfilled
 from cdc.sources.polling.requeued import publish_requeued, share_run_id
+from cdc.sources.polling.restored_rows import refuse_restored_rows
 from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.reader import open_snapshot
 from slots.postgres import SCAN_LIMIT_S, statement_limit
@@ -52,7 +53,7 @@ async def replay_unproven(run: RowPublisher) -> Progress:
     """
     async with lead(run.config, run.sink.positions) as lease:
         position, newest = await lease.next_position()
-        position = await recounted(lease.state, position, newest)
+        await refuse_restored_rows(lease.state.connection, run.config.source.tables)
         await share_run_id(lease, run, position)
         if run.dry_run or not await _has_new_copies(lease.state, position, newest):
             return await _publish(run, lease, position, newest)
@@ -84,15 +85,17 @@ async def _publish(
         proven, progress = await publish_unproven(
             leader,
             state.connection,
-            position if with_copies else position.with_coverage(copies=None),
+            position if with_copies else position.with_polling(receipts=None),
             state.outbox.oids.values(),
             polled=partial(_passed, state, position.end_lsn, newest),
         )
         if not with_copies:
-            proven = proven.with_coverage(copies=position.coverage.copies)
+            proven = proven.with_polling(receipts=position.polling.receipts)
         proven, requeued = await publish_requeued(lease, leader, proven)
         if not run.dry_run:
+            # Store it first: a failed backfill must not cause a second replay.
             await lease.write(proven)
+            await lease.write(await backfilled(state, proven, newest))
     return progress.plus(requeued)
 
 
@@ -109,7 +112,7 @@ async def _has_new_copies(state: PollState, position: Position, newest: Poll) ->
             return False
         count = partial(view.count, config.source, config.mapping)
         in_gaps = Bounds(horizon=since.xmin, gaps=gaps, polled=str(since))
-        with_copies = replace(in_gaps, position=for_replay(position))
+        with_copies = replace(in_gaps, position=without_horizon(position))
         return await count(with_copies) > await count(in_gaps)
 
 

@@ -1,4 +1,4 @@
-"""Refuses to begin polling a table whose rows have another cluster's ``txid``."""
+"""Refuses a polled table whose rows have another cluster's ``txid``."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def refuse_restored_rows(
     """Raise RequirementMissing for rows whose txid this cluster has yet to assign.
 
     Polling would select them once the cluster's xid counter reaches their txid, however
-    much later that is.
+    much later that is. Until then, neither a replay nor a gap can include them.
     """
     for table in tables:
         name = identifier(table)

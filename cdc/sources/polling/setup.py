@@ -12,7 +12,6 @@ from cdc.relay.leadership import RelayConfig, stored_position
 from cdc.relay.ownership import own_names
 from cdc.sources.polling import poll_table
 from cdc.sources.polling.lease import lead
-from cdc.sources.polling.missed_rows import watching_for_copies
 from cdc.sources.polling.ownership import require_own_polls
 from cdc.sources.polling.requirements import check_polling, grant, has_slot, identify
 from cdc.sources.polling.restored_rows import refuse_restored_rows
@@ -123,10 +122,8 @@ class PollingSetup:
         # The position marks the relay as a polling one before it has ever run.
         with suppress(SlotBusy):
             async with lead(config, positions) as lease:
-                position, first = await lease.next_position()
-                await lease.write(
-                    await watching_for_copies(lease.state, position, first)
-                )
+                position, _ = await lease.next_position()
+                await lease.write(position)
                 if any(table.gaps for table in position.coverage.covered):
                     done += [_EARLIER_ROWS, *await lease.state.renamed()]
         return [*done, *started]

@@ -18,13 +18,14 @@ from cdc.position.identity import (
     identified,
     recorded_tables,
 )
-from cdc.position.record import TableIdentity
+from cdc.position.record import Receipts, TableIdentity
 from cdc.relay.leadership import RelayConfig, WrongSource, stored_position
 from cdc.relay.ownership import require_own_tables, unused_names
 from cdc.sources.polling import poll_table
 from cdc.sources.polling.messages import rows_changed
 from cdc.sources.polling.outbox import (
     CURRENT_SNAPSHOT,
+    DURABLE,
     PLANNER,
     Outbox,
     PolledTable,
@@ -40,6 +41,7 @@ from cdc.sources.polling.ownership import require_own_polls
 from cdc.sources.polling.partitions import as_counted
 from cdc.sources.polling.poll import Poll, Visibility
 from cdc.sources.polling.poll_table import PollTable
+from cdc.sources.polling.receipt_store import ReceiptStore
 from cdc.sources.polling.requirements import (
     ServerIdentity,
     check_polling,
@@ -89,6 +91,11 @@ class PollState:
     polls: PollTable
     stored: Position | None
     catalog: Catalog
+
+    @property
+    def receipts(self) -> ReceiptStore:
+        """The relay's receipts."""
+        return ReceiptStore(self.polls.table, self.config.name)
 
     @property
     def comparison(self) -> Comparison:
@@ -287,15 +294,26 @@ class PollState:
         position = replace(
             base, term=base.term + 1, identity=identity, end_lsn=Lsn(number)
         ).with_polling(poll=newest.id)
-        return identified(position, self.catalog)
+        if position.polling.receipts is None:
+            _, xmax, running = newest.now
+            receipts = Receipts(self.polls.table.schema, xmax, running)
+            position = position.with_polling(receipts=receipts)
+        return identified(self.with_current_schema(position), self.catalog)
+
+    def with_current_schema(self, position: Position) -> Position:
+        """Return the position with the poll table's schema, which may be renamed."""
+        receipts, schema = position.polling.receipts, self.polls.table.schema
+        return position.with_polling(
+            receipts=receipts and receipts._replace(schema=schema)
+        )
 
 
 @asynccontextmanager
 async def open_connection(config: RelayConfig) -> AsyncIterator[PooledConnection]:
-    """Connect with durable commits, whatever the role's or the server's default."""
+    """Connect with the settings that polling needs."""
     connection = await connect_pooled(config.target)
     try:
-        await connection.configure(PLANNER | {"synchronous_commit": "on"})
+        await connection.configure(PLANNER | DURABLE)
         yield connection
     finally:
         await connection.close()
@@ -328,7 +346,7 @@ async def read_state(
         config=config,
         connection=connection,
         server=server,
-        outbox=await describe(connection, tables),
+        outbox=await describe(connection, tables, config.mapping.columns.id),
         polls=PollTable(connection, table, config.name),
         stored=stored,
         catalog=await read_catalog(

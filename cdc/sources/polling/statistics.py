@@ -1,8 +1,7 @@
 """Reads the server's statistics for the outbox, to detect what polling cannot see.
 
 They reveal rows that were deleted before they were polled (see
-:mod:`cdc.sources.polling.tally`). They also show whether the outbox was updated, which
-:mod:`cdc.sources.polling.copied_rows` needs to know.
+:mod:`cdc.sources.polling.tally`).
 """
 
 from __future__ import annotations
@@ -14,7 +13,6 @@ from psycopg import sql
 
 from cdc.position.record import TIMELINE_STEP, Tally, WriteCounters
 from cdc.sources.polling.tally import tallied, with_loss
-from cdc.sources.polling.updates import Updates
 
 if TYPE_CHECKING:
     from cdc.position import DeletedRows, Position
@@ -37,8 +35,6 @@ SELECT md5(concat_ws(' ', string_agg(oid::text, ',' ORDER BY oid),
        coalesce(sum(pg_stat_get_tuples_updated(oid)), 0)::int8,
        coalesce(sum(pg_stat_get_tuples_deleted(oid)), 0)::int8,
        coalesce(sum(pg_stat_get_mod_since_analyze(oid)), 0)::int8,
-       coalesce(sum(relfilenode::int8) FILTER (WHERE relfilenode <> oid), 0)::int8,
-       coalesce(sum(oid::int8), 0)::int8,
        pg_snapshot_xmin(pg_current_snapshot())::text::int8,
        pg_snapshot_xmax(pg_current_snapshot())::text::int8
   FROM pg_class
@@ -50,10 +46,9 @@ _DIGEST_LENGTH: Final = 8
 
 
 class Reading(NamedTuple):
-    """The counters, the signs of updates and rewrites, and a snapshot's bounds."""
+    """The counters, and a snapshot's bounds."""
 
     counters: WriteCounters
-    updates: Updates
     xmin: int
     next_xid: int
 
@@ -76,11 +71,9 @@ class StatisticsReader:
 
     async def read(self) -> Reading:
         """Take a reading."""
-        ((scope, *counts, files, parts, xmin, xmax),) = await self._connection.script(
-            self._query
-        )
+        ((scope, *counts, xmin, xmax),) = await self._connection.script(self._query)
         counters = WriteCounters(scope[:_DIGEST_LENGTH], *counts)
-        return Reading(counters, Updates(counters.updated, files, parts), xmin, xmax)
+        return Reading(counters, xmin, xmax)
 
     async def read_if_due(self) -> Reading | None:
         """Take a reading, unless this method has done so recently."""

@@ -11,7 +11,6 @@ import time
 from contextlib import aclosing, closing, suppress
 from typing import TYPE_CHECKING, Final
 
-from psycopg import errors as pg_errors
 from psycopg import sql
 
 from cdc.errors import CdcError, PollMismatch, StreamLost
@@ -20,6 +19,7 @@ from cdc.sources.polling.outbox import CURRENT_SNAPSHOT, rows_between
 from cdc.sources.polling.pages import Page, Pages
 from cdc.sources.polling.partitions import selections
 from cdc.sources.polling.reader import PollReader
+from cdc.sources.polling.receipt_upkeep import raise_unless_locked
 from cdc.sources.polling.spool import spooled
 from cdc.table.catalog.partition_trees import read_partition_trees
 from cdc.wal.frames import Frame, Keepalive
@@ -87,7 +87,7 @@ class PollStream:
         self._must_store = False
         self._lease = lease
         self._state = state = lease.state
-        self._reader = PollReader(state.config.target)
+        self._reader = PollReader(state.config.target, state.receipts)
         self._interval_s = interval_s
         self.newest = newest
         self.confirmed = self._recorded = start
@@ -169,16 +169,15 @@ class PollStream:
             poll = reading = None
             try:
                 if await self._is_scan_due(interval_s):
-                    poll, reading = await self._poll_and_compare()
+                    poll, reading = await self._poll_with_statistics()
             except SlotError as exc:
-                _unless_locked(exc)
+                raise_unless_locked(exc)
             if poll is not None:
                 await self._emit(poll)
             elif began - self._read_at > _READER_IDLE_S:
                 await self._reader.close()
-            # This may count rows, so it waits until the poll's events are on their way.
-            if reading is not None and await self.missed.copied.check(reading):
-                self._store_finding(needs_poll=True)
+            if reading is not None:
+                await self._check_for_missed_rows(reading)
             if poll is None or began - self._recorded_at > _CONFIRM_S:
                 await self._record_confirmed()
             await asyncio.sleep(max(0.0, began + interval_s - time.monotonic()))
@@ -201,23 +200,27 @@ class PollStream:
         self._scanned = time.monotonic(), now
         return True
 
-    async def _poll_and_compare(self) -> tuple[Poll | None, Reading | None]:
-        """Poll, and now and then compare the result with the server's statistics."""
+    async def _poll_with_statistics(self) -> tuple[Poll | None, Reading | None]:
+        """Poll; now and then, read the server's statistics first."""
         reading = await self.missed.statistics.read_if_due()
         if reading is not None:
             await self._read_partitions()
         poll = await self._poll()
         if poll is not None:
             self.newest, self._must_store = poll, False
-            self.missed.note_poll(poll)
-        if reading is not None and await self.missed.compare(reading, self.newest):
-            self._store_finding(needs_poll=poll is None)
+            self.missed.deleted.note_poll(poll)
         return poll, reading
 
-    def _store_finding(self, *, needs_poll: bool) -> None:
-        # An idle relay stores no position, so force an empty poll.
-        self._must_store = needs_poll
-        self.on_finding()
+    async def _check_for_missed_rows(self, reading: Reading) -> None:
+        try:
+            has_loss = await self.missed.compare(reading, self.newest)
+        except SlotError as exc:
+            raise_unless_locked(exc)
+            return
+        if await self.missed.maintain(reading) or has_loss:
+            # An idle relay stores no position, so force an empty poll.
+            self._must_store = True
+            self.on_finding()
 
     async def _read_partitions(self) -> None:
         state = self._state
@@ -284,7 +287,7 @@ class PollStream:
                 try:
                     await self._emit_page(poll, pages, framer)
                 except SlotError as exc:
-                    _unless_locked(exc)
+                    raise_unless_locked(exc)
 
     async def _emit_page(self, poll: Poll, pages: Pages, framer: Framer) -> None:
         """Emit the next page; if it times out before a new row, try a smaller one."""
@@ -344,7 +347,6 @@ class PollStream:
 
     def _enqueue_rows(self, rows: list[memoryview], framer: Framer) -> None:
         self._frames += framer.frames(rows)
-        self.missed.copied.note_lead(framer.savepoint_lead)
         rows.clear()
         # Make the reader wait only if there are new frames. While it has read only
         # duplicates, _stream_directly has no deadline to end that wait.
@@ -356,9 +358,3 @@ class PollStream:
         if (confirmed := self.confirmed) > self._recorded:
             await self._state.polls.confirm(confirmed)
             self._recorded, self._recorded_at = confirmed, time.monotonic()
-
-
-def _unless_locked(exc: SlotError) -> None:
-    """Re-raise an error, unless it is a lock timeout, as a migration can cause."""
-    if exc.sqlstate != pg_errors.LockNotAvailable.sqlstate:
-        raise exc

@@ -27,21 +27,24 @@ _IN_INDEX_ORDER: Final = {"enable_bitmapscan": "off"}
 
 # WITH TIES, because the next step begins after the last seq of this one.
 _STEP: Final = sql.SQL("""
+WITH step AS (SELECT {selected} FROM {table} WHERE {condition}
+               ORDER BY txid, seq FETCH FIRST {size} ROWS WITH TIES) {write}
 SELECT step.txid::text::int8, count(*), max(seq), {oid}::int8
-  FROM (SELECT txid, seq FROM {table} WHERE {condition}
-         ORDER BY txid, seq FETCH FIRST {size} ROWS WITH TIES) AS step
- GROUP BY step.txid ORDER BY step.txid
+  FROM step GROUP BY step.txid ORDER BY step.txid
 """)
 
 
 class Table(Protocol):
-    """An outbox table: its oid, and its name in a FROM clause."""
+    """An outbox table: its oid, its name in a FROM clause, and a select list."""
 
     @property
     def oid(self) -> int: ...
 
     @property
     def polled(self) -> sql.Composed: ...
+
+    @property
+    def selected(self) -> str: ...
 
 
 class Part(NamedTuple):
@@ -64,13 +67,19 @@ async def survey(
     prev: Visibility,
     now: Visibility,
     step_rows: int = STEP_ROWS,
+    *,
+    write: sql.Composable | None = None,
 ) -> AsyncIterator[list[Part]]:
-    """Yield the rows that only the later snapshot shows, summarized by transaction."""
+    """Yield the rows that only the later snapshot shows, summarized by transaction.
+
+    ``write`` is a statement that runs with each query, and reads its rows as ``step``.
+    """
+    also = sql.SQL(", written AS ({})").format(write) if write else sql.SQL("")
     steps = Steps(step_rows)
 
     async def step(table: Table, condition: sql.Composable) -> tuple[list[Part], bool]:
         """Return the first rows that match, and whether more may follow."""
-        read = partial(_read, connection, table, condition)
+        read = partial(_read, connection, table, condition, also)
         parts, size = await steps.run(connection, read)
         return parts, sum(part.events for part in parts) >= size
 
@@ -93,10 +102,19 @@ async def survey(
 
 
 async def _read(
-    connection: Connection, table: Table, condition: sql.Composable, size: int
+    connection: Connection,
+    table: Table,
+    condition: sql.Composable,
+    write: sql.Composable,
+    size: int,
 ) -> list[Part]:
     query = _STEP.format(
-        oid=table.oid, table=table.polled, condition=condition, size=size
+        oid=table.oid,
+        selected=sql.SQL(table.selected),
+        write=write,
+        table=table.polled,
+        condition=condition,
+        size=size,
     )
     async with configured(connection, _IN_INDEX_ORDER):
         return [Part(*row) for row in await connection.rows(query)]

@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING, Final
 
 from psycopg import sql
 
-from cdc.position import UNCHANGED, copies_of
+from cdc.position import UNCHANGED
 from cdc.table.catalog.time_zones import latest_local
 from cdc.table.catalog.xid_sql import full_xid
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from cdc.position import Gap, Latest, Position
+    from cdc.position import Gap, Latest
     from cdc.table.catalog.tables import Table
 
 COMMIT_TIME: Final = sql.SQL("pg_catalog.pg_xact_commit_timestamp(xmin)")
@@ -31,27 +31,13 @@ COMMIT_TIME: Final = sql.SQL("pg_catalog.pg_xact_commit_timestamp(xmin)")
 ROW_XID: Final = full_xid(sql.SQL("xmin"))
 """The full id of the transaction that wrote a row."""
 
-_TXID: Final = sql.SQL("txid::text::numeric")
+TXID: Final = sql.SQL("txid::text::numeric")
 
 # Rows that predate the column have 0, and `cdc adopt` gives restored rows 0 or 1. An id
 # above the row's own is from another cluster.
 _IS_IN_BY_TXID: Final = """(
 CASE WHEN {txid} BETWEEN 2 AND {xid}
      THEN {txid} >= {first} AND {txid} < {end} OR {written} ELSE {without_txid} END)"""
-
-# An xmin far above the txid suggests a copied row. That is tested only below the
-# horizon: for newer rows, the position may not yet have recorded the savepoints and
-# updates that would explain it. A txid of 0 is explained by an update only in a row
-# with an old seq, such as one that `cdc adopt` has reset.
-_IS_COPIED: Final = """((
-xmin <> txid::xid AND {xid} < {end} {not_by_slot}
-AND ({xid} >= {since}
-     AND (txid = '0' AND NOT ({is_old} AND {xid} < {updated_before}) OR {txid} > {xid})
-     OR txid <> '0' AND {xid} >= {updated_before} AND {xid} < {horizon}
-        AND {xid} - {txid} > {savepoint_lead}) OR {is_found}) IS TRUE)"""
-
-_IS_FOUND: Final = """
-xmin <> txid::xid AND {txid} >= {first} AND {txid} < {end} AND {xid} >= {since}"""
 
 
 def has_txid(table: Table) -> bool:
@@ -86,31 +72,6 @@ def is_in_a_gap(
     )
 
 
-def is_copied(position: Position, *, with_seq: bool = True) -> sql.Composable:
-    """Return the condition for a row that polling has passed without selecting it.
-
-    Its ``txid`` is 0, or was copied from another row. The table must have that column.
-    """
-    copies = copies_of(position)
-    if copies is None:
-        return sql.SQL("false")
-    outside = sql.SQL(" AND NOT ({0} >= {1} AND {0} < {2})")
-    periods = position.coverage.slot_periods
-    is_old = sql.SQL("seq BETWEEN 1 AND {}" if with_seq else "false")
-    is_found: sql.Composable = sql.SQL("false")
-    if found := copies.found:
-        is_found = sql.SQL(_IS_FOUND).format(xid=ROW_XID, txid=_TXID, **found._asdict())
-    return sql.SQL(_IS_COPIED).format(
-        is_found=is_found,
-        is_old=is_old.format(copies.old_seq),
-        not_by_slot=sql.Composed([outside.format(ROW_XID, *one) for one in periods]),
-        xid=ROW_XID,
-        txid=_TXID,
-        horizon=position.coverage.horizon or 0,
-        **copies._asdict(),
-    )
-
-
 def _is_in(gap: Gap, time_column: str | None, zones: tuple[str, ...]) -> sql.Composable:
     began = sql.SQL("{} >= {}").format(ROW_XID, gap.first)
     ended = sql.SQL("{} >= {}").format(ROW_XID, gap.end)
@@ -140,7 +101,7 @@ def _is_in_by_txid(
     is_timed = gap.latest and time_column and gap.latest.applies_to(time_column)
     written = gap if is_timed else gap._replace(latest=UNCHANGED)
     return sql.SQL(_IS_IN_BY_TXID).format(
-        txid=_TXID,
+        txid=TXID,
         xid=ROW_XID,
         first=gap.first,
         end=gap.end,

@@ -17,10 +17,10 @@ from uuid import UUID
 from psycopg import sql
 
 from cdc.errors import ColumnMissing, RequirementMissing, SettingsError
+from cdc.table.catalog.receipts import is_unpolled
 from cdc.table.catalog.row_transactions import (
     COMMIT_TIME,
     ROW_XID,
-    is_copied,
     is_in_a_gap,
 )
 from cdc.table.catalog.tables import TIME_TYPES
@@ -342,7 +342,8 @@ def in_a_gap(
     ]
     if position is not None and with_txid:
         copied = sql.SQL("({} AND txid <> ALL ({}::xid8[]))")
-        conditions.append(copied.format(is_copied(position), [*map(str, queued)]))
+        unpolled = is_unpolled(position, table.id_column)
+        conditions.append(copied.format(unpolled, [*map(str, queued)]))
     return sql.SQL("({})").format(sql.SQL(" OR ").join([*conditions, sql.SQL("false")]))
 
 

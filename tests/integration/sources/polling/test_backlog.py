@@ -11,6 +11,7 @@ from cdc.sources.polling.outbox import ONE_QUERY_ROWS, count_in_steps, describe
 from cdc.sources.polling.pages import Pages
 from cdc.sources.polling.poll import Poll, Visibility
 from cdc.sources.polling.reader import PollReader
+from cdc.sources.polling.receipt_store import ReceiptStore
 from cdc.sources.polling.survey import STEP_ROWS
 from cdc.table.catalog.tables import read_tables
 from slots.postgres import Target
@@ -22,6 +23,7 @@ from tests.waiting import eventually
 pytestmark = pytest.mark.postgres
 
 SNAPSHOT = "SELECT pg_current_snapshot()::text"
+RECEIPTS = ReceiptStore(TableName("public", "walferry_poll"), "pages")
 BULK = """
 INSERT INTO {} (aggregatetype, aggregateid, type)
 SELECT 'order', 'bulk', 'created' FROM generate_series(1, {})
@@ -79,7 +81,7 @@ async def test_pages_yield_the_frames_of_one_query(
         )
 
         async def read(page_rows):
-            framer, frames, reader = Framer(poll, 0), [], PollReader(target)
+            framer, frames, reader = Framer(poll, 0), [], PollReader(target, RECEIPTS)
             with closing(Pages(connection, poll, tables)) as pages:
                 if page_rows:
                     pages.shrink(await pages.after(0))

@@ -1,10 +1,11 @@
 """A row with a copied ``txid`` stays until a replay, whatever happens to the table."""
 
 import json
+import re
 
 import pytest
 
-from tests.integration.sources.polling.relays import initialized, insert
+from tests.integration.sources.polling.relays import COPY, initialized, insert
 from tests.servers.postgres import OUTBOX, connect
 from tests.waiting import eventually
 
@@ -71,6 +72,53 @@ async def test_copy_is_kept_after_a_migration(relay, kind, polls_in_between):
     await assert_kept_until_a_replay(relay, copy)
 
 
+@pytest.mark.parametrize("kind", CHANGES)
+@pytest.mark.parametrize("deleter", ["prune", "application"])
+async def test_copy_is_kept_although_as_many_rows_were_deleted(relay, deleter, kind):
+    source = relay.source
+    await load(source)
+    await relay.run_once(1)
+    await (prune(relay) if deleter == "prune" else change(source, "TRUNCATE outbox"))
+    copy = await source.value(IMPORT)
+    await relay.run_once(1)
+
+    await change(source, CHANGES[kind])
+    await relay.run_once(1)
+
+    await assert_kept_until_a_replay(relay, copy)
+
+
+async def test_copy_that_differs_from_a_deleted_row_only_in_its_id_is_kept(relay):
+    await relay.run_once(1)
+    copy = await relay.source.value(
+        "WITH gone AS (DELETE FROM outbox RETURNING *)"
+        " INSERT INTO outbox (aggregatetype, aggregateid, type, txid, seq)"
+        " SELECT aggregatetype, aggregateid, type, txid, seq FROM gone"
+        " RETURNING id::text"
+    )
+
+    await change(relay.source, CHANGES["all rows"])
+    await relay.run_once(1)
+
+    await assert_kept_until_a_replay(relay, copy)
+
+
+@pytest.mark.parametrize("command", ["replay --unproven --yes", "switch slot --yes"])
+async def test_copy_from_a_busier_cluster_is_published_by_the_remedy(relay, command):
+    source = relay.source
+    await relay.run_once(1)
+    copy = await source.value(COPY.replace("txid FROM", "'2000000000' FROM"))
+
+    code, _, error = await relay.cdc(*command.split())
+    assert code == 3
+    await source.execute(re.search("UPDATE [^;]+;", error)[0])
+    await relay.succeeds(*command.split())
+    if command.startswith("switch"):
+        await relay.succeeds("replay", "--unproven", "--yes", CDC_SOURCE="slot")
+
+    assert relay.ids().count(copy) == 1
+
+
 async def test_running_relay_finds_a_copy_that_is_updated_at_once(relay):
     source = relay.source
     async with relay.process() as process:
@@ -79,7 +127,6 @@ async def test_running_relay_finds_a_copy_that_is_updated_at_once(relay):
         await relay.has(await source.insert_event())
         await change(source, f"{IMPORT}; UPDATE outbox SET type = type")
         copy = await source.value("SELECT id::text FROM imported")
-        await eventually(lambda: relay.position().coverage.copies.found)
         await relay.has(await source.insert_event())
         assert await process.stop() == 0
 
@@ -109,6 +156,7 @@ async def test_copy_is_kept_although_a_savepoint_was_as_far_from_its_txid(relay)
 async def test_replay_publishes_a_copy_that_the_relay_has_not_seen(relay):
     await load(relay.source)
     await relay.run_once(1)
+    await relay.source.execute("DELETE FROM outbox")
     copy = await relay.source.value(IMPORT)
 
     await relay.succeeds("replay", "--unproven", "--yes")
@@ -117,19 +165,6 @@ async def test_replay_publishes_a_copy_that_the_relay_has_not_seen(relay):
 
     assert relay.ids().count(copy) == 1
     assert await relay.source.value(ROWS) == []
-
-
-async def test_replay_does_not_prove_a_copy_that_it_could_not_recognize(relay):
-    await load(relay.source)
-    await relay.run_once(1)
-    await relay.source.execute("DELETE FROM outbox")  # hides it from the next count
-    copy = await relay.source.value(IMPORT)
-
-    await relay.succeeds("replay", "--unproven", "--yes")
-    await relay.run_once(1)
-    await prune(relay)
-
-    assert copy in [*relay.ids(), *await relay.source.value(ROWS)]
 
 
 async def test_replay_does_not_select_rows_of_an_unreported_update(relay):
@@ -161,28 +196,6 @@ async def test_updated_copy_of_a_restored_row_is_kept(source_of, tmp_path):
     await assert_kept_until_a_replay(relay, copy)
 
 
-async def test_count_of_a_table_without_statistics_reads_each_row_once(relay):
-    source, rows = relay.source, 200_000
-    await change(
-        source,
-        "ALTER TABLE outbox SET (autovacuum_enabled = off);"
-        " INSERT INTO outbox (aggregatetype, aggregateid, type, txid)"
-        " SELECT 'a', '1', 't', (3 + n / 2000)::text::xid8"
-        f" FROM generate_series(1, {rows}) n",
-    )
-
-    await relay.succeeds("switch", "slot", "--yes")
-
-    async def index_reads():
-        read = await source.value(
-            "SELECT sum(idx_tup_read) FROM pg_stat_user_indexes"
-            " WHERE relname = 'outbox'"
-        )
-        return read >= rows and read
-
-    assert await eventually(index_reads) < 5 * rows
-
-
 async def test_copy_is_kept_after_a_switch_to_a_slot_and_an_update(relay):
     source = relay.source
     await load(source)
@@ -196,29 +209,6 @@ async def test_copy_is_kept_after_a_switch_to_a_slot_and_an_update(relay):
     await prune(relay)
 
     assert copy in await source.value(ROWS)
-
-
-async def test_large_outbox_is_counted_between_polls(relay):
-    source = relay.source
-    await load(source)
-    async with relay.process() as process:
-        await process.streaming()
-        async with await connect(source.dsn) as connection:
-            ids = await insert(connection, 65_000)
-        await relay.has(ids[-1])
-        assert await process.stop() == 0
-    copy = await source.value(IMPORT)
-    await change(source, "UPDATE outbox SET type = type WHERE seq < 3")
-
-    async with relay.process() as process:
-        await process.streaming()
-        await eventually(lambda: relay.position().coverage.copies.found, 30)
-        await relay.has(await source.insert_event())
-        assert await process.stop() == 0
-
-    out = await relay.succeeds("prune", "--keep", "0s", "--dry-run", "--json")
-    assert 1 <= json.loads(out)[0]["unproven"] <= 3
-    assert copy not in relay.ids()
 
 
 @pytest.mark.parametrize("is_running", [False, True])
@@ -241,8 +231,12 @@ async def test_copies_beside_deleted_rows_are_not_reported_as_a_loss(relay, is_r
         await process.streaming()
         if is_running:
             await change(source, both)
-        await eventually(lambda: relay.position().coverage.copies.found, 30)
-        await relay.has(await source.insert_event())
+
+        async def has_seen_the_delete():
+            await relay.has(await source.insert_event())
+            return relay.position().polling.tally.counters.deleted
+
+        await eventually(has_seen_the_delete, 30)
         assert await process.stop() == 0
 
     assert relay.position().losses.deleted_rows is None
@@ -262,6 +256,8 @@ async def test_rows_of_an_added_table_are_not_taken_for_copies(source_of, tmp_pa
     await relay.run_once(0)
 
     await relay.run_once(1, **both)
+    await change(source, "UPDATE other SET type = type")
     await relay.run_once(1, **both)
+    await relay.succeeds("prune", "--keep", "0s", "--yes", **both)
 
-    assert relay.position().coverage.copies.found is None
+    assert await source.value("SELECT count(*) FROM other") == 0

@@ -38,9 +38,7 @@ async def test_prune_keeps_copied_row_but_not_updated_or_savepoint_rows(relay):
     async with relay.process() as process:
         await process.streaming()
         await relay.has(await source.insert_event())
-        before = relay.position().coverage.copies.updates
         await run_and_close(source, "UPDATE outbox SET type = 'migrated'")
-        await eventually(lambda: relay.position().coverage.copies.updates != before)
         async with await connect(source.dsn) as one, one.transaction():
             await insert(one)
             async with one.transaction():
@@ -88,7 +86,7 @@ async def test_updated_row_of_a_dump_is_pruned_but_a_new_row_without_txid_is_kep
     assert await target.value(ROWS) == [unpolled]
 
 
-async def test_update_that_the_statistics_have_lost_keeps_rows_until_a_replay(relay):
+async def test_updated_row_is_pruned_although_the_statistics_were_reset(relay):
     source = relay.source
     updated = await relay.run_once(1)
     await run_and_close(
@@ -99,9 +97,6 @@ async def test_update_that_the_statistics_have_lost_keeps_rows_until_a_replay(re
     )
     later = await relay.run_once(1)
 
-    done = await prune(relay)
-    assert await source.value(ROWS) == updated
-    await relay.follow(done["remedy"])
     await prune(relay)
 
     assert relay.ids() == updated + later
@@ -191,19 +186,6 @@ async def assert_prune_keeps_only(relay, copy):
     assert await relay.source.value(ROWS) == [copy]
 
 
-async def test_reset_of_the_statistics_is_not_taken_for_an_update(relay):
-    source = relay.source
-    await relay.run_once(1)
-    await run_and_close(
-        source, "UPDATE outbox SET type = type", "SELECT pg_stat_force_next_flush()"
-    )
-    await relay.run_once(1)
-    copy = await source.value(COPY)
-    await source.execute("SELECT pg_stat_reset()")
-
-    await assert_prune_keeps_only(relay, copy)
-
-
 @pytest.mark.parametrize("setup", ["updated table", "no position"])
 async def test_row_copied_before_the_first_start_is_kept(source_of, tmp_path, setup):
     source = await source_of("18")
@@ -223,8 +205,9 @@ async def test_row_copied_before_the_first_start_is_kept(source_of, tmp_path, se
 
 async def test_rows_that_a_slot_has_published_are_not_taken_for_copies(relay):
     source = relay.source
+    unused = await source.value("SELECT pg_current_xact_id()::text")
     await relay.run_once(1)
-    copy = await source.value(COPY)
+    copy = await source.value(COPY.replace("txid FROM", f"'{unused}' FROM"))
     await relay.succeeds("switch", "slot", "--yes")
     async with await connect(source.dsn) as one, one.transaction():
         await insert(one)

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import json
-from dataclasses import replace
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -13,24 +10,21 @@ from cdc.outbox.mapping import MAX_TABLES
 from cdc.position import (
     ROW_FILTER,
     UNCHANGED,
-    Copies,
     Covered,
     Gap,
     Latest,
     LeftOut,
     Lineage,
     PartitionEvidence,
-    copies_of,
     covering,
     gaps_of,
     interrupted,
-    parse,
     republished,
     uncovered_tables,
     with_gaps_published,
 )
-from cdc.position.gaps import EVERYTHING, MAX_GAPS, NO_END
-from cdc.position.record import FoundCopies, TableIdentity
+from cdc.position.gaps import EVERYTHING, MAX_GAPS, NO_END, with_gaps, without_horizon
+from cdc.position.record import Receipts, TableIdentity
 from tests.unit.cdc.position.positions import position
 
 OUTBOX, RETURNS = 16400, 16500
@@ -216,24 +210,35 @@ def test_updated_attached_partition_extends_the_gap_to_later_rows():
     assert gaps_of(begun, OUTBOX, attached(799, is_changed=True)) == ()
 
 
-def test_record_of_copied_rows_applies_only_to_its_own_epoch():
-    copies = Copies(position().epoch, 700, NO_END, 700, 0, "")
-    polled = position().with_coverage(copies=copies)
-
-    assert copies_of(polled) == copies
-    assert copies_of(replace(polled, epoch=polled.epoch + 1)) is None
-
-
-@pytest.mark.parametrize(("found", "limit"), [(None, 780), (FoundCopies(5, 6, 7), 790)])
-def test_replay_proves_rows_above_the_horizon_only_if_copies_were_found(found, limit):
-    copies = Copies(position().epoch, 700, NO_END, 700, 0, "", found=found)
-    polled = position().with_coverage(copies=copies, horizon=780)
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        pytest.param((700, (690,)), (790, ()), id="all have ended"),
+        pytest.param((795, (780, 790)), (795, (790,)), id="one is still open"),
+        pytest.param((900, ()), (800, ()), id="limit from a lost timeline"),
+    ],
+)
+def test_replay_schedules_a_backfill_for_ended_transactions(before, after):
+    polled = position().with_polling(
+        receipts=Receipts("app", *before, is_backfilled=True)
+    )
 
     proven = with_gaps_published(polled, [OUTBOX], written=[], xmin=790, next_xid=800)
 
-    assert copies_of(proven) == copies._replace(
-        since=790, updated_before=limit, found=None
-    )
+    assert proven.polling.receipts == Receipts("app", *after, is_backfilled=False)
+
+
+def test_added_gaps_are_merged_and_apply_only_to_their_table():
+    known = covering(position(), [1, 2], whole=[1, 2], next_xid=700)
+
+    widened = with_gaps(known, {1: [Gap(9, 10), Gap(5, 6), Gap(6, 7)]})
+
+    assert gaps_of(widened, 1) == (Gap(5, 7), Gap(9, 10))
+    assert gaps_of(widened, 2) == ()
+
+
+def test_position_without_a_horizon_has_passed_every_transaction():
+    assert without_horizon(position()).coverage.horizon == NO_END
 
 
 def test_position_with_the_maximum_number_of_tables_fits_in_a_kafka_record() -> None:
@@ -255,13 +260,3 @@ def test_position_with_the_maximum_number_of_tables_fits_in_a_kafka_record() -> 
     assert len(known.document()) < 1_000_000
     gaps = gaps_of(known, oids[0])
     assert all(any(gap.first <= xid < gap.end for gap in gaps) for xid in losses)
-
-
-def test_limits_for_copies_are_read_with_or_without_old_seq():
-    copies = Copies(position().epoch, 700, NO_END, 700, 0, "", 9)
-    document = json.loads(position().with_coverage(copies=copies).document())
-    assert parse(json.dumps(document).encode()).coverage.copies == copies
-
-    del document["copies"][Copies._fields.index("old_seq") :]
-
-    assert parse(json.dumps(document).encode()).coverage.copies.old_seq == 0

@@ -1,0 +1,135 @@
+"""Writes and deletes a relay's receipts (see :mod:`cdc.table.catalog.receipts`)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
+
+from cdc.sources.polling.outbox import identifier, rows_where
+from cdc.sources.polling.poll import Visibility
+from cdc.sources.polling.survey import survey
+from cdc.table.catalog.receipts import BLOCK, NAME_PREFIX, predates, receipt
+from slots.postgres.connection import configured
+from slots.postgres.steps import Steps
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Sequence
+
+    from cdc.outbox import TableName
+    from cdc.position.record import Receipts
+    from cdc.sources.polling.outbox import PolledTable
+    from cdc.sources.polling.pages import Page
+    from slots.postgres import Connection
+
+_BACKFILL_ROWS: Final = 5000
+_SWEEP_BLOCKS: Final = 500
+_LOWEST_BLOCK: Final = -(1 << 62)
+
+_FROM_ZERO: Final = Visibility(0, 0)
+"""Includes the rows whose ``txid`` was reset to 0 after a restore."""
+
+_SWEEP_SETTINGS: Final = {"enable_bitmapscan": "off", "synchronous_commit": "off"}
+"""A lookup stops at its first row, and a deletion that a crash undoes is repeated."""
+
+# The columns that only polls use get placeholders.
+_ADD: Final = sql.SQL("""
+INSERT INTO {polls} AS stored
+       (name, first, tables, events, prev, now, max_seq, timeline)
+SELECT {name}, {block}, jsonb_build_object(
+           'rows', array_agg(receipt),
+           'min_txid', min(txid::text::numeric), 'max_txid', max(txid::text::numeric)),
+       0, '1:1:', '1:1:', 0, 0
+  FROM step WHERE seq <> 0 AND {condition} GROUP BY 2 ORDER BY 2
+    ON CONFLICT (name, first) DO UPDATE SET tables = jsonb_build_object(
+           'rows', ARRAY(SELECT DISTINCT jsonb_array_elements(
+               (stored.tables -> 'rows') || (excluded.tables -> 'rows'))::int8),
+           'min_txid',
+           least(stored.tables -> 'min_txid', excluded.tables -> 'min_txid'),
+           'max_txid',
+           greatest(stored.tables -> 'max_txid', excluded.tables -> 'max_txid'))
+ WHERE NOT (stored.tables -> 'rows') @> (excluded.tables -> 'rows')
+""")
+
+# The blocks of a large transaction share one range, which is looked up only once.
+_SWEEP: Final = sql.SQL("""
+WITH ranges AS MATERIALIZED (
+    SELECT (tables ->> 'min_txid')::xid8 AS low, (tables ->> 'max_txid')::xid8 AS high,
+           array_agg(first) AS blocks, max(first) AS last
+      FROM (SELECT first, tables FROM {polls} WHERE name = {name} AND first > {after}
+             ORDER BY first LIMIT {size}) AS batch
+     GROUP BY 1, 2),
+deleted AS (
+    DELETE FROM {polls} WHERE name = {name} AND first = ANY (ARRAY(
+        SELECT unnest(blocks) FROM ranges WHERE NOT EXISTS ({rows} OFFSET 0))))
+SELECT CASE WHEN sum(cardinality(blocks)) = {size} THEN max(last) END FROM ranges
+""")
+
+
+@dataclass(frozen=True, slots=True)
+class ReceiptStore:
+    """The receipts of one relay, in the poll table ``polls``."""
+
+    polls: TableName
+    relay: str
+
+    async def add(self, connection: Connection, page: Page) -> None:
+        """Commit the receipts for a page, before its rows are read.
+
+        A page that has gained or lost rows gets none, since reading it will fail.
+        """
+        rows = page.rows([_with_receipt(table) for table in page.tables])
+        is_whole = sql.SQL("(SELECT count(*) FROM step) = {}").format(page.span.events)
+        insert = self._query(_ADD, condition=is_whole)
+        await connection.run(sql.SQL("WITH step AS ({}) {}").format(rows, insert))
+
+    async def backfill(
+        self,
+        connection: Connection,
+        tables: Sequence[PolledTable],
+        receipts: Receipts,
+        polled: Visibility,
+    ) -> AsyncIterator[int]:
+        """Give receipts to the rows that predate them; yield each step's row count."""
+        tables = [_with_receipt(table) for table in tables]
+        insert = self._query(_ADD, condition=predates(receipts))
+        async for parts in survey(
+            connection, tables, _FROM_ZERO, polled, _BACKFILL_ROWS, write=insert
+        ):
+            yield sum(part.events for part in parts)
+
+    async def sweep(
+        self, connection: Connection, tables: Sequence[PolledTable]
+    ) -> AsyncIterator[None]:
+        """Delete the blocks whose rows are all gone; yield between two steps."""
+        in_range = "txid BETWEEN ranges.low AND ranges.high"
+        rows = rows_where((table, in_range) for table in tables)
+
+        async def delete(after: int, size: int) -> int | None:
+            query = self._query(_SWEEP, rows=rows, after=after, size=size)
+            async with configured(connection, _SWEEP_SETTINGS):
+                ((last,),) = await connection.rows(query)
+            return None if last is None else int(last)
+
+        steps, after = Steps(_SWEEP_BLOCKS), _LOWEST_BLOCK
+        while True:
+            last, _ = await steps.run(connection, partial(delete, after))
+            if last is None:
+                return
+            after = last
+            yield
+
+    def _query(self, template: sql.SQL, **values: object) -> sql.Composed:
+        return template.format(
+            polls=identifier(self.polls),
+            name=NAME_PREFIX + self.relay,
+            block=BLOCK,
+            **values,
+        )
+
+
+def _with_receipt(table: PolledTable) -> PolledTable:
+    column = receipt(table.id_column).as_string()
+    return table._replace(selected=f"txid, seq, xmin, {column} AS receipt")

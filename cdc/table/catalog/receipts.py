@@ -1,0 +1,101 @@
+"""SQL that tells whether a polling relay has read a row.
+
+Polling selects rows by ``txid``. If that is also the row's ``xmin``, the poll for that
+transaction has read the row. Otherwise the row was inserted in a savepoint, updated or
+rewritten, or it was copied in with a ``txid`` that polling had already passed. Nothing
+in the row tells a copy from the others, so the relay stores a *receipt* for every row
+that it reads: a hash of its ``txid``, ``seq`` and id.
+
+Receipts are kept in the poll table, so they need no further table or privilege, and a
+failover rolls them back together with their polls. One row there is a *block*, with the
+receipts of 64 consecutive ``seq`` values:
+
+* ``name`` is the relay's name, after :data:`NAME_PREFIX`;
+* ``first`` is the block's number;
+* ``tables`` is ``{"rows": [hashes], "min_txid": N, "max_txid": N}``.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
+
+from cdc.table.catalog.row_transactions import ROW_XID, TXID
+
+if TYPE_CHECKING:
+    from cdc.position import Position
+    from cdc.position.record import Receipts
+    from slots.postgres import Connection
+
+POLL_TABLE: Final = "walferry_poll"
+NAME_PREFIX: Final = "receipts\t"
+"""No relay can have such a name, because a tab is not printable."""
+
+BLOCK: Final = sql.SQL("(seq >> 6)")
+"""The number of a row's block. A full block is too small to be TOASTed."""
+
+# Hash partitioning depends on this function, so it is stable across Postgres versions.
+_RECEIPT: Final = sql.SQL(
+    "pg_catalog.hashtextextended("
+    """pg_catalog.concat(txid, ' ', {}) COLLATE pg_catalog."C", seq)"""
+)
+
+# A row above the horizon may still be waiting for its poll, unless its txid is from
+# another cluster. CASE keeps the planner from looking up rows that need no receipt.
+_IS_UNPOLLED: Final = sql.SQL("""(
+CASE WHEN xmin = txid::xid OR {txid} BETWEEN {horizon} AND {xid} OR {is_exempt}
+     THEN false
+     ELSE ((SELECT tables -> 'rows' FROM {polls}
+             WHERE name = {name} AND first = {block})
+           @> pg_catalog.to_jsonb({receipt})) IS NOT TRUE END)""")
+
+# One index lookup per name, because there may be millions of blocks.
+_NAMES: Final = sql.SQL("""
+WITH RECURSIVE found (one) AS (
+    SELECT pg_catalog.min(name) FROM {0}
+     UNION ALL
+    SELECT (SELECT pg_catalog.min(name) FROM {0} WHERE name > one)
+      FROM found WHERE one IS NOT NULL)
+SELECT one FROM found WHERE one IS NOT NULL
+""")
+
+
+def receipt(id_column: str | None) -> sql.Composed:
+    """Return the expression for a row's receipt."""
+    return _RECEIPT.format(sql.Identifier(id_column) if id_column else sql.NULL)
+
+
+def predates(receipts: Receipts) -> sql.Composed:
+    """Return the condition for a row version that the backfill gives a receipt."""
+    return sql.SQL("({0} < {1} AND {0} <> ALL ({2}::int8[]))").format(
+        ROW_XID, receipts.since, list(receipts.running)
+    )
+
+
+def is_unpolled(position: Position, id_column: str | None) -> sql.Composable:
+    """Return the condition for a row that polling has passed without reading it.
+
+    The table must have the columns ``txid`` and ``seq``.
+    """
+    receipts = position.polling.receipts
+    if receipts is None:
+        return sql.SQL("false")
+    # Rows that predate the column seq never get a receipt: all would share one block.
+    is_exempt = sql.SQL("(seq = 0 AND {})" if receipts.is_backfilled else "{}")
+    return _IS_UNPOLLED.format(
+        txid=TXID,
+        xid=ROW_XID,
+        horizon=position.coverage.horizon or 1,
+        is_exempt=is_exempt.format(predates(receipts)),
+        polls=sql.Identifier(receipts.schema, POLL_TABLE),
+        name=NAME_PREFIX + position.name,
+        block=BLOCK,
+        receipt=receipt(id_column),
+    )
+
+
+async def relay_names(connection: Connection, polls: sql.Identifier) -> list[str]:
+    """Return the names of the relays that have polls in a poll table."""
+    names = await connection.rows(_NAMES.format(polls))
+    return [name for (name,) in names if not name.startswith(NAME_PREFIX)]
