@@ -31,6 +31,7 @@ from bench.rabbitmq import rabbitmq
 from bench.recovery import recovery
 from bench.report import Report
 from bench.session import Options, Session
+from bench.slot_monitor import slot_monitor
 from bench.source import SETTINGS
 from bench.tables import tables
 from bench.to_http import http
@@ -51,6 +52,7 @@ SCENARIOS: Final[Mapping[str, Callable[[Session], Awaitable[None]]]] = {
     "growth": growth,
     "tables": tables,
     "fleet": fleet,
+    "slot-monitor": slot_monitor,
     "audit": audit,
     "rabbitmq": rabbitmq,
     "http": http,

@@ -1,11 +1,10 @@
-"""On every server version, a reading has the same keys and is one cheap round trip."""
+"""On every server version, a reading has the same keys and is one round trip."""
 
 from __future__ import annotations
 
 import os
 import re
 import tempfile
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
@@ -105,20 +104,6 @@ async def test_poll_is_one_round_trip(stage_of: StageOf, major: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("major", ["15", "18"])
-async def test_poll_costs_the_server_under_5_ms(stage_of: StageOf, major: str) -> None:
-    stage = await with_50_slots(stage_of, major)
-    costs = []
-    for _ in range(4):
-        before = _cpu_ms(stage.admin.info.backend_pid)
-        for _ in range(50):
-            await catalog.read(stage.admin)
-        costs.append((_cpu_ms(stage.admin.info.backend_pid) - before) / 50)
-    # Use the best sample: the others shared the CPU caches with other processes.
-    assert min(costs) < 5.0
-
-
-@pytest.mark.slow
 async def test_3600_polls_of_50_slots_keep_memory_flat(stage_of: StageOf) -> None:
     stage = await stage_of("18", max_replication_slots="60")
     for number in range(50):
@@ -132,12 +117,6 @@ async def test_3600_polls_of_50_slots_keep_memory_flat(stage_of: StageOf) -> Non
             await watched.look()
 
         assert _resident_bytes() - before < 4 << 20
-
-
-def _cpu_ms(pid: int) -> float:
-    """Return a process's CPU time, which excludes time spent waiting for a CPU."""
-    fields = Path(f"/proc/{pid}/stat").read_text("ascii").rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) * 1000 / os.sysconf("SC_CLK_TCK")
 
 
 def _resident_bytes() -> int:
