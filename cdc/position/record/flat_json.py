@@ -11,7 +11,7 @@ from cdc.position.record.coverage import Attachment, Coverage, TransactionSample
 from cdc.position.record.identity import Identity
 from cdc.position.record.losses import KnownLosses
 from cdc.position.record.parking import ParkingState
-from cdc.position.record.polling import PollingState
+from cdc.position.record.polling import PollingState, Tally
 from cdc.position.record.recovery import RecoveryState, Unfinished
 from slots.lsn import Lsn
 
@@ -71,7 +71,7 @@ def _completed(kind: Any, members: list[Any]) -> list[Any]:
     """Append the defaults of the fields that a stored tuple may lack."""
     if kind is TransactionSample:
         return [*members, [], [0, []]]
-    if kind is Attachment:
+    if kind is Attachment or kind is Tally:
         return list(kind(*members))
     return members
 

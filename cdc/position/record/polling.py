@@ -45,6 +45,7 @@ class Tally(NamedTuple):
         old_credit: credit from the previous period, which expires when the current
             period ends.
         period_ms: when this period began, in milliseconds since 1970.
+        copies: the rows with a copied ``txid`` that were added to the credit.
 
     """
 
@@ -53,6 +54,7 @@ class Tally(NamedTuple):
     credit: int
     old_credit: int
     period_ms: int
+    copies: int = 0
 
 
 class Receipts(NamedTuple):

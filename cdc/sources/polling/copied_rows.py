@@ -20,12 +20,11 @@ if TYPE_CHECKING:
     from cdc.sources.polling.state import PollState
 
 _COPIES: Final = sql.SQL("""
-SELECT {xid} AS xid, {txid} AS txid FROM {table}
+SELECT {xid} AS xid, {txid} AS txid, seq FROM {table}
  WHERE {is_unpolled} AND (pg_visible_in_snapshot(txid, {polled}) OR {txid} > {xid})
 """)
-_COUNT: Final = sql.SQL(
-    "SELECT count(*) FROM ({}) AS copies WHERE xid >= {} AND xid < {}"
-)
+# Rows that predate the column seq lack a receipt, but are no new inserts.
+_COUNT: Final = sql.SQL("SELECT count(*) FROM ({}) AS copies WHERE seq <> 0")
 # A gap holds a row by its txid, or by its xmin if that is no txid of this cluster.
 _RANGES: Final = sql.SQL("""
 SELECT min(id)::int8, max(id)::int8 + 1
@@ -36,15 +35,13 @@ SELECT min(id)::int8, max(id)::int8 + 1
 """)
 
 
-async def count_copies(
-    state: PollState, position: Position, polled: Visibility, xids: range
-) -> int:
-    """Count the copies that these transactions wrote.
+async def count_copies(state: PollState, position: Position, polled: Visibility) -> int:
+    """Count the copied rows.
 
     The relay must have read all polls up to the snapshot ``polled``.
     """
     copies = union_all([_copies(one, position, polled) for one in state.outbox.tables])
-    query = _COUNT.format(copies, xids.start, xids.stop)
+    query = _COUNT.format(copies)
     ((count,),) = await state.connection.rows(query)
     return int(count)
 

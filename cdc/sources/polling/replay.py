@@ -13,6 +13,8 @@ from cdc.parking.entry import Outcome
 from cdc.position.gaps import without_horizon
 from cdc.recovery.unproven import publish_unproven
 from cdc.retention import unpublished_in
+from cdc.sources.polling import tally
+from cdc.sources.polling.copied_rows import count_copies
 from cdc.sources.polling.drain import drain
 from cdc.sources.polling.lease import PollLease, lead
 from cdc.sources.polling.outbox import (
@@ -81,6 +83,8 @@ async def _publish(
 ) -> Progress:
     """Publish the unproven rows that polling has passed, and store the position."""
     state = lease.state
+    if with_copies and not run.dry_run:
+        position = await _with_copies_credited(state, position, newest)
     async with replace(run, leading=lease.leading) as leader:
         proven, progress = await publish_unproven(
             leader,
@@ -97,6 +101,19 @@ async def _publish(
             await lease.write(proven)
             await lease.write(await backfilled(state, proven, newest))
     return progress.plus(requeued)
+
+
+async def _with_copies_credited(
+    state: PollState, position: Position, newest: Poll
+) -> Position:
+    """Keep the copies from passing for deleted rows once they have receipts."""
+    if position.polling.tally is None:
+        return position
+    passed, _ = await _passed(state, position.end_lsn, newest)
+    async with statement_limit(state.connection, SCAN_LIMIT_S):
+        copies = await count_copies(state, position, Visibility.parse(passed))
+    credited = tally.with_copies(position.polling.tally, copies)
+    return position.with_polling(tally=credited._replace(copies=0))
 
 
 async def _has_new_copies(state: PollState, position: Position, newest: Poll) -> bool:

@@ -7,12 +7,12 @@ They reveal rows that were deleted before they were polled (see
 from __future__ import annotations
 
 import time
-from typing import TYPE_CHECKING, Final, NamedTuple, Self
+from typing import TYPE_CHECKING, Final, Self
 
 from psycopg import sql
 
 from cdc.position.record import TIMELINE_STEP, Tally, WriteCounters
-from cdc.sources.polling.tally import tallied, with_loss
+from cdc.sources.polling.tally import tallied, with_copies, with_loss
 
 if TYPE_CHECKING:
     from cdc.position import DeletedRows, Position
@@ -34,23 +34,13 @@ SELECT md5(concat_ws(' ', string_agg(oid::text, ',' ORDER BY oid),
        coalesce(sum(pg_stat_get_tuples_inserted(oid)), 0)::int8,
        coalesce(sum(pg_stat_get_tuples_updated(oid)), 0)::int8,
        coalesce(sum(pg_stat_get_tuples_deleted(oid)), 0)::int8,
-       coalesce(sum(pg_stat_get_mod_since_analyze(oid)), 0)::int8,
-       pg_snapshot_xmin(pg_current_snapshot())::text::int8,
-       pg_snapshot_xmax(pg_current_snapshot())::text::int8
+       coalesce(sum(pg_stat_get_mod_since_analyze(oid)), 0)::int8
   FROM pg_class
  WHERE oid = ANY ({plain}::oid[] || ARRAY(
            SELECT relid::oid FROM unnest({partitioned}::oid[]) AS root,
                   pg_partition_tree(root) WHERE isleaf))
 """
 _DIGEST_LENGTH: Final = 8
-
-
-class Reading(NamedTuple):
-    """The counters, and a snapshot's bounds."""
-
-    counters: WriteCounters
-    xmin: int
-    next_xid: int
 
 
 class StatisticsReader:
@@ -69,13 +59,12 @@ class StatisticsReader:
         )
         self._due = 0.0
 
-    async def read(self) -> Reading:
+    async def read(self) -> WriteCounters:
         """Take a reading."""
-        ((scope, *counts, xmin, xmax),) = await self._connection.script(self._query)
-        counters = WriteCounters(scope[:_DIGEST_LENGTH], *counts)
-        return Reading(counters, xmin, xmax)
+        ((scope, *counts),) = await self._connection.script(self._query)
+        return WriteCounters(scope[:_DIGEST_LENGTH], *counts)
 
-    async def read_if_due(self) -> Reading | None:
+    async def read_if_due(self) -> WriteCounters | None:
         """Take a reading, unless this method has done so recently."""
         began = time.monotonic()
         if began < self._due:
@@ -101,13 +90,13 @@ class DeletionWatch:
 
     @classmethod
     async def resume(
-        cls, state: PollState, position: Position, newest: Poll, reading: Reading
+        cls, state: PollState, position: Position, newest: Poll, reading: WriteCounters
     ) -> Self:
         """Continue from a stored position, or start from this reading."""
         tally = position.polling.tally
         if tally is None or not 0 <= newest.end - tally.number < TIMELINE_STEP // 2:
             credit = await _count_rows(state)
-            tally = Tally(reading.counters, int(newest.end), credit, 0, _now_ms())
+            tally = Tally(reading, int(newest.end), credit, 0, _now_ms())
         return cls(tally, newest.end - tally.number, position.losses.deleted_rows)
 
     def note_poll(self, poll: Poll) -> None:
@@ -115,14 +104,14 @@ class DeletionWatch:
         self._polled += poll.events
 
     def note_copies(self, rows: int) -> None:
-        """Account for inserts that no poll selects, although their rows exist."""
-        self._tally = self._tally._replace(credit=self._tally.credit + rows)
+        """Account for the copied rows that the outbox has now."""
+        self._tally = with_copies(self._tally, rows)
 
-    def suspects_loss(self, reading: Reading, newest: Poll) -> bool:
+    def suspects_loss(self, reading: WriteCounters, newest: Poll) -> bool:
         """Return whether :meth:`compare` would report a loss."""
         return self._tallied(reading, newest)[1] > 0
 
-    def compare(self, reading: Reading, newest: Poll) -> bool:
+    def compare(self, reading: WriteCounters, newest: Poll) -> bool:
         """Apply statistics that were read before the latest poll.
 
         Returns True if they revealed a loss.
@@ -137,10 +126,10 @@ class DeletionWatch:
         position = position.with_polling(tally=self._tally)
         return position.with_losses(deleted_rows=self.rows)
 
-    def _tallied(self, reading: Reading, newest: Poll) -> tuple[Tally, int]:
+    def _tallied(self, reading: WriteCounters, newest: Poll) -> tuple[Tally, int]:
         return tallied(
             self._tally,
-            reading.counters,
+            reading,
             polled=self._polled,
             number=int(newest.end),
             now_ms=_now_ms(),

@@ -31,11 +31,11 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence
 
     from cdc.position import PartitionTrees
+    from cdc.position.record import WriteCounters
     from cdc.sources.polling.lease import PollLease
     from cdc.sources.polling.missed_rows import MissedRows
     from cdc.sources.polling.outbox import PolledTable
     from cdc.sources.polling.poll import Poll
-    from cdc.sources.polling.statistics import Reading
     from slots.lsn import Lsn
 
 QUERY_S: Final = 2.0
@@ -200,7 +200,7 @@ class PollStream:
         self._scanned = time.monotonic(), now
         return True
 
-    async def _poll_with_statistics(self) -> tuple[Poll | None, Reading | None]:
+    async def _poll_with_statistics(self) -> tuple[Poll | None, WriteCounters | None]:
         """Poll; now and then, read the server's statistics first."""
         reading = await self.missed.statistics.read_if_due()
         if reading is not None:
@@ -211,7 +211,7 @@ class PollStream:
             self.missed.deleted.note_poll(poll)
         return poll, reading
 
-    async def _check_for_missed_rows(self, reading: Reading) -> None:
+    async def _check_for_missed_rows(self, reading: WriteCounters) -> None:
         try:
             has_loss = await self.missed.compare(reading, self.newest)
         except SlotError as exc:

@@ -53,9 +53,17 @@ def tallied(
     old = tally.old_credit - committed_inserts(tally.counters, counters)
     new = tally.credit + polled + min(0, old)
     lost = max(0, min(-new, counters.deleted - tally.counters.deleted))
+    tally = tally._replace(counters=counters, number=number)
     if now_ms - tally.period_ms >= CREDIT_PERIOD_MS:
-        return Tally(counters, number, 0, max(0, new), now_ms), lost
-    return Tally(counters, number, max(0, new), max(0, old), tally.period_ms), lost
+        return tally._replace(credit=0, old_credit=max(0, new), period_ms=now_ms), lost
+    return tally._replace(credit=max(0, new), old_credit=max(0, old)), lost
+
+
+def with_copies(tally: Tally, copies: int) -> Tally:
+    """Credit each of the outbox's copied rows once: it is not polled, but not lost."""
+    return tally._replace(
+        credit=tally.credit + max(0, copies - tally.copies), copies=copies
+    )
 
 
 def with_loss(known: DeletedRows | None, lost: int, now_ms: int) -> DeletedRows | None:

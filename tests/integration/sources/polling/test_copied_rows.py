@@ -211,8 +211,8 @@ async def test_copy_is_kept_after_a_switch_to_a_slot_and_an_update(relay):
     assert copy in await source.value(ROWS)
 
 
-@pytest.mark.parametrize("is_running", [False, True])
-async def test_copies_beside_deleted_rows_are_not_reported_as_a_loss(relay, is_running):
+@pytest.mark.parametrize("when", ["running", "stopped", "before a replay"])
+async def test_copies_beside_deleted_rows_are_not_reported_as_a_loss(relay, when):
     source = relay.source
     await source.execute("CREATE TABLE imported (LIKE outbox INCLUDING ALL)")
     emit = "INSERT INTO {} (aggregatetype, aggregateid, type) SELECT 'a', '1', 't'"
@@ -225,11 +225,13 @@ async def test_copies_beside_deleted_rows_are_not_reported_as_a_loss(relay, is_r
     await relay.run_once(0)
     both = f"DELETE FROM outbox; {IMPORT}"
 
-    if not is_running:
+    if when != "running":
         await change(source, both)
+    if when == "before a replay":
+        await relay.succeeds("replay", "--unproven", "--yes")
     async with relay.process() as process:
         await process.streaming()
-        if is_running:
+        if when == "running":
             await change(source, both)
 
         async def has_seen_the_delete():

@@ -3,7 +3,7 @@
 import pytest
 
 from cdc.position.record import DeletedRows, Tally, WriteCounters
-from cdc.sources.polling.tally import CREDIT_PERIOD_MS, tallied, with_loss
+from cdc.sources.polling.tally import CREDIT_PERIOD_MS, tallied, with_copies, with_loss
 
 START = Tally(WriteCounters("a", 100, 10, 50, 160), 1, 0, 0, 0)
 
@@ -49,3 +49,12 @@ def test_counts_of_deleted_rows_accumulate():
     assert loss == with_loss(loss, 0, 10**12) == DeletedRows(4, 2, 5)
     assert "4 outbox rows were deleted" in loss.text
     assert "cdc switch slot" in loss.remedy
+
+
+def test_each_copied_row_is_credited_once():
+    first = with_copies(START, 3)
+    later, _ = tallied(first, START.counters, polled=0, number=1, now_ms=0)
+
+    assert first.credit == with_copies(later, 3).credit == 3
+    assert with_copies(later, 5).credit == 5
+    assert with_copies(later, 1).credit == 3
