@@ -42,33 +42,44 @@ SELECT (SELECT pg_catalog.count(*) FROM gone), pg_catalog.count(*),
 """)
 """Returns how many rows were deleted and how many found, and the last one's age."""
 
-DELETE_IN_BLOCKS: Final = sql.SQL("""
-WITH {held}, seen AS MATERIALIZED (
-    SELECT {age} AS at, {is_shown} AS is_shown, {is_over} AS is_over,
-           {is_published} AS is_published, {is_unproven} AS is_unproven,
-           {is_held} AS is_held
-      FROM ONLY {table} WHERE {blocks}),
-going AS MATERIALIZED (
-    SELECT ctid AS place FROM ONLY {table}
-     WHERE {blocks} AND {is_over} AND {is_published}
-     LIMIT {limit} {locking}),
-gone AS (
-    DELETE FROM ONLY {table}
-     WHERE ctid = ANY (ARRAY(SELECT place FROM going))
-       AND {is_over} AND {is_published}
-    RETURNING 1)
-SELECT (SELECT pg_catalog.count(*) FROM gone),
-       (SELECT pg_catalog.count(*) FROM going),
-       pg_catalog.count(*) FILTER (
-           WHERE is_over AND NOT is_published AND NOT is_unproven AND NOT is_held),
-       pg_catalog.count(*) FILTER (WHERE is_over AND is_unproven),
-       pg_catalog.count(*) FILTER (WHERE is_over AND is_held),
+# Judging a row may take an index lookup, so it is done only if the row is old enough.
+_SEEN: Final = """
+    SELECT {age} AS at, {is_shown} AS is_shown,
+           CASE WHEN {is_over} IS NOT TRUE THEN 'young'
+                WHEN {is_published} THEN 'published'
+                WHEN {is_held} THEN 'held'
+                WHEN {is_unproven} THEN 'unproven'
+                ELSE 'unacknowledged' END AS verdict
+      FROM ONLY {table} WHERE {blocks}"""
+_KEPT: Final = """
+       pg_catalog.count(*) FILTER (WHERE verdict = 'unacknowledged'),
+       pg_catalog.count(*) FILTER (WHERE verdict = 'unproven'),
+       pg_catalog.count(*) FILTER (WHERE verdict = 'held'),
        pg_catalog.count(*) FILTER (WHERE at IS NULL),
        (pg_catalog.min(at) FILTER (
-           WHERE is_shown AND NOT (is_over AND is_published)))::timestamptz
+           WHERE is_shown AND verdict <> 'published'))::timestamptz"""
+
+DELETE_IN_BLOCKS: Final = sql.SQL(f"""
+WITH {{held}}, going AS MATERIALIZED (
+    SELECT ctid AS place FROM ONLY {{table}}
+     WHERE {{blocks}} AND {{is_over}} AND {{is_published}}
+     LIMIT {{limit}} {{locking}}),
+gone AS (
+    DELETE FROM ONLY {{table}}
+     WHERE ctid = ANY (ARRAY(SELECT place FROM going))
+       AND {{is_over}} AND {{is_published}}
+    RETURNING 1),
+seen AS MATERIALIZED ({_SEEN}
+       AND ((SELECT pg_catalog.count(*) FROM going) < {{limit}}
+            OR NOT EXISTS (TABLE gone)))
+SELECT (SELECT pg_catalog.count(*) FROM gone),
+       (SELECT pg_catalog.count(*) FROM going), {_KEPT}
   FROM seen
-""")
-"""Returns how many rows were deleted and found, then the counts of kept rows."""
+""")  # noqa: S608 - made of constants
+"""Returns how many rows were deleted and found, then the counts of kept rows.
+
+Those are counted only in the last batch for these blocks.
+"""
 
 COUNT_KEPT: Final = sql.SQL("""
 WITH {held}
@@ -82,19 +93,11 @@ SELECT pg_catalog.count(*) FILTER (WHERE NOT {is_unproven} AND NOT {is_held}),
 """Returns how many old rows are not acknowledged, not proven published, parked or
 skipped, or without an age, and the time of the oldest row."""
 
-COUNT_ALL: Final = sql.SQL("""
-WITH {held}
-SELECT pg_catalog.count(*) FILTER (WHERE {is_over} AND {is_published}),
-       pg_catalog.count(*) FILTER (
-           WHERE {is_over} AND NOT {is_published} AND NOT {is_unproven}
-             AND NOT {is_held}),
-       pg_catalog.count(*) FILTER (WHERE {is_over} AND {is_unproven}),
-       pg_catalog.count(*) FILTER (WHERE {is_over} AND {is_held}),
-       pg_catalog.count(*) FILTER (WHERE {age} IS NULL),
-       (pg_catalog.min({age}) FILTER (
-           WHERE {is_shown} AND NOT ({is_over} AND {is_published})))::timestamptz
-  FROM ONLY {table} WHERE {blocks}
-""")
+COUNT_ALL: Final = sql.SQL(f"""
+WITH {{held}}
+SELECT pg_catalog.count(*) FILTER (WHERE verdict = 'published'), {_KEPT}
+  FROM ({_SEEN} OFFSET 0) AS seen
+""")  # noqa: S608 - made of constants
 """Returns how many rows would be deleted, and what would be kept."""
 
 HAS_UNPUBLISHED: Final = sql.SQL("""
