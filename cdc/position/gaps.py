@@ -18,7 +18,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cdc.position.attachments import UNPARTITIONED, gap_of_addition
-from cdc.position.record import UNCHANGED, Covered, Gap, Latest, Receipts
+from cdc.position.record import UNCHANGED, Covered, Gap, Latest
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
@@ -153,11 +153,6 @@ def with_gaps_published(
 
     """
     proven = covering(position, tables, whole=tables, next_xid=next_xid)
-    if receipts := position.polling.receipts:
-        # Polling has not read these rows, so they need a backfill.
-        running = tuple(xid for xid in receipts.running if xid >= xmin)
-        since = min(max(receipts.since, xmin), next_xid)
-        proven = proven.with_polling(receipts=Receipts(receipts.schema, since, running))
     return proven.with_coverage(
         covered=tuple(
             Covered(

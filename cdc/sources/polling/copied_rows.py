@@ -25,12 +25,14 @@ SELECT {xid} AS xid, {txid} AS txid, seq FROM {table}
 """)
 # Rows that predate the column seq lack a receipt, but are no new inserts.
 _COUNT: Final = sql.SQL("SELECT count(*) FROM ({}) AS copies WHERE seq <> 0")
-# A gap holds a row by its txid, or by its xmin if that is no txid of this cluster.
+# A gap holds a row by its txid, or by its xmin while the txid is implausible. An UPDATE
+# can make a txid plausible, by raising xmin above it.
 _RANGES: Final = sql.SQL("""
 SELECT min(id)::int8, max(id)::int8 + 1
   FROM (SELECT id, ntile({most}) OVER (ORDER BY id) AS part
-          FROM (SELECT DISTINCT CASE WHEN txid BETWEEN 2 AND xid THEN txid ELSE xid END
-                  FROM ({copies}) AS copies) AS ids (id)) AS parts
+          FROM (SELECT DISTINCT id FROM ({copies}) AS copies, unnest(ARRAY[
+                       txid, CASE WHEN txid NOT BETWEEN 2 AND xid THEN xid END]) AS id
+                 WHERE id >= 2) AS ids) AS parts
  GROUP BY part
 """)
 

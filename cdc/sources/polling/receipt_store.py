@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from psycopg import sql
 
+from cdc.position.record import Receipts
 from cdc.sources.polling.outbox import identifier, rows_where
 from cdc.sources.polling.poll import Visibility
 from cdc.sources.polling.survey import survey
@@ -19,7 +20,6 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence
 
     from cdc.outbox import TableName
-    from cdc.position.record import Receipts
     from cdc.sources.polling.outbox import PolledTable
     from cdc.sources.polling.pages import Page
     from slots.postgres import Connection
@@ -67,6 +67,17 @@ deleted AS (
 SELECT CASE WHEN sum(cardinality(blocks)) = {size} THEN max(last) END FROM ranges
 """)
 
+# A snapshot lists no savepoints, so the status of each id is looked up, within a limit.
+_ENDED: Final = """
+SELECT upto, ARRAY(SELECT id FROM generate_series(oldest, upto - 1) AS id
+                    WHERE pg_xact_status(id::text::xid8) = 'in progress' LIMIT %s)
+  FROM pg_current_snapshot() AS now,
+       CAST(pg_snapshot_xmin(now)::text AS int8) AS oldest,
+       least(pg_snapshot_xmax(now)::text::int8, oldest + 1000000) AS upto
+"""
+_MAX_RUNNING: Final = 200
+"""Keeps the position small."""
+
 
 @dataclass(frozen=True, slots=True)
 class ReceiptStore:
@@ -84,6 +95,13 @@ class ReceiptStore:
         is_whole = sql.SQL("(SELECT count(*) FROM step) = {}").format(page.span.events)
         insert = self._query(_ADD, condition=is_whole)
         await connection.run(sql.SQL("WITH step AS ({}) {}").format(rows, insert))
+
+    async def covering_ended(self, connection: Connection) -> Receipts:
+        """Return the limits for a backfill of the transactions that have ended."""
+        ((since, running),) = await connection.rows(_ENDED, [_MAX_RUNNING])
+        if len(running) == _MAX_RUNNING:
+            since = running.pop()
+        return Receipts(self.polls.schema, since, tuple(running))
 
     async def backfill(
         self,
@@ -103,7 +121,7 @@ class ReceiptStore:
     async def sweep(
         self, connection: Connection, tables: Sequence[PolledTable]
     ) -> AsyncIterator[None]:
-        """Delete the blocks whose rows are all gone; yield between two steps."""
+        """Delete the blocks whose transactions have no rows left, step by step."""
         in_range = "txid BETWEEN ranges.low AND ranges.high"
         rows = rows_where((table, in_range) for table in tables)
 

@@ -83,8 +83,11 @@ async def _publish(
 ) -> Progress:
     """Publish the unproven rows that polling has passed, and store the position."""
     state = lease.state
+    receipts = position.polling.receipts
     if with_copies and not run.dry_run:
         position = await _with_copies_credited(state, position, newest)
+        # This precedes the replay's snapshot, which thus sees all rows that it covers.
+        receipts = await state.receipts.covering_ended(state.connection)
     async with replace(run, leading=lease.leading) as leader:
         proven, progress = await publish_unproven(
             leader,
@@ -93,8 +96,7 @@ async def _publish(
             state.outbox.oids.values(),
             polled=partial(_passed, state, position.end_lsn, newest),
         )
-        if not with_copies:
-            proven = proven.with_polling(receipts=position.polling.receipts)
+        proven = proven.with_polling(receipts=receipts)
         proven, requeued = await publish_requeued(lease, leader, proven)
         if not run.dry_run:
             # Store it first: a failed backfill must not cause a second replay.

@@ -293,12 +293,17 @@ class PollState:
         )
         position = replace(
             base, term=base.term + 1, identity=identity, end_lsn=Lsn(number)
-        ).with_polling(poll=newest.id)
-        if position.polling.receipts is None:
-            _, xmax, running = newest.now
-            receipts = Receipts(self.polls.table.schema, xmax, running)
-            position = position.with_polling(receipts=receipts)
+        ).with_polling(poll=newest.id, receipts=self._receipts_at(newest))
         return identified(self.with_current_schema(position), self.catalog)
+
+    def _receipts_at(self, newest: Poll) -> Receipts:
+        stored, (_, xmax, running) = self.stored, newest.now
+        if stored is None or (known := stored.polling.receipts) is None:
+            return Receipts(self.polls.table.schema, xmax, running)
+        if stored.identity.server_started_us == self.server.started_us:
+            return known
+        # A promoted or restored server may assign the later transaction ids again.
+        return known._replace(since=min(known.since, xmax))
 
     def with_current_schema(self, position: Position) -> Position:
         """Return the position with the poll table's schema, which may be renamed."""

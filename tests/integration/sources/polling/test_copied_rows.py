@@ -1,18 +1,25 @@
 """A row with a copied ``txid`` stays until a replay, whatever happens to the table."""
 
+import asyncio
 import json
 import re
+from contextlib import closing
 
 import pytest
 
 from tests.integration.sources.polling.relays import COPY, initialized, insert
 from tests.servers.postgres import OUTBOX, connect
+from tests.servers.postgres_copies import promote, standby_of
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
 
 ROWS = "SELECT coalesce(array_agg(id::text), '{}') FROM outbox"
 IMPORT = "INSERT INTO outbox SELECT * FROM imported RETURNING id::text"
+WITHOUT_SEQ = """
+INSERT INTO outbox (aggregatetype, aggregateid, type, txid, seq)
+VALUES ('order', 'copy', 'Placed', '0', 0) RETURNING id::text
+"""
 CHANGES = {
     "other row": "UPDATE outbox SET type = type WHERE aggregateid <> 'copy'",
     "all rows": "UPDATE outbox SET type = type",
@@ -211,6 +218,40 @@ async def test_copy_is_kept_after_a_switch_to_a_slot_and_an_update(relay):
     assert copy in await source.value(ROWS)
 
 
+async def test_copy_by_an_older_transaction_is_kept_after_a_switch(relay):
+    source = relay.source
+    async with await connect(source.dsn) as one, one.transaction():
+        await one.execute("SELECT pg_current_xact_id()")
+        await load(source)
+        await relay.run_once(1)
+        await one.execute(IMPORT)
+    await relay.succeeds("switch", "slot", "--yes")
+    relay.overrides["CDC_SOURCE"] = "slot"
+
+    await change(source, CHANGES["all rows"])
+    await relay.run_once(1)
+
+    copy = await source.value("SELECT id::text FROM imported")
+    await relay.succeeds("replay", "--unproven", "--yes")
+    assert relay.ids().count(copy) == 1
+
+
+async def test_replay_proves_a_copy_but_not_one_in_an_older_open_savepoint(relay):
+    source = relay.source
+    await relay.run_once(1)
+    async with await connect(source.dsn) as one, one.transaction():
+        async with one.transaction():
+            # Without a seq, the limits of the replay decide, not a receipt.
+            cursor = await one.execute(WITHOUT_SEQ)
+            unseen = (await cursor.fetchone())["id"]
+        seen = await source.value(COPY)
+        await relay.succeeds("replay", "--unproven", "--yes")
+    await relay.run_once(1)
+
+    assert seen in relay.ids()
+    await assert_kept_until_a_replay(relay, unseen)
+
+
 @pytest.mark.parametrize("when", ["running", "stopped", "before a replay"])
 async def test_copies_beside_deleted_rows_are_not_reported_as_a_loss(relay, when):
     source = relay.source
@@ -263,3 +304,27 @@ async def test_rows_of_an_added_table_are_not_taken_for_copies(source_of, tmp_pa
     await relay.succeeds("prune", "--keep", "0s", "--yes", **both)
 
     assert await source.value("SELECT count(*) FROM other") == 0
+
+
+async def test_replay_on_a_lost_primary_proves_no_copy_on_the_promoted_standby(
+    private_postgres, source_of, tmp_path
+):
+    primary = private_postgres("15")
+    relay = await initialized(await source_of("15", server=primary), tmp_path)
+    await relay.run_once(1)
+    with closing(await asyncio.to_thread(standby_of, primary)) as standby:
+        await asyncio.to_thread(standby.start)
+        await asyncio.to_thread(promote, standby)
+        for _ in range(200):
+            await relay.source.execute("SELECT pg_current_xact_id()")
+        await relay.succeeds("replay", "--unproven", "--yes")
+        await relay.run_once(1)
+        moved = relay.on(standby)
+        try:
+            await moved.succeeds("adopt")
+            copy = await moved.source.value(WITHOUT_SEQ)
+            await moved.run_once(1)
+
+            await assert_kept_until_a_replay(moved, copy)
+        finally:
+            await moved.source.disconnect()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -24,7 +23,7 @@ from cdc.position import (
     with_gaps_published,
 )
 from cdc.position.gaps import EVERYTHING, MAX_GAPS, NO_END, with_gaps, without_horizon
-from cdc.position.record import Receipts, TableIdentity
+from cdc.position.record import TableIdentity
 from tests.unit.cdc.position.positions import position
 
 OUTBOX, RETURNS = 16400, 16500
@@ -208,24 +207,6 @@ def test_updated_attached_partition_extends_the_gap_to_later_rows():
         Gap(0, 855),
     )
     assert gaps_of(begun, OUTBOX, attached(799, is_changed=True)) == ()
-
-
-@pytest.mark.parametrize(
-    ("before", "after"),
-    [
-        pytest.param((700, (690,)), (790, ()), id="all have ended"),
-        pytest.param((795, (780, 790)), (795, (790,)), id="one is still open"),
-        pytest.param((900, ()), (800, ()), id="limit from a lost timeline"),
-    ],
-)
-def test_replay_schedules_a_backfill_for_ended_transactions(before, after):
-    polled = position().with_polling(
-        receipts=Receipts("app", *before, is_backfilled=True)
-    )
-
-    proven = with_gaps_published(polled, [OUTBOX], written=[], xmin=790, next_xid=800)
-
-    assert proven.polling.receipts == Receipts("app", *after, is_backfilled=False)
 
 
 def test_added_gaps_are_merged_and_apply_only_to_their_table():
