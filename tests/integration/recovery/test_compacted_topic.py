@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 import pytest
 
+from cdc.table.catalog.receipts import receipt
 from tests.integration.recovery.test_outcomes import RANDOM, TABLE
 from tests.relays.harness import Relay
 from tests.relays.to_file import accepted_gap
@@ -60,6 +61,14 @@ class Shop(Relay):
     async def lose_record_of(self, event_id):
         """Change a row's id, as if the log cleaner had removed its record."""
         update = "UPDATE outbox SET id = gen_random_uuid() WHERE id = %s"
+        if self.overrides.get("CDC_SOURCE") == "polling":
+            # Without a receipt for its new id, the row would be an unpublished event.
+            update = (
+                f"WITH changed AS ({update} RETURNING {receipt('id').as_string()} AS r)"
+                " UPDATE walferry_poll"
+                " SET tables = jsonb_insert(tables, '{rows,0}', to_jsonb(r))"
+                " FROM changed WHERE tables ? 'rows'"
+            )
         await self.source.execute(update, event_id)
 
     async def values(self, key):
