@@ -140,10 +140,10 @@ async def _to_slot(slot: RelayConfig, polling: RelayConfig, sink: Sink) -> list[
             await _refuse_other_slot(connection, slot, sink, stored)
             state = await load_state(connection, polling, sink.positions)
             lease = PollLease(state, lock, sink.positions)
+            position, _ = await lease.next_position()
             await refuse_restored_rows(connection, polling.source.tables)
             # Store a position first, so that the new slot is not mistaken for the
             # relay's source.
-            position, _ = await lease.next_position()
             lease = replace(
                 lease, state=replace(state, stored=await lease.write(position))
             )

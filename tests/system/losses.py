@@ -171,9 +171,7 @@ async def _conclusive_audit(system, loss):
         await system.catch_up()
         report, unreported = await _audit(system, loss)
         counts = report["counts"]
-        # Polling takes an updated row for a copy until its statistics show the update.
-        may_lag = system.source == "polling" and unreported & loss.strays
-        if counts["pending"] or (may_lag and counts["unproven"]):
+        if counts["pending"]:
             return None
         if unreported:
             raise Violation("loss not reported", f"{sorted(unreported)}, but {counts}")

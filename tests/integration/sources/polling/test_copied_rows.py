@@ -81,7 +81,7 @@ async def test_copy_is_kept_after_a_migration(relay, kind, polls_in_between):
 
 @pytest.mark.parametrize("kind", CHANGES)
 @pytest.mark.parametrize("deleter", ["prune", "application"])
-async def test_copy_is_kept_although_as_many_rows_were_deleted(relay, deleter, kind):
+async def test_copy_is_kept_after_a_deletion_and_a_migration(relay, deleter, kind):
     source = relay.source
     await load(source)
     await relay.run_once(1)
@@ -142,7 +142,7 @@ async def test_running_relay_finds_a_copy_that_is_updated_at_once(relay):
     assert relay.ids().count(copy) == 1
 
 
-async def test_copy_is_kept_although_a_savepoint_was_as_far_from_its_txid(relay):
+async def test_copy_is_kept_while_a_late_savepoint_row_is_pruned(relay):
     source = relay.source
     async with await connect(source.dsn) as one, one.transaction():
         await insert(one)

@@ -216,3 +216,24 @@ async def test_rows_that_a_slot_has_published_are_not_taken_for_copies(relay):
     await relay.succeeds("switch", "polling", "--yes")
 
     await assert_prune_keeps_only(relay, copy)
+
+
+async def test_switch_on_a_restored_dump_asks_for_adopt_and_keeps_waiting_events(
+    private_postgres, source_of, tmp_path
+):
+    old, new = private_postgres("15"), private_postgres("15")
+    source, target = [await source_of("15", server=one) for one in (old, new)]
+    relay = await initialized(source, tmp_path)
+    ids = await relay.run_once(1)
+    for _ in range(200):  # so that the new cluster has yet to assign the next txid
+        await source.execute("SELECT pg_current_xact_id()")
+    ids.append(await source.insert_event())
+    script = await asyncio.to_thread(dump, old, source.dsn)
+    await asyncio.to_thread(restore, new, target.dsn, script)
+    moved = replace(relay, source=target)
+
+    assert "cdc adopt" in await moved.output("switch", "slot", "--yes", code=4)
+    await moved.succeeds("adopt")
+    await moved.succeeds("switch", "slot", "--yes")
+
+    assert moved.ids() == ids
