@@ -194,7 +194,7 @@ async def _continue_in_place(lease: PollLease) -> list[str]:
     position.
     """
     state = lease.state
-    ends, stored = await state.polls.ends(), state.stored
+    ends, stored = await state.ends(), state.stored
     if ends is None or stored is None or ends[1].is_restored:
         return []
     if state.comparison.is_elsewhere:
@@ -251,7 +251,7 @@ def _unused_number(state: PollState, above: int) -> int:
 
 async def _rebuild(state: PollState) -> tuple[Position, list[str]]:
     """Replace the relay's polls, in the caller's transaction."""
-    ends = await state.polls.ends()
+    ends = await state.ends()
     present = await state.present()
     if ends is None:
         position = await _replace_polls(state, [present])

@@ -18,6 +18,12 @@ if TYPE_CHECKING:
 _IN_FUTURE: Final = sql.SQL("txid >= (SELECT pg_snapshot_xmax(pg_current_snapshot()))")
 
 
+async def has_future_txid(connection: Connection, table: TableName) -> bool:
+    """Return whether a row has a txid that this cluster has yet to assign."""
+    query = sql.SQL("SELECT FROM {} WHERE {} LIMIT 1")
+    return bool(await connection.rows(query.format(identifier(table), _IN_FUTURE)))
+
+
 async def refuse_restored_rows(
     connection: Connection, tables: Iterable[TableName]
 ) -> None:
@@ -27,13 +33,11 @@ async def refuse_restored_rows(
     much later that is. Until then, neither a replay nor a gap can include them.
     """
     for table in tables:
-        name = identifier(table)
-        query = sql.SQL("SELECT FROM {} WHERE {} LIMIT 1").format(name, _IN_FUTURE)
-        if await connection.rows(query):
+        if await has_future_txid(connection, table):
             reset = sql.SQL("UPDATE {} SET txid = '0' WHERE {};")
             raise RequirementMissing(
                 f"{table} has restored rows with the txid of another cluster: polling"
                 " would publish them again",
                 hint="run this, then repeat the command:"
-                f" {reset.format(name, _IN_FUTURE).as_string()}",
+                f" {reset.format(identifier(table), _IN_FUTURE).as_string()}",
             )

@@ -48,6 +48,7 @@ from cdc.sources.polling.requirements import (
     has_slot,
     identify,
 )
+from cdc.sources.polling.restored_rows import has_future_txid
 from cdc.table.catalog.identity import read_catalog, read_names
 from cdc.table.requirements.require import refuse_failures, require_outbox
 from slots.errors import PermissionDenied, ServerRefused
@@ -109,6 +110,20 @@ class PollState:
             database=self.server.database,
         )
 
+    async def ends(self) -> tuple[Poll, Poll] | None:
+        """Return the oldest and the newest poll; the newest says if they are restored.
+
+        A restore looks like ``pg_upgrade`` if its transaction happens to have the id
+        that wrote the poll. Polling can then continue, unless a row's txid is ahead of
+        the new cluster.
+        """
+        ends = await self.polls.ends()
+        if ends and self.comparison.verdict is Verdict.OTHER_CLUSTER:
+            for table in self.outbox.tables:
+                if await has_future_txid(self.connection, table.name):
+                    return ends[0], replace(ends[1], is_restored=True)
+        return ends
+
     async def verify(self, *, is_leader: bool) -> tuple[Poll, Poll]:
         """Return the oldest and the newest poll if the relay can continue from them.
 
@@ -120,7 +135,7 @@ class PollState:
         stored, name = self.stored, self.config.name
         known = stored and stored.polling.poll
         anchor = known and await self.polls.at(known.first)
-        ends = await self.polls.ends()
+        ends = await self.ends()
         own_name = _OWN_NAME if self.comparison.is_elsewhere else ""
         adopt = own_name + PollMismatch.hint
         if ends is None:

@@ -218,8 +218,9 @@ async def test_rows_that_a_slot_has_published_are_not_taken_for_copies(relay):
     await assert_prune_keeps_only(relay, copy)
 
 
+@pytest.mark.parametrize("xids_coincide", [False, True])
 async def test_switch_on_a_restored_dump_asks_for_adopt_and_keeps_waiting_events(
-    private_postgres, source_of, tmp_path
+    private_postgres, source_of, tmp_path, xids_coincide
 ):
     old, new = private_postgres("15"), private_postgres("15")
     source, target = [await source_of("15", server=one) for one in (old, new)]
@@ -230,8 +231,12 @@ async def test_switch_on_a_restored_dump_asks_for_adopt_and_keeps_waiting_events
     ids.append(await source.insert_event())
     script = await asyncio.to_thread(dump, old, source.dsn)
     await asyncio.to_thread(restore, new, target.dsn, script)
+    # The restoring transaction may happen to have the id that wrote the last poll.
+    txid = "DEFAULT" if xids_coincide else "'3'"
+    await target.execute(f"UPDATE walferry_poll SET txid = {txid}")
     moved = replace(relay, source=target)
 
+    assert "cdc adopt" in await moved.output("run", code=4)
     assert "cdc adopt" in await moved.output("switch", "slot", "--yes", code=4)
     await moved.succeeds("adopt")
     await moved.succeeds("switch", "slot", "--yes")
