@@ -54,6 +54,7 @@ async def run(scenario, servers):
     try:
         async with system, asyncio.timeout(_RUN_LIMIT_S):
             await system.open(servers)
+            system.push_async_exit(system.note_state_on_failure)
             for step in scenario.steps:
                 if STEPS[step.name].applies_to(scenario.settings):
                     outcome.pairs |= {(one, step.name) for one in system.conditions}

@@ -35,6 +35,10 @@ _BLOCKED_S = 3.0
 _ALL_POLLS_CONFIRMED = (
     "SELECT max(confirmed) >= max(first + events) FROM walferry_poll WHERE name = %s"
 )
+_ROWS = """
+SELECT concat_ws(' ', 'event', payload ->> 'n', 'in', tableoid::regclass, 'xmin', xmin,
+                 to_jsonb(one) - 'payload' - 'headers') FROM {} AS one
+"""
 _OWNERS_COMMANDS = {"init", "switch", "destroy"}
 _SLOT_MOVING_COMMANDS = {"adopt", "resnapshot", "switch"}
 _OBSERVED = {
@@ -104,6 +108,18 @@ class System(contextlib.AsyncExitStack):
 
     def note(self, text):
         self.log.append(f"{time.monotonic() - self._began:6.2f} {text}")
+
+    async def note_state_on_failure(self, kind, *_):
+        """Log the stored position and the rows, which are gone after the run."""
+        if kind is None:
+            return
+        with contextlib.suppress(Exception):  # a server may be down
+            async with asyncio.timeout(PATIENCE_S):
+                stored = await self.broker.stored_position(self.database)
+                self.note(f"stored position: {json.dumps(stored)}")
+                for table in self.application.tables:
+                    for row in await self.database.sql(_ROWS.format(table)):
+                        self.note(f"  {row}")
 
     def note_gap(self, numbers):
         """These events may arrive only with ``cdc replay --unproven``."""
