@@ -83,6 +83,11 @@ class Span(NamedTuple):
     before: int = 0
     after: int = 0
 
+    @property
+    def end(self) -> int:
+        """How many events of the poll there are up to the last of these."""
+        return self.start + self.events
+
 
 class Framer:
     """Wraps the rows of one poll in Begin and Commit messages.
@@ -110,21 +115,24 @@ class Framer:
         poll, index, frames = self._poll, self._index, []
         first, at_us = poll.first, poll.at_us - _POSTGRES_EPOCH_US
         start, expected, before, after = self._span
+        done, head, begin, end, xid = self.done, ROW_HEAD.size, 0, 0, 0
         for row in rows:
-            total, upto, events, xid = ROW_HEAD.unpack_from(row)
-            begin, end = start + upto - events - before, start + upto + after
-            if index is None:
-                if total != expected:
-                    raise rows_changed(poll, poll.events - expected + total)
-                index = begin + before
+            # All rows of a transaction have the same head.
+            if index is None or index >= end:
+                total, upto, events, xid = ROW_HEAD.unpack_from(row)
+                begin, end = start + upto - events - before, start + upto + after
+                if index is None:
+                    if total != expected:
+                        raise rows_changed(poll, poll.events - expected + total)
+                    index = begin + before
             index += 1
-            if index <= self.done:
+            if index <= done:
                 continue
             if index == begin + 1:
                 frames.append(_BEGIN.pack(b"B", first + begin, at_us, xid))
-            frames.append(bytes(row[ROW_HEAD.size :]))
+            frames.append(row[head:].tobytes())
             if index == end:
                 frames.append(_COMMIT.pack(b"C", first + begin, first + end, at_us))
-            self.done = index
+        self.done = max(done, index or 0)
         self._index = index
         return frames

@@ -1,24 +1,18 @@
 """Divides a poll into pages, each of which one short query can read.
 
-An ordinary poll is a single page. For a backlog, the order of all its transactions must
-be known first, and no index gives it: they are ordered by their last ``seq``. So they
-are listed in steps, and sorted in a temporary SQLite database, which bounds memory.
+An ordinary poll is a single page. A backlog is first sorted (see ``order``).
 """
 
 from __future__ import annotations
 
-import asyncio
-import sqlite3
-import tempfile
 from collections import defaultdict, deque
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from psycopg import sql
 
-from cdc.errors import StreamLost
 from cdc.sources.polling.messages import Span, rows_changed
+from cdc.sources.polling.order import Order, Transaction
 from cdc.sources.polling.outbox import (
     ONE_QUERY_ROWS,
     rows_between,
@@ -26,8 +20,7 @@ from cdc.sources.polling.outbox import (
     snapshot,
     union_all,
 )
-from cdc.sources.polling.partitions import partitions_digest
-from cdc.sources.polling.survey import STEP_ROWS, survey, written_by
+from cdc.sources.polling.survey import STEP_ROWS, written_by
 from slots.postgres.steps import Steps
 
 if TYPE_CHECKING:
@@ -35,18 +28,10 @@ if TYPE_CHECKING:
 
     from cdc.sources.polling.outbox import PolledTable
     from cdc.sources.polling.poll import Poll
-    from cdc.sources.polling.survey import Part
     from slots.postgres import Connection
 
-T = TypeVar("T")
-
 _LOWEST_SEQ: Final = -(1 << 63)
-_FETCHED: Final = 5000
 
-_IN_ORDER: Final = """
-SELECT txid, sum(events), group_concat(DISTINCT relid) FROM parts
- GROUP BY txid ORDER BY max(max_seq), txid
-"""
 _FIRST_ROWS: Final = sql.SQL(
     "(SELECT seq FROM {table} WHERE txid = {txid} AND seq >= {low}"
     " ORDER BY seq FETCH FIRST {size} ROWS WITH TIES)"
@@ -68,38 +53,42 @@ class Page(NamedTuple):
     span: Span
     tables: Sequence[PolledTable]
     rows: Callable[[Sequence[PolledTable]], sql.Composable]
-
-
-class _Transaction(NamedTuple):
-    txid: int
-    events: int
-    oids: str
+    has_receipts: bool = False
 
 
 class Pages:
     """The pages of one poll. Call :meth:`close` when done.
 
+    Pass the ``order`` that has counted the poll, if any, to save a scan.
+
     Attributes:
         steps: the size of the next page, if the poll is divided.
+        with_receipts: the page whose receipts were written ahead of time.
 
     """
 
     def __init__(
-        self, connection: Connection, poll: Poll, tables: Sequence[PolledTable]
+        self,
+        connection: Connection,
+        poll: Poll,
+        tables: Sequence[PolledTable],
+        order: Order | None = None,
     ) -> None:
         self.steps = Steps(STEP_ROWS)
+        self.with_receipts: Span | None = None
         self._connection = connection
         self._poll = poll
         self._tables = tables
         self._is_divided = poll.events > ONE_QUERY_ROWS
-        self._order: _Order | None = None
-        self._next: deque[_Transaction] = deque()
+        self._order = order or Order(connection)
+        self._is_sorted = False
+        self._next: deque[Transaction] = deque()
         # How many events precede the first transaction of _next.
         self._start = 0
         # That transaction's current slice: how many rows precede it, and its first seq.
         self._sliced = 0, _LOWEST_SEQ
-        # The digest of the partitions from which the order was computed.
-        self._partitions = 0
+        # How many events there are up to the end of _next.
+        self._fetched = 0
 
     def shrink(self, slow: Page) -> None:
         """Make the following pages smaller than one whose query has timed out."""
@@ -112,69 +101,70 @@ class Pages:
         if not self._is_divided:
             rows = partial(rows_between, prev=poll.prev, now=snapshot(poll.now))
             return Page(Span(0, poll.events), self._tables, rows)
-        order = self._order = self._order or await self._sorted()
+        if not self._is_sorted:
+            found, _ = await self._order.count(self._tables, poll.prev, poll.now)
+            if found != poll.events:
+                raise rows_changed(poll, found)
+            self._is_sorted = True
+        await self._advance(done)
+        if page := self._whole_transactions(self._start):
+            return page
+        page = await self._slice(self._next[0], done - self._start)
+        if await self._order.has_same_partitions():
+            return page
+        # Only a new count shows whether the slice includes rows of a new partition.
+        self._is_sorted, self._next, self.with_receipts = False, deque(), None
+        self._start = self._fetched = 0
+        self._sliced = 0, _LOWEST_SEQ
+        return await self.after(done)
+
+    def following(self, page: Page) -> Page | None:
+        """Return the page expected after the current one, unless it takes a query."""
+        return None if page.span.after else self._whole_transactions(page.span.end)
+
+    def close(self) -> None:
+        """Delete the temporary database."""
+        self._order.close()
+
+    async def _advance(self, done: int) -> None:
+        """Drop the transactions that have been read, and fetch further ones."""
         while True:
             while self._next and self._start + self._next[0].events <= done:
                 self._start += self._next.popleft().events
                 self._sliced = 0, _LOWEST_SEQ
-            if len(self._next) >= self.steps.size or not (more := await order.fetch()):
+            # Keep enough for this page and the following one.
+            is_enough = self._fetched >= done + 2 * self.steps.size
+            if is_enough or not (more := await self._order.fetch()):
                 break
             self._next += more
-        if self._next[0].events <= self.steps.size:
-            return self._whole_transactions()
-        page = await self._slice(self._next[0], done - self._start)
-        if await self._read_partitions() == self._partitions:
-            return page
-        # Only a new count shows whether the slice includes rows of a new partition.
-        order.close()
-        self._order, self._next, self._start = None, deque(), 0
-        self._sliced = 0, _LOWEST_SEQ
-        return await self.after(done)
+            self._fetched += sum(transaction.events for transaction in more)
 
-    def close(self) -> None:
-        """Delete the temporary database."""
-        if self._order is not None:
-            self._order.close()
-
-    async def _read_partitions(self) -> int:
-        query = sql.SQL("SELECT {}").format(partitions_digest(self._tables))
-        ((digest,),) = await self._connection.rows(query)
-        return int(digest)
-
-    async def _sorted(self) -> _Order:
-        self._partitions = await self._read_partitions()
-        poll, order, found = self._poll, _Order(), 0
-        try:
-            async for parts in survey(
-                self._connection, self._tables, poll.prev, poll.now
-            ):
-                found += sum(part.events for part in parts)
-                await order.add(parts)
-        except BaseException:
-            order.close()
-            raise
-        if found != poll.events:
-            order.close()
-            raise rows_changed(poll, found)
-        return order
-
-    def _whole_transactions(self) -> Page:
-        events, txids = 0, defaultdict(list)
-        for transaction in self._next:
-            if events + transaction.events > self.steps.size:
+    def _whole_transactions(self, start: int) -> Page | None:
+        """Return the page that begins after ``start`` events, if a transaction fits."""
+        end, limit, by_oids = self._start, start + self.steps.size, defaultdict(list)
+        for txid, events, oids in self._next:
+            if end + events > limit:
                 break
-            events += transaction.events
-            for oid in transaction.oids.split(","):
-                txids[int(oid)].append(transaction.txid)
+            end += events
+            if end > start:
+                by_oids[oids].append(txid)
+        if not by_oids:
+            return None
+        txids = defaultdict[int, list[int]](list)
+        for oids, some in by_oids.items():
+            for oid in set(oids.split(",")):
+                txids[int(oid)] += some
+        span = Span(start, end - start)
         return Page(
-            Span(self._start, events),
+            span,
             [table for table in self._tables if table.oid in txids],
             lambda tables: rows_where(
                 (table, written_by(txids[table.oid]).as_string()) for table in tables
             ),
+            has_receipts=span == self.with_receipts,
         )
 
-    async def _slice(self, transaction: _Transaction, done: int) -> Page:
+    async def _slice(self, transaction: Transaction, done: int) -> Page:
         """Return the slice of a large transaction that follows its first rows."""
         oids, txid = set(map(int, transaction.oids.split(","))), str(transaction.txid)
         written = [table for table in self._tables if table.oid in oids]
@@ -209,50 +199,3 @@ class Pages:
         query = _SLICE.format(rows=union_all(firsts), size=size)
         ((events, high),) = await self._connection.rows(query)
         return events, high
-
-
-class _Order:
-    """Sorts transactions on disk, in a thread so that the lock is renewed meanwhile."""
-
-    def __init__(self) -> None:
-        self._thread = ThreadPoolExecutor(1, "poll-order")
-        self._database = sqlite3.connect("", check_same_thread=False)
-        if not _has_temporary_folder():
-            self._database.execute("PRAGMA temp_store = MEMORY")
-        self._database.execute(
-            "CREATE TEMPORARY TABLE parts (txid, events, max_seq, relid)"
-        )
-        self._sorted: sqlite3.Cursor | None = None
-
-    async def add(self, parts: Sequence[Part]) -> None:
-        insert = "INSERT INTO parts VALUES (?, ?, ?, ?)"
-        await self._call(partial(self._database.executemany, insert, parts))
-
-    async def fetch(self) -> list[_Transaction]:
-        """Return the next transactions; none once all have been returned."""
-        if self._sorted is None:
-            self._sorted = await self._call(partial(self._database.execute, _IN_ORDER))
-        rows = await self._call(partial(self._sorted.fetchmany, _FETCHED))
-        return [_Transaction(*row) for row in rows]
-
-    def close(self) -> None:
-        self._database.interrupt()
-        self._thread.submit(self._database.close)
-        self._thread.shutdown(wait=False)
-
-    async def _call(self, function: Callable[[], T]) -> T:
-        try:
-            return await asyncio.wrap_future(self._thread.submit(function))
-        except sqlite3.OperationalError as exc:
-            raise StreamLost(
-                f"the backlog cannot be sorted in a temporary file: {exc}",
-                hint="set TMPDIR to a folder with more free space",
-            ) from exc
-
-
-def _has_temporary_folder() -> bool:
-    try:
-        tempfile.gettempdir()
-    except OSError:
-        return False
-    return True

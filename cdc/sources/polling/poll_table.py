@@ -7,6 +7,7 @@ snapshot's transaction ids again, and their rows would count as already publishe
 from __future__ import annotations
 
 import json
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, LiteralString
 
 from psycopg import sql
@@ -33,10 +34,15 @@ from slots.postgres.connection import client_limit
 from slots.postgres.steps import is_timeout
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Sequence
+    from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 
     from cdc.relay.leadership import RelayConfig
+    from cdc.sources.polling.outbox import PolledTable
     from slots.postgres.pooled import PooledConnection
+
+    _Count = Callable[
+        [Sequence[PolledTable], Visibility, Visibility], Awaitable[tuple[int, int]]
+    ]
 
 PRIVILEGES: Final = ("SELECT", "INSERT", "UPDATE", "DELETE")
 
@@ -198,15 +204,24 @@ class PollTable:
         return events or 0, since_s or 0.0
 
     async def append(
-        self, last: Poll, outbox: Outbox, timeline: int, *, even_empty: bool = False
+        self,
+        last: Poll,
+        outbox: Outbox,
+        timeline: int,
+        *,
+        even_empty: bool = False,
+        count: _Count | None = None,
     ) -> Poll | None:
         """Record what has committed since the newest poll; None if nothing has.
 
+        ``count`` counts a poll that is too large for one query.
+
         Raises TableAltered, or StreamLost if ``last`` is no longer the newest.
         """
+        count = count or partial(count_in_steps, self.connection)
         while True:
             is_unchanged, partitions, events, *added = await self._try_append(
-                last, outbox, timeline, even_empty=even_empty
+                last, outbox, timeline, count, even_empty=even_empty
             )
             if not is_unchanged:
                 raise TableAltered(
@@ -222,7 +237,13 @@ class PollTable:
         return None
 
     async def _try_append(
-        self, last: Poll, outbox: Outbox, timeline: int, *, even_empty: bool
+        self,
+        last: Poll,
+        outbox: Outbox,
+        timeline: int,
+        count: _Count,
+        *,
+        even_empty: bool,
     ) -> Sequence[Any]:
         """Run ``_APPEND``, after counting in steps if need be; return its row."""
 
@@ -263,16 +284,16 @@ class PollTable:
             _, _, events, *_ = row
             if events <= ONE_QUERY_ROWS:
                 return row
-        return await record(**await self._count_backlog(last, outbox))
+        return await record(**await self._count_backlog(last, outbox, count))
 
-    async def _count_backlog(self, last: Poll, outbox: Outbox) -> dict[str, Any]:
+    async def _count_backlog(
+        self, last: Poll, outbox: Outbox, count: _Count
+    ) -> dict[str, Any]:
         """Count in steps what has committed; return the values for ``_APPEND``."""
         query = sql.SQL(_NOW).format(partitions_digest(outbox.tables))
         ((text, at, started, self._partitions),) = await self.connection.rows(query)
         now = Visibility.parse(text)
-        events, max_seq = await count_in_steps(
-            self.connection, outbox.tables, last.now, now
-        )
+        events, max_seq = await count(outbox.tables, last.now, now)
         return {
             "count": sql.SQL("SELECT {}::int8, {}::int8").format(events, max_seq),
             "now": snapshot(now),

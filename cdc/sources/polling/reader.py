@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from psycopg import generators, pq, sql
+from psycopg import generators, postgres, pq, sql
 from psycopg.errors import error_from_result
 
 from cdc.sources.polling.messages import insert_prefix
@@ -29,6 +29,9 @@ _FEW_TABLES: Final = 8
 
 _STALLED: Final = {"tcp_user_timeout": f"{SHORT_S:g}s"}
 """Ends a COPY whose rows nobody reads; no other timeout interrupts a blocked write."""
+
+_SERIAL: Final = {"max_parallel_workers_per_gather": "0"}
+"""The planner overestimates a page, for which workers cost more than they save."""
 
 _FILE_HEADER_BYTES: Final = 19
 _TRAILER_BYTES: Final = 2
@@ -71,6 +74,16 @@ _GROUPED: Final = sql.SQL(
 _WRITTEN: Final = sql.SQL("SELECT DISTINCT relid FROM ({}) AS polled")
 # concat() calls the type's output function, as a walsender does; a cast may not.
 _VALUE: Final = "CASE num_nulls(r.{0}) WHEN 0 THEN textsend(concat(r.{0})) END AS {1}"
+_CAST: Final = "textsend(r.{0}::text) AS {1}"
+_CAST_TYPES: Final = frozenset(
+    postgres.types[name].oid
+    for name in (
+        *("text", "varchar", "uuid", "json", "jsonb"),
+        *("int4", "int8", "xid8", "timestamp", "timestamptz"),
+    )
+)
+"""Common types for which a cast gives the same text as concat(), at less cost."""
+
 _CELL: Final = "coalesce('t' || int4send(length({0})) || {0}, 'n')"
 
 
@@ -112,7 +125,8 @@ class PollReader:
         )
         pgconn = connection.pgconn
         try:
-            await self._receipts.add(connection, page._replace(tables=tables))
+            if not page.has_receipts:
+                await self._receipts.add(connection, page._replace(tables=tables))
             with translated():
                 pgconn.send_query(connection.with_settings(query.as_bytes(connection)))
                 _raise_errors(await connection.wait(generators.execute(pgconn)))
@@ -136,7 +150,7 @@ class PollReader:
             self._connection = await connect_pooled(self._target)
             self._connection.limit_s = SCAN_LIMIT_S
             await self._connection.configure(
-                PLANNER | DURABLE | SHORT_TRANSACTIONS | _STALLED
+                PLANNER | DURABLE | SHORT_TRANSACTIONS | _STALLED | _SERIAL
             )
         return self._connection
 
@@ -169,9 +183,13 @@ def _insert_messages(table: PolledTable, in_page: str) -> sql.Composed:
     ]
     prefix = sql.Literal(insert_prefix(table.oid, len(names)))
     cells = [sql.SQL(_CELL).format(alias) for _, alias in names]
+    values = [
+        sql.SQL(_CAST if type_oid in _CAST_TYPES else _VALUE).format(*pair)
+        for pair, (_, type_oid) in zip(names, table.columns, strict=True)
+    ]
     return sql.SQL(_MESSAGES).format(
         message=sql.SQL(" || ").join([prefix, *cells]),
-        values=sql.SQL(", ").join(sql.SQL(_VALUE).format(*pair) for pair in names),
+        values=sql.SQL(", ").join(values),
         table=table.polled,
         oid=table.oid,
         in_page=sql.SQL(in_page),

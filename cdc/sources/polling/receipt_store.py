@@ -40,7 +40,7 @@ INSERT INTO {polls} AS stored
        (name, first, tables, events, prev, now, max_seq, timeline)
 SELECT {name}, {block}, jsonb_build_object(
            'rows', array_agg(receipt),
-           'min_txid', min(txid::text::numeric), 'max_txid', max(txid::text::numeric)),
+           'min_txid', min(txid::text::int8), 'max_txid', max(txid::text::int8)),
        0, '1:1:', '1:1:', 0, 0
   FROM step WHERE seq <> 0 AND {condition} GROUP BY 2 ORDER BY 2
     ON CONFLICT (name, first) DO UPDATE SET tables = jsonb_build_object(
@@ -86,15 +86,17 @@ class ReceiptStore:
     polls: TableName
     relay: str
 
-    async def add(self, connection: Connection, page: Page) -> None:
+    async def add(self, connection: Connection, page: Page) -> bool:
         """Commit the receipts for a page, before its rows are read.
 
-        A page that has gained or lost rows gets none, since reading it will fail.
+        Returns False for a page that has gained or lost rows. It gets none, since
+        reading it will fail.
         """
         rows = page.rows([_with_receipt(table) for table in page.tables])
         is_whole = sql.SQL("(SELECT count(*) FROM step) = {}").format(page.span.events)
         insert = self._query(_ADD, condition=is_whole)
-        await connection.run(sql.SQL("WITH step AS ({}) {}").format(rows, insert))
+        query = sql.SQL("WITH step AS ({}), added AS ({}) SELECT {}")
+        return await connection.row(query.format(rows, insert, is_whole)) == (True,)
 
     async def covering_ended(self, connection: Connection) -> Receipts:
         """Return the limits for a backfill of the transactions that have ended."""

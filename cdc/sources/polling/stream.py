@@ -15,6 +15,7 @@ from psycopg import sql
 
 from cdc.errors import CdcError, PollMismatch, StreamLost
 from cdc.sources.polling.messages import Framer, relation_message, rows_changed
+from cdc.sources.polling.order import Order
 from cdc.sources.polling.outbox import CURRENT_SNAPSHOT, rows_between
 from cdc.sources.polling.pages import Page, Pages
 from cdc.sources.polling.partitions import selections
@@ -24,7 +25,7 @@ from cdc.sources.polling.spool import spooled
 from cdc.table.catalog.partition_trees import read_partition_trees
 from cdc.wal.frames import Frame, Keepalive
 from slots.errors import SlotError
-from slots.postgres.connection import configured
+from slots.postgres.connection import SCAN_LIMIT_S, client_limit, configured
 from slots.postgres.steps import SHORT_TRANSACTIONS, is_timeout
 
 if TYPE_CHECKING:
@@ -88,6 +89,7 @@ class PollStream:
         self._lease = lease
         self._state = state = lease.state
         self._reader = PollReader(state.config.target, state.receipts)
+        self._order = Order(state.connection)
         self._interval_s = interval_s
         self.newest = newest
         self.confirmed = self._recorded = start
@@ -160,6 +162,7 @@ class PollStream:
             self.ended.set()
             self._arrived.set()
         finally:
+            self._order.close()
             await self._reader.close()
 
     async def _keep_polling(self, interval_s: float) -> None:
@@ -239,7 +242,11 @@ class PollStream:
             if not has_rows and not settles:
                 return None
         poll = await state.polls.append(
-            last, state.outbox, state.server.timeline, even_empty=settles
+            last,
+            state.outbox,
+            state.server.timeline,
+            even_empty=settles,
+            count=self._order.count,
         )
         self._probe = b""
         if poll is None:
@@ -281,7 +288,7 @@ class PollStream:
         self, tables: Sequence[PolledTable], poll: Poll, framer: Framer
     ) -> None:
         """Emit a poll's remaining events; raise PollMismatch if the count differs."""
-        with closing(Pages(self._state.connection, poll, tables)) as pages:
+        with closing(Pages(self._state.connection, poll, tables, self._order)) as pages:
             while framer.done < poll.events:
                 await self._taken.wait()
                 try:
@@ -294,7 +301,7 @@ class PollStream:
         done = framer.done
         page = await pages.after(done)
         try:
-            await self._read(poll, page, framer)
+            await self._read_and_prepare(poll, pages, page, framer)
         except SlotError as exc:
             if not is_timeout(exc):
                 raise
@@ -306,6 +313,31 @@ class PollStream:
             # One event cannot be divided, so it gets the time that it needs.
             await self._read(poll, page, framer, is_slow=True)
         pages.steps.grow()
+
+    async def _read_and_prepare(
+        self, poll: Poll, pages: Pages, page: Page, framer: Framer
+    ) -> None:
+        """Read a page, and meanwhile write the receipts of the following one."""
+        following = pages.following(page)
+        if following is None or following.has_receipts:
+            await self._read(poll, page, framer)
+            return
+        preparing = asyncio.create_task(self._prepare(pages, following))
+        try:
+            await self._read(poll, page, framer)
+        except asyncio.CancelledError:
+            preparing.cancel()
+            raise
+        finally:
+            await preparing
+
+    async def _prepare(self, pages: Pages, page: Page) -> None:
+        connection = self._state.connection
+        # After a failure, the reader tries again and reports the error. The commit may
+        # wait for a synchronous standby.
+        with suppress(SlotError), client_limit(connection, SCAN_LIMIT_S):
+            if await self._state.receipts.add(connection, page):
+                pages.with_receipts = page.span
 
     async def _read(
         self, poll: Poll, page: Page, framer: Framer, *, is_slow: bool = False
@@ -322,7 +354,7 @@ class PollStream:
                             await self._taken.wait()
                             self._enqueue_rows(rows, framer)
                     return
-        if framer.done < span.start + span.events:
+        if framer.done < span.end:
             raise rows_changed(poll, poll.events - span.events)
 
     async def _stream_directly(

@@ -117,7 +117,7 @@ async def _read(
         size=size,
     )
     async with configured(connection, _IN_INDEX_ORDER):
-        return [Part(*row) for row in await connection.rows(query)]
+        return list(map(Part._make, await connection.rows(query)))
 
 
 def _ended_between(prev: Visibility, now: Visibility) -> list[Sequence[int]]:

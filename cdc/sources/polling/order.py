@@ -1,0 +1,149 @@
+"""Sorts the transactions of a backlog into the order in which they are published.
+
+No index gives that order, which is by their last ``seq``. So they are listed in steps,
+and sorted in a temporary SQLite database, which bounds memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+
+from psycopg import sql
+
+from cdc.errors import StreamLost
+from cdc.sources.polling.partitions import partitions_digest
+from cdc.sources.polling.survey import survey
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from cdc.sources.polling.outbox import PolledTable
+    from cdc.sources.polling.poll import Visibility
+    from cdc.sources.polling.survey import Part
+    from slots.postgres import Connection
+
+T = TypeVar("T")
+
+_FETCHED: Final = 5000
+
+_IN_ORDER: Final = """
+SELECT txid, sum(events), group_concat(relid) FROM parts
+ GROUP BY txid ORDER BY max(max_seq), txid
+"""
+
+
+class Transaction(NamedTuple):
+    """A transaction of a backlog; ``oids`` lists its tables, separated by commas."""
+
+    txid: int
+    events: int
+    oids: str
+
+
+class Order:
+    """Counts a backlog, and then returns its transactions in order.
+
+    Counting and reading can share one instance, so that the outbox is scanned only
+    once. Call :meth:`close` when done; the instance can then be used again.
+    """
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._sorter: _Sorter | None = None
+        self._tables: Sequence[PolledTable] = ()
+        self._unread: tuple[object, ...] = ()
+        self._partitions = 0
+        self._totals = 0, 0
+
+    async def count(
+        self, tables: Sequence[PolledTable], prev: Visibility, now: Visibility
+    ) -> tuple[int, int]:
+        """Return the number of rows between two snapshots, and their highest seq.
+
+        :meth:`fetch` then begins with their first transaction.
+        """
+        backlog = *tables, prev, now
+        if backlog == self._unread and await self.has_same_partitions():
+            return self._totals
+        self.close()
+        self._tables, self._sorter = tables, _Sorter()
+        self._partitions = await self._read_partitions()
+        events = max_seq = 0
+        async for parts in survey(self._connection, tables, prev, now):
+            events += sum(part.events for part in parts)
+            max_seq = max([max_seq, *(part.max_seq for part in parts)])
+            await self._sorter.add(parts)
+        self._unread, self._totals = backlog, (events, max_seq)
+        return self._totals
+
+    async def fetch(self) -> list[Transaction]:
+        """Return the next transactions; none once all have been returned."""
+        self._unread = ()
+        return await self._sorter.fetch() if self._sorter else []
+
+    async def has_same_partitions(self) -> bool:
+        """Return whether no partition was attached or detached since the count."""
+        return await self._read_partitions() == self._partitions
+
+    def close(self) -> None:
+        """Delete the temporary database."""
+        sorter, self._sorter, self._unread = self._sorter, None, ()
+        if sorter is not None:
+            sorter.close()
+
+    async def _read_partitions(self) -> int:
+        query = sql.SQL("SELECT {}").format(partitions_digest(self._tables))
+        ((digest,),) = await self._connection.rows(query)
+        return int(digest)
+
+
+class _Sorter:
+    """Sorts transactions on disk, in a thread so that the lock is renewed meanwhile."""
+
+    def __init__(self) -> None:
+        self._thread = ThreadPoolExecutor(1, "poll-order")
+        self._database = sqlite3.connect("", check_same_thread=False)
+        if not _has_temporary_folder():
+            self._database.execute("PRAGMA temp_store = MEMORY")
+        self._database.execute(
+            "CREATE TEMPORARY TABLE parts (txid, events, max_seq, relid)"
+        )
+        self._sorted: sqlite3.Cursor | None = None
+
+    async def add(self, parts: Sequence[Part]) -> None:
+        insert = "INSERT INTO parts VALUES (?, ?, ?, ?)"
+        await self._call(partial(self._database.executemany, insert, parts))
+
+    async def fetch(self) -> list[Transaction]:
+        """Return the next transactions; none once all have been returned."""
+        if self._sorted is None:
+            self._sorted = await self._call(partial(self._database.execute, _IN_ORDER))
+        rows = await self._call(partial(self._sorted.fetchmany, _FETCHED))
+        return list(map(Transaction._make, rows))
+
+    def close(self) -> None:
+        self._database.interrupt()
+        self._thread.submit(self._database.close)
+        self._thread.shutdown(wait=False)
+
+    async def _call(self, function: Callable[[], T]) -> T:
+        try:
+            return await asyncio.wrap_future(self._thread.submit(function))
+        except sqlite3.OperationalError as exc:
+            raise StreamLost(
+                f"the backlog cannot be sorted in a temporary file: {exc}",
+                hint="set TMPDIR to a folder with more free space",
+            ) from exc
+
+
+def _has_temporary_folder() -> bool:
+    try:
+        tempfile.gettempdir()
+    except OSError:
+        return False
+    return True
