@@ -170,11 +170,12 @@ class RowReader:
         is_dated = time_ms and self._has_time_column
         # With a txid of its own, a row is in a gap by both conditions or by neither.
         # One that predates that column may have been updated at any time since.
+        has_time = time_ms or (self._has_time_column and by_time == b"t")
         may_be_updated = (
             not is_dated
             and by_xid != b"t"
             and (not time_ms or by_time == b"t")
-            and (may_have_changed or bool(time_ms and txid_digits))
+            and (may_have_changed or bool(has_time and txid_digits))
         )
         is_in_gap = (by_time if is_dated or may_be_updated else by_xid) == b"t"
         is_passed = self._passed.includes(xid, txid if self._is_polled else 0)

@@ -1,5 +1,7 @@
 """The rows of an attached partition are kept if the statistics show no UPDATE."""
 
+import json
+
 import pytest
 
 from tests.integration.retention.attaching import (
@@ -103,3 +105,20 @@ async def test_partition_that_was_attached_empty_is_pruned_after_an_update(relay
 
     await eventually(is_pruned)
     assert row in relay.ids()
+
+
+@pytest.mark.parametrize("year", [1899, 2000])
+async def test_audit_calls_an_updated_row_unproven_whatever_its_date(relay_on, year):
+    relay = await relay_on(PARTITIONED)
+    source = relay.source
+    await relay.succeeds("init", "--upgrade")
+    await load(await source.open(), year)
+    await source.execute(f"SET track_counts = off; UPDATE y{year} SET txid = '0'")
+    await source.execute(attach(year))
+    await relay.run_once(1)
+    await source.execute(UNCOUNTED_UPDATE.format(f"y{year}"))
+    await relay.run_once(1)
+
+    counts = json.loads(await relay.succeeds("audit", "--json"))["counts"]
+
+    assert (counts["unproven"], counts["missing"]) == (1, 0)
