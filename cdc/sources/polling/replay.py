@@ -52,6 +52,8 @@ async def replay_unproven(run: RowPublisher) -> Progress:
 
     The rows in gaps are older than the queued events, but a copied row may be newer. In
     that case the queued events are published after the former and before the latter.
+    A separate pass also keeps a compacted topic's records from superseding a copy just
+    because they are later than the gaps.
     """
     async with lead(run.config, run.sink.positions) as lease:
         position, newest = await lease.next_position()
@@ -119,7 +121,7 @@ async def _with_copies_credited(
 
 
 async def _has_new_copies(state: PollState, position: Position, newest: Poll) -> bool:
-    """Return whether a copied row outside the gaps may be newer than a queued event."""
+    """Return whether a copy outside the gaps may be newer than a gap or the queue."""
     waiting = [one async for one in state.polls.after(position.end_lsn) if one.events]
     since = waiting[0].prev if waiting else newest.now
     connection, config = state.connection, state.config
@@ -127,7 +129,7 @@ async def _has_new_copies(state: PollState, position: Position, newest: Poll) ->
     async with open_snapshot(connection, None) as view:
         now = Visibility(view.xmax, view.xmax)
         queued, _ = await count_between(connection, state.outbox.tables, since, now)
-        if not queued:
+        if not queued and not gaps:
             return False
         count = partial(view.count, config.source, config.mapping)
         in_gaps = Bounds(horizon=since.xmin, gaps=gaps, polled=str(since))

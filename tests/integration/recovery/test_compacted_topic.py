@@ -284,3 +284,20 @@ async def test_resnapshot_publishes_a_row_with_a_copied_txid(shop):
     await shop.run("resnapshot --yes")
 
     assert await shop.values("k") == [old, newest]
+
+
+async def test_record_after_a_gap_does_not_hide_a_newer_copied_row(shop):
+    await shop.skip("missed")
+    await shop.run("switch polling --yes")
+    shop.overrides |= {"CDC_SOURCE": "polling"}
+    (older,) = await shop.stream("k")
+    newer = await shop.source.value(
+        "INSERT INTO outbox (aggregatetype, aggregateid, type, txid)"
+        " SELECT aggregatetype, 'k', type, txid FROM outbox ORDER BY seq DESC LIMIT 1"
+        " RETURNING id::text"
+    )
+
+    await shop.run("replay --unproven --yes")
+
+    assert await shop.values("k") == [older, newer]
+    assert len(await shop.values("missed")) == 1

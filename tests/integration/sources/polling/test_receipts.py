@@ -4,7 +4,10 @@ import json
 
 import pytest
 
+from cdc.sources.polling.outbox import ONE_QUERY_ROWS
+from cdc.sources.polling.survey import STEP_ROWS
 from tests.integration.sources.polling.relays import COPY, insert
+from tests.integration.sources.polling.test_backlog import BULK
 from tests.integration.sources.polling.test_copied_rows import ROWS, change, prune
 from tests.servers.postgres import connect
 from tests.waiting import eventually
@@ -127,3 +130,23 @@ async def test_backfill_of_a_table_without_statistics_reads_each_row_once(relay)
 
     assert await source.value(RECEIPTS) == rows + 1
     assert await eventually(index_reads) < 5 * rows
+
+
+@pytest.mark.slow
+async def test_every_page_of_a_backlog_gets_receipts_across_a_kill(relay):
+    source, rows = relay.source, ONE_QUERY_ROWS + 10_000
+    await relay.run_once(1)
+    for _ in range(rows // 10_000):
+        await source.execute(BULK.format("outbox", 10_000))
+
+    async def is_halfway():
+        return await process.metric("walferry_events_published_total") > STEP_ROWS
+
+    async with relay.process() as process:
+        await process.streaming()
+        await eventually(is_halfway, 60)
+        await process.kill()
+    async with relay.process():
+        await eventually(lambda: relay.position().end_lsn > rows, 120)
+
+    assert await source.value(RECEIPTS) == rows + 1
