@@ -8,6 +8,8 @@ from __future__ import annotations
 import re
 import signal
 
+from psycopg.errors import UndefinedTable
+
 from tests.system import steps
 from tests.system.brokers import JsonLines
 from tests.system.database import RELAY_ROLE
@@ -160,7 +162,12 @@ async def attach_partition(system, *, was_attached_empty=False):
         await database.sql(attach)
         await _show_new_partition(system)
         await application.commit()
-        await database.sql(f"ALTER TABLE {table} DETACH PARTITION {archive}")
+        try:
+            await database.sql(f"ALTER TABLE {table} DETACH PARTITION {archive}")
+        except UndefinedTable:
+            if system.settings["retention"] == "off":
+                raise
+            return  # retention has dropped the partition, which was old and empty
     loaded = await application.load(archive)
     await system.write()
     await application.commit()
