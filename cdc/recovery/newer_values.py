@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from psycopg import sql
 
 from cdc.position.gaps import NO_END
-from cdc.table.snapshot.query import in_a_gap, selected_rows
+from cdc.table.snapshot.query import BEFORE_POLLING, in_a_gap, selected_rows
 from cdc.wal import xids
 
 if TYPE_CHECKING:
@@ -67,6 +67,7 @@ class NewerValues:
         self._known = known
         self._gaps = gaps
         self._horizon = horizon
+        self._is_polled = position.polling.poll is not None
         self._epochs = tuple(f"{epoch:04X}-" for epoch in position.own_epochs)
         self._resnapshots = {
             one.run_id.encode(): one.follows
@@ -75,7 +76,7 @@ class NewerValues:
         }
         # An unconfirmed record is normally newer than every row in a gap. That does not
         # hold for a skipped transaction, nor for a polled row that has lost its txid.
-        may_lie_ahead = position.recovery.skipped or position.polling.poll
+        may_lie_ahead = position.recovery.skipped or self._is_polled
         self._pending_from = "" if may_lie_ahead else pending_from
         # A transaction that the publication omitted is not pending either, because
         # accepting that loss does not move the slot.
@@ -93,7 +94,7 @@ class NewerValues:
             known.set(("follows", topic, key), follows)
         xid = headers.get("cdc.xid") or b""
         is_streamed = record.position.startswith(self._epochs) and xid.isdigit()
-        if self._gaps and is_streamed:
+        if is_streamed and (self._gaps or self._is_polled):
             known.set(("last", topic, key), int(xid))
         if self._horizon is not None:
             known.set(("exists", topic, key), int(xid) if is_streamed else _UNKNOWN)
@@ -111,6 +112,13 @@ class NewerValues:
             return True
         if entry is not None:
             return self._newest.get((topic, key), "") > entry.position
+        if xid == BEFORE_POLLING:
+            return bool(known.count(("last", topic, key)))
+        return self._precedes_record(topic, key, xid)
+
+    def _precedes_record(self, topic: str, key: bytes | None, xid: int) -> bool:
+        """Compare a row with its key's records, by the gaps and the horizon."""
+        known = self._known
         gaps = [one for one in self._gaps if one.first <= xid < one.end]
         # Rows that predate the relay's use of their table may have committed at any
         # LSN.

@@ -37,6 +37,11 @@ if TYPE_CHECKING:
     from cdc.table.catalog.tables import Table
     from cdc.table.snapshot.bounds import Bounds, EventId, Since
 
+BEFORE_POLLING: Final = 2
+"""The transaction id of a row that predates ``txid`` and is in no gap, if an update has
+made it unproven. This is Postgres' frozen id, which precedes all others.
+"""
+
 _MS: Final = 1000
 _INTEGERS: Final = ("smallint", "integer", "bigint")
 
@@ -223,10 +228,24 @@ def rows_query(
     )
     return (_SORTED_ROWS if table.is_partitioned else _ROWS_BY_ADDRESS).format(
         columns=_list(sql.Identifier(one.name) for one in table.relation.columns),
-        xid=traits.inserted_by,
+        xid=_inserted_by(table, selection.bounds),
         selected=selected_rows(table, selection),
         order=_list(order),
         table=rows_of(table),
+    )
+
+
+def _inserted_by(table: OutboxTable, bounds: Bounds) -> sql.Composable:
+    """Return a row's transaction id, or BEFORE_POLLING."""
+    if bounds.position is None or not table.traits.is_sequenced:
+        return table.traits.inserted_by
+    return sql.SQL(
+        "CASE WHEN (txid, seq) = ('0', 0) AND {} AND NOT {} THEN {} ELSE {} END"
+    ).format(
+        is_unpolled(bounds.position, table.id_column),
+        in_a_gap(table, bounds.gaps or {}),
+        BEFORE_POLLING,
+        table.traits.inserted_by,
     )
 
 

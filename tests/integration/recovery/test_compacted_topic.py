@@ -301,3 +301,23 @@ async def test_record_after_a_gap_does_not_hide_a_newer_copied_row(shop):
 
     assert await shop.values("k") == [older, newer]
     assert len(await shop.values("missed")) == 1
+
+
+async def test_updated_row_from_before_polling_does_not_overwrite_its_key(shop):
+    await shop.source.execute("ALTER TABLE outbox DROP txid, DROP seq")
+    (oldest,) = await shop.stream("k")
+    await shop.lose_record_of(oldest)
+    await shop.run("switch polling --yes")
+    shop.overrides |= {"CDC_SOURCE": "polling"}
+    (newest,) = await shop.stream("k")
+    await shop.source.execute("UPDATE outbox SET type = type")
+    imported = await shop.source.value(
+        "INSERT INTO outbox (aggregatetype, aggregateid, type, txid, seq)"
+        " VALUES (%s, 'other', 'created', '0', 0) RETURNING id::text",
+        shop.topic,
+    )
+
+    await shop.run("replay --unproven --yes")
+
+    assert await shop.values("k") == [oldest, newest]
+    assert await shop.values("other") == [imported]

@@ -120,6 +120,16 @@ def test_frames_decode_as_numbered_transactions():
     assert len(changes) == 7
 
 
+def test_pages_of_whole_transactions_continue_the_numbering():
+    framer, frames = Framer(POLL, 0), []
+    for span in Span(0, 2), Span(2, 1):
+        framer.restart(span)
+        frames += framer.frames(rows_of([span.events]))
+        assert framer.done == span.end
+
+    assert frames[-1] == Framer(POLL, 0).frames(rows_of([2, 1]))[-1]
+
+
 @seed(2)
 @given(st.lists(st.integers(1, 4), min_size=1, max_size=6), st.integers(0, 24))
 def test_abandoned_query_resumes_at_the_next_row(sizes, read):
