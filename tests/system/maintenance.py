@@ -158,16 +158,8 @@ async def attach_partition(system, *, was_attached_empty=False):
         await database.sql(f"ALTER TABLE {archive} ALTER txid SET DEFAULT '0'")
     bounds = f"FROM ('{year:04}-01-01') TO ('{year + 1:04}-01-01')"
     attach = f"ALTER TABLE {table} ATTACH PARTITION {archive} FOR VALUES {bounds}"
-    if was_attached_empty:
-        await database.sql(attach)
-        await _show_new_partition(system)
-        await application.commit()
-        try:
-            await database.sql(f"ALTER TABLE {table} DETACH PARTITION {archive}")
-        except UndefinedTable:
-            if system.settings["retention"] == "off":
-                raise
-            return  # retention has dropped the partition, which was old and empty
+    if was_attached_empty and not await _attach_and_detach(system, attach, archive):
+        return
     loaded = await application.load(archive)
     await system.write()
     await application.commit()
@@ -196,6 +188,21 @@ async def attach_partition(system, *, was_attached_empty=False):
 async def reattach_partition(system):
     """Attach an empty table ahead of time; then detach, load and attach it again."""
     await attach_partition(system, was_attached_empty=True)
+
+
+async def _attach_and_detach(system, attach, archive):
+    """Return False if retention has dropped the partition, which is old and empty."""
+    table = system.application.tables[0]
+    await system.database.sql(attach)
+    await _show_new_partition(system)
+    await system.application.commit()
+    try:
+        await system.database.sql(f"ALTER TABLE {table} DETACH PARTITION {archive}")
+    except UndefinedTable:
+        if system.settings["retention"] == "off":
+            raise
+        return False
+    return True
 
 
 async def _show_new_partition(system):
