@@ -32,7 +32,7 @@ T = TypeVar("T")
 _FETCHED: Final = 5000
 
 _IN_ORDER: Final = """
-SELECT txid, sum(events), group_concat(relid) FROM parts
+SELECT txid, sum(events), max(max_seq), group_concat(relid) FROM parts
  GROUP BY txid ORDER BY max(max_seq), txid
 """
 
@@ -42,6 +42,7 @@ class Transaction(NamedTuple):
 
     txid: int
     events: int
+    max_seq: int
     oids: str
 
 

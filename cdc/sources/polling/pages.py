@@ -56,6 +56,18 @@ class Page(NamedTuple):
     has_receipts: bool = False
 
 
+class _Slice(NamedTuple):
+    """A transaction's rows from seq ``low`` to ``high``, after ``before`` others."""
+
+    before: int
+    events: int
+    low: int
+    high: int
+
+
+_NO_SLICE: Final = _Slice(0, 0, _LOWEST_SEQ, _LOWEST_SEQ - 1)
+
+
 class Pages:
     """The pages of one poll. Call :meth:`close` when done.
 
@@ -85,14 +97,16 @@ class Pages:
         self._next: deque[Transaction] = deque()
         # How many events precede the first transaction of _next.
         self._start = 0
-        # That transaction's current slice: how many rows precede it, and its first seq.
-        self._sliced = 0, _LOWEST_SEQ
+        # That transaction's current slice. Its bounds stay fixed, so that a deleted or
+        # copied row changes its count instead of displacing another row.
+        self._sliced = _NO_SLICE
         # How many events there are up to the end of _next.
         self._fetched = 0
 
     def shrink(self, slow: Page) -> None:
         """Make the following pages smaller than one whose query has timed out."""
         self._is_divided = True
+        self._sliced = self._sliced._replace(events=0, high=self._sliced.low - 1)
         self.steps.shrink(min(slow.span.events, self.steps.size))
 
     async def after(self, done: int) -> Page:
@@ -115,7 +129,7 @@ class Pages:
         # Only a new count shows whether the slice includes rows of a new partition.
         self._is_sorted, self._next, self.with_receipts = False, deque(), None
         self._start = self._fetched = 0
-        self._sliced = 0, _LOWEST_SEQ
+        self._sliced = _NO_SLICE
         return await self.after(done)
 
     def following(self, page: Page) -> Page | None:
@@ -131,7 +145,7 @@ class Pages:
         while True:
             while self._next and self._start + self._next[0].events <= done:
                 self._start += self._next.popleft().events
-                self._sliced = 0, _LOWEST_SEQ
+                self._sliced = _NO_SLICE
             # Keep enough for this page and the following one.
             is_enough = self._fetched >= done + 2 * self.steps.size
             if is_enough or not (more := await self._order.fetch()):
@@ -142,7 +156,7 @@ class Pages:
     def _whole_transactions(self, start: int) -> Page | None:
         """Return the page that begins after ``start`` events, if a transaction fits."""
         end, limit, by_oids = self._start, start + self.steps.size, defaultdict(list)
-        for txid, events, oids in self._next:
+        for txid, events, _, oids in self._next:
             if end + events > limit:
                 break
             end += events
@@ -168,18 +182,20 @@ class Pages:
         """Return the slice of a large transaction that follows its first rows."""
         oids, txid = set(map(int, transaction.oids.split(","))), str(transaction.txid)
         written = [table for table in self._tables if table.oid in oids]
-        while True:
-            before, low = self._sliced
+        before, events, low, high = self._sliced
+        while before + events <= done:
+            before, low = before + events, high + 1
             measure = partial(self._measure, written, txid, low)
             (events, high), _ = await Steps(self.steps.size).run(
                 self._connection, measure
             )
-            after = transaction.events - before - events
-            if not events or after < 0:
-                raise rows_changed(self._poll, self._poll.events - after)
-            if before + events > done:
-                break
-            self._sliced = before + events, high + 1
+            extra = before + events - transaction.events
+            if not events or extra > 0:
+                raise rows_changed(self._poll, self._poll.events + extra)
+            if not extra and high < transaction.max_seq:
+                raise rows_changed(self._poll, self._poll.events + 1)
+            self._sliced = _Slice(before, events, low, high)
+        after = transaction.events - before - events
         between = sql.SQL("txid = {} AND seq BETWEEN {} AND {}")
         condition = between.format(txid, low, high).as_string()
         return Page(

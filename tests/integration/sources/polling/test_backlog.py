@@ -5,11 +5,12 @@ from contextlib import closing
 import pytest
 from pydantic import SecretStr
 
+from cdc.errors import PollMismatch
 from cdc.outbox import TableName
 from cdc.sources.polling.messages import Framer
 from cdc.sources.polling.outbox import ONE_QUERY_ROWS, count_in_steps, describe
 from cdc.sources.polling.pages import Pages
-from cdc.sources.polling.poll import Poll, Visibility
+from cdc.sources.polling.poll import BEFORE_ALL, Poll, Visibility
 from cdc.sources.polling.reader import PollReader
 from cdc.sources.polling.receipt_store import ReceiptStore
 from cdc.sources.polling.survey import STEP_ROWS
@@ -151,3 +152,48 @@ async def test_backlog_is_published_in_order_by_small_queries(
 async def _first_of(writer):
     query = "SELECT id::text FROM outbox WHERE txid = pg_current_xact_id() ORDER BY seq"
     return (await (await writer.execute(query)).fetchone())["id"]
+
+
+@pytest.fixture
+async def sliced(relay):
+    """The pages of one transaction with seq 10, 20, ..., 60, two rows at a time."""
+    source = relay.source
+    await source.execute(
+        "INSERT INTO outbox (aggregatetype, aggregateid, type, seq)"
+        " SELECT 'order', '1', 'created', generate_series(10, 60, 10)"
+    )
+    now = Visibility.parse(await source.value(SNAPSHOT))
+    poll = Poll(
+        first=1, events=6, prev=BEFORE_ALL, now=now, tables={}, max_seq=60, timeline=1
+    )
+    async with await connect_pooled(Target(dsn=SecretStr(source.dsn))) as connection:
+        found = await read_tables(connection, [TableName("public", "outbox")], "")
+        tables = (await describe(connection, found)).tables
+        with closing(Pages(connection, poll, tables)) as pages:
+            pages.shrink(await pages.after(0))
+            pages.steps.size = 2
+
+            async def after(done):
+                page = await pages.after(done)
+                rows = await connection.rows(page.rows(tables))
+                return sorted(seq for _, seq, _ in rows)
+
+            yield after
+
+
+async def test_deleting_a_published_row_does_not_shift_later_slices(relay, sliced):
+    assert await sliced(0) == [10, 20]
+    await relay.source.execute("DELETE FROM outbox WHERE seq = 10")
+
+    assert [await sliced(2), await sliced(4)] == [[30, 40], [50, 60]]
+
+
+async def test_copied_row_does_not_displace_a_transactions_last_row(relay, sliced):
+    assert await sliced(0) == [10, 20]
+    await relay.source.execute(
+        "INSERT INTO outbox (aggregatetype, aggregateid, type, txid, seq)"
+        " SELECT 'order', 'copy', 'created', txid, 35 FROM outbox LIMIT 1"
+    )
+
+    with pytest.raises(PollMismatch):
+        await sliced(4)
