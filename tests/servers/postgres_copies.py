@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from cdc.errors import RequirementMissing
 from cdc.local import LocalPostgres
 from cdc.local.ports import LOOPBACK
-from cdc.local.processes import run
+from cdc.local.processes import identity, run
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -88,3 +88,22 @@ def _copied_by(command: Sequence[str], server: LocalPostgres) -> LocalPostgres:
         copy.close()
         raise
     return copy
+
+
+def upgrade(old: LocalPostgres, new: LocalPostgres) -> None:
+    """Move all data into an empty cluster with pg_upgrade, and start that."""
+    old.stop()
+    new.stop()
+    subprocess.run(
+        [
+            *(new._path("pg_upgrade"), "--no-sync", "--username=postgres"),
+            f"--old-bindir={Path(old._path('postgres')).parent}",
+            *(f"--old-datadir={old.data_dir}", f"--old-port={old.port}"),
+            *(f"--new-datadir={new.data_dir}", f"--new-port={new.port}"),
+        ],
+        cwd=new.data_dir,
+        check=True,
+        timeout=120,
+        **identity(new._account),
+    )
+    new.start()

@@ -1,4 +1,4 @@
-"""Refuses a polled table whose rows have another cluster's ``txid``."""
+"""Detects rows of a polled table that have another cluster's ``txid``."""
 
 from __future__ import annotations
 
@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING, Final
 from psycopg import sql
 
 from cdc.errors import RequirementMissing
-from cdc.sources.polling.outbox import identifier
+from cdc.sources.polling.outbox import PolledTable, identifier
+from cdc.table.catalog.row_transactions import ROW_XID, TXID
+from slots.postgres import SCAN_LIMIT_S, statement_limit
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -18,10 +20,25 @@ if TYPE_CHECKING:
 _IN_FUTURE: Final = sql.SQL("txid >= (SELECT pg_snapshot_xmax(pg_current_snapshot()))")
 
 
-async def has_future_txid(connection: Connection, table: TableName) -> bool:
-    """Return whether a row has a txid that this cluster has yet to assign."""
-    query = sql.SQL("SELECT FROM {} WHERE {} LIMIT 1")
-    return bool(await connection.rows(query.format(identifier(table), _IN_FUTURE)))
+# pg_upgrade creates a table's catalog rows after the table's own; a restore does not.
+_RESTORED: Final = sql.SQL("""
+SELECT FROM {table}
+ WHERE txid >= {since} AND {txid} > {xid} AND age(xmin) <= (
+       SELECT age(a.xmin) FROM pg_attribute a
+        WHERE attrelid = {oid}::oid AND attname = 'ctid')
+ LIMIT 1
+""")
+
+
+async def has_restored_rows(
+    connection: Connection, table: PolledTable, since: int
+) -> bool:
+    """Return whether a txid from ``since`` on was written before it was assigned."""
+    query = _RESTORED.format(
+        table=table.source, oid=table.oid, since=str(since), txid=TXID, xid=ROW_XID
+    )
+    async with statement_limit(connection, SCAN_LIMIT_S):
+        return bool(await connection.rows(query))
 
 
 async def refuse_restored_rows(
@@ -33,11 +50,13 @@ async def refuse_restored_rows(
     much later that is. Until then, neither a replay nor a gap can include them.
     """
     for table in tables:
-        if await has_future_txid(connection, table):
+        name = identifier(table)
+        query = sql.SQL("SELECT FROM {} WHERE {} LIMIT 1").format(name, _IN_FUTURE)
+        if await connection.rows(query):
             reset = sql.SQL("UPDATE {} SET txid = '0' WHERE {};")
             raise RequirementMissing(
                 f"{table} has restored rows with the txid of another cluster: polling"
                 " would publish them again",
                 hint="run this, then repeat the command:"
-                f" {reset.format(identifier(table), _IN_FUTURE).as_string()}",
+                f" {reset.format(name, _IN_FUTURE).as_string()}",
             )

@@ -48,7 +48,7 @@ from cdc.sources.polling.requirements import (
     has_slot,
     identify,
 )
-from cdc.sources.polling.restored_rows import has_future_txid
+from cdc.sources.polling.restored_rows import has_restored_rows
 from cdc.table.catalog.identity import read_catalog, read_names
 from cdc.table.requirements.require import refuse_failures, require_outbox
 from slots.errors import PermissionDenied, ServerRefused
@@ -114,13 +114,13 @@ class PollState:
         """Return the oldest and the newest poll; the newest says if they are restored.
 
         A restore looks like ``pg_upgrade`` if its transaction happens to have the id
-        that wrote the poll. Polling can then continue, unless a row's txid is ahead of
-        the new cluster.
+        that wrote the poll. Polling can then continue, unless the new cluster may
+        assign a waiting row's txid again.
         """
         ends = await self.polls.ends()
         if ends and self.comparison.verdict is Verdict.OTHER_CLUSTER:
             for table in self.outbox.tables:
-                if await has_future_txid(self.connection, table.name):
+                if await has_restored_rows(self.connection, table, ends[1].now.xmin):
                     return ends[0], replace(ends[1], is_restored=True)
         return ends
 

@@ -13,7 +13,7 @@ from tests.integration.sources.polling.relays import (
     polling_relay,
 )
 from tests.servers.postgres import OUTBOX, connect
-from tests.servers.postgres_copies import dump, restore
+from tests.servers.postgres_copies import dump, restore, upgrade
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
@@ -238,7 +238,30 @@ async def test_switch_on_a_restored_dump_asks_for_adopt_and_keeps_waiting_events
 
     assert "cdc adopt" in await moved.output("run", code=4)
     assert "cdc adopt" in await moved.output("switch", "slot", "--yes", code=4)
+    for _ in range(300):  # the application takes the new cluster past that txid
+        await target.execute("SELECT pg_current_xact_id()")
     await moved.succeeds("adopt")
     await moved.succeeds("switch", "slot", "--yes")
+
+    assert moved.ids() == ids
+
+
+async def test_pg_upgrade_is_not_taken_for_a_restore_because_of_a_copied_row(
+    private_postgres, source_of, tmp_path
+):
+    old, new = private_postgres("15"), private_postgres("15")
+    source = await source_of("15", server=old)
+    relay = await initialized(source, tmp_path)
+    ids = await relay.run_once(1)
+    await source.execute(COPY.replace("txid FROM", "'9999999' FROM"))
+    ids.append(await source.insert_event())
+    await source.disconnect()
+
+    await asyncio.to_thread(upgrade, old, new)
+    moved = relay.on(new)
+    try:
+        ids += await moved.run_once(1)
+    finally:
+        await moved.source.disconnect()
 
     assert moved.ids() == ids
