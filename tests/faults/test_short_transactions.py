@@ -37,11 +37,12 @@ END $$;
 CREATE TABLE deletes (txid xid8);
 CREATE TRIGGER slow BEFORE DELETE ON outbox FOR EACH ROW EXECUTE FUNCTION slow();
 """
-# Stands in for rows that are slow to read: the relay prints each value with concat().
+# Stands in for rows that are slow to read: the relay casts each payload to text.
 SLOW_READS = """
-CREATE FUNCTION pg_catalog.concat(value jsonb) RETURNS text LANGUAGE sql AS $$
-    SELECT value::text FROM pg_catalog.pg_sleep(coalesce((value ->> 'sleep')::float, 0))
-$$
+CREATE FUNCTION slow_text(value jsonb) RETURNS text LANGUAGE sql AS $$
+    SELECT concat(value) FROM pg_sleep(coalesce((value ->> 'sleep')::float, 0))
+$$;
+CREATE CAST (jsonb AS text) WITH FUNCTION slow_text
 """
 SLOW_EVENTS = """
 INSERT INTO outbox (aggregatetype, aggregateid, type, payload)
