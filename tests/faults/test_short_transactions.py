@@ -37,12 +37,13 @@ END $$;
 CREATE TABLE deletes (txid xid8);
 CREATE TRIGGER slow BEFORE DELETE ON outbox FOR EACH ROW EXECUTE FUNCTION slow();
 """
-# Stands in for rows that are slow to read: the relay casts each payload to text.
+# Stands in for rows that are slow to read. The relay prints a value with concat() if
+# its type has a user-defined cast.
 SLOW_READS = """
-CREATE FUNCTION slow_text(value jsonb) RETURNS text LANGUAGE sql AS $$
-    SELECT concat(value) FROM pg_sleep(coalesce((value ->> 'sleep')::float, 0))
-$$;
-CREATE CAST (jsonb AS text) WITH FUNCTION slow_text
+CREATE CAST (jsonb AS text) WITH FUNCTION jsonb_pretty;
+CREATE FUNCTION pg_catalog.concat(value jsonb) RETURNS text LANGUAGE sql AS $$
+    SELECT value::text FROM pg_catalog.pg_sleep(coalesce((value ->> 'sleep')::float, 0))
+$$
 """
 SLOW_EVENTS = """
 INSERT INTO outbox (aggregatetype, aggregateid, type, payload)

@@ -84,6 +84,12 @@ _CAST_TYPES: Final = frozenset(
 )
 """Common types for which a cast gives the same text as concat(), at less cost."""
 
+_FUNCTION_CASTS: Final = """
+SELECT castsource::int8 FROM pg_cast
+ WHERE casttarget = 'text'::regtype AND castfunc <> 0
+"""
+"""Finds the types for which a user's CREATE CAST may give another text."""
+
 _CELL: Final = "coalesce('t' || int4send(length({0})) || {0}, 'n')"
 
 
@@ -94,6 +100,7 @@ class PollReader:
         self._receipts = receipts
         self._target = target
         self._connection: PooledConnection | None = None
+        self._cast_types = frozenset[int]()
         self._messages: dict[tuple[int, tuple[str, ...], str], sql.SQL] = {}
 
     async def rows(
@@ -152,6 +159,8 @@ class PollReader:
             await self._connection.configure(
                 PLANNER | DURABLE | SHORT_TRANSACTIONS | _STALLED | _SERIAL
             )
+            custom = await self._connection.rows(_FUNCTION_CASTS)
+            self._cast_types = _CAST_TYPES - {oid for (oid,) in custom}
         return self._connection
 
     def _all_messages(
@@ -170,12 +179,14 @@ class PollReader:
     def _messages_of(self, table: PolledTable, in_page: str) -> sql.SQL:
         key = table.oid, table.omitted, in_page
         if key not in self._messages:
-            text = _insert_messages(table, in_page).as_string(self._connection)
-            self._messages[key] = sql.SQL(text)
+            query = _insert_messages(table, in_page, self._cast_types)
+            self._messages[key] = sql.SQL(query.as_string(self._connection))
         return self._messages[key]
 
 
-def _insert_messages(table: PolledTable, in_page: str) -> sql.Composed:
+def _insert_messages(
+    table: PolledTable, in_page: str, cast_types: frozenset[int]
+) -> sql.Composed:
     """Return the query that encodes one transaction's rows as Insert messages."""
     names = [
         (sql.Identifier(name), sql.Identifier(f"c{index}"))
@@ -184,7 +195,7 @@ def _insert_messages(table: PolledTable, in_page: str) -> sql.Composed:
     prefix = sql.Literal(insert_prefix(table.oid, len(names)))
     cells = [sql.SQL(_CELL).format(alias) for _, alias in names]
     values = [
-        sql.SQL(_CAST if type_oid in _CAST_TYPES else _VALUE).format(*pair)
+        sql.SQL(_CAST if type_oid in cast_types else _VALUE).format(*pair)
         for pair, (_, type_oid) in zip(names, table.columns, strict=True)
     ]
     return sql.SQL(_MESSAGES).format(

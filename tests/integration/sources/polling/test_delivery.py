@@ -269,3 +269,15 @@ async def test_rejected_row_stops_the_relay_until_it_is_parked(relay):
 
     assert relay.ids() == [before, *after]
     assert bad in await relay.succeeds("parked", "--json")
+
+
+async def test_user_defined_cast_to_text_does_not_change_the_payload(relay):
+    await relay.run_once(1)
+    await relay.source.execute(
+        "CREATE FUNCTION masked(jsonb) RETURNS text RETURN 'masked';"
+        " CREATE CAST (jsonb AS text) WITH FUNCTION masked"
+    )
+    await relay.run_once(1)
+
+    before, after = relay.events()
+    assert after["value"] == before["value"]
