@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 _IN_FUTURE: Final = sql.SQL("txid >= (SELECT pg_snapshot_xmax(pg_current_snapshot()))")
 
 
-# pg_upgrade creates a table's catalog rows after the table's own; a restore does not.
+# pg_upgrade creates a table's catalog rows after its data; a restore, before.
 _RESTORED: Final = sql.SQL("""
 SELECT FROM {table}
  WHERE txid >= {since} AND {txid} > {xid} AND age(xmin) <= (
@@ -33,7 +33,7 @@ SELECT FROM {table}
 async def has_restored_rows(
     connection: Connection, table: PolledTable, since: int
 ) -> bool:
-    """Return whether a txid from ``since`` on was written before it was assigned."""
+    """Return whether a restore wrote a row with a future txid, from ``since`` on."""
     query = _RESTORED.format(
         table=table.source, oid=table.oid, since=str(since), txid=TXID, xid=ROW_XID
     )
