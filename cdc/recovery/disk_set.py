@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import json
 import sqlite3
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from cdc.errors import RequirementMissing
 
@@ -40,7 +41,8 @@ class DiskSet:
         self._database.executescript(
             "PRAGMA synchronous = OFF; PRAGMA journal_mode = OFF;"
             f" PRAGMA cache_size = -{_CACHE_KIB};"
-            " CREATE TABLE known (digest BLOB PRIMARY KEY, n INTEGER) WITHOUT ROWID"
+            " CREATE TABLE known (digest BLOB PRIMARY KEY, n INTEGER) WITHOUT ROWID;"
+            " CREATE TABLE notes (digest BLOB PRIMARY KEY, note TEXT) WITHOUT ROWID"
         )
         return self
 
@@ -88,6 +90,19 @@ class DiskSet:
         if count:
             self.set(member, count - 1)
         return count > 0
+
+    def put(self, member: Member, note: list[Any]) -> None:
+        """Store a list of JSON values with a member, apart from its count."""
+        with _disk_needed():
+            query = "REPLACE INTO notes VALUES (?, ?)"
+            self._database.execute(query, (_digest(member), json.dumps(note)))
+
+    def get(self, member: Member) -> list[Any]:
+        """Return the list that :meth:`put` has stored, or else an empty one."""
+        with _disk_needed():
+            query = "SELECT note FROM notes WHERE digest = ?"
+            row = self._database.execute(query, (_digest(member),)).fetchone()
+        return list(json.loads(row[0])) if row else []
 
 
 def _digest(member: Member) -> bytes:

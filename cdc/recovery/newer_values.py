@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 from psycopg import sql
 
 from cdc.position.gaps import NO_END
+from cdc.recovery.copy_order import Age, CopyOrder
 from cdc.table.snapshot.query import BEFORE_POLLING, in_a_gap, selected_rows
 from cdc.wal import xids
 
@@ -52,6 +53,9 @@ class NewerValues:
         skipped: the skipped events that are being retried.
         pending_from: events from this ``cdc.position`` on are left to the source.
 
+    Attributes:
+        copies: finds the rows that are newer than their ``txid`` suggests.
+
     """
 
     def __init__(
@@ -64,6 +68,7 @@ class NewerValues:
         skipped: Iterable[Entry] = (),
         pending_from: str = "",
     ) -> None:
+        self.copies = CopyOrder(known)
         self._known = known
         self._gaps = gaps
         self._horizon = horizon
@@ -94,6 +99,7 @@ class NewerValues:
             known.set(("follows", topic, key), follows)
         xid = headers.get("cdc.xid") or b""
         is_streamed = record.position.startswith(self._epochs) and xid.isdigit()
+        self.copies.note_record(topic, record, int(xid) if is_streamed else 0)
         if is_streamed and (self._gaps or self._is_polled):
             known.set(("last", topic, key), int(xid))
         if self._horizon is not None:
@@ -114,7 +120,13 @@ class NewerValues:
             return self._newest.get((topic, key), "") > entry.position
         if xid == BEFORE_POLLING:
             return bool(known.count(("last", topic, key)))
-        return self._precedes_record(topic, key, xid)
+        return self._precedes_record(topic, key, xid) or self._is_old_copy(event, xid)
+
+    def _is_old_copy(self, event: Event, xid: int) -> bool:
+        """Return whether a row outside the gaps was copied before its key's record."""
+        if not self._is_polled or any(one.first <= xid < one.end for one in self._gaps):
+            return False
+        return self.copies.compare(event, xid) is Age.OLDER
 
     def _precedes_record(self, topic: str, key: bytes | None, xid: int) -> bool:
         """Compare a row with its key's records, by the gaps and the horizon."""

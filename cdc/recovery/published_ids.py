@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 from cdc.errors import SinkDenied
 from cdc.parking.outcomes import is_unique
 from cdc.recovery.bloom_filter import BloomFilter
+from cdc.recovery.copy_order import Age
 from cdc.recovery.read_back import read_back
 from cdc.sinks import RecordReader
 from cdc.wal import xids
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from cdc.recovery.newer_values import NewerValues
     from cdc.recovery.read_back import Boundary
     from cdc.sinks import PublishedIdReader, Record
+    from cdc.table.snapshot.inserts import Insert
     from cdc.table.snapshot.reader import Piece
 
 _LONG_ID: Final = 26
@@ -46,6 +48,7 @@ class PublishedIds:
 
     Attributes:
         newer: finds the rows for which a compacted topic has a newer value.
+        inserts: yields the rows by which ``newer`` recognizes copies.
         boundary: earlier records need not be read, unless the topic is compacted.
         on_read: called with the number of records in each chunk that is read back.
 
@@ -70,6 +73,7 @@ class PublishedIds:
         self._run_id = run_id.encode()
         self._reread = reread
         self.newer: NewerValues | None = None
+        self.inserts: Callable[[], AsyncGenerator[Insert, None]] | None = None
         self.boundary: Boundary | None = None
         self.on_read: Callable[[int], None] = lambda _records: None
         self._is_compacted: dict[str, bool] = {}
@@ -99,29 +103,40 @@ class PublishedIds:
         is_there = any(map(known.count if len(marks) == 1 else known.take, marks))
         if not self._is_compacted[topic]:
             return is_there
-        rank, resent = known.count(("rank", *marks[0])), ("resent", topic, event.key)
-        has_survivor = 0 < rank <= known.count(("survivor", topic, event.key))
-        if has_survivor or (self.newer and self.newer.supersede(event, xid, entry)):
+        if self._is_superseded(event, xid, entry, marks[0]):
             return True
+        resent = "resent", topic, event.key
         # Once an older value has been resent, the newer ones have to follow it again.
         if not is_there:
             known.set(resent, 1)
         return not known.count(resent)
+
+    def _is_superseded(
+        self, event: Event, xid: int, entry: Entry | None, mark: Member
+    ) -> bool:
+        """Return whether a compacted topic has this row's record or a newer one."""
+        known, newer = self._known, self.newer
+        if newer and entry is None and newer.copies.compare(event, xid) is Age.NEWER:
+            return False
+        survivor = known.count(("survivor", event.topic, event.key))
+        if 0 < known.count(("rank", *mark)) <= survivor:
+            return True
+        return newer is not None and newer.supersede(event, xid, entry)
+
+    async def _learn_inserts(self) -> None:
+        """Read the possible copies, unless an earlier topic has needed them."""
+        read, self.inserts = self.inserts, None
+        if read is not None and self.newer is not None:
+            async with aclosing(read()) as rows:
+                async for row in rows:
+                    self.newer.copies.note_row(row)
 
     async def _learn(self, topic: str) -> None:
         reader, since_ms = self._reader, self._since_ms
         is_compacted = False
         if isinstance(reader, RecordReader):
             is_compacted = bool((await reader.retained(topic)).is_compacted)
-            # Older records of a compacted topic tell which values are superseded.
-            boundary = None if is_compacted else self.boundary
-            async for records in read_back(reader, topic, since_ms, boundary):
-                self._ids.add([record.event_id for record in records])
-                self._known.add([self._mark_of(topic, record) for record in records])
-                if is_compacted and self.newer is not None:
-                    for record in records:
-                        self.newer.note(topic, record)
-                self.on_read(len(records))
+            await self._learn_records(reader, topic, is_compacted=is_compacted)
         else:
             async for ids in reader.ids(topic, since_ms=since_ms):
                 self._ids.add(ids)
@@ -132,6 +147,21 @@ class PublishedIds:
                 async for piece in pieces:
                     self._rank(topic, piece)
         self._is_compacted[topic] = is_compacted
+
+    async def _learn_records(
+        self, reader: RecordReader, topic: str, *, is_compacted: bool
+    ) -> None:
+        if is_compacted:
+            await self._learn_inserts()
+        # Older records of a compacted topic tell which values are superseded.
+        boundary = None if is_compacted else self.boundary
+        async for records in read_back(reader, topic, self._since_ms, boundary):
+            self._ids.add([record.event_id for record in records])
+            self._known.add([self._mark_of(topic, record) for record in records])
+            if is_compacted and self.newer is not None:
+                for record in records:
+                    self.newer.note(topic, record)
+            self.on_read(len(records))
 
     def _rank(self, topic: str, piece: Piece) -> None:
         """Rank each key's rows, and find the last that has survived compaction."""

@@ -35,6 +35,7 @@ from cdc.recovery.triage import Triage
 from cdc.relay.leadership import stored_position
 from cdc.relay.pump import Pump
 from cdc.sinks import remedies_of
+from cdc.table.snapshot.inserts import Insert, read_inserts
 from cdc.table.snapshot.reader import open_snapshot
 from slots.postgres import connect
 
@@ -255,6 +256,7 @@ class RowPublisher:
             run_id=self.run_id,
             reread=None if survey.disorder else lambda: self._reread(bounds),
         )
+        published.inserts = lambda: self._inserts(bounds)
         published.on_read = self._count_read_back
         if since_ms and bounds.horizon is not None:
             published.boundary = boundary_of(position, survey)
@@ -407,6 +409,17 @@ class RowPublisher:
         ):
             async for piece in pieces:
                 yield piece
+
+    async def _inserts(self, bounds: Bounds) -> AsyncGenerator[Insert, None]:
+        source, mapping = self.config.source, self.config.mapping
+        async with (
+            await connect(self.config.target) as connection,
+            open_snapshot(connection, None) as snapshot,
+        ):
+            selection = await snapshot.select(source, mapping, bounds)
+            async with aclosing(read_inserts(connection, selection, mapping)) as rows:
+                async for row in rows:
+                    yield row
 
     async def _order_parked(
         self,

@@ -13,6 +13,7 @@ from cdc.sources.polling.outbox import identifier, rows_where
 from cdc.sources.polling.poll import Visibility
 from cdc.sources.polling.survey import survey
 from cdc.table.catalog.receipts import BLOCK, NAME_PREFIX, predates, receipt
+from cdc.table.snapshot.query import Selection, selected_rows
 from slots.postgres.connection import configured
 from slots.postgres.steps import Steps
 
@@ -97,6 +98,16 @@ class ReceiptStore:
         insert = self._query(_ADD, condition=is_whole)
         query = sql.SQL("WITH step AS ({}), added AS ({}) SELECT {}")
         return await connection.row(query.format(rows, insert, is_whole)) == (True,)
+
+    async def add_selected(self, connection: Connection, selection: Selection) -> None:
+        """Give receipts to those of a replay's rows that would count as copies."""
+        query = sql.SQL(
+            "WITH step AS (SELECT txid, seq, xmin, {} AS receipt FROM {}) {}"
+        )
+        insert = self._query(_ADD, condition=sql.SQL("xmin <> txid::xid"))
+        for table in selection.tables:
+            rows = selected_rows(table, selection)
+            await connection.run(query.format(receipt(table.id_column), rows, insert))
 
     async def covering_ended(self, connection: Connection) -> Receipts:
         """Return the limits for a backfill of the transactions that have ended."""

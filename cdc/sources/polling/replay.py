@@ -61,6 +61,7 @@ async def replay_unproven(run: RowPublisher) -> Progress:
         await share_run_id(lease, run, position)
         if run.dry_run or not await _has_new_copies(lease.state, position, newest):
             return await _publish(run, lease, position, newest)
+        position = await _with_gaps_receipted(lease.state, position, newest)
         gaps = await _publish(run, lease, position, newest, with_copies=False)
     _log.info(
         "streaming_backlog",
@@ -88,6 +89,8 @@ async def _publish(
     receipts = position.polling.receipts
     if with_copies and not run.dry_run:
         position = await _with_copies_credited(state, position, newest)
+        if credited := position.polling.tally:
+            position = position.with_polling(tally=credited._replace(copies=0))
         # This precedes the replay's snapshot, which thus sees all rows that it covers.
         receipts = await state.receipts.covering_ended(state.connection)
     async with replace(run, leading=lease.leading) as leader:
@@ -116,8 +119,28 @@ async def _with_copies_credited(
     passed, _ = await _passed(state, position.end_lsn, newest)
     async with statement_limit(state.connection, SCAN_LIMIT_S):
         copies = await count_copies(state, position, Visibility.parse(passed))
-    credited = tally.with_copies(position.polling.tally, copies)
-    return position.with_polling(tally=credited._replace(copies=0))
+    return position.with_polling(
+        tally=tally.with_copies(position.polling.tally, copies)
+    )
+
+
+async def _with_gaps_receipted(
+    state: PollState, position: Position, newest: Poll
+) -> Position:
+    """Keep the rows in gaps from being replayed again as copies once the gaps close.
+
+    Until then they stay unproven, in spite of their receipts.
+    """
+    position = await _with_copies_credited(state, position, newest)
+    connection, config = state.connection, state.config
+    if gaps := await unpublished_in(connection, position, state.outbox.oids.values()):
+        passed, _ = await _passed(state, position.end_lsn, newest)
+        async with open_snapshot(connection, None) as view:
+            bounds = Bounds(gaps=gaps, polled=passed)
+            selection = await view.select(config.source, config.mapping, bounds)
+        async with statement_limit(connection, SCAN_LIMIT_S):
+            await state.receipts.add_selected(connection, selection)
+    return position
 
 
 async def _has_new_copies(state: PollState, position: Position, newest: Poll) -> bool:

@@ -80,9 +80,9 @@ class Shop(Relay):
 
 
 @pytest.fixture
-async def shop(source_of, kafka, topics, topic):
+async def shop(source_of, kafka, topics, topic, request):
     source = await source_of("18")
-    await source.create_outbox(TABLE.format(RANDOM))
+    await source.create_outbox(TABLE.format(RANDOM) + getattr(request, "param", ""))
     await topics.create(topic, partitions=1, configs={"cleanup.policy": "compact"})
     settings = {
         "CDC_KAFKA__BOOTSTRAP_SERVERS": kafka.bootstrap_servers,
