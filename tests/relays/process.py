@@ -54,6 +54,8 @@ class RelayProcess:
 
     """
 
+    program = "cdc.cli"
+
     def __init__(self, settings: Mapping[str, str], *, with_http: bool = True) -> None:
         self._lease = PortLease()
         self.port = self._lease.port
@@ -85,7 +87,7 @@ class RelayProcess:
 
     async def start(self) -> None:
         """Start the process without waiting for it to be ready."""
-        self._process = await warm.start("cdc.cli", ["run"], self._settings)
+        self._process = await warm.start(self.program, ["run"], self._settings)
         self._reader = asyncio.create_task(self._follow(self._process))
 
     async def streaming(self, deadline_s: float = 30.0) -> None:

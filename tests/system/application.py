@@ -122,6 +122,13 @@ class Application:
         self._commit([event])
         return event
 
+    async def emit_copy(self, key, topic, txid):
+        """Commit one event with another transaction's ``txid``."""
+        connection = await self._connect()
+        event = await self._insert(connection, self.tables[0], topic, key, txid=txid)
+        self._commit([event])
+        return event
+
     async def load(self, table, key=None):
         """Commit a few rows to a table that no relay reads; return their numbers."""
         connection = await self._connect()
@@ -162,7 +169,7 @@ class Application:
         self._connection = self._connection or await self._database.connect()
         return self._connection
 
-    async def _insert(self, connection, table, topic, key, padding=0):
+    async def _insert(self, connection, table, topic, key, padding=0, **columns):
         number = next(self._numbers)
         payload = {"n": number, "text": "ü" * (number % 3) + "x" * padding}
         event = Event(number, topic, key, payload, has_sequence=self.has_sequence)
@@ -178,6 +185,7 @@ class Application:
             "aggregateid": key,
             "payload": Jsonb(payload),
             "headers": Jsonb(event.headers) if event.headers else None,
+            **columns,
         }
         if table != self.table_without_type:
             values["type"] = f"Type{number % 2}"

@@ -245,6 +245,23 @@ async def import_rows(system):
     await steps.prune(system)
 
 
+@step("maintenance", 6, sink=("kafka",), source=("polling",), retention=("off", "1h"))
+async def copy_newest_value(system):
+    """Insert a compacted key's newest value with a ``txid`` older than its record."""
+    if system.source != "polling":
+        return
+    application, key = system.application, f"state-{max(system.history.committed)}"
+    await steps.compacted_topic(system)
+    await system.unblock()
+    (txid,) = await system.database.sql("SELECT pg_current_xact_id()::text")
+    await application.emit(key, "state")
+    await system.catch_up()
+    system.note_gap({(await application.emit_copy(key, "state", txid)).number})
+    if system.rng.random() < 0.5:
+        await steps.switch(system)
+    await steps.replay_unproven(system)
+
+
 @step("maintenance")
 async def rewrite_table(system):
     await _fall_behind(system)

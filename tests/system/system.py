@@ -167,6 +167,11 @@ class System(contextlib.AsyncExitStack):
             found["CDC_KAFKA__BATCH_BYTES"] = "1024"
         return found | self.broker.settings
 
+    @property
+    def _program(self):
+        is_small = self.settings["batches"] == "small"
+        return "tests.relays.small_pages" if is_small else "cdc.cli"
+
     async def cdc(
         self, *words, codes=(0,), unblocks=False, kill_after_s=None, changes=None
     ):
@@ -176,7 +181,7 @@ class System(contextlib.AsyncExitStack):
         if words[0] in _OWNERS_COMMANDS:
             environment["CDC_POSTGRES__DSN"] = self.database.dsn
         self.has_open_gap |= words[0] == "adopt"
-        process = await warm.start("cdc.cli", words, environment)
+        process = await warm.start(self._program, words, environment)
         output = asyncio.ensure_future(process.communicate())
         try:
             await asyncio.wait([output], timeout=kill_after_s or _BLOCKED_S)
@@ -261,6 +266,7 @@ class System(contextlib.AsyncExitStack):
     async def spawn_relay(self, changes, on_interruption):
         settings = self.environment | changes
         relay = Relay(settings, self.note, on_interruption, with_http=self.is_observed)
+        relay.program = self._program
         await relay.start()
         return relay
 

@@ -66,7 +66,7 @@ async def survey(
     tables: Sequence[Table],
     prev: Visibility,
     now: Visibility,
-    step_rows: int = STEP_ROWS,
+    step_rows: int | None = None,
     *,
     write: sql.Composable | None = None,
 ) -> AsyncIterator[list[Part]]:
@@ -75,7 +75,7 @@ async def survey(
     ``write`` is a statement that runs with each query, and reads its rows as ``step``.
     """
     also = sql.SQL(", written AS ({})").format(write) if write else sql.SQL("")
-    steps = Steps(step_rows)
+    steps = Steps(step_rows or STEP_ROWS)
 
     async def step(table: Table, condition: sql.Composable) -> tuple[list[Part], bool]:
         """Return the first rows that match, and whether more may follow."""
