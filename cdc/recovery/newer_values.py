@@ -68,7 +68,7 @@ class NewerValues:
         skipped: Iterable[Entry] = (),
         pending_from: str = "",
     ) -> None:
-        self.copies = CopyOrder(known)
+        self.copies = CopyOrder(known, gaps)
         self._known = known
         self._gaps = gaps
         self._horizon = horizon

@@ -105,11 +105,18 @@ class PublishedIds:
             return is_there
         if self._is_superseded(event, xid, entry, marks[0]):
             return True
-        resent = "resent", topic, event.key
+        return not self._is_due(event, is_there=is_there)
+
+    def _is_due(self, event: Event, *, is_there: bool) -> bool:
+        """Return whether to send an event that a compacted topic does not supersede."""
+        known, resent = self._known, ("resent", event.topic, event.key)
         # Once an older value has been resent, the newer ones have to follow it again.
         if not is_there:
             known.set(resent, 1)
-        return not known.count(resent)
+        is_sent = bool(known.count(resent))
+        if is_sent and self.newer is not None:
+            self.newer.copies.note_sent(event)
+        return is_sent
 
     def _is_superseded(
         self, event: Event, xid: int, entry: Entry | None, mark: Member

@@ -6,6 +6,7 @@ skipped (:mod:`cdc.position.gaps`). Publishing them needs the relay's lock.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from cdc.parking.entry import Outcome
@@ -41,13 +42,12 @@ async def publish_unproven(
     tables: Collection[int],
     *,
     backlog: BacklogReader | None = None,
-    polled: Callable[[], Awaitable[tuple[str, Collection[int]]]] | None = None,
+    polled: Callable[[], Awaitable[Bounds]] | None = None,
 ) -> tuple[Position, Progress]:
     """Publish the unproven rows of all tables; return the position to store.
 
     Rows that the source has yet to deliver are omitted: those in a slot's ``backlog``,
-    or those that are not visible in the snapshot that ``polled`` returns. It also
-    returns the transactions in that snapshot whose rows outside the gaps are queued.
+    or those outside the bounds that ``polled`` returns.
     """
     # This comes first: a transaction that has yet to end may attach a partition.
     ((xmin,),) = await connection.rows(_OLDEST_OPEN)
@@ -55,13 +55,11 @@ async def publish_unproven(
     # transaction that is still open.
     widened = position.with_coverage(covered=run.accounted(position).coverage.covered)
     gaps = await unpublished_in(connection, widened, tables)
-    passed, queued = await polled() if polled else (None, ())
-    bounds = Bounds(
+    bounds = replace(
+        await polled() if polled else Bounds(),
         gaps=gaps,
         skipped={entry.event_id for entry in run.store.log.skipped.values()},
         position=without_horizon(widened),
-        polled=passed,
-        queued=queued,
     )
     # Check before taking the snapshot: any later write is in the stream.
     written = [oid for oid in tables if await is_written_to(connection, oid)]

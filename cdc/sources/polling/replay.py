@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import structlog
 from psycopg import sql
@@ -47,6 +47,13 @@ SELECT DISTINCT txid::text::int8
 """
 
 
+class _Plan(NamedTuple):
+    """Whether copies get a pass of their own, and the queue is published before it."""
+
+    has_two_passes: bool = False
+    drains: bool = False
+
+
 async def replay_unproven(run: RowPublisher) -> Progress:
     """Publish the rows that polling may have missed, and record them as published.
 
@@ -59,17 +66,19 @@ async def replay_unproven(run: RowPublisher) -> Progress:
         position, newest = await lease.next_position()
         await refuse_restored_rows(lease.state.connection, run.config.source.tables)
         await share_run_id(lease, run, position)
-        if run.dry_run or not await _has_new_copies(lease.state, position, newest):
+        plan = _Plan() if run.dry_run else await _plan(lease.state, position, newest)
+        if not plan.has_two_passes:
             return await _publish(run, lease, position, newest)
         position = await _with_gaps_receipted(lease.state, position, newest)
         gaps = await _publish(run, lease, position, newest, with_copies=False)
-    _log.info(
-        "streaming_backlog",
-        reason="queued events may be older than rows with a copied txid, and are"
-        " published first",
-    )
-    async with lead(run.config, run.sink.positions) as lease:
-        await drain(lease, run.sink)
+    if plan.drains:
+        _log.info(
+            "streaming_backlog",
+            reason="queued events may be older than rows with a copied txid, and are"
+            " published first",
+        )
+        async with lead(run.config, run.sink.positions) as lease:
+            await drain(lease, run.sink)
     async with lead(run.config, run.sink.positions) as lease:
         position, newest = await lease.next_position()
         gaps.withheld.pop(Outcome.SKIPPED.value, None)  # they are counted again
@@ -97,9 +106,11 @@ async def _publish(
         proven, progress = await publish_unproven(
             leader,
             state.connection,
-            position if with_copies else position.with_polling(receipts=None),
+            position,
             state.outbox.oids.values(),
-            polled=partial(_passed, state, position.end_lsn, newest),
+            polled=partial(
+                _passed, state, position.end_lsn, newest, with_copies=with_copies
+            ),
         )
         proven = proven.with_polling(receipts=receipts)
         proven, requeued = await publish_requeued(lease, leader, proven)
@@ -116,7 +127,7 @@ async def _with_copies_credited(
     """Keep the copies from passing for deleted rows once they have receipts."""
     if position.polling.tally is None:
         return position
-    passed, _ = await _passed(state, position.end_lsn, newest)
+    passed = (await _passed(state, position.end_lsn, newest)).polled or ""
     async with statement_limit(state.connection, SCAN_LIMIT_S):
         copies = await count_copies(state, position, Visibility.parse(passed))
     return position.with_polling(
@@ -134,17 +145,17 @@ async def _with_gaps_receipted(
     position = await _with_copies_credited(state, position, newest)
     connection, config = state.connection, state.config
     if gaps := await unpublished_in(connection, position, state.outbox.oids.values()):
-        passed, _ = await _passed(state, position.end_lsn, newest)
+        passed = await _passed(state, position.end_lsn, newest, with_copies=False)
+        bounds = replace(passed, gaps=gaps, position=without_horizon(position))
         async with open_snapshot(connection, None) as view:
-            bounds = Bounds(gaps=gaps, polled=passed)
             selection = await view.select(config.source, config.mapping, bounds)
         async with statement_limit(connection, SCAN_LIMIT_S):
             await state.receipts.add_selected(connection, selection)
     return position
 
 
-async def _has_new_copies(state: PollState, position: Position, newest: Poll) -> bool:
-    """Return whether a copy outside the gaps may be newer than a gap or the queue."""
+async def _plan(state: PollState, position: Position, newest: Poll) -> _Plan:
+    """Find out whether a copy may be newer than a gap or the queue."""
     waiting = [one async for one in state.polls.after(position.end_lsn) if one.events]
     since = waiting[0].prev if waiting else newest.now
     connection, config = state.connection, state.config
@@ -153,18 +164,24 @@ async def _has_new_copies(state: PollState, position: Position, newest: Poll) ->
         now = Visibility(view.xmax, view.xmax)
         queued, _ = await count_between(connection, state.outbox.tables, since, now)
         if not queued and not gaps:
-            return False
+            return _Plan()
         count = partial(view.count, config.source, config.mapping)
-        in_gaps = Bounds(horizon=since.xmin, gaps=gaps, polled=str(since))
-        with_copies = replace(in_gaps, position=without_horizon(position))
-        return await count(with_copies) > await count(in_gaps)
+
+        async def has_copies(bounds: Bounds) -> bool:
+            return await count(bounds) > await count(replace(bounds, with_copies=False))
+
+        rows = Bounds(gaps=gaps, position=without_horizon(position), polled=str(since))
+        drains = await has_copies(replace(rows, horizon=since.xmin))
+        return _Plan(drains or (bool(gaps) and await has_copies(rows)), drains)
 
 
-async def _passed(state: PollState, number: int, newest: Poll) -> tuple[str, set[int]]:
-    """Return a snapshot that sees the transactions before an event number.
+async def _passed(
+    state: PollState, number: int, newest: Poll, *, with_copies: bool = True
+) -> Bounds:
+    """Return the bounds for the transactions before an event number.
 
-    It also sees those with rows in a partition that their poll omits. These are
-    returned too, because the relay has yet to publish their other rows.
+    They include those with rows in a partition that their poll omits. These are listed
+    as queued too, because the relay has yet to publish their other rows.
     """
     queued, omitted = set(newest.now.running), set[int]()
     async with statement_limit(state.connection, SCAN_LIMIT_S):
@@ -173,9 +190,8 @@ async def _passed(state: PollState, number: int, newest: Poll) -> tuple[str, set
             queued |= left - partly
             omitted |= left & partly
     xmax = newest.now.xmax
-    return str(
-        Visibility(min(queued, default=xmax), xmax, tuple(sorted(queued)))
-    ), omitted
+    visible = Visibility(min(queued, default=xmax), xmax, tuple(sorted(queued)))
+    return Bounds(polled=str(visible), queued=omitted, with_copies=with_copies)
 
 
 async def _left_to_relay(

@@ -74,6 +74,8 @@ class Bounds:
             that may be unpublished), keyed by the oid of their table or partition.
         position: the relay's stored position. Rows that the relay has not polled also
             pass the ``gaps`` filter.
+        with_copies: if false, those rows are omitted instead, unless they can have been
+            inserted during a gap.
         skipped: ids of further rows that pass the ``gaps`` filter.
         ids: only rows with these ids; an empty string stands for NULL.
         polled: only rows whose ``txid`` is visible in this ``pg_snapshot``.
@@ -91,6 +93,7 @@ class Bounds:
     key: str | None = None
     gaps: Mapping[int, tuple[Gap, ...]] | None = None
     position: Position | None = None
+    with_copies: bool = True
     skipped: Collection[str] = ()
     ids: Collection[str] | None = None
     polled: str | None = None

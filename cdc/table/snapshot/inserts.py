@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from cdc.table.snapshot.query import OutboxTable, Selection
     from slots.postgres import Connection
 
+# With outdated statistics, the planner would compare every pair of rows.
+_PLANNER: Final = "SET LOCAL enable_nestloop = off"
 _MAY_BE_COPY: Final = sql.SQL("(xmin <> txid::xid AND seq > 0)")
 _HAS_CANDIDATES: Final = sql.SQL("SELECT FROM {} AND {} LIMIT 1")
 _INSERTS: Final = sql.SQL("""
@@ -64,6 +66,7 @@ async def read_inserts(
     connection: Connection, selection: Selection, mapping: EventMapping
 ) -> AsyncGenerator[Insert, None]:
     """Yield all rows of each key that has a possible copy among the selected rows."""
+    await connection.run(_PLANNER)
     for table in selection.tables:
         if not (table.traits.is_sequenced and table.id_column and table.key_column):
             continue
@@ -93,8 +96,9 @@ def _created_ms(table: OutboxTable, mapping: EventMapping) -> sql.Composable:
     if name not in table.traits.readable or {*mapping.columns.timestamp} - {name}:
         return sql.NULL
     column = sql.Identifier(name)
-    in_zones: list[sql.Composable] = [
-        _IN_ZONE.format(zone, column) for zone in table.zones.possible
-    ]
+    # A record's timestamp takes a column without a time zone for UTC.
+    zones = table.zones.possible
+    zones = ("UTC",) if zones and mapping.columns.timestamp else zones
+    in_zones: list[sql.Composable] = [_IN_ZONE.format(zone, column) for zone in zones]
     created = sql.SQL("LEAST({})").format(sql.SQL(", ").join(in_zones or [column]))
     return _CREATED_MS.format(column=column, created=created)

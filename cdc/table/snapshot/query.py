@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Final, LiteralString
 from uuid import UUID
@@ -316,7 +316,7 @@ def _bounds(table: OutboxTable, selection: Selection) -> Iterator[sql.Composable
         yield sql.SQL("{} >= {}").format(ROW_XID, bounds.horizon)
     if bounds.gaps is not None:
         yield sql.SQL("({} OR {})").format(
-            in_a_gap(table, bounds.gaps, bounds.position, bounds.queued),
+            _is_unproven(table, bounds, bounds.gaps),
             _of_ids(table, bounds.skipped),
         )
     if bounds.ids is not None:
@@ -328,6 +328,20 @@ def _bounds(table: OutboxTable, selection: Selection) -> Iterator[sql.Composable
         yield _side(table, selection, bounds.since, selection.since, ">=")
     if bounds.until is not None:
         yield _side(table, selection, bounds.until, selection.until, "<=")
+
+
+def _is_unproven(
+    table: OutboxTable, bounds: Bounds, gaps: Mapping[int, tuple[Gap, ...]]
+) -> sql.Composed:
+    if bounds.with_copies or bounds.position is None:
+        return in_a_gap(table, gaps, bounds.position, bounds.queued)
+    # A row that is dated after its gap has only copied the txid of that gap.
+    without_txid = replace(table, traits=table.traits._replace(is_sequenced=False))
+    return sql.SQL("({} AND ({} OR NOT {}))").format(
+        in_a_gap(table, gaps),
+        in_a_gap(without_txid, gaps),
+        in_a_gap(table, {}, bounds.position, bounds.queued),
+    )
 
 
 def _by_txid(bounds: Bounds) -> Iterator[sql.Composable]:

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.integration.recovery.test_compacted_topic import shop
+from tests.servers.postgres import connect
 
 __all__ = ["shop"]
 
@@ -97,7 +98,9 @@ async def test_updated_row_in_a_gap_is_not_replayed_as_a_copy(shop):
     assert await shop.values("copy") == [copy]
 
 
-@pytest.mark.parametrize(("date", "is_pruned"), [("now", False), ("infinity", True)])
+@pytest.mark.parametrize(
+    ("date", "is_pruned"), [("now", False), ("now", True), ("infinity", True)]
+)
 async def test_postdated_row_in_a_gap_does_not_pass_for_a_copy(shop, date, is_pruned):
     (missed,) = await shop.skip("k")
     (newest,) = await shop.stream("k")
@@ -109,3 +112,76 @@ async def test_postdated_row_in_a_gap_does_not_pass_for_a_copy(shop, date, is_pr
     await shop.run("replay --unproven --yes")
 
     assert await shop.values("k") == [newest]
+
+
+async def test_local_time_as_record_timestamp_does_not_make_a_row_newer(shop):
+    await shop.source.execute(
+        "TRUNCATE outbox; ALTER TABLE outbox ALTER created_at TYPE timestamp,"
+        " ALTER created_at SET DEFAULT now() AT TIME ZONE 'America/New_York'"
+    )
+    shop.overrides["CDC_OUTBOX__COLUMNS__TIMESTAMP"] = "created_at"
+    shop.overrides["CDC_RETENTION__TIME_ZONE"] = "America/New_York"
+    await shop.skip("k")
+    (newest,) = await shop.stream("k")
+    await shop.prune(newest)
+    await shop.source.execute("UPDATE outbox SET type = type")
+
+    await shop.run("replay --unproven --yes")
+
+    assert await shop.values("k") == [newest]
+
+
+async def test_restarted_sequence_does_not_make_an_updated_row_newer(shop):
+    await shop.skip("k")
+    await shop.source.execute("ALTER TABLE outbox ALTER seq RESTART")
+    (newest,) = await shop.stream("k")
+    await shop.source.execute("UPDATE outbox SET type = type")
+
+    await shop.run("replay --unproven --yes")
+
+    assert await shop.values("k") == [newest]
+
+
+@pytest.mark.parametrize("is_pruned", [False, True])
+async def test_copy_of_a_gaps_txid_follows_an_event_that_was_queued(shop, is_pruned):
+    (missed,) = await shop.skip("missed")
+    await switch(shop, "polling")
+    queued = await shop.insert("k")
+    newest = await copy_txid(shop, missed, "k")
+    if is_pruned:
+        await shop.prune(queued)
+
+    await shop.run("replay --unproven --yes")
+
+    assert await shop.values("k") == [queued, newest]
+
+
+async def test_copy_does_not_overwrite_a_newer_row_of_the_same_resnapshot(shop):
+    original, first = await shop.stream("other", "k")
+    await shop.source.drop_slot()
+    await copy_txid(shop, original, "k")
+    newest = await shop.insert("k")
+    await copy_txid(shop, original, "sorts that txid last")
+
+    await shop.run("resnapshot --yes")
+
+    assert await shop.values("k") == [first, newest]
+
+
+async def test_copy_by_a_transaction_that_began_earlier_is_the_newest(shop):
+    await switch(shop, "polling")
+    await shop.stream()
+    async with await connect(shop.source.dsn) as slow, slow.transaction():
+        await slow.execute("SELECT pg_current_xact_id()")
+        older = await shop.insert("k")
+        cursor = await slow.execute(
+            "INSERT INTO outbox (aggregatetype, aggregateid, type, txid)"
+            " SELECT aggregatetype, 'k', type, txid FROM outbox ORDER BY seq LIMIT 1"
+            " RETURNING id::text"
+        )
+        newest = (await cursor.fetchone())["id"]
+    await shop.stream()
+
+    await shop.run("replay --unproven --yes")
+
+    assert await shop.values("k") == [older, newest]
