@@ -34,7 +34,7 @@ class CopyOrder:
 
     def __init__(self, known: DiskSet, gaps: Iterable[Gap]) -> None:
         # A later time in such a gap comes from an UPDATE: a slot streams a copy,
-        # polling replays it after the gaps, and `cdc switch slot` leaves its gap undated.
+        # polling replays it after the gaps, and `cdc switch slot` leaves no date.
         self._dated_gaps = [one for one in gaps if one.latest]
         self._known = known
         self._has_rows = False

@@ -44,6 +44,11 @@ _uint16 = struct.Struct("!H").unpack_from
 _uint32 = struct.Struct("!I").unpack_from
 _TEXT, _BINARY, _NULL, _UNCHANGED = b"tbnu"
 _NEW_TUPLE = b"N"
+POLLED_RECORD = b"R"
+"""Marks the Insert message of a polled row. pgoutput itself has no such marker."""
+
+_RECORD_HEAD = struct.Struct("!6xI")
+_NULL_LENGTH = 0xFFFFFFFF
 _skip_type = skip(SkipKind.TYPE)
 _insert_of = partial(tuple.__new__, Insert)
 """Builds an Insert from a tuple, bypassing the slower constructor for every row."""
@@ -152,14 +157,18 @@ class Decoder:
     def _insert(self, payload: bytes) -> Insert:
         oid, marker, count = _INSERT_HEAD.unpack_from(payload)
         relation = self._relations.get(oid) or self._known(payload)
-        if marker != _NEW_TUPLE:
+        read, offset = _values, _INSERT_HEAD.size
+        if marker == POLLED_RECORD:
+            (count,) = _RECORD_HEAD.unpack_from(payload)
+            read, offset = _record_values, _RECORD_HEAD.size
+        elif marker != _NEW_TUPLE:
             raise DecodeError(f"pgoutput 'I': tuple marker {marker!r} at offset 5")
         if count != len(relation.columns):
             raise DecodeError(
                 f"pgoutput 'I': {count} values for the {len(relation.columns)} columns"
                 f" of {relation.schema}.{relation.name}, at offset 6"
             )
-        return _insert_of((relation, _values(payload, _INSERT_HEAD.size, count)))
+        return _insert_of((relation, read(payload, offset, count)))
 
     def _update(self, payload: bytes) -> Skipped:
         return Skipped(kind=SkipKind.UPDATE, relation=self._known(payload))
@@ -186,6 +195,21 @@ def _values(payload: bytes, offset: int, count: int) -> list[Value]:
         else:
             what = "binary value" if kind == _BINARY else f"value kind 0x{kind:02x}"
             raise DecodeError(f"pgoutput: {what} was not asked for, at offset {offset}")
+    _expect_end(payload, offset)
+    return values
+
+
+def _record_values(payload: bytes, offset: int, count: int) -> list[Value]:
+    """Slice out the values of ``record_send()``: each follows an oid and a length."""
+    values: list[Value] = []
+    for _ in range(count):
+        (length,) = _uint32(payload, offset + 4)
+        offset += 8
+        if length == _NULL_LENGTH:
+            values.append(None)
+        else:
+            values.append(payload[offset : offset + length])
+            offset += length
     _expect_end(payload, offset)
     return values
 

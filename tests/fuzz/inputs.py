@@ -90,7 +90,7 @@ class Inputs(random.Random):
     def row(self, plugin: str, layout: list[tuple[str, int]]) -> bytes:
         cells = [self._cell(*column) for column in layout]
         if plugin == "pgoutput":
-            return messages.insert(1, cells)
+            return self.choice([messages.insert, messages.polled_insert])(1, cells)
         values = [
             (name, oid, self._printed(cell, oid))
             for (name, oid), cell in zip(layout, cells, strict=True)

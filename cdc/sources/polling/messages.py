@@ -2,7 +2,8 @@
 
 Polling can then share the rest of the pipeline with the replication stream, including
 the C extension. The layout is that of "Logical Replication Message Formats" in the
-Postgres manual; an event number takes the place of each LSN.
+Postgres manual; an event number takes the place of each LSN. Only the values of an
+Insert differ: they are the output of ``record_send()``, which costs the server less.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import struct
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cdc.errors import PollMismatch
+from cdc.wal.pgoutput import POLLED_RECORD
 from slots.text import counted
 
 if TYPE_CHECKING:
@@ -43,9 +45,9 @@ def relation_message(
     return b"".join((head, struct.pack("!H", len(columns)), *described))
 
 
-def insert_prefix(oid: int, columns: int) -> bytes:
+def insert_prefix(oid: int) -> bytes:
     """Return what precedes the values in an Insert message."""
-    return struct.pack("!cIcH", b"I", oid, b"N", columns)
+    return struct.pack("!cIc", b"I", oid, POLLED_RECORD)
 
 
 def rows_changed(poll: Poll, found: int) -> PollMismatch:

@@ -59,8 +59,8 @@ SELECT t.head || o.message
 """
 _LOCK: Final = sql.SQL("SELECT FROM {}")
 _MESSAGES: Final = """
-SELECT seq, {message} AS message
-  FROM (SELECT r.seq, {values} FROM {table}
+SELECT seq, message
+  FROM (SELECT r.seq, {prefix} || record_send(ROW({values})) AS message FROM {table}
          WHERE r.txid = t.txid AND (t.relids IS NULL OR {oid} = ANY (t.relids))
            AND {in_page} OFFSET 0) AS v
 """
@@ -73,8 +73,8 @@ _GROUPED: Final = sql.SQL(
 )
 _WRITTEN: Final = sql.SQL("SELECT DISTINCT relid FROM ({}) AS polled")
 # concat() calls the type's output function, as a walsender does; a cast may not.
-_VALUE: Final = "CASE num_nulls(r.{0}) WHEN 0 THEN textsend(concat(r.{0})) END AS {1}"
-_CAST: Final = "textsend(r.{0}::text) AS {1}"
+_VALUE: Final = "CASE num_nulls(r.{0}) WHEN 0 THEN concat(r.{0}) END"
+_CAST: Final = "r.{0}::text"
 _CAST_TYPES: Final = frozenset(
     postgres.types[name].oid
     for name in (
@@ -89,8 +89,6 @@ SELECT castsource::int8 FROM pg_cast
  WHERE casttarget = 'text'::regtype AND castfunc <> 0
 """
 """Finds the types for which a user's CREATE CAST may give another text."""
-
-_CELL: Final = "coalesce('t' || int4send(length({0})) || {0}, 'n')"
 
 
 class PollReader:
@@ -188,18 +186,14 @@ def _insert_messages(
     table: PolledTable, in_page: str, cast_types: frozenset[int]
 ) -> sql.Composed:
     """Return the query that encodes one transaction's rows as Insert messages."""
-    names = [
-        (sql.Identifier(name), sql.Identifier(f"c{index}"))
-        for index, (name, _) in enumerate(table.columns)
-    ]
-    prefix = sql.Literal(insert_prefix(table.oid, len(names)))
-    cells = [sql.SQL(_CELL).format(alias) for _, alias in names]
     values = [
-        sql.SQL(_CAST if type_oid in cast_types else _VALUE).format(*pair)
-        for pair, (_, type_oid) in zip(names, table.columns, strict=True)
+        sql.SQL(_CAST if type_oid in cast_types else _VALUE).format(
+            sql.Identifier(name)
+        )
+        for name, type_oid in table.columns
     ]
     return sql.SQL(_MESSAGES).format(
-        message=sql.SQL(" || ").join([prefix, *cells]),
+        prefix=insert_prefix(table.oid),
         values=sql.SQL(", ").join(values),
         table=table.polled,
         oid=table.oid,

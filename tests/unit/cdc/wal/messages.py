@@ -76,6 +76,15 @@ def insert(oid: int, row: Sequence[Cell]) -> bytes:
     return head + b"".join(cell(value) for value in row)
 
 
+def polled_insert(oid, values):
+    """Build an Insert message whose values are the output of ``record_send()``."""
+    message = struct.pack("!cIcI", b"I", oid, b"R", len(values))
+    for value in values:
+        data = (value or "").encode()
+        message += struct.pack("!Ii", 25, -1 if value is None else len(data)) + data
+    return message
+
+
 def json_insert(
     schema: str,
     table: str,

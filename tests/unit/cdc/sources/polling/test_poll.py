@@ -1,6 +1,7 @@
 """Snapshots, numbering, framing and the cutoff of a switch."""
 
 import json
+import struct
 from dataclasses import replace
 from itertools import accumulate
 
@@ -95,7 +96,7 @@ def test_polling_position_has_a_version_of_its_own():
 
 
 def rows_of(sizes, done=0):
-    insert = insert_prefix(1, 1) + b"n"
+    insert = insert_prefix(1) + struct.pack("!IIi", 1, 25, -1)  # one NULL
     return [
         memoryview(ROW_HEAD.pack(sum(sizes), end, size, 50 + end) + insert)
         for size, end in zip(sizes, accumulate(sizes), strict=True)
