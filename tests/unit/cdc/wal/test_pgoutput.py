@@ -233,3 +233,14 @@ def test_publication_name_is_quoted() -> None:
         "proto_version": "1",
         "publication_names": '"my ""own"""',
     }
+
+
+@given(st.lists(st.none() | st.text(), min_size=2, max_size=2))
+def test_polled_row_decodes_like_a_streamed_one(values):
+    decode = prepared().decode
+    polled = messages.polled_insert(5, values)
+
+    assert decode(polled) == decode(messages.insert(5, values))
+    for malformed in polled[:-1], polled + b"x", messages.polled_insert(5, values[:1]):
+        with pytest.raises(DecodeError):
+            decode(malformed)
