@@ -5,6 +5,7 @@ import gc
 import os
 import sys
 from contextlib import suppress
+from importlib import import_module
 from types import SimpleNamespace
 
 import pytest
@@ -13,7 +14,7 @@ from aiokafka.record.memory_records import MemoryRecords
 from cdc.errors import MappingError
 from cdc.outbox import headers_column as headers
 from cdc.sinks.kafka import encoding
-from cdc.sources.slot.copy_data import python_drain
+from cdc.sources.polling.messages import Rows
 from tests.fuzz.inputs import JSONB, NOW_MS, TEXT, Inputs
 from tests.unit.cdc.outbox.plain_parts import (
     BEGUN,
@@ -168,11 +169,13 @@ def test_compressed_batches_hold_the_same_records(compression):
     assert list(records(compression)) == list(records(0))
 
 
-def drained_in_c(received, room):
-    """Drain a stand-in for libpq, and check that each buffer is freed once."""
-    from cdc.sources.slot._copy_data import drain  # noqa: PLC0415 - it is optional
+EMPTY = {"slot": list, "polling": Rows.empty}
 
-    rest, buffers, frames = iter(received), {}, []
+
+def drained_in_c(source, received, room):
+    """Drain a stand-in for libpq, and check that each buffer is freed once."""
+    drain = import_module(f"cdc.sources.{source}._copy_data").drain
+    rest, buffers, frames = iter(received), {}, EMPTY[source]()
     pointer = ctypes.c_void_p
 
     @ctypes.CFUNCTYPE(ctypes.c_int, pointer, ctypes.POINTER(pointer), ctypes.c_int)
@@ -190,20 +193,24 @@ def drained_in_c(received, room):
     return result, frames
 
 
-def drained_in_python(received, room):
-    rest, frames = iter([(len(one), memoryview(one)) for one in [*received, b""]]), []
+def drained_in_python(source, received, room):
+    python_drain = import_module(f"cdc.sources.{source}.copy_data").python_drain
+    frames = EMPTY[source]()
+    rest = iter([(len(one), memoryview(one)) for one in [*received, b""]])
     pgconn = SimpleNamespace(get_copy_data=lambda _: next(rest))
     return python_drain(pgconn, frames, room), frames
 
 
-def test_c_and_python_read_copy_data_identically():
+@pytest.mark.parametrize("source", EMPTY)
+def test_c_and_python_read_copy_data_identically(source):
     for seed in SEEDS:
         inputs = Inputs(seed)
         tags = inputs.choices([b"w"] * 9 + [b"k"], k=5)
         received = [tag + inputs.randbytes(inputs.randint(22, 40)) for tag in tags]
         room = inputs.randint(0, 250)
 
-        assert drained_in_c(received, room) == drained_in_python(received, room), seed
+        in_c = drained_in_c(source, received, room)
+        assert in_c == drained_in_python(source, received, room), seed
 
 
 @pytest.mark.parametrize("plugin", DECODERS)

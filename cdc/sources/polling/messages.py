@@ -16,7 +16,7 @@ from cdc.wal.pgoutput import POLLED_RECORD
 from slots.text import counted
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Sequence
 
     from cdc.outbox import TableName
     from cdc.sources.polling.poll import Poll
@@ -91,6 +91,23 @@ class Span(NamedTuple):
         return self.start + self.events
 
 
+class Rows(NamedTuple):
+    """Consecutive rows of the COPY: their concatenated heads, and their messages."""
+
+    heads: bytearray
+    inserts: list[bytes]
+
+    @classmethod
+    def empty(cls) -> Rows:
+        return cls(bytearray(), [])
+
+    def add(self, row: memoryview) -> None:
+        """Append a row, unless it is the short trailer that ends the COPY."""
+        if insert := row[ROW_HEAD.size :].tobytes():
+            self.heads.extend(row[: ROW_HEAD.size])
+            self.inserts.append(insert)
+
+
 class Framer:
     """Wraps the rows of one poll in Begin and Commit messages.
 
@@ -112,29 +129,33 @@ class Framer:
         """
         self._index, self._span = None, span
 
-    def frames(self, rows: Iterable[memoryview]) -> list[bytes]:
+    def frames(self, rows: Rows) -> list[bytes]:
         """Return the next rows' messages; raise PollMismatch on a wrong count."""
         poll, index, frames = self._poll, self._index, []
         first, at_us = poll.first, poll.at_us - _POSTGRES_EPOCH_US
         start, expected, before, after = self._span
-        done, head, begin, end, xid = self.done, ROW_HEAD.size, 0, 0, 0
-        for row in rows:
+        (heads, inserts), done, row = rows, self.done, 0
+        count, head_size, read_head = len(inserts), ROW_HEAD.size, ROW_HEAD.unpack_from
+        while row < count:
             # All rows of a transaction have the same head.
-            if index is None or index >= end:
-                total, upto, events, xid = ROW_HEAD.unpack_from(row)
-                begin, end = start + upto - events - before, start + upto + after
-                if index is None:
-                    if total != expected:
-                        raise rows_changed(poll, poll.events - expected + total)
-                    index = begin + before
-            index += 1
-            if index <= done:
-                continue
-            if index == begin + 1:
-                frames.append(_BEGIN.pack(b"B", first + begin, at_us, xid))
-            frames.append(row[head:].tobytes())
-            if index == end:
-                frames.append(_COMMIT.pack(b"C", first + begin, first + end, at_us))
+            total, upto, events, xid = read_head(heads, row * head_size)
+            begin, end = start + upto - events - before, start + upto + after
+            if index is None:
+                if total != expected:
+                    raise rows_changed(poll, poll.events - expected + total)
+                index = begin + before
+            if index >= end:  # the transaction has more rows than were counted
+                raise rows_changed(poll, poll.events + 1)
+            is_new = index >= done
+            run = inserts[row : row + (end if is_new else min(end, done)) - index]
+            if is_new:
+                if index == begin:
+                    frames.append(_BEGIN.pack(b"B", first + begin, at_us, xid))
+                frames += run
+                if index + len(run) == end:
+                    frames.append(_COMMIT.pack(b"C", first + begin, first + end, at_us))
+            row += len(run)
+            index += len(run)
         self.done = max(done, index or 0)
         self._index = index
         return frames

@@ -11,6 +11,7 @@ import sqlite3
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from psycopg import sql
@@ -31,10 +32,18 @@ T = TypeVar("T")
 
 _FETCHED: Final = 5000
 
-_IN_ORDER: Final = """
-SELECT txid, sum(events), max(max_seq), group_concat(relid) FROM parts
- GROUP BY txid ORDER BY max(max_seq), txid
+_PARTS_PER_INSERT: Final = 200
+"""Many rows per statement are much faster; SQLite may allow only 999 values."""
+
+_CREATE: Final = """
+CREATE TEMPORARY TABLE backlog (txid INTEGER PRIMARY KEY, events, max_seq, oids TEXT)
 """
+_ADD: Final = """
+INSERT INTO backlog VALUES {} ON CONFLICT (txid) DO UPDATE
+   SET events = events + excluded.events, max_seq = max(max_seq, excluded.max_seq),
+       oids = oids || ',' || excluded.oids
+"""
+_IN_ORDER: Final = "SELECT * FROM backlog ORDER BY max_seq, txid"
 
 
 class Transaction(NamedTuple):
@@ -111,14 +120,11 @@ class _Sorter:
         self._database = sqlite3.connect("", check_same_thread=False)
         if not _has_temporary_folder():
             self._database.execute("PRAGMA temp_store = MEMORY")
-        self._database.execute(
-            "CREATE TEMPORARY TABLE parts (txid, events, max_seq, relid)"
-        )
+        self._database.execute(_CREATE)
         self._sorted: sqlite3.Cursor | None = None
 
     async def add(self, parts: Sequence[Part]) -> None:
-        insert = "INSERT INTO parts VALUES (?, ?, ?, ?)"
-        await self._call(partial(self._database.executemany, insert, parts))
+        await self._call(partial(self._insert, parts))
 
     async def fetch(self) -> list[Transaction]:
         """Return the next transactions; none once all have been returned."""
@@ -131,6 +137,12 @@ class _Sorter:
         self._database.interrupt()
         self._thread.submit(self._database.close)
         self._thread.shutdown(wait=False)
+
+    def _insert(self, parts: Sequence[Part]) -> None:
+        for start in range(0, len(parts), _PARTS_PER_INSERT):
+            some = parts[start : start + _PARTS_PER_INSERT]
+            insert = _ADD.format(",".join(["(?, ?, ?, ?)"] * len(some)))
+            self._database.execute(insert, [*chain.from_iterable(some)])
 
     async def _call(self, function: Callable[[], T]) -> T:
         try:

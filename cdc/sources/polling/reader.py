@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import aclosing
 from typing import TYPE_CHECKING, Final
 
-from psycopg import generators, postgres, pq, sql
-from psycopg.errors import error_from_result
+from psycopg import postgres, pq, sql
 
-from cdc.sources.polling.messages import insert_prefix
+from cdc.sources.polling.copy_data import PIECE_BYTES, copy_out
+from cdc.sources.polling.messages import Rows, insert_prefix
 from cdc.sources.polling.outbox import DURABLE, GROUP, PLANNER, PolledTable, union_all
 from slots.postgres import SCAN_LIMIT_S, Target, translated
 from slots.postgres.connecting import connect_pooled
@@ -16,13 +17,9 @@ from slots.postgres.steps import LONG_STATEMENTS, SHORT_S, SHORT_TRANSACTIONS
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Sequence
 
-    from psycopg.pq.abc import PGresult
-
     from cdc.sources.polling.pages import Page
     from cdc.sources.polling.receipt_store import ReceiptStore
     from slots.postgres.pooled import PooledConnection
-
-PIECE_BYTES: Final = 256 << 10
 
 _FEW_TABLES: Final = 8
 """With more tables, first ask which have new rows, to save planning time."""
@@ -33,8 +30,9 @@ _STALLED: Final = {"tcp_user_timeout": f"{SHORT_S:g}s"}
 _SERIAL: Final = {"max_parallel_workers_per_gather": "0"}
 """The planner overestimates a page, for which workers cost more than they save."""
 
-_FILE_HEADER_BYTES: Final = 19
-_TRAILER_BYTES: Final = 2
+_MANY_ROWS: Final = 5000
+_GROW_BUFFER: Final = b"SELECT repeat(' ', %d);" % (PIECE_BYTES // 2)
+"""Precedes many rows: libpq reads 16 kB at a time, until a message needs more."""
 
 # Transactions are ordered by their last insert. Only their summaries are sorted, and
 # OFFSET 0 keeps the planner from joining in a way that would sort the payloads. The
@@ -103,7 +101,7 @@ class PollReader:
 
     async def rows(
         self, page: Page, done: int, *, is_slow: bool = False
-    ) -> AsyncGenerator[list[memoryview], None]:
+    ) -> AsyncGenerator[Rows, None]:
         """Yield a page's rows in chunks, resuming after ``done`` events of its poll.
 
         Their receipts are committed first.
@@ -128,18 +126,16 @@ class PollReader:
                 tables, _IN_SLICE if span.before or span.after else "true"
             ),
         )
+        preamble = _GROW_BUFFER if span.events >= _MANY_ROWS else b""
+        statements = connection.with_settings(preamble + query.as_bytes(connection))
         pgconn = connection.pgconn
         try:
             if not page.has_receipts:
                 await self._receipts.add(connection, page._replace(tables=tables))
             with translated():
-                pgconn.send_query(connection.with_settings(query.as_bytes(connection)))
-                _raise_errors(await connection.wait(generators.execute(pgconn)))
-                header, is_last = _FILE_HEADER_BYTES, False
-                while not is_last:
-                    piece, is_last = await _piece(connection, header)
-                    header = 0
-                    yield piece
+                async with aclosing(copy_out(connection, statements)) as pieces:
+                    async for piece in pieces:
+                        yield piece
         finally:
             if is_slow or pgconn.transaction_status != pq.TransactionStatus.IDLE:
                 await self.close()
@@ -199,36 +195,3 @@ def _insert_messages(
         oid=table.oid,
         in_page=sql.SQL(in_page),
     )
-
-
-async def _piece(
-    connection: PooledConnection, header: int
-) -> tuple[list[memoryview], bool]:
-    """Return the next rows of a binary COPY, and whether it has ended."""
-    pgconn, size_bytes = connection.pgconn, 0
-    rows: list[memoryview] = []
-    while size_bytes < PIECE_BYTES:
-        length, row = pgconn.get_copy_data(1)
-        if length == 0:
-            pgconn.consume_input()
-            length, row = pgconn.get_copy_data(1)
-        if length < 0:
-            _raise_errors(await connection.wait(generators.fetch_many(pgconn)))
-            return rows, True
-        if length == 0:
-            awaited = await connection.wait(generators.copy_from(pgconn))
-            if not isinstance(awaited, memoryview):
-                return rows, True
-            row = awaited
-        if header:
-            row, header = row[header:], 0
-        if len(row) > _TRAILER_BYTES:
-            rows.append(row)
-            size_bytes += len(row)
-    return rows, False
-
-
-def _raise_errors(results: Sequence[PGresult]) -> None:
-    for result in results:
-        if result.status == pq.ExecStatus.FATAL_ERROR:
-            raise error_from_result(result)

@@ -35,15 +35,20 @@ _FROM_ZERO: Final = Visibility(0, 0)
 _SWEEP_SETTINGS: Final = {"enable_bitmapscan": "off", "synchronous_commit": "off"}
 """A lookup stops at its first row, and a deletion that a crash undoes is repeated."""
 
+_BLOCKS: Final = sql.SQL("""
+SELECT {block} AS block, count(*) AS events, seq = 0 AS predates_seq,
+       jsonb_build_object(
+           'rows', array_agg(receipt) FILTER (WHERE seq <> 0),
+           'min_txid', min(txid::text::int8), 'max_txid', max(txid::text::int8)
+       ) AS receipts
+  FROM step WHERE {condition} GROUP BY 1, 3
+""")
 # The columns that only polls use get placeholders.
 _ADD: Final = sql.SQL("""
 INSERT INTO {polls} AS stored
        (name, first, tables, events, prev, now, max_seq, timeline)
-SELECT {name}, {block}, jsonb_build_object(
-           'rows', array_agg(receipt),
-           'min_txid', min(txid::text::int8), 'max_txid', max(txid::text::int8)),
-       0, '1:1:', '1:1:', 0, 0
-  FROM step WHERE seq <> 0 AND {condition} GROUP BY 2 ORDER BY 2
+SELECT {name}, block, receipts, 0, '1:1:', '1:1:', 0, 0
+  FROM ({blocks}) AS new WHERE NOT predates_seq ORDER BY block
     ON CONFLICT (name, first) DO UPDATE SET tables = jsonb_build_object(
            'rows', ARRAY(SELECT DISTINCT jsonb_array_elements(
                (stored.tables -> 'rows') || (excluded.tables -> 'rows'))::int8),
@@ -53,6 +58,10 @@ SELECT {name}, {block}, jsonb_build_object(
            greatest(stored.tables -> 'max_txid', excluded.tables -> 'max_txid'))
  WHERE NOT (stored.tables -> 'rows') @> (excluded.tables -> 'rows')
 """)
+
+_ADD_PAGE: Final = sql.SQL(
+    "WITH step AS ({rows}), blocks AS ({blocks}), added AS ({insert}) SELECT {is_whole}"
+)
 
 # The blocks of a large transaction share one range, which is looked up only once.
 _SWEEP: Final = sql.SQL("""
@@ -94,17 +103,24 @@ class ReceiptStore:
         reading it will fail.
         """
         rows = page.rows([_with_receipt(table) for table in page.tables])
-        is_whole = sql.SQL("(SELECT count(*) FROM step) = {}").format(page.span.events)
-        insert = self._query(_ADD, condition=is_whole)
-        query = sql.SQL("WITH step AS ({}), added AS ({}) SELECT {}")
-        return await connection.row(query.format(rows, insert, is_whole)) == (True,)
+        is_whole = sql.SQL("(SELECT sum(events) FROM blocks) = {}").format(
+            page.span.events
+        )
+        if_whole = sql.SQL("SELECT * FROM blocks WHERE {}").format(is_whole)
+        query = _ADD_PAGE.format(
+            rows=rows,
+            blocks=self._query(_BLOCKS, condition=True),
+            insert=self._query(_ADD, blocks=if_whole),
+            is_whole=is_whole,
+        )
+        return await connection.row(query) == (True,)
 
     async def add_selected(self, connection: Connection, selection: Selection) -> None:
         """Give receipts to those of a replay's rows that would count as copies."""
         query = sql.SQL(
             "WITH step AS (SELECT txid, seq, xmin, {} AS receipt FROM {}) {}"
         )
-        insert = self._query(_ADD, condition=sql.SQL("xmin <> txid::xid"))
+        insert = self._insert(sql.SQL("xmin <> txid::xid"))
         for table in selection.tables:
             rows = selected_rows(table, selection)
             await connection.run(query.format(receipt(table.id_column), rows, insert))
@@ -125,7 +141,7 @@ class ReceiptStore:
     ) -> AsyncIterator[int]:
         """Give receipts to the rows that predate them; yield each step's row count."""
         tables = [_with_receipt(table) for table in tables]
-        insert = self._query(_ADD, condition=predates(receipts))
+        insert = self._insert(predates(receipts))
         async for parts in survey(
             connection, tables, _FROM_ZERO, polled, _BACKFILL_ROWS, write=insert
         ):
@@ -151,6 +167,10 @@ class ReceiptStore:
                 return
             after = last
             yield
+
+    def _insert(self, condition: sql.Composable) -> sql.Composed:
+        """Return the statement that stores receipts for some rows of ``step``."""
+        return self._query(_ADD, blocks=self._query(_BLOCKS, condition=condition))
 
     def _query(self, template: sql.SQL, **values: object) -> sql.Composed:
         return template.format(

@@ -8,6 +8,8 @@ import tempfile
 import time
 from typing import TYPE_CHECKING, Final
 
+from cdc.sources.polling.messages import ROW_HEAD, Rows
+
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
 
@@ -19,8 +21,8 @@ _LENGTH: Final = struct.Struct("!I")
 
 
 async def spooled(
-    pieces: AsyncGenerator[list[memoryview], None],
-) -> AsyncGenerator[list[memoryview], None]:
+    pieces: AsyncGenerator[Rows, None],
+) -> AsyncGenerator[Rows, None]:
     """Buffer ``pieces`` on disk and close that generator, then yield the rows.
 
     If the disk is full, stop without an error: a new query reads the rest.
@@ -29,19 +31,23 @@ async def spooled(
     try:
         with tempfile.TemporaryFile() as file:
             async for rows in pieces:
-                for row in rows:
+                file.write(rows.heads)
+                for row in rows.inserts:
                     file.write(_LENGTH.pack(len(row)))
                     file.write(row)
-                counts.append(len(rows))
+                counts.append(len(rows.inserts))
                 if file.tell() > LIMIT_BYTES or time.monotonic() > deadline:
                     break
                 await asyncio.sleep(0)
             await pieces.aclose()
             file.seek(0)
             for count in counts:
-                yield [
-                    memoryview(file.read(*_LENGTH.unpack(file.read(_LENGTH.size))))
-                    for _ in range(count)
-                ]
+                yield Rows(
+                    bytearray(file.read(count * ROW_HEAD.size)),
+                    [
+                        file.read(*_LENGTH.unpack(file.read(_LENGTH.size)))
+                        for _ in range(count)
+                    ],
+                )
     except OSError:
         await pieces.aclose()

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from psycopg import sql
 
 from cdc.errors import CdcError, PollMismatch, StreamLost
-from cdc.sources.polling.messages import Framer, relation_message, rows_changed
+from cdc.sources.polling.messages import Framer, Rows, relation_message, rows_changed
 from cdc.sources.polling.order import Order
 from cdc.sources.polling.outbox import CURRENT_SNAPSHOT, rows_between
 from cdc.sources.polling.pages import Page, Pages
@@ -358,7 +358,7 @@ class PollStream:
             raise rows_changed(poll, poll.events - span.events)
 
     async def _stream_directly(
-        self, pieces: AsyncIterator[list[memoryview]], framer: Framer
+        self, pieces: AsyncIterator[Rows], framer: Framer
     ) -> bool:
         """Pass rows on at the sink's pace; return False if ``QUERY_S`` runs out."""
         deadline, done = None, framer.done
@@ -377,9 +377,9 @@ class PollStream:
                 return False
         return True
 
-    def _enqueue_rows(self, rows: list[memoryview], framer: Framer) -> None:
+    def _enqueue_rows(self, rows: Rows, framer: Framer) -> None:
         self._frames += framer.frames(rows)
-        rows.clear()
+        rows.inserts.clear()
         # Make the reader wait only if there are new frames. While it has read only
         # duplicates, _stream_directly has no deadline to end that wait.
         if self._frames:

@@ -8,9 +8,10 @@ import sys
 import termios
 from typing import TYPE_CHECKING, Any, Final
 
-from psycopg import OperationalError, pq
+from psycopg import OperationalError
 
 from cdc.wal.frames import WAL_DATA_HEADER, WAL_DATA_TAG
+from slots.postgres.libpq import copy_functions
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -43,18 +44,10 @@ def python_drain(
 
 def _fastest_drain() -> Callable[[Any, list[Frame], int], tuple[int, bytes | int]]:
     try:
-        import ctypes  # noqa: PLC0415 - some builds of Python lack it
-
-        from cdc.sources.slot import _copy_data  # noqa: PLC0415
-
-        # Symbols are resolved through psycopg's extension, hence in its own libpq.
-        library = ctypes.CDLL(sys.modules[pq.PGconn.__module__].__file__)
-        libpq = tuple(
-            ctypes.c_size_t.from_buffer(function).value
-            for function in (library.PQgetCopyData, library.PQfreemem)
-        )
-    except (ImportError, OSError, AttributeError, KeyError):
+        from cdc.sources.slot import _copy_data  # noqa: PLC0415 - it is optional
+    except ImportError:
         return python_drain
+    libpq = copy_functions()
 
     def compiled(
         pgconn: Any, frames: list[Frame], room: int
@@ -65,7 +58,7 @@ def _fastest_drain() -> Callable[[Any, list[Frame], int], tuple[int, bytes | int
             raise OperationalError(f"receiving copy data failed: {message}")
         return room, reason
 
-    return compiled
+    return compiled if libpq else python_drain
 
 
 drain: Final = _fastest_drain()

@@ -17,6 +17,7 @@ from cdc.sources.cutoff import CutoffFilter
 from cdc.sources.polling.messages import (
     ROW_HEAD,
     Framer,
+    Rows,
     Span,
     insert_prefix,
     relation_message,
@@ -95,14 +96,18 @@ def test_polling_position_has_a_version_of_its_own():
     assert "poll" not in json.loads(stored_position().document())
 
 
-def rows_of(sizes, done=0):
+def rows_of(sizes, done=0, limit=None):
     insert = insert_prefix(1) + struct.pack("!IIi", 1, 25, -1)  # one NULL
-    return [
+    copied = [
         memoryview(ROW_HEAD.pack(sum(sizes), end, size, 50 + end) + insert)
         for size, end in zip(sizes, accumulate(sizes), strict=True)
         if end > done
         for _ in range(size)
     ]
+    rows = Rows.empty()
+    for row in [*copied[:limit], memoryview(b"\xff\xff")]:
+        rows.add(row)
+    return rows
 
 
 def test_frames_decode_as_numbered_transactions():
@@ -137,7 +142,7 @@ def test_abandoned_query_resumes_at_the_next_row(sizes, read):
     poll = replace(POLL, events=sum(sizes))
     framer = Framer(poll, 0)
 
-    frames = framer.frames(rows_of(sizes)[:read])
+    frames = framer.frames(rows_of(sizes, limit=read))
     framer.restart(Span(0, poll.events))
     frames += framer.frames(rows_of(sizes, framer.done))
 
@@ -167,6 +172,14 @@ def test_pages_and_slices_yield_the_frames_of_the_whole_poll():
 def test_changed_row_count_stops_the_poll_before_its_first_row(found):
     with pytest.raises(PollMismatch, match=f"now has {found}"):
         Framer(POLL, 0).frames(rows_of([found]))
+
+
+def test_row_beyond_the_end_of_its_transaction_stops_the_poll():
+    framer = Framer(POLL, 0)
+    framer.frames(rows_of([3]))
+
+    with pytest.raises(PollMismatch):
+        framer.frames(rows_of([3], limit=1))
 
 
 def test_cutoff_gives_each_transaction_to_exactly_one_source():

@@ -1,0 +1,22 @@
+"""Finds libpq's functions for C extensions, which are not linked against it."""
+
+from __future__ import annotations
+
+import sys
+
+from psycopg import pq
+
+
+def copy_functions() -> tuple[int, ...]:
+    """Return the addresses of PQgetCopyData and PQfreemem; none if they are hidden."""
+    try:
+        import ctypes  # noqa: PLC0415 - some builds of Python lack it
+
+        # Symbols are resolved through psycopg's extension, hence in its own libpq.
+        library = ctypes.CDLL(sys.modules[pq.PGconn.__module__].__file__)
+        return tuple(
+            ctypes.c_size_t.from_buffer(function).value
+            for function in (library.PQgetCopyData, library.PQfreemem)
+        )
+    except (ImportError, OSError, AttributeError, KeyError):
+        return ()
