@@ -7,28 +7,25 @@ table or after a restore, so more of the record has to match.
 from __future__ import annotations
 
 import hashlib
-from contextlib import aclosing
 from typing import TYPE_CHECKING, Final
 
 from cdc.errors import SinkDenied
 from cdc.parking.outcomes import is_unique
 from cdc.recovery.bloom_filter import BloomFilter
-from cdc.recovery.copy_order import Age
+from cdc.recovery.compaction.newer_values import Verdict
 from cdc.recovery.read_back import read_back
 from cdc.sinks import RecordReader
 from cdc.wal import xids
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable, Collection
+    from collections.abc import Callable, Collection
 
     from cdc.outbox import Event
     from cdc.parking.entry import Entry
+    from cdc.recovery.compaction.newer_values import NewerValues
     from cdc.recovery.disk_set import DiskSet, Member
-    from cdc.recovery.newer_values import NewerValues
     from cdc.recovery.read_back import Boundary
     from cdc.sinks import PublishedIdReader, Record
-    from cdc.table.snapshot.inserts import Insert
-    from cdc.table.snapshot.reader import Piece
 
 _LONG_ID: Final = 26
 """The length of a ULID. Shorter ids may be counters."""
@@ -40,15 +37,13 @@ class PublishedIds:
     Args:
         reader: an open reader of the sink.
         known: scratch space.
+        newer: judges the rows for compacted topics.
         since_ms: older records are not read; Unix time.
         epochs: the relay's epochs with this server's transaction ids; a switch adds
             one. After the first epoch, even long ids may have been used before.
         run_id: this run's id, which an earlier attempt may have used.
-        reread: yields all rows again, if their order is exact.
 
     Attributes:
-        newer: finds the rows for which a compacted topic has a newer value.
-        inserts: yields the rows by which ``newer`` recognizes copies.
         boundary: earlier records need not be read, unless the topic is compacted.
         on_read: called with the number of records in each chunk that is read back.
 
@@ -58,11 +53,11 @@ class PublishedIds:
         self,
         reader: PublishedIdReader,
         known: DiskSet,
+        newer: NewerValues,
         *,
         since_ms: int = 0,
         epochs: Collection[int] = (0,),
         run_id: str = "",
-        reread: Callable[[], AsyncGenerator[Piece, None]] | None = None,
     ) -> None:
         self._reader = reader
         self._has_records = isinstance(reader, RecordReader)
@@ -71,27 +66,27 @@ class PublishedIds:
         self._epoch = max(epochs)
         self._own_epochs = {f"{one:04X}" for one in epochs}
         self._run_id = run_id.encode()
-        self._reread = reread
-        self.newer: NewerValues | None = None
-        self.inserts: Callable[[], AsyncGenerator[Insert, None]] | None = None
+        self._newer = newer
         self.boundary: Boundary | None = None
         self.on_read: Callable[[int], None] = lambda _records: None
         self._is_compacted: dict[str, bool] = {}
         self._ids = BloomFilter()
 
     def may_have(self, event: Event) -> bool:
-        """Return False only if :meth:`has` would too; this check is much cheaper."""
+        """Return False only for a row to send; much cheaper than :meth:`judge`."""
         return self._is_compacted.get(event.topic, True) or event.event_id in self._ids
 
-    async def has(self, event: Event, xid: int, entry: Entry | None = None) -> bool:
-        """Return whether a row, inserted by transaction ``xid``, can be omitted.
+    async def judge(
+        self, event: Event, xid: int, entry: Entry | None = None
+    ) -> Verdict:
+        """Decide about a row that transaction ``xid`` has inserted.
 
         ``entry`` is its recorded outcome, if it has one.
         """
         topic, known = event.topic, self._known
         marks = self._marks(event, xid)
         if not marks:
-            return False
+            return Verdict.SEND
         if topic not in self._is_compacted:
             try:
                 await self._learn(topic)
@@ -101,42 +96,9 @@ class PublishedIds:
                 # Such ids never required read access, so they may be duplicated.
                 self._is_compacted[topic] = False
         is_there = any(map(known.count if len(marks) == 1 else known.take, marks))
-        if not self._is_compacted[topic]:
-            return is_there
-        if self._is_superseded(event, xid, entry, marks[0]):
-            return True
-        return not self._is_due(event, is_there=is_there)
-
-    def _is_due(self, event: Event, *, is_there: bool) -> bool:
-        """Return whether to send an event that a compacted topic does not supersede."""
-        known, resent = self._known, ("resent", event.topic, event.key)
-        # Once an older value has been resent, the newer ones have to follow it again.
-        if not is_there:
-            known.set(resent, 1)
-        is_sent = bool(known.count(resent))
-        if is_sent and self.newer is not None:
-            self.newer.copies.note_sent(event)
-        return is_sent
-
-    def _is_superseded(
-        self, event: Event, xid: int, entry: Entry | None, mark: Member
-    ) -> bool:
-        """Return whether a compacted topic has this row's record or a newer one."""
-        known, newer = self._known, self.newer
-        if newer and entry is None and newer.copies.compare(event, xid) is Age.NEWER:
-            return False
-        survivor = known.count(("survivor", event.topic, event.key))
-        if 0 < known.count(("rank", *mark)) <= survivor:
-            return True
-        return newer is not None and newer.supersede(event, xid, entry)
-
-    async def _learn_inserts(self) -> None:
-        """Read the possible copies, unless an earlier topic has needed them."""
-        read, self.inserts = self.inserts, None
-        if read is not None and self.newer is not None:
-            async with aclosing(read()) as rows:
-                async for row in rows:
-                    self.newer.copies.note_row(row)
+        if self._is_compacted[topic]:
+            return self._newer.judge(event, xid, entry, marks[0], is_there=is_there)
+        return Verdict.OMIT if is_there else Verdict.SEND
 
     async def _learn(self, topic: str) -> None:
         reader, since_ms = self._reader, self._since_ms
@@ -149,37 +111,23 @@ class PublishedIds:
                 self._ids.add(ids)
                 self._known.add((topic, event_id) for event_id in ids)
                 self.on_read(len(ids))
-        if is_compacted and self._reread is not None:
-            async with aclosing(self._reread()) as pieces:
-                async for piece in pieces:
-                    self._rank(topic, piece)
+        if is_compacted:
+            await self._newer.rank_rows(topic, self._marks)
         self._is_compacted[topic] = is_compacted
 
     async def _learn_records(
         self, reader: RecordReader, topic: str, *, is_compacted: bool
     ) -> None:
         if is_compacted:
-            await self._learn_inserts()
+            await self._newer.read_copies()
         # Older records of a compacted topic tell which values are superseded.
         boundary = None if is_compacted else self.boundary
         async for records in read_back(reader, topic, self._since_ms, boundary):
             self._ids.add([record.event_id for record in records])
             self._known.add([self._mark_of(topic, record) for record in records])
-            if is_compacted and self.newer is not None:
-                for record in records:
-                    self.newer.note(topic, record)
+            if is_compacted:
+                self._newer.note(topic, records)
             self.on_read(len(records))
-
-    def _rank(self, topic: str, piece: Piece) -> None:
-        """Rank each key's rows, and find the last that has survived compaction."""
-        known = self._known
-        for event, xid in zip(piece, piece.xids, strict=True):
-            if event.topic == topic:
-                rows = "rows", topic, event.key
-                known.add([rows])
-                known.set(("rank", *self._marks(event, xid)[0]), known.count(rows))
-                if any(map(known.count, self._marks(event, xid))):
-                    known.set(("survivor", topic, event.key), known.count(rows))
 
     def _marks(self, event: Event, xid: int) -> list[Member]:
         """Return the fingerprints of an event's record; none if its id is ambiguous."""

@@ -26,8 +26,10 @@ from cdc.parking.outcomes import Outcomes
 from cdc.parking.store import ParkingLost, ParkingStore
 from cdc.position import interrupted
 from cdc.position.window import Window
+from cdc.recovery.compaction.copies import Copies
+from cdc.recovery.compaction.newer_values import NewerValues
+from cdc.recovery.compaction.transactions import Transactions
 from cdc.recovery.disk_set import DiskSet
-from cdc.recovery.newer_values import NewerValues
 from cdc.recovery.progress import Progress
 from cdc.recovery.published_ids import PublishedIds
 from cdc.recovery.read_back import boundary_of
@@ -49,7 +51,7 @@ if TYPE_CHECKING:
     from cdc.position.window import SentBatch
     from cdc.recovery.triage import Handover
     from cdc.relay.leadership import RelayConfig
-    from cdc.sinks import PublishedIdReader, Sink
+    from cdc.sinks import Sink
     from cdc.table.snapshot.bounds import Bounds
     from cdc.table.snapshot.reader import Piece, Snapshot
     from cdc.table.snapshot.survey import Survey
@@ -223,44 +225,46 @@ class RowPublisher:
                     survey.oldest_ms, snapshot.at_ms if since_ms is None else since_ms
                 )
                 known = stack.enter_context(DiskSet())
-                triage.published = self._published_ids(
-                    reader, known, survey, bounds, handover.position, oldest_ms
-                )
-                skipped = self.store.log.skipped if Outcome.SKIPPED in retries else {}
-                triage.published.newer = NewerValues(
+                since_ms = self.read_back_from(oldest_ms)
+                triage.published = published = PublishedIds(
+                    reader,
                     known,
-                    handover.position,
-                    gaps=set().union(*(bounds.gaps or handover.gaps or {}).values()),
-                    horizon=bounds.horizon,
-                    skipped=skipped.values(),
-                    pending_from=handover.passed if bounds.gaps else "",
+                    self._newer_values(known, survey, bounds, handover, retries),
+                    since_ms=since_ms,
+                    epochs=handover.position.own_epochs,
+                    run_id=self.run_id,
                 )
+                published.on_read = self._count_read_back
+                if since_ms and bounds.horizon is not None:
+                    published.boundary = boundary_of(handover.position, survey)
             await self.send(self.pieces(snapshot, bounds, survey), triage)
         return self.progress
 
-    def _published_ids(
+    def _newer_values(
         self,
-        reader: PublishedIdReader,
         known: DiskSet,
         survey: Survey,
         bounds: Bounds,
-        position: Position,
-        oldest_ms: int,
-    ) -> PublishedIds:
-        since_ms = self.read_back_from(oldest_ms)
-        published = PublishedIds(
-            reader,
+        handover: Handover,
+        retries: Collection[Outcome],
+    ) -> NewerValues:
+        gaps = set().union(*(bounds.gaps or handover.gaps or {}).values())
+        skipped = self.store.log.skipped if Outcome.SKIPPED in retries else {}
+        transactions = Transactions(
             known,
-            since_ms=since_ms,
-            epochs=position.own_epochs,
-            run_id=self.run_id,
+            handover.position,
+            gaps=gaps,
+            horizon=bounds.horizon,
+            skipped=skipped.values(),
+            pending_from=handover.passed if bounds.gaps else "",
+        )
+        return NewerValues(
+            known,
+            transactions,
+            Copies(known, gaps, bounds.position),
+            inserts=lambda: self._inserts(bounds),
             reread=None if survey.disorder else lambda: self._reread(bounds),
         )
-        published.inserts = lambda: self._inserts(bounds)
-        published.on_read = self._count_read_back
-        if since_ms and bounds.horizon is not None:
-            published.boundary = boundary_of(position, survey)
-        return published
 
     async def send(self, pieces: AsyncGenerator[Piece, None], triage: Triage) -> None:
         """Send the rows that ``triage`` does not withhold; await their delivery.

@@ -29,6 +29,7 @@ from cdc.parking.log import RefusedEvent, moved_document, refuse
 from cdc.parking.order import Keys, ParkedHead
 from cdc.parking.policy import BEHIND
 from cdc.parking.rejections import Rejections
+from cdc.recovery.compaction.newer_values import ORDER_UNKNOWN, Verdict
 from cdc.recovery.unread_events import UnreadEvents
 from cdc.wal import xids
 
@@ -58,6 +59,7 @@ class Candidate:
     Attributes:
         entry: its recorded outcome, if it has one.
         reason: why it is withheld from the sink; empty if it is not.
+        is_undecided: it may overwrite a newer value, and is skipped under every policy.
 
     """
 
@@ -65,6 +67,7 @@ class Candidate:
     xid: int
     entry: Entry | None = None
     reason: str = ""
+    is_undecided: bool = False
 
 
 class Handover(NamedTuple):
@@ -190,7 +193,9 @@ class Triage:
         entry = row.entry
         if not row.event.topic or (entry and entry.outcome is Outcome.PARKED):
             return False
-        if not await published.has(row.event, row.xid, entry):
+        verdict = await published.judge(row.event, row.xid, entry)
+        if verdict is not Verdict.OMIT:
+            row.is_undecided = verdict is Verdict.UNDECIDED
             return False
         self.present += 1
         self.recovered += [entry] if entry else []
@@ -207,7 +212,11 @@ class Triage:
         """Return the current piece's events to send, and give the others a reason."""
         rows, rejections = self._rows, self._rejections
         if not (self._blocked or rejections.reasons or rejections.limits):
-            events = [row.event for row in rows if row.event.topic and not row.entry]
+            events = [
+                row.event
+                for row in rows
+                if row.event.topic and not (row.entry or row.is_undecided)
+            ]
             if len(events) == len(rows):
                 return events
         events, blocked = [], Keys(are_ordered=self._settings.parks_key)
@@ -298,6 +307,8 @@ class Triage:
         event, entry = row.event, row.entry
         if entry is not None and entry.outcome not in self._retries:
             return entry.reason
+        if row.is_undecided:
+            return ORDER_UNKNOWN
         if isinstance(event, RefusedEvent):
             if entry is None and self._settings.policy == "stop":
                 raise MappingError(event.reason, hint="correct or delete this row")
@@ -311,7 +322,7 @@ class Triage:
         if row.entry is not None:
             return row.entry.outcome
         skips = self._settings.policy == "skip" and row.reason != BEHIND
-        return Outcome.SKIPPED if skips else Outcome.PARKED
+        return Outcome.SKIPPED if skips or row.is_undecided else Outcome.PARKED
 
     def _head(self, row: Candidate) -> ParkedHead:
         log, event = self._store.log, row.event

@@ -122,10 +122,10 @@ class Application:
         self._commit([event])
         return event
 
-    async def emit_copy(self, key, topic, txid):
-        """Commit one event with another transaction's ``txid``."""
+    async def emit_copy(self, key, topic, **copied):
+        """Commit one event with another transaction's ``txid`` or time."""
         connection = await self._connect()
-        event = await self._insert(connection, self.tables[0], topic, key, txid=txid)
+        event = await self._insert(connection, self.tables[0], topic, key, **copied)
         self._commit([event])
         return event
 

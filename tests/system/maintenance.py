@@ -248,18 +248,45 @@ async def import_rows(system):
 @step("maintenance", 6, sink=("kafka",), source=("polling",), retention=("off", "1h"))
 async def copy_newest_value(system):
     """Insert a compacted key's newest value with a ``txid`` older than its record."""
+    if system.source == "polling":
+        await _replay_copy(system, txid="pg_current_xact_id()")
+
+
+@step("maintenance", 6, sink=("kafka",), source=("polling",))
+async def copy_undecidable_value(system):
+    """Copy an older time too, so that only the operator knows that the row is newer."""
     if system.source != "polling":
         return
+    time = {} if system.settings["table"] == "undated" else {"created_at": "now()"}
+    copy = await _replay_copy(system, prunes=True, txid="pg_current_xact_id()", **time)
+    await system.cdc("prune", "--keep", "0s", "--yes")
+    skipped = await system.cdc("parked", "list", "--skipped")
+    if f" {copy.id} " in skipped.out:
+        table = system.application.tables[0]
+        async with steps.new_runs(system, system.history.late_recoveries):
+            await system.cdc("replay", "--id", copy.id, "--table", table, "--yes")
+
+
+async def _replay_copy(system, *, prunes=False, **expressions):
+    """Write a key twice, the second time with column values from before the first."""
     application, key = system.application, f"state-{max(system.history.committed)}"
     await steps.compacted_topic(system)
     await system.unblock()
-    (txid,) = await system.database.sql("SELECT pg_current_xact_id()::text")
+    copied = {
+        column: (await system.database.sql(f"SELECT {expression}::text"))[0]
+        for column, expression in expressions.items()
+    }
     await application.emit(key, "state")
     await system.catch_up()
-    system.note_gap({(await application.emit_copy(key, "state", txid)).number})
+    copy = await application.emit_copy(key, "state", **copied)
+    system.note_gap({copy.number})
+    if prunes:
+        await system.stop_relays()
+        await system.cdc("prune", "--keep", "0s", "--yes")
     if system.rng.random() < 0.5:
         await steps.switch(system)
     await steps.replay_unproven(system)
+    return copy
 
 
 @step("maintenance")

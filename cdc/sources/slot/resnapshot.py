@@ -28,7 +28,7 @@ from cdc.position import (
     verify,
     with_attachments,
 )
-from cdc.recovery.newer_values import followed_by
+from cdc.recovery.compaction.transactions import followed_by
 from cdc.recovery.publisher import RowPublisher, suggesting_park
 from cdc.recovery.triage import Handover
 from cdc.relay.leadership import LOCK_WAIT_S

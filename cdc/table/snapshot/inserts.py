@@ -31,7 +31,7 @@ _INSERTS: Final = sql.SQL("""
 SELECT {id}, pg_catalog.hashtextextended({key}, {oid}), seq, {inserted_by},
        CASE WHEN {may_be_copy} THEN {xid} END, {created_ms}
   FROM {rows}
- WHERE seq > 0 AND {key} IN (SELECT {key} FROM {selected} AND {may_be_copy})
+ WHERE {key} IN (SELECT {key} FROM {selected} AND {may_be_copy})
 """)
 _KEY: Final = sql.SQL('pg_catalog.concat({}) COLLATE pg_catalog."C"')
 # A time in the future is not the time of the insert.

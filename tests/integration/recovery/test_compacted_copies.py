@@ -1,5 +1,7 @@
 """In a compacted topic, a row with a copied ``txid`` is ordered by its insert."""
 
+import re
+
 import pytest
 
 from tests.integration.recovery.test_compacted_topic import shop
@@ -36,6 +38,21 @@ async def leave_only(shop, evidence, *published):
     else:
         delete = "DELETE FROM outbox WHERE id::text = ANY (%s)"
         await shop.source.execute(delete, list(published))
+
+
+async def assert_left_to_operator(shop, event_id):
+    """The row survives pruning and another replay; return the remedy for it."""
+    before = await shop.values("k")
+    report = await shop.run("replay --unproven --yes")
+    await shop.prune(await shop.insert("unrelated"))
+    listed = await shop.run(re.search("cdc (parked list .*)", report)[1])
+
+    assert event_id in listed
+    assert await shop.source.value(
+        "SELECT count(*) FROM outbox WHERE id = %s", event_id
+    )
+    assert await shop.values("k") == before
+    return re.search("cdc (replay --id) ID", listed)[1] + f" {event_id} --yes"
 
 
 @pytest.mark.parametrize("evidence", ["seq", "time"])
@@ -152,6 +169,9 @@ async def test_copy_of_a_gaps_txid_follows_an_event_that_was_queued(shop, is_pru
         await shop.prune(queued)
 
     await shop.run("replay --unproven --yes")
+    if is_pruned:
+        # The record is dated by its poll, so the copy looks like an updated older one.
+        await shop.run(await assert_left_to_operator(shop, newest))
 
     assert await shop.values("k") == [queued, newest]
 
@@ -168,7 +188,7 @@ async def test_copy_does_not_overwrite_a_newer_row_of_the_same_resnapshot(shop):
     assert await shop.values("k") == [first, newest]
 
 
-async def test_copy_by_a_transaction_that_began_earlier_is_the_newest(shop):
+async def copy_in_an_earlier_transaction(shop):
     await switch(shop, "polling")
     await shop.stream()
     async with await connect(shop.source.dsn) as slow, slow.transaction():
@@ -181,7 +201,65 @@ async def test_copy_by_a_transaction_that_began_earlier_is_the_newest(shop):
         )
         newest = (await cursor.fetchone())["id"]
     await shop.stream()
+    return older, newest
+
+
+async def test_copy_by_a_transaction_that_began_earlier_is_the_newest(shop):
+    older, newest = await copy_in_an_earlier_transaction(shop)
 
     await shop.run("replay --unproven --yes")
 
     assert await shop.values("k") == [older, newest]
+
+
+@pytest.mark.parametrize("history", ["prune", "switch", "prune and switch"])
+async def test_copy_that_may_be_the_newest_is_kept_for_the_operator(shop, history):
+    del shop.overrides["CDC_ON_REFUSED"]
+    older, newest = await copy_in_an_earlier_transaction(shop)
+    if "prune" in history:
+        await shop.prune(older)
+    if "switch" in history:
+        await switch(shop, "slot")
+
+    await shop.run("replay --unproven --yes")
+    await shop.run(await assert_left_to_operator(shop, newest))
+
+    assert await shop.values("k") == [older, newest]
+    await shop.prune(newest)
+
+
+@pytest.mark.parametrize("resolution", ["discard", "later event"])
+async def test_updated_copy_does_not_overwrite_a_pruned_newer_value(shop, resolution):
+    shop.overrides["CDC_ON_REFUSED"] = "park"
+    await switch(shop, "polling")
+    (original,) = await shop.stream("other")
+    outdated = await copy_txid(shop, original, "k")
+    values = await shop.stream("k")
+    await shop.prune(*values)
+    await shop.source.execute("UPDATE outbox SET type = type")
+
+    await shop.run("replay --unproven --yes")
+    await assert_left_to_operator(shop, outdated)
+    if resolution == "discard":
+        await shop.run("parked discard --skipped --all --yes")
+    else:
+        values += await shop.stream("k")
+    await shop.run("replay --unproven --yes")
+
+    assert await shop.values("k") == values
+    await shop.prune(outdated)
+
+
+@pytest.mark.parametrize("source", ["polling", "slot"])
+async def test_later_of_two_copies_stays_last_whatever_their_txids(shop, source):
+    await switch(shop, "polling")
+    one, other = await shop.stream("one", "other")
+    await copy_txid(shop, one, "k")
+    newest = await copy_txid(shop, other, "k")
+    await copy_txid(shop, one, "sorts that txid last")
+    if source == "slot":
+        await switch(shop, "slot")
+
+    await shop.run("replay --unproven --yes")
+
+    assert (await shop.values("k"))[-1] == newest

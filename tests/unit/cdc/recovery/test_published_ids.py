@@ -11,8 +11,10 @@ from cdc.outbox import Event
 from cdc.outbox.event_position import EventPosition
 from cdc.position import Gap, PastResnapshot
 from cdc.position.gaps import NO_END
+from cdc.recovery.compaction.copies import Copies
+from cdc.recovery.compaction.newer_values import NewerValues, Verdict
+from cdc.recovery.compaction.transactions import Transactions
 from cdc.recovery.disk_set import DiskSet
-from cdc.recovery.newer_values import NewerValues
 from cdc.recovery.published_ids import PublishedIds
 from cdc.sinks import Record, RecordReader, Retained
 from cdc.table.snapshot.reader import Piece
@@ -56,6 +58,16 @@ def known():
         yield scratch
 
 
+def published_ids(reader, known, *, gaps=(), reread=None, **options):
+    transactions = Transactions(known, position(8), gaps=gaps)
+    newer = NewerValues(known, transactions, Copies(known, gaps, None), reread=reread)
+    return PublishedIds(reader, known, newer, **options)
+
+
+async def omits(published, row, xid):
+    return {Verdict.OMIT: True, Verdict.SEND: False}[await published.judge(row, xid)]
+
+
 def event(event_id, topic="t", key=b"k", value=b"v"):
     return Event(event_id, topic, key, value, [], 0, None, 1)
 
@@ -79,28 +91,28 @@ def event(event_id, topic="t", key=b"k", value=b"v"):
 async def test_ids_that_may_be_reused_need_more_than_the_id_to_count_as_published(
     known, row, xid, epoch, is_there
 ):
-    published = PublishedIds(Topic(RANDOM, DERIVED, "1"), known, epochs=[epoch])
-    assert await published.has(row, xid) is is_there
+    published = published_ids(Topic(RANDOM, DERIVED, "1"), known, epochs=[epoch])
+    assert await omits(published, row, xid) is is_there
 
 
 async def test_numeric_id_matches_across_a_source_switch(known):
-    published = PublishedIds(Topic("1"), known, epochs=(0, 1))
-    assert await published.has(event("1"), 7)
+    published = published_ids(Topic("1"), known, epochs=(0, 1))
+    assert await omits(published, event("1"), 7)
 
 
 async def test_record_from_the_same_resnapshot_matches_only_one_row(known):
     topic = Topic("1", headers=[("cdc.replay", b"run")])
-    published = PublishedIds(topic, known, since_ms=17, run_id="run")
+    published = published_ids(topic, known, since_ms=17, run_id="run")
 
-    assert [await published.has(event("1"), 7) for _ in range(2)] == [True, False]
+    assert [await omits(published, event("1"), 7) for _ in range(2)] == [True, False]
     assert topic.reads == [("t", 17, None)]
 
 
 @pytest.mark.parametrize(("epoch", "found"), [(0, [RANDOM, DERIVED]), (1, [RANDOM])])
 async def test_numeric_id_alone_never_counts_as_published(known, epoch, found):
-    published = PublishedIds(OnlyIds(), known, epochs=[epoch])
+    published = published_ids(OnlyIds(), known, epochs=[epoch])
     assert [
-        one for one in (RANDOM, DERIVED, "1") if await published.has(event(one), 7)
+        one for one in (RANDOM, DERIVED, "1") if await omits(published, event(one), 7)
     ] == found
 
 
@@ -108,14 +120,14 @@ async def test_unreadable_topic_is_an_error_unless_ids_are_numeric_and_reads_den
     known,
 ):
     topic = Topic(RANDOM)
-    published = PublishedIds(topic, known)
+    published = published_ids(topic, known)
     for topic.failure in (SinkUnavailable(), SinkDenied()):
         with pytest.raises(type(topic.failure)):
-            await published.has(event(RANDOM), 7)
-    assert not await published.has(event("1", "u"), 7)
+            await omits(published, event(RANDOM), 7)
+    assert not await omits(published, event("1", "u"), 7)
 
     topic.failure = None
-    assert await published.has(event(RANDOM), 7)
+    assert await omits(published, event(RANDOM), 7)
 
 
 @pytest.mark.parametrize(("is_ordered", "sent"), [(True, "4"), (False, "1234")])
@@ -127,9 +139,11 @@ async def test_newest_value_wins_in_a_compacted_topic(known, is_ordered, sent):
         yield piece
 
     topic = Topic("3", is_compacted=True)
-    published = PublishedIds(topic, known, reread=reread if is_ordered else None)
+    published = published_ids(topic, known, reread=reread if is_ordered else None)
 
-    assert [one.event_id for one in piece if not await published.has(one, 7)] == [*sent]
+    assert [one.event_id for one in piece if not await omits(published, one, 7)] == [
+        *sent
+    ]
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])
@@ -137,11 +151,12 @@ async def test_newest_value_wins_in_a_compacted_topic(known, is_ordered, sent):
 async def test_newer_record_in_a_compacted_topic_supersedes_missed_rows_of_its_key(
     known, is_compacted, end, is_newer
 ):
-    published = PublishedIds(Topic("9", is_compacted=is_compacted), known)
-    published.newer = NewerValues(known, position(8), gaps=[Gap(0, end), Gap(20, 30)])
+    published = published_ids(
+        Topic("9", is_compacted=is_compacted), known, gaps=[Gap(0, end), Gap(20, 30)]
+    )
 
-    assert await published.has(event("1"), 5) is (is_newer and is_compacted)
-    assert not await published.has(event("2", key=b"other"), 5)
+    assert await omits(published, event("1"), 5) is (is_newer and is_compacted)
+    assert not await omits(published, event("2", key=b"other"), 5)
 
 
 @pytest.mark.parametrize(("epoch", "is_newer"), [(0, True), (1, True), (2, False)])
@@ -151,10 +166,13 @@ def test_xids_are_compared_across_epochs_only_after_a_source_switch(
 ):
     past = (PastResnapshot("run", 0, 7),)
     stored = position(8, epoch=epoch, switch_epochs=(0, 1), resnapshots=past)
-    newer = NewerValues(known, stored, gaps=[Gap(0, 7), Gap(7, 9)])
+    newer = Transactions(known, stored, gaps=[Gap(0, 7), Gap(7, 9)])
     newer.note("t", *Topic("9", headers=headers).held)
 
-    assert [newer.supersede(event("1"), xid) for xid in (6, 7)] == [is_newer, False]
+    assert [newer.has_later_record(event("1"), xid) for xid in (6, 7)] == [
+        is_newer,
+        False,
+    ]
 
 
 @pytest.mark.parametrize(("lsn", "omitted"), [(8, [15]), (9, [])])
@@ -163,19 +181,23 @@ def test_unconfirmed_record_supersedes_only_rows_that_the_stream_has_passed(
 ):
     pending_from = str(EventPosition(0, lsn, 0))
     gaps = [Gap(0, 9), Gap(10, NO_END)]
-    newer = NewerValues(known, position(lsn), gaps=gaps, pending_from=pending_from)
+    newer = Transactions(known, position(lsn), gaps=gaps, pending_from=pending_from)
     newer.note("t", *Topic("9").held)
 
-    assert [xid for xid in (5, 15) if newer.supersede(event("1"), xid)] == omitted
+    assert [
+        xid for xid in (5, 15) if newer.has_later_record(event("1"), xid)
+    ] == omitted
 
 
 def test_resnapshot_omits_only_old_rows_that_are_published_or_superseded(known):
-    newer = NewerValues(known, position(8), gaps=[Gap(2, 4), Gap(8, 9)], horizon=12)
+    newer = Transactions(known, position(8), gaps=[Gap(2, 4), Gap(8, 9)], horizon=12)
     newer.note("t", *Topic("9").held)
 
-    omitted = [xid for xid in (3, 5, 8, 11, 12) if newer.supersede(event("1"), xid)]
+    omitted = [
+        xid for xid in (3, 5, 8, 11, 12) if newer.has_later_record(event("1"), xid)
+    ]
     assert omitted == [3, 5]
-    assert not newer.supersede(event("1", key=b"other"), 5)
+    assert not newer.has_later_record(event("1", key=b"other"), 5)
 
 
 def resident_bytes():

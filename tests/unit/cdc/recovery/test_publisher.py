@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from cdc.errors import RecordRefused, SinkUncertain
 from cdc.outbox import Event
 from cdc.parking.outcomes import Outcomes
+from cdc.recovery.compaction.newer_values import Verdict
 from cdc.recovery.progress import Progress
 from cdc.recovery.publisher import RowPublisher
 from cdc.recovery.triage import Triage
@@ -84,8 +85,8 @@ class Subject:
     def may_have(self, _event):
         return True
 
-    async def has(self, event, _xid, _entry):
-        return event.event_id in self._held
+    async def judge(self, event, _xid, _entry):
+        return Verdict.OMIT if event.event_id in self._held else Verdict.SEND
 
     async def publish(self, pieces):
         async with self._publisher as publisher:

@@ -6,11 +6,11 @@ from cdc.outbox import Event
 from cdc.position import TransactionSample
 from cdc.recovery.bloom_filter import BloomFilter
 from cdc.recovery.disk_set import DiskSet
-from cdc.recovery.published_ids import PublishedIds
 from cdc.recovery.read_back import Boundary, boundary_of, read_back
 from cdc.sinks import Record, RecordReader, Retained
 from cdc.table.snapshot.survey import Survey
 from tests.unit.cdc.position.positions import position
+from tests.unit.cdc.recovery.test_published_ids import omits, published_ids
 
 BOUNDARY = Boundary(at_ms=1000, xmin=1000, epoch=0)
 
@@ -72,10 +72,10 @@ async def test_compacted_topic_is_always_read_back_with_the_safety_margin(
 ):
     counts, event = [], Event("1500", "t", b"k", b"v", [], 0, None, 1)
     with DiskSet() as known:
-        published = PublishedIds(SeekableLog(is_compacted=is_compacted), known)
+        published = published_ids(SeekableLog(is_compacted=is_compacted), known)
         published.boundary, published.on_read = BOUNDARY, counts.append
         assert published.may_have(event)
-        assert await published.has(event, 1500)
+        assert await omits(published, event, 1500)
 
     assert sum(counts) == records
     assert published.may_have(event)

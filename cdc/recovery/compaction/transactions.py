@@ -1,8 +1,6 @@
-"""Determines whether a compacted topic already holds a newer value for a row's key.
+"""Compares a row's transaction with those of its key's records in a compacted topic.
 
-If it does, publishing the row would overwrite that value with a stale one. The newer
-event's row may have been pruned, so the topic's records are used as the evidence. When
-in doubt, the row is published.
+The newer event's row may have been pruned, so only the records are used as evidence.
 """
 
 from __future__ import annotations
@@ -12,7 +10,6 @@ from typing import TYPE_CHECKING, Final
 from psycopg import sql
 
 from cdc.position.gaps import NO_END
-from cdc.recovery.copy_order import Age, CopyOrder
 from cdc.table.snapshot.query import BEFORE_POLLING, in_a_gap, selected_rows
 from cdc.wal import xids
 
@@ -41,8 +38,8 @@ _HAS_UPDATED: Final = sql.SQL(
 )
 
 
-class NewerValues:
-    """Reads the records of compacted topics, then reports which rows they supersede.
+class Transactions:
+    """Reads the records of compacted topics, then reports which rows they follow.
 
     Args:
         known: scratch space.
@@ -52,9 +49,6 @@ class NewerValues:
             which a resnapshot reads rows; None if rows are selected for being in a gap.
         skipped: the skipped events that are being retried.
         pending_from: events from this ``cdc.position`` on are left to the source.
-
-    Attributes:
-        copies: finds the rows that are newer than their ``txid`` suggests.
 
     """
 
@@ -68,7 +62,6 @@ class NewerValues:
         skipped: Iterable[Entry] = (),
         pending_from: str = "",
     ) -> None:
-        self.copies = CopyOrder(known, gaps)
         self._known = known
         self._gaps = gaps
         self._horizon = horizon
@@ -92,14 +85,13 @@ class NewerValues:
         self._skipped_keys = set(self._skipped.values())
         self._newest: dict[tuple[str, bytes | None], str] = {}
 
-    def note(self, topic: str, record: Record) -> None:
-        """Process the next record of a topic."""
+    def note(self, topic: str, record: Record) -> int:
+        """Process a topic's next record; return its xid, or 0 if not comparable."""
         known, headers, key = self._known, dict(record.headers), record.key
         if follows := self._resnapshots.get(headers.get("cdc.replay") or b""):
             known.set(("follows", topic, key), follows)
         xid = headers.get("cdc.xid") or b""
         is_streamed = record.position.startswith(self._epochs) and xid.isdigit()
-        self.copies.note_record(topic, record, int(xid) if is_streamed else 0)
         if is_streamed and (self._gaps or self._is_polled):
             known.set(("last", topic, key), int(xid))
         if self._horizon is not None:
@@ -108,8 +100,11 @@ class NewerValues:
             known.set(("pending", topic, key), 1)
         if record.position and key in self._skipped_keys:
             self._newest[topic, key] = record.position
+        return int(xid) if is_streamed else 0
 
-    def supersede(self, event: Event, xid: int, entry: Entry | None = None) -> bool:
+    def has_later_record(
+        self, event: Event, xid: int, entry: Entry | None = None
+    ) -> bool:
         """Return whether a row is older than a record with the same key."""
         known, topic, key = self._known, event.topic, event.key
         if entry is not None and entry.position not in self._skipped:
@@ -117,16 +112,14 @@ class NewerValues:
         if xid < known.count(("follows", topic, key)):
             return True
         if entry is not None:
-            return self._newest.get((topic, key), "") > entry.position
+            return self.has_later_position(event, entry)
         if xid == BEFORE_POLLING:
             return bool(known.count(("last", topic, key)))
-        return self._precedes_record(topic, key, xid) or self._is_old_copy(event, xid)
+        return self._precedes_record(topic, key, xid)
 
-    def _is_old_copy(self, event: Event, xid: int) -> bool:
-        """Return whether a row outside the gaps was copied before its key's record."""
-        if not self._is_polled or any(one.first <= xid < one.end for one in self._gaps):
-            return False
-        return self.copies.compare(event, xid) is Age.OLDER
+    def has_later_position(self, event: Event, entry: Entry) -> bool:
+        """Return whether a record of its key was streamed after a skipped event."""
+        return self._newest.get((event.topic, event.key), "") > entry.position
 
     def _precedes_record(self, topic: str, key: bytes | None, xid: int) -> bool:
         """Compare a row with its key's records, by the gaps and the horizon."""

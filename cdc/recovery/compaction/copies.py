@@ -1,0 +1,110 @@
+"""Compares a row that may have a copied ``txid`` with the last record of its key.
+
+Recovery dates a row by its ``txid``, because an UPDATE changes its ``xmin``. That makes
+a copy look older than it is, and a compacted topic would seem to hold a newer value.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import TYPE_CHECKING, NamedTuple
+
+from cdc.wal import xids
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from cdc.outbox import Event
+    from cdc.position import Gap, Position
+    from cdc.recovery.disk_set import DiskSet
+    from cdc.sinks import Record
+    from cdc.table.snapshot.inserts import Insert
+
+
+class Origin(Enum):
+    """Why recovery has selected a row, which shows how likely it is to be a copy."""
+
+    UNPOLLED = auto()
+    """It is in no gap and has no receipt, so it is probably a copy."""
+    GAP_OF_COPIES = auto()
+    """It is in an undated gap, which is how ``cdc switch slot`` records copies."""
+    DATED_GAP = auto()
+    """It is no copy: a slot streams those, and polling replays them after the gaps."""
+    OTHER = auto()
+
+
+class Comparison(NamedTuple):
+    """How a possible copy relates to the last record of its key.
+
+    Attributes:
+        has_higher_seq: None if the record's row has been deleted.
+        later_ms: by how much it is dated after the record; 0 if that is unknown.
+        began_earlier: its ``xmin`` precedes the record's transaction.
+
+    """
+
+    origin: Origin
+    has_higher_seq: bool | None
+    later_ms: int
+    began_earlier: bool
+
+
+class Copies:
+    """Processes all rows first, and then the records.
+
+    Args:
+        known: scratch space.
+        gaps: the xid ranges whose rows may be unpublished.
+        unproven_at: the relay's position, if rows are selected for being unproven.
+
+    """
+
+    def __init__(
+        self, known: DiskSet, gaps: Collection[Gap], unproven_at: Position | None
+    ) -> None:
+        self._known = known
+        self._gaps = gaps
+        self._polls = bool(unproven_at and unproven_at.polling.poll)
+        self._has_switched = bool(unproven_at and len(unproven_at.own_epochs) > 1)
+        self._has_rows = False
+
+    def note_row(self, row: Insert) -> None:
+        """Process a possible copy, or another row of its key."""
+        self._has_rows = True
+        self._known.put(("row", row.key_hash, row.event_id), [row.seq, row.created_ms])
+        if row.copied_by:
+            facts = [row.key_hash, row.seq, row.copied_by, row.created_ms]
+            self._known.put(("copy", row.event_id, row.xid), facts)
+
+    def note_last(self, topic: str, last: Record | Event, xid: int = 0) -> None:
+        """Process a key's next record, whose ``xid`` is 0 unless it was streamed."""
+        if self._has_rows:
+            facts = [last.event_id, xid, last.timestamp_ms]
+            self._known.put(("record", topic, last.key), facts)
+
+    def compare(self, event: Event, xid: int) -> Comparison | None:
+        """Compare a row whose ``txid`` is ``xid`` with the last record of its key.
+
+        Returns None if the row cannot be a copy, or there is no such record.
+        """
+        known = self._known
+        row = self._has_rows and known.get(("copy", event.event_id, xid))
+        if not row or not (record := known.get(("record", event.topic, event.key))):
+            return None
+        key_hash, seq, copied_by, created_ms = row
+        last_id, last_xid, record_ms = record
+        last_seq, last_ms = known.get(("row", key_hash, last_id)) or (None, record_ms)
+        return Comparison(
+            self._origin(xid),
+            has_higher_seq=None if last_seq is None else seq > last_seq,
+            later_ms=created_ms - last_ms if last_ms > 0 else 0,
+            began_earlier=bool(last_xid) and xids.precedes(copied_by, last_xid),
+        )
+
+    def _origin(self, xid: int) -> Origin:
+        gaps = [one for one in self._gaps if one.first <= xid < one.end]
+        if any(one.latest for one in gaps):
+            return Origin.DATED_GAP
+        if gaps and (self._polls or self._has_switched):
+            return Origin.GAP_OF_COPIES
+        return Origin.UNPOLLED if self._polls else Origin.OTHER

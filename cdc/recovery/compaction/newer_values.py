@@ -1,0 +1,183 @@
+"""Decides whether a row or the last record of its key has the newer value.
+
+Publishing an outdated row overwrites a newer value, and an omitted row is later pruned.
+So a row is omitted only if the record is provably newer. If a row's ``txid`` may have
+been copied and its other columns are inconclusive, an operator has to decide.
+"""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Final
+
+from cdc.recovery.compaction.copies import Origin
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Callable, Iterable
+
+    from cdc.outbox import Event
+    from cdc.parking.entry import Entry
+    from cdc.recovery.compaction.copies import Comparison, Copies
+    from cdc.recovery.compaction.transactions import Transactions
+    from cdc.recovery.disk_set import DiskSet, Member
+    from cdc.sinks import Record
+    from cdc.table.snapshot.inserts import Insert
+    from cdc.table.snapshot.reader import Piece
+
+ORDER_UNKNOWN: Final = "the compacted topic may hold a newer value for its key"
+"""The reason for skipping an undecided row. It is stored, and must not change."""
+
+
+class Verdict(Enum):
+    """What recovery does with a row."""
+
+    SEND = auto()
+    OMIT = auto()
+    UNDECIDED = auto()
+
+
+class NewerValues:
+    """Reads a compacted topic, and then judges each of its rows once, in order.
+
+    Args:
+        known: scratch space.
+        transactions: compares transaction ids.
+        copies: compares the rows whose ``txid`` may have been copied.
+        inserts: yields the rows that ``copies`` needs.
+        reread: yields all rows again; None unless their order is exact.
+
+    """
+
+    def __init__(
+        self,
+        known: DiskSet,
+        transactions: Transactions,
+        copies: Copies,
+        *,
+        inserts: Callable[[], AsyncGenerator[Insert, None]] | None = None,
+        reread: Callable[[], AsyncGenerator[Piece, None]] | None = None,
+    ) -> None:
+        self._known = known
+        self._transactions = transactions
+        self._copies = copies
+        self._inserts = inserts
+        self._reread = reread
+
+    async def read_copies(self) -> None:
+        """Read the possible copies, once; call this before :meth:`note`."""
+        read, self._inserts = self._inserts, None
+        if read is not None:
+            async with aclosing(read()) as rows:
+                async for row in rows:
+                    self._copies.note_row(row)
+
+    def note(self, topic: str, records: Iterable[Record]) -> None:
+        """Process the next records of a topic."""
+        for record in records:
+            xid = self._transactions.note(topic, record)
+            self._copies.note_last(topic, record, xid)
+
+    async def rank_rows(
+        self, topic: str, marks_of: Callable[[Event, int], list[Member]]
+    ) -> None:
+        """Rank each key's rows, and find the last that has survived compaction.
+
+        ``marks_of`` returns the fingerprints under which a row's record is known.
+        """
+        if self._reread is None:
+            return
+        async with aclosing(self._reread()) as pieces:
+            async for piece in pieces:
+                for event, xid in zip(piece, piece.xids, strict=True):
+                    if event.topic == topic:
+                        self._rank(event, marks_of(event, xid))
+
+    def judge(
+        self,
+        event: Event,
+        xid: int,
+        entry: Entry | None,
+        mark: Member,
+        *,
+        is_there: bool,
+    ) -> Verdict:
+        """Decide about a row; ``is_there`` tells whether the topic has its record."""
+        if entry is not None and entry.reason == ORDER_UNKNOWN:
+            is_settled = is_there or self._transactions.has_later_position(event, entry)
+            return Verdict.OMIT if is_settled else Verdict.UNDECIDED
+        verdict = by_txid = self._by_txid(event, xid, entry, mark)
+        if entry is None and (copy := self._copies.compare(event, xid)):
+            verdict = verdict_on_copy(copy, by_txid)
+        if is_there and verdict is Verdict.UNDECIDED:
+            verdict = by_txid
+        if verdict is not Verdict.SEND:
+            return verdict
+        # Once an older value has been resent, the newer ones have to follow it again.
+        resent = "resent", event.topic, event.key
+        if is_there and not self._known.count(resent):
+            return Verdict.OMIT
+        self._known.set(resent, 1)
+        self._copies.note_last(event.topic, event)
+        return Verdict.SEND
+
+    def _by_txid(
+        self, event: Event, xid: int, entry: Entry | None, mark: Member
+    ) -> Verdict:
+        """Return the verdict on a row whose ``txid`` is its own."""
+        survivor = self._known.count(("survivor", event.topic, event.key))
+        is_outranked = 0 < self._known.count(("rank", *mark)) <= survivor
+        if is_outranked or self._transactions.has_later_record(event, xid, entry):
+            return Verdict.OMIT
+        return Verdict.SEND
+
+    def _rank(self, event: Event, marks: list[Member]) -> None:
+        known, rows = self._known, ("rows", event.topic, event.key)
+        known.add([rows])
+        known.set(("rank", *marks[0]), known.count(rows))
+        if any(map(known.count, marks)):
+            known.set(("survivor", event.topic, event.key), known.count(rows))
+
+
+def verdict_on_copy(copy: Comparison, by_txid: Verdict) -> Verdict:
+    """Return the verdict on a possible copy, given the one that trusts its ``txid``.
+
+    Sequences can be reset, times can be postdated, and transactions can commit out of
+    order. So the row's other columns overrule its ``txid`` only if they all agree.
+    """
+    origin, has_higher_seq, later_ms, began_earlier = copy
+    if has_higher_seq and later_ms >= 0 and not began_earlier:
+        return Verdict.SEND
+    if origin is Origin.DATED_GAP:
+        return by_txid
+    if has_higher_seq:
+        return _if_agreed(Verdict.SEND, by_txid)
+    looks_newer = later_ms > 0 and not began_earlier
+    if has_higher_seq is None:
+        return Verdict.SEND if looks_newer else _without_seq(origin, by_txid)
+    return _with_lower_seq(origin, by_txid, looks_newer=looks_newer)
+
+
+def _without_seq(origin: Origin, by_txid: Verdict) -> Verdict:
+    """Judge a row that does not look newer than a record whose row was deleted.
+
+    A newer copy looks like that too, if its transaction overlapped the record's, or if
+    the record was polled late.
+    """
+    if origin is Origin.UNPOLLED:
+        return Verdict.UNDECIDED
+    return by_txid if origin is Origin.OTHER else _if_agreed(Verdict.SEND, by_txid)
+
+
+def _with_lower_seq(origin: Origin, by_txid: Verdict, *, looks_newer: bool) -> Verdict:
+    if origin is Origin.OTHER:
+        return by_txid
+    if looks_newer:
+        return Verdict.UNDECIDED  # its seq may have been copied too
+    if origin is Origin.UNPOLLED:
+        return Verdict.OMIT
+    return _if_agreed(Verdict.OMIT, by_txid)
+
+
+def _if_agreed(one: Verdict, other: Verdict) -> Verdict:
+    return one if one is other else Verdict.UNDECIDED
