@@ -26,7 +26,7 @@ MEANINGS: Final[Mapping[Verdict, str]] = {
     Verdict.DIFFERENT: "the record's key, value or headers differ from the row",
     Verdict.OUT_OF_ORDER: "stored after a later event with the same key",
     Verdict.PARKED: "waiting for a decision; see `cdc parked`",
-    Verdict.SKIPPED: "rejected under CDC_ON_REFUSED=skip",
+    Verdict.SKIPPED: "withheld from the sink; see `cdc parked list --skipped`",
     Verdict.DISCARDED: "discarded by an operator",
     Verdict.PENDING: "no record yet, and the relay is not known to have passed the row",
     Verdict.UNPROVEN: "in a gap of the stream; see `cdc replay --unproven --dry-run`",

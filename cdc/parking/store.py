@@ -78,6 +78,7 @@ class ParkingStore:
     Attributes:
         denial: the error if the store's topic or table may not be read. Most relays
             never park anything, and need no access to it.
+        skip_obstacle: the error that has kept skipped events from being recorded.
 
     """
 
@@ -96,6 +97,7 @@ class ParkingStore:
         self._limit = most
         self._is_created = False
         self._records_skips = True
+        self.skip_obstacle: CdcError | None = None
         self._unrecorded: XidRange | None = None
 
     async def __aenter__(self) -> Self:
@@ -268,7 +270,7 @@ class ParkingStore:
     async def _skip(self, entries: Sequence[Entry]) -> None:
         room = max(0, MAX_SKIPPED - len(self.log.skipped))
         if entries and self._records_skips:
-            obstacle = await self._record_skips(entries[:room])
+            obstacle = self.skip_obstacle = await self._record_skips(entries[:room])
             if obstacle is None:
                 entries = entries[room:]
             if entries:

@@ -2,9 +2,9 @@
 
 A row is omitted if the sink holds its event or the stream will deliver it. A row is
 withheld if it was parked, skipped or discarded earlier, or if it is rejected now and
-``CDC_ON_REFUSED`` says to continue. A row from the table has no position in the stream,
-so it is parked or skipped under an unused position just before the point where the
-stream resumes.
+``CDC_ON_REFUSED`` says to continue. It is also skipped if its order in a compacted
+topic is unknown. A row from the table has no position in the stream, so it is parked or
+skipped under an unused position just before the point where the stream resumes.
 
 Parked events are retried in the order of their positions. An event that the stream
 parked after the stored position, or before a restore, is therefore moved to such a
@@ -17,13 +17,13 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 from itertools import count
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import structlog
 
-from cdc.errors import MappingError
+from cdc.errors import MappingError, OperatorNeeded
 from cdc.outbox.event import reference_of
-from cdc.outbox.event_position import EventPosition
+from cdc.outbox.event_position import EventPosition, position_of
 from cdc.parking.entry import Outcome, epoch_of
 from cdc.parking.log import RefusedEvent, moved_document, refuse
 from cdc.parking.order import Keys, ParkedHead
@@ -48,6 +48,10 @@ if TYPE_CHECKING:
     from cdc.table.snapshot.reader import Piece
     from slots.lsn import Lsn
 
+_MAKE_ROOM: Final = (
+    "publish or discard the skipped events, and run this command again; to list them:"
+    " cdc parked list --skipped"
+)
 
 _log = structlog.get_logger("cdc.recovery")
 
@@ -255,10 +259,23 @@ class Triage:
         documents = await self._moved(followers, refused[0]) if followers else []
         await self._store.keep(refused, replaced=[*moved, *followers], moved=documents)
         self._rejections.reasons.clear()
+        self._require_recorded(one for one in refused if one.reason == ORDER_UNKNOWN)
+
+    def _require_recorded(self, undecided: Iterable[RefusedEvent]) -> None:
+        """Raise unless these skips are stored; a gap would date their rows by txid."""
+        for event in undecided:
+            if position_of(event.headers) not in self._store.log.skipped:
+                obstacle = self._store.skip_obstacle
+                raise OperatorNeeded(
+                    f"event {event.event_id} is withheld because {ORDER_UNKNOWN}, but"
+                    f" that cannot be recorded: {obstacle or 'too many are skipped'}",
+                    hint=obstacle.hint if obstacle else _MAKE_ROOM,
+                )
 
     def _count_withheld(self, row: Candidate, outcome: Outcome) -> None:
         is_recorded = row.entry is not None or self._positions is not None
-        self.withheld[outcome.value if is_recorded else "rejected"] += 1
+        is_rejected = not (is_recorded or row.is_undecided)
+        self.withheld["rejected" if is_rejected else outcome.value] += 1
         if not is_recorded:
             _log.warning(
                 "row_not_replayed", event_id=row.event.event_id, reason=row.reason

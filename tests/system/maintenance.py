@@ -252,7 +252,7 @@ async def copy_newest_value(system):
         await _replay_copy(system, txid="pg_current_xact_id()")
 
 
-@step("maintenance", 6, sink=("kafka",), source=("polling",))
+@step("maintenance", 6, sink=("kafka",), source=("polling",), retention=("off", "1s"))
 async def copy_undecidable_value(system):
     """Copy an older time too, so that only the operator knows that the row is newer."""
     if system.source != "polling":

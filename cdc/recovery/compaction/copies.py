@@ -37,7 +37,7 @@ class Comparison(NamedTuple):
     """How a possible copy relates to the last record of its key.
 
     Attributes:
-        has_higher_seq: None if the record's row has been deleted.
+        has_higher_seq: None if the record's row has been deleted, or has the same seq.
         later_ms: by how much it is dated after the record; 0 if that is unknown.
         began_earlier: its ``xmin`` precedes the record's transaction.
 
@@ -85,7 +85,7 @@ class Copies:
     def compare(self, event: Event, xid: int) -> Comparison | None:
         """Compare a row whose ``txid`` is ``xid`` with the last record of its key.
 
-        Returns None if the row cannot be a copy, or there is no such record.
+        Returns None if the row cannot be a copy, or its key has no other last record.
         """
         known = self._known
         row = self._has_rows and known.get(("copy", event.event_id, xid))
@@ -93,10 +93,12 @@ class Copies:
             return None
         key_hash, seq, copied_by, created_ms = row
         last_id, last_xid, record_ms = record
+        if last_id == event.event_id:
+            return None
         last_seq, last_ms = known.get(("row", key_hash, last_id)) or (None, record_ms)
         return Comparison(
             self._origin(xid),
-            has_higher_seq=None if last_seq is None else seq > last_seq,
+            has_higher_seq=None if last_seq in (None, seq) else seq > last_seq,
             later_ms=created_ms - last_ms if last_ms > 0 else 0,
             began_earlier=bool(last_xid) and xids.precedes(copied_by, last_xid),
         )

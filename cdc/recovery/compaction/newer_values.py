@@ -159,7 +159,7 @@ def verdict_on_copy(copy: Comparison, by_txid: Verdict) -> Verdict:
 
 
 def _without_seq(origin: Origin, by_txid: Verdict) -> Verdict:
-    """Judge a row that does not look newer than a record whose row was deleted.
+    """Judge a row that does not look newer than a record, without a seq to compare.
 
     A newer copy looks like that too, if its transaction overlapped the record's, or if
     the record was polled late.

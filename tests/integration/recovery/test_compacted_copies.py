@@ -1,9 +1,11 @@
 """In a compacted topic, a row with a copied ``txid`` is ordered by its insert."""
 
+import json
 import re
 
 import pytest
 
+from cdc.parking.store import MAX_SKIPPED
 from tests.integration.recovery.test_compacted_topic import shop
 from tests.servers.postgres import connect
 
@@ -221,6 +223,8 @@ async def test_copy_that_may_be_the_newest_is_kept_for_the_operator(shop, histor
     if "switch" in history:
         await switch(shop, "slot")
 
+    preview = await shop.succeeds("replay", "--unproven", "--dry-run", "--json")
+    assert json.loads(preview)["withheld"] == {"skipped": 1}
     await shop.run("replay --unproven --yes")
     await shop.run(await assert_left_to_operator(shop, newest))
 
@@ -263,3 +267,54 @@ async def test_later_of_two_copies_stays_last_whatever_their_txids(shop, source)
     await shop.run("replay --unproven --yes")
 
     assert (await shop.values("k"))[-1] == newest
+
+
+async def test_clone_of_a_keys_last_row_is_kept_for_the_operator(shop):
+    await switch(shop, "polling")
+    await shop.stream("k")
+    columns = "aggregatetype, aggregateid, type, txid, seq, created_at"
+    clone = await shop.source.value(
+        f"INSERT INTO outbox ({columns}) OVERRIDING SYSTEM VALUE"
+        f" SELECT {columns} FROM outbox WHERE aggregateid = 'k' RETURNING id::text"
+    )
+
+    await assert_left_to_operator(shop, clone)
+
+
+async def test_replay_stops_if_it_cannot_record_an_undecided_row(shop):
+    # Kafka refuses a topic whose name differs from another only in "." and "_".
+    await shop.topics.create(f"{shop.topic}_parked", partitions=1)
+    older, newest = await copy_in_an_earlier_transaction(shop)
+    await shop.prune(older)
+
+    await shop.run("replay --unproven --yes", 4)
+    await shop.prune(await shop.insert("unrelated"))
+    shop.overrides["CDC_KAFKA__PARKED_TOPIC"] += "2"
+
+    await assert_left_to_operator(shop, newest)
+
+
+@pytest.mark.slow
+async def test_more_undecided_rows_than_the_store_holds_are_decided_in_rounds(
+    shop, tmp_path
+):
+    await switch(shop, "polling")
+    keys, ids = MAX_SKIPPED + 50, tmp_path / "ids"
+    for kind, txid in ("old", "pg_current_xact_id()"), ("copy", "'3'"):
+        await shop.source.execute(
+            "INSERT INTO outbox (aggregatetype, aggregateid, type, txid)"
+            f" SELECT %s, n, %s, {txid} FROM generate_series(1, {keys}) n",
+            shop.topic,
+            kind,
+        )
+    await shop.stream()
+    await shop.source.execute("DELETE FROM outbox WHERE type = 'old'")
+
+    for code in 4, 0:
+        await shop.run("replay --unproven --yes", code)
+        listed = await shop.succeeds("parked", "list", "--skipped", "--json")
+        ids.write_text("\n".join(one["id"] for one in json.loads(listed)))
+        await shop.run(f"replay --ids-from {ids} --yes")
+
+    records = await shop.topics.read_to_end(shop.topic)
+    assert sum(("type", b"copy") in one.headers for one in records) == keys
