@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cdc.position.attachments import UNPARTITIONED, gap_of_addition
 from cdc.position.record import UNCHANGED, Covered, Gap, Latest
+from cdc.position.record.coverage import COPIED
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Mapping
@@ -256,6 +257,8 @@ def _joined(gaps: Iterable[Gap], most: int = MAX_GAPS) -> tuple[Gap, ...]:
 
 def _later(one: Latest | None, other: Latest | None) -> Latest | None:
     """Return a time limit that holds for the rows of both gaps, if there is one."""
+    if COPIED in (one, other):
+        return COPIED
     if one is None or other is None:
         return None
     if UNCHANGED in (one, other):

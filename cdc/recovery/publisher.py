@@ -258,10 +258,11 @@ class RowPublisher:
             skipped=skipped.values(),
             pending_from=handover.passed if bounds.gaps else "",
         )
+        unpolled = bool(bounds.position and bounds.position.polling.poll)
         return NewerValues(
             known,
             transactions,
-            Copies(known, gaps, bounds.position),
+            Copies(known, gaps, selects_unpolled=unpolled),
             inserts=lambda: self._inserts(bounds),
             reread=None if survey.disorder else lambda: self._reread(bounds),
         )

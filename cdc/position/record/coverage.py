@@ -58,6 +58,9 @@ class Latest(NamedTuple):
 UNCHANGED: Final = Latest("", "")
 """Marks rows assumed never to have been updated, so that their xids suffice."""
 
+COPIED: Final = Latest("txid", "")
+"""Marks a gap that has rows with a copied ``txid``, which may be of any age."""
+
 
 class Gap(NamedTuple):
     """A range of transactions whose rows may never have been published.

@@ -9,13 +9,14 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import TYPE_CHECKING, NamedTuple
 
+from cdc.position.record.coverage import COPIED
 from cdc.wal import xids
 
 if TYPE_CHECKING:
     from collections.abc import Collection
 
     from cdc.outbox import Event
-    from cdc.position import Gap, Position
+    from cdc.position import Gap
     from cdc.recovery.disk_set import DiskSet
     from cdc.sinks import Record
     from cdc.table.snapshot.inserts import Insert
@@ -27,7 +28,7 @@ class Origin(Enum):
     UNPOLLED = auto()
     """It is in no gap and has no receipt, so it is probably a copy."""
     GAP_OF_COPIES = auto()
-    """It is in an undated gap, which is how ``cdc switch slot`` records copies."""
+    """It is in a gap that ``cdc switch slot`` has recorded for copies."""
     DATED_GAP = auto()
     """It is no copy: a slot streams those, and polling replays them after the gaps."""
     OTHER = auto()
@@ -55,17 +56,16 @@ class Copies:
     Args:
         known: scratch space.
         gaps: the xid ranges whose rows may be unpublished.
-        unproven_at: the relay's position, if rows are selected for being unproven.
+        selects_unpolled: whether rows are selected for lacking a receipt.
 
     """
 
     def __init__(
-        self, known: DiskSet, gaps: Collection[Gap], unproven_at: Position | None
+        self, known: DiskSet, gaps: Collection[Gap], *, selects_unpolled: bool = False
     ) -> None:
         self._known = known
         self._gaps = gaps
-        self._polls = bool(unproven_at and unproven_at.polling.poll)
-        self._has_switched = bool(unproven_at and len(unproven_at.own_epochs) > 1)
+        self._selects_unpolled = selects_unpolled
         self._has_rows = False
 
     def note_row(self, row: Insert) -> None:
@@ -73,7 +73,13 @@ class Copies:
         self._has_rows = True
         self._known.put(("row", row.key_hash, row.event_id), [row.seq, row.created_ms])
         if row.copied_by:
-            facts = [row.key_hash, row.seq, row.copied_by, row.created_ms]
+            facts = [
+                row.key_hash,
+                row.seq,
+                row.copied_by,
+                row.created_ms,
+                self._origin(row).value,
+            ]
             self._known.put(("copy", row.event_id, row.xid), facts)
 
     def note_last(self, topic: str, last: Record | Event, xid: int = 0) -> None:
@@ -91,22 +97,23 @@ class Copies:
         row = self._has_rows and known.get(("copy", event.event_id, xid))
         if not row or not (record := known.get(("record", event.topic, event.key))):
             return None
-        key_hash, seq, copied_by, created_ms = row
+        key_hash, seq, copied_by, created_ms, origin = row
         last_id, last_xid, record_ms = record
         if last_id == event.event_id:
             return None
         last_seq, last_ms = known.get(("row", key_hash, last_id)) or (None, record_ms)
         return Comparison(
-            self._origin(xid),
+            Origin(origin),
             has_higher_seq=None if last_seq in (None, seq) else seq > last_seq,
             later_ms=created_ms - last_ms if last_ms > 0 else 0,
             began_earlier=bool(last_xid) and xids.precedes(copied_by, last_xid),
         )
 
-    def _origin(self, xid: int) -> Origin:
-        gaps = [one for one in self._gaps if one.first <= xid < one.end]
+    def _origin(self, row: Insert) -> Origin:
+        gaps = [one for one in self._gaps if one.first <= row.xid < one.end]
+        if any(one.latest == COPIED for one in gaps):
+            return Origin.GAP_OF_COPIES
         if any(one.latest for one in gaps):
             return Origin.DATED_GAP
-        if gaps and (self._polls or self._has_switched):
-            return Origin.GAP_OF_COPIES
-        return Origin.UNPOLLED if self._polls else Origin.OTHER
+        is_unpolled = self._selects_unpolled and not row.is_in_gap
+        return Origin.UNPOLLED if is_unpolled else Origin.OTHER

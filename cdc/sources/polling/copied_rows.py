@@ -8,6 +8,7 @@ from psycopg import sql
 
 from cdc.position.gaps import MAX_GAPS, with_gaps, without_horizon
 from cdc.position.record import Gap
+from cdc.position.record.coverage import COPIED
 from cdc.sources.polling.outbox import snapshot, union_all
 from cdc.table.catalog.receipts import is_unpolled
 from cdc.table.catalog.row_transactions import ROW_XID, TXID
@@ -57,7 +58,10 @@ async def with_copies_in_gaps(
         for table in state.outbox.tables:
             copies = _copies(table, position, polled)
             query = _RANGES.format(most=MAX_GAPS, copies=copies)
-            gaps[table.oid] = [Gap(*row) for row in await state.connection.rows(query)]
+            gaps[table.oid] = [
+                Gap(first, end, COPIED)
+                for first, end in await state.connection.rows(query)
+            ]
     return with_gaps(position, gaps)
 
 

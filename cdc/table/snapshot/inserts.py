@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from psycopg import sql
 
 from cdc.table.catalog.row_transactions import ROW_XID
-from cdc.table.snapshot.query import rows_of, selected_rows
+from cdc.table.snapshot.query import in_a_gap, rows_of, selected_rows
 from cdc.table.snapshot.row_cursor import pieces
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ _MAY_BE_COPY: Final = sql.SQL("(xmin <> txid::xid AND seq > 0)")
 _HAS_CANDIDATES: Final = sql.SQL("SELECT FROM {} AND {} LIMIT 1")
 _INSERTS: Final = sql.SQL("""
 SELECT {id}, pg_catalog.hashtextextended({key}, {oid}), seq, {inserted_by},
-       CASE WHEN {may_be_copy} THEN {xid} END, {created_ms}
+       CASE WHEN {may_be_copy} THEN {xid} END, {created_ms}, {in_a_gap}
   FROM {rows}
  WHERE {key} IN (SELECT {key} FROM {selected} AND {may_be_copy})
 """)
@@ -51,6 +51,7 @@ class Insert(NamedTuple):
         copied_by: its ``xmin``, if it may be a copy; otherwise 0.
         created_ms: its earliest possible creation time; 0 if that is unknown, or cannot
             be compared with the timestamps of records.
+        is_in_gap: a gap selects it, by its transaction or its time.
 
     """
 
@@ -60,6 +61,7 @@ class Insert(NamedTuple):
     xid: int
     copied_by: int
     created_ms: int
+    is_in_gap: bool
 
 
 async def read_inserts(
@@ -81,14 +83,16 @@ async def read_inserts(
             may_be_copy=_MAY_BE_COPY,
             xid=ROW_XID,
             created_ms=_created_ms(table, mapping),
+            in_a_gap=in_a_gap(table, selection.bounds.gaps or {}),
             rows=rows_of(table),
             selected=selected,
         )
         async with aclosing(pieces(connection, query.as_bytes(connection))) as read:
             async for rows in read:
-                for event_id, *numbers in rows:
+                for event_id, *numbers, in_gap in rows:
                     text = (event_id or b"").decode(errors="replace")
-                    yield Insert(text, *(int(one or 0) for one in numbers))
+                    values = (int(one or 0) for one in numbers)
+                    yield Insert._make([text, *values, in_gap == b"t"])
 
 
 def _created_ms(table: OutboxTable, mapping: EventMapping) -> sql.Composable:

@@ -318,3 +318,18 @@ async def test_more_undecided_rows_than_the_store_holds_are_decided_in_rounds(
 
     records = await shop.topics.read_to_end(shop.topic)
     assert sum(("type", b"copy") in one.headers for one in records) == keys
+
+
+@pytest.mark.parametrize("change", ["type = type", "txid = '0'"])
+async def test_updated_row_in_an_undated_gap_needs_no_operator(shop, change):
+    await shop.source.execute("ALTER TABLE outbox DROP created_at")
+    (missed,) = await shop.skip("k")
+    await switch(shop, "polling")
+    (newest,) = await shop.stream("k")
+    await shop.source.execute("DELETE FROM outbox WHERE id = %s", newest)
+    await shop.source.execute(f"UPDATE outbox SET {change} WHERE id = %s", missed)
+
+    report = await shop.succeeds("replay", "--unproven", "--yes", "--json")
+
+    assert json.loads(report)["withheld"] == {}
+    assert await shop.values("k") == [newest]

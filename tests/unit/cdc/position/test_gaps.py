@@ -24,6 +24,7 @@ from cdc.position import (
 )
 from cdc.position.gaps import EVERYTHING, MAX_GAPS, NO_END, with_gaps, without_horizon
 from cdc.position.record import TableIdentity
+from cdc.position.record.coverage import COPIED
 from tests.unit.cdc.position.positions import position
 
 OUTBOX, RETURNS = 16400, 16500
@@ -147,6 +148,7 @@ def test_gap_records_the_time_of_its_newest_row() -> None:
 
     assert joined(noon, one) == joined(one, noon) == one
     assert joined(noon, UNCHANGED) == noon
+    assert joined(noon, COPIED) == joined(COPIED, None) == COPIED
     assert joined(noon, Latest("", "13:00")) == Latest("", "13:00")
     assert joined(noon, None) is joined(None, noon) is None
     assert joined(noon, Latest("sent_at", "13:00")) is None

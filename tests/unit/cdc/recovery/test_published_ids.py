@@ -60,7 +60,7 @@ def known():
 
 def published_ids(reader, known, *, gaps=(), reread=None, **options):
     transactions = Transactions(known, position(8), gaps=gaps)
-    newer = NewerValues(known, transactions, Copies(known, gaps, None), reread=reread)
+    newer = NewerValues(known, transactions, Copies(known, gaps), reread=reread)
     return PublishedIds(reader, known, newer, **options)
 
 
