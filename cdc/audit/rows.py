@@ -19,6 +19,7 @@ from cdc.position import UNCHANGED, read_back_from_ms
 from cdc.position.gaps import NO_END
 from cdc.position.horizon import Passed, passed
 from cdc.position.record import Latest
+from cdc.position.record.coverage import COPIED
 from cdc.retention import unpublished_in
 from cdc.table.catalog.row_transactions import COMMIT_TIME, ROW_XID
 from cdc.table.snapshot.query import in_a_gap, selected_rows
@@ -259,7 +260,9 @@ def _dated(gap: Gap, table: OutboxTable, position: Position) -> Gap:
     Pruning has to assume that, but an audit that did would never report a loss again.
     """
     samples, latest, column = position.coverage.samples, gap.latest, table.time_column
-    if column is None or gap.end == NO_END or latest == UNCHANGED or not samples:
+    if latest in (UNCHANGED, COPIED):
+        return gap  # transaction ids identify its rows
+    if column is None or gap.end == NO_END or not samples:
         return gap
     ahead = _MAX_UTC_OFFSET if table.zones.possible else timedelta()
     now = f"{datetime.now(UTC) + ahead:%Y-%m-%d %H:%M:%S.%f}"

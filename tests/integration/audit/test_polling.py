@@ -46,3 +46,21 @@ async def test_status_audit_and_trace_work_through_pgbouncer(source_of, tmp_path
     assert listed(report["findings"]) == {("missing", ids[0]), ("different", ids[1])}
     assert trace["events"][0]["records"][0]["offset"] == 2
     assert (stopped["state"], stopped["last_stop"]["kind"]) == ("stopped", "requested")
+
+
+async def test_gap_for_a_copied_row_does_not_excuse_a_later_loss(source_of, tmp_path):
+    shop = FileRelay(source=await source_of("15"), path=tmp_path / "events")
+    await run_as_printed(shop, "cdc init --yes", CDC_SOURCE="polling")
+    await shop.source.execute(
+        "INSERT INTO outbox (aggregatetype, aggregateid, type, txid)"
+        " VALUES ('order', 'copy', 'Copied', '3')"
+    )
+    ids = await insert(shop.source, 3)
+    await run_as_printed(shop, "cdc switch slot --yes")
+    await shop.run_once(1)
+    rewrite(shop, shop.events()[1:])
+
+    report = await ask(shop, "audit", code=FINDINGS)
+
+    assert listed(report["findings"]) == {("missing", ids[0])}
+    assert report["counts"]["unproven"] == 1
