@@ -153,7 +153,7 @@ async def attach_partition(system, *, was_attached_empty=False):
         f"CREATE TABLE {archive} (LIKE {table} INCLUDING DEFAULTS);"
         f" ALTER TABLE {archive} ALTER created_at SET DEFAULT '{year:04}-06-01'"
     )
-    if lacks_txid := system.rng.random() < 0.5:
+    if system.rng.random() < 0.5:
         # Like the rows of an outbox that is older than its txid column.
         await database.sql(f"ALTER TABLE {archive} ALTER txid SET DEFAULT '0'")
     bounds = f"FROM ('{year:04}-01-01') TO ('{year + 1:04}-01-01')"
@@ -171,7 +171,6 @@ async def attach_partition(system, *, was_attached_empty=False):
         await migration.execute(attach)
     await database.sql("SELECT pg_stat_force_next_flush()")
     system.history.backdated |= loaded
-    system.history.without_txid |= loaded if lacks_txid else set()
     system.note_gap(loaded)
     if system.rng.random() < 0.5:
         if system.rng.random() < 0.7:

@@ -114,14 +114,11 @@ class History:
     unmatchable: set[int] = field(default_factory=set)
     # Committed before something after which a position may belong to another event.
     renumbered: set[int] = field(default_factory=set)
-    # Inserted with a txid of 0, although their table has that column.
-    without_txid: set[int] = field(default_factory=set)
 
     def note_rewrite(self):
         """A rewritten row keeps its transaction only in the column ``txid``."""
         events = self.committed.values()
         self.unmatchable |= {one.number for one in events if not one.has_sequence}
-        self.unmatchable |= self.without_txid
 
 
 class Anomaly(NamedTuple):

@@ -154,7 +154,6 @@ async def _note_reset_txids(system):
     """A restored row loses its ``txid``, and with it its exact place in the order."""
     for number in await system.application.rows("txid <= '1'"):
         system.history.committed[number].has_sequence = False
-    system.requeued |= await system.application.rows("txid = '1'")
 
 
 def _note_unverified_history(system):

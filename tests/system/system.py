@@ -76,8 +76,6 @@ class System(contextlib.AsyncExitStack):
         self.is_just_promoted = False
         # The alarms that earlier steps justify, and those that they require.
         self.allowed_alarms, self.due_alarms = set(), set()
-        # The events that `cdc adopt` has queued again, in a new epoch.
-        self.requeued = set()
         self.rng = None
         self.log = []
         self._began = time.monotonic()
@@ -288,10 +286,7 @@ class System(contextlib.AsyncExitStack):
         copies = Counter(one.number for one in streamed)
         newest = {one.number: one for one in streamed}
         for number, record in newest.items():
-            position = record.headers["cdc.position"]
-            if number in self.requeued and position < f"{epoch:04X}":
-                continue  # this epoch has yet to pass it
-            if position < end and record.key not in parked:
+            if record.headers["cdc.position"] < end and record.key not in parked:
                 self.history.checkpointed.setdefault(number, copies[number])
 
     def _note_interruption(self):
