@@ -43,7 +43,8 @@ class CompiledCore(BuildHookInterface):  # type: ignore[misc] # hatchling is not
         for module in _MODULES:
             source = Path(self.root) / module
             name = source.stem + str(sysconfig.get_config_var("EXT_SUFFIX"))
-            folder = source.parent if is_editable else Path(self._folder)
+            folder = Path(self.root if is_editable else self._folder) / module.parent
+            folder.mkdir(parents=True, exist_ok=True)
             target = folder / name
             if build(source, target) and not is_editable:
                 build_data["force_include"][str(target)] = str(module.with_name(name))
