@@ -92,7 +92,8 @@ def _last_stop(status: RelayStatus) -> Iterator[str]:
         yield field(
             label,
             f"after {iso_time(record.stored_at_ms)}, with no reason recorded: it may"
-            " have been killed, or lost a connection",
+            " have been killed or lost a connection, unless a command such as"
+            " `cdc replay` ran last",
         )
         label = "earlier"
     elif record.last_stop is None:
