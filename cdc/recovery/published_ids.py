@@ -112,7 +112,7 @@ class PublishedIds:
                 self._known.add((topic, event_id) for event_id in ids)
                 self.on_read(len(ids))
         if is_compacted:
-            await self._newer.rank_rows(topic, self._marks)
+            await self._newer.rank_rows(topic, self._marks, self._looks_replayed)
         self._is_compacted[topic] = is_compacted
 
     async def _learn_records(
@@ -127,7 +127,15 @@ class PublishedIds:
             self._known.add([self._mark_of(topic, record) for record in records])
             if is_compacted:
                 self._newer.note(topic, records)
+                self._known.add(
+                    ("replayed", *self._content(topic, record))
+                    for record in records
+                    if not record.position and len(record.event_id) < _LONG_ID
+                )
             self.on_read(len(records))
+
+    def _looks_replayed(self, event: Event) -> bool:
+        return bool(self._known.count(("replayed", *self._content(event.topic, event))))
 
     def _marks(self, event: Event, xid: int) -> list[Member]:
         """Return the fingerprints of an event's record; none if its id is ambiguous."""

@@ -31,7 +31,10 @@ class Origin(Enum):
     """It is in a gap that ``cdc switch slot`` has recorded for copies."""
     DATED_GAP = auto()
     """It is no copy: a slot streams those, and polling replays them after the gaps."""
+    UNDATED_GAP = auto()
+    """Its ``txid`` is in a gap, and nothing suggests that it is a copy."""
     OTHER = auto()
+    """Its ``txid`` is in no gap, so it may be selected for its ``xmin`` alone."""
 
 
 class Comparison(NamedTuple):
@@ -41,6 +44,7 @@ class Comparison(NamedTuple):
         has_higher_seq: None if the record's row has been deleted, or has the same seq.
         later_ms: by how much it is dated after the record; 0 if that is unknown.
         began_earlier: its ``xmin`` precedes the record's transaction.
+        copied_by: its ``xmin``.
 
     """
 
@@ -48,6 +52,7 @@ class Comparison(NamedTuple):
     has_higher_seq: bool | None
     later_ms: int
     began_earlier: bool
+    copied_by: int
 
 
 class Copies:
@@ -107,6 +112,7 @@ class Copies:
             has_higher_seq=None if last_seq in (None, seq) else seq > last_seq,
             later_ms=created_ms - last_ms if last_ms > 0 else 0,
             began_earlier=bool(last_xid) and xids.precedes(copied_by, last_xid),
+            copied_by=copied_by,
         )
 
     def _origin(self, row: Insert) -> Origin:
@@ -115,5 +121,6 @@ class Copies:
             return Origin.GAP_OF_COPIES
         if any(one.latest for one in gaps):
             return Origin.DATED_GAP
-        is_unpolled = self._selects_unpolled and not row.is_in_gap
-        return Origin.UNPOLLED if is_unpolled else Origin.OTHER
+        if self._selects_unpolled and not row.is_in_gap:
+            return Origin.UNPOLLED
+        return Origin.UNDATED_GAP if gaps else Origin.OTHER

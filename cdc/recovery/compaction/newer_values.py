@@ -79,11 +79,16 @@ class NewerValues:
             self._copies.note_last(topic, record, xid)
 
     async def rank_rows(
-        self, topic: str, marks_of: Callable[[Event, int], list[Member]]
+        self,
+        topic: str,
+        marks_of: Callable[[Event, int], list[Member]],
+        looks_replayed: Callable[[Event], bool],
     ) -> None:
         """Rank each key's rows, and find the last that has survived compaction.
 
         ``marks_of`` returns the fingerprints under which a row's record is known.
+        ``looks_replayed`` tells whether a replayed record has a row's contents. That
+        does not prove the row published, but it supersedes the rows before it.
         """
         if self._reread is None:
             return
@@ -91,7 +96,7 @@ class NewerValues:
             async for piece in pieces:
                 for event, xid in zip(piece, piece.xids, strict=True):
                     if event.topic == topic:
-                        self._rank(event, marks_of(event, xid))
+                        self._rank(event, marks_of(event, xid), looks_replayed)
 
     def judge(
         self,
@@ -106,9 +111,10 @@ class NewerValues:
         if entry is not None and entry.reason == ORDER_UNKNOWN:
             is_settled = is_there or self._transactions.has_later_position(event, entry)
             return Verdict.OMIT if is_settled else Verdict.UNDECIDED
-        verdict = by_txid = self._by_txid(event, xid, entry, mark)
+        verdict = by_txid = self._if_inserted_by(event, xid, entry, mark)
         if entry is None and (copy := self._copies.compare(event, xid)):
-            verdict = verdict_on_copy(copy, by_txid)
+            by_xmin = self._if_inserted_by(event, copy.copied_by, entry, mark)
+            verdict = verdict_on_copy(copy, by_txid, by_xmin)
         if is_there and verdict is Verdict.UNDECIDED:
             verdict = by_txid
         if verdict is not Verdict.SEND:
@@ -121,31 +127,35 @@ class NewerValues:
         self._copies.note_last(event.topic, event)
         return Verdict.SEND
 
-    def _by_txid(
+    def _if_inserted_by(
         self, event: Event, xid: int, entry: Entry | None, mark: Member
     ) -> Verdict:
-        """Return the verdict on a row whose ``txid`` is its own."""
+        """Return the verdict on a row, assuming that ``xid`` has inserted it."""
         survivor = self._known.count(("survivor", event.topic, event.key))
         is_outranked = 0 < self._known.count(("rank", *mark)) <= survivor
         if is_outranked or self._transactions.has_later_record(event, xid, entry):
             return Verdict.OMIT
         return Verdict.SEND
 
-    def _rank(self, event: Event, marks: list[Member]) -> None:
+    def _rank(
+        self, event: Event, marks: list[Member], looks_replayed: Callable[[Event], bool]
+    ) -> None:
         known, rows = self._known, ("rows", event.topic, event.key)
         known.add([rows])
         known.set(("rank", *marks[0]), known.count(rows))
         if any(map(known.count, marks)):
             known.set(("survivor", event.topic, event.key), known.count(rows))
+        elif looks_replayed(event):
+            known.set(("survivor", event.topic, event.key), known.count(rows) - 1)
 
 
-def verdict_on_copy(copy: Comparison, by_txid: Verdict) -> Verdict:
-    """Return the verdict on a possible copy, given the one that trusts its ``txid``.
+def verdict_on_copy(copy: Comparison, by_txid: Verdict, by_xmin: Verdict) -> Verdict:
+    """Return the verdict on a possible copy, given those by ``txid`` and ``xmin``.
 
     Sequences can be reset, times can be postdated, and transactions can commit out of
     order. So the row's other columns overrule its ``txid`` only if they all agree.
     """
-    origin, has_higher_seq, later_ms, began_earlier = copy
+    origin, has_higher_seq, later_ms, began_earlier, _ = copy
     if has_higher_seq and later_ms >= 0 and not began_earlier:
         return Verdict.SEND
     if origin is Origin.DATED_GAP:
@@ -153,30 +163,33 @@ def verdict_on_copy(copy: Comparison, by_txid: Verdict) -> Verdict:
     if has_higher_seq:
         return _if_agreed(Verdict.SEND, by_txid)
     looks_newer = later_ms > 0 and not began_earlier
-    if has_higher_seq is None:
-        return Verdict.SEND if looks_newer else _without_seq(origin, by_txid)
-    return _with_lower_seq(origin, by_txid, looks_newer=looks_newer)
+    if has_higher_seq is None and looks_newer:
+        return Verdict.SEND
+    if has_higher_seq is None or looks_newer:
+        return _if_inconclusive(copy, by_txid, by_xmin)
+    return _if_earlier(origin, by_txid)
 
 
-def _without_seq(origin: Origin, by_txid: Verdict) -> Verdict:
-    """Judge a row that does not look newer than a record, without a seq to compare.
+def _if_earlier(origin: Origin, by_txid: Verdict) -> Verdict:
+    """Judge a row that precedes the record's row by seq, and does not look newer."""
+    if origin is Origin.GAP_OF_COPIES:
+        return _if_agreed(Verdict.OMIT, by_txid)
+    return Verdict.OMIT if origin is Origin.UNPOLLED else by_txid
 
-    A newer copy looks like that too, if its transaction overlapped the record's, or if
-    the record was polled late.
+
+def _if_inconclusive(copy: Comparison, by_txid: Verdict, by_xmin: Verdict) -> Verdict:
+    """Judge a row with a lower seq but a later time, or with neither to go by.
+
+    A newer copy looks like that if its seq was copied too, if its transaction
+    overlapped the record's, or if the record was polled late.
     """
-    if origin is Origin.UNPOLLED:
-        return Verdict.UNDECIDED
-    return by_txid if origin is Origin.OTHER else _if_agreed(Verdict.SEND, by_txid)
-
-
-def _with_lower_seq(origin: Origin, by_txid: Verdict, *, looks_newer: bool) -> Verdict:
-    if origin is Origin.OTHER:
+    if copy.origin is Origin.UNDATED_GAP:
         return by_txid
-    if looks_newer:
-        return Verdict.UNDECIDED  # its seq may have been copied too
-    if origin is Origin.UNPOLLED:
-        return Verdict.OMIT
-    return _if_agreed(Verdict.OMIT, by_txid)
+    if copy.origin is Origin.OTHER:
+        return by_txid if by_txid is Verdict.SEND else _if_agreed(by_txid, by_xmin)
+    if copy.origin is Origin.GAP_OF_COPIES and copy.has_higher_seq is None:
+        return _if_agreed(Verdict.SEND, by_txid)
+    return Verdict.UNDECIDED
 
 
 def _if_agreed(one: Verdict, other: Verdict) -> Verdict:

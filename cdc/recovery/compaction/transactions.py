@@ -138,8 +138,9 @@ class Transactions:
             # txid.
             newest = known.count(("exists", topic, key))
             return xid < self._horizon and (newest == _UNKNOWN or _reaches(newest, xid))
-        # A row outside all gaps was rewritten or published; use the last gap's end.
-        end = max(ends or [one.end for one in self._gaps], default=NO_END)
+        # A row outside all gaps was rewritten. It was inserted no later than its xid,
+        # and before the end of the last gap.
+        end = max(ends or [min(one.end, xid) for one in self._gaps], default=NO_END)
         return end != NO_END and _reaches(known.count(("last", topic, key)), end)
 
 

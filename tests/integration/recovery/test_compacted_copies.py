@@ -333,3 +333,64 @@ async def test_updated_row_in_an_undated_gap_needs_no_operator(shop, change):
 
     assert json.loads(report)["withheld"] == {}
     assert await shop.values("k") == [newest]
+
+
+async def copy_during_an_outage(shop):
+    """Copy an old row's txid, seq and time, for a key whose last row is gone."""
+    original, older = await shop.stream("other", "k")
+    await shop.source.execute("DELETE FROM outbox WHERE id = %s", older)
+    await shop.stream()
+    await shop.source.drop_slot()
+    columns = "aggregatetype, type, txid, seq, created_at"
+    return older, await shop.source.value(
+        f"INSERT INTO outbox (aggregateid, {columns})"
+        f" SELECT 'k', {columns} FROM outbox WHERE id = %s RETURNING id::text",
+        original,
+    )
+
+
+@pytest.mark.parametrize("recovery", ["resnapshot", "accepted gap"])
+async def test_copy_that_looks_like_an_updated_old_row_is_kept(shop, recovery):
+    older, newest = await copy_during_an_outage(shop)
+
+    if recovery == "resnapshot":
+        await shop.run("resnapshot --yes")
+    else:
+        await shop.accept_gap()
+    await shop.run(await assert_left_to_operator(shop, newest))
+
+    assert await shop.values("k") == [older, newest]
+
+
+async def test_copy_in_a_gap_needs_no_operator_if_its_key_has_a_later_event(shop):
+    older, _ = await copy_during_an_outage(shop)
+    await shop.accept_gap()
+    (newest,) = await shop.stream("k")
+    await shop.prune(newest)
+
+    report = await shop.succeeds("replay", "--unproven", "--yes", "--json")
+
+    assert json.loads(report)["withheld"] == {}
+    assert await shop.values("k") == [older, newest]
+
+
+async def test_row_from_before_a_gap_is_not_made_newer_by_an_update(shop):
+    old, newest = await shop.stream("k", "k")
+    await shop.skip("missed")
+    await shop.lose_record_of(old)
+    await shop.prune(newest)
+
+    await shop.run("replay --unproven --yes")
+
+    assert await shop.values("k") == [old, newest]
+
+
+async def test_resnapshot_keeps_a_copy_with_an_old_seq_and_a_new_time(shop):
+    original, _ = await shop.stream("other", "k")
+    await shop.source.drop_slot()
+    copy = await copy_txid(shop, original, "k")
+    await shop.source.execute("UPDATE outbox SET seq = 1 WHERE id = %s", copy)
+
+    await shop.run("resnapshot --yes")
+
+    await assert_left_to_operator(shop, copy)

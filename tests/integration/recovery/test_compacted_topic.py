@@ -48,9 +48,12 @@ class Shop(Relay):
         """Lose events with the slot, and accept the gap."""
         await self.source.drop_slot()
         ids = [await self.insert(key) for key in keys]
+        await self.accept_gap()
+        return ids
+
+    async def accept_gap(self):
         await self.run(f"adopt --accept-gap {accepted_gap(await self.run('run', 4))}")
         await self.stream()
-        return ids
 
     async def prune(self, event_id):
         await self.stream()
@@ -321,3 +324,13 @@ async def test_updated_row_from_before_polling_does_not_overwrite_its_key(shop):
 
     assert await shop.values("k") == [oldest, newest]
     assert await shop.values("other") == [imported]
+
+
+async def test_replayed_record_with_a_numeric_id_supersedes_earlier_rows(shop):
+    await shop.source.execute("ALTER TABLE outbox DROP id, ADD id bigserial")
+    _, newest = await shop.skip("k", "k")
+    await shop.run(f"replay --id {newest} --yes")
+
+    await shop.run("replay --unproven --yes")
+
+    assert set(await shop.values("k")) == {newest}
