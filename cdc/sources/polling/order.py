@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 import tempfile
-from concurrent.futures import ThreadPoolExecutor
+from collections import deque
+from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
@@ -21,7 +22,7 @@ from cdc.sources.polling.partitions import partitions_digest
 from cdc.sources.polling.survey import survey
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
 
     from cdc.sources.polling.outbox import PolledTable
     from cdc.sources.polling.poll import Visibility
@@ -31,6 +32,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _FETCHED: Final = 5000
+
+_PENDING_STEPS: Final = 2
+"""A full step of the survey, and the short one that completes its last transaction."""
 
 _PARTS_PER_INSERT: Final = 200
 """Many rows per statement are much faster; SQLite may allow only 999 values."""
@@ -88,6 +92,7 @@ class Order:
             events += sum(part.events for part in parts)
             max_seq = max([max_seq, *(part.max_seq for part in parts)])
             await self._sorter.add(parts)
+        await self._sorter.flush()
         self._unread, self._totals = backlog, (events, max_seq)
         return self._totals
 
@@ -122,16 +127,22 @@ class _Sorter:
             self._database.execute("PRAGMA temp_store = MEMORY")
         self._database.execute(_CREATE)
         self._sorted: sqlite3.Cursor | None = None
+        self._inserting: deque[Future[None]] = deque()
 
     async def add(self, parts: Sequence[Part]) -> None:
-        await self._call(partial(self._insert, parts))
+        """Begin to insert parts, so that the caller can query the next meanwhile."""
+        self._inserting.append(self._thread.submit(self._insert, parts))
+        if len(self._inserting) > _PENDING_STEPS:
+            await _result(self._inserting.popleft())
+
+    async def flush(self) -> None:
+        """Wait until all parts are inserted."""
+        while self._inserting:
+            await _result(self._inserting.popleft())
 
     async def fetch(self) -> list[Transaction]:
         """Return the next transactions; none once all have been returned."""
-        if self._sorted is None:
-            self._sorted = await self._call(partial(self._database.execute, _IN_ORDER))
-        rows = await self._call(partial(self._sorted.fetchmany, _FETCHED))
-        return list(map(Transaction._make, rows))
+        return await _result(self._thread.submit(self._fetch))
 
     def close(self) -> None:
         self._database.interrupt()
@@ -144,14 +155,21 @@ class _Sorter:
             insert = _ADD.format(",".join(["(?, ?, ?, ?)"] * len(some)))
             self._database.execute(insert, [*chain.from_iterable(some)])
 
-    async def _call(self, function: Callable[[], T]) -> T:
-        try:
-            return await asyncio.wrap_future(self._thread.submit(function))
-        except sqlite3.OperationalError as exc:
-            raise StreamLost(
-                f"the backlog cannot be sorted in a temporary file: {exc}",
-                hint="set TMPDIR to a folder with more free space",
-            ) from exc
+    def _fetch(self) -> list[Transaction]:
+        if self._sorted is None:
+            self._sorted = self._database.execute(_IN_ORDER)
+        rows = self._sorted.fetchmany(_FETCHED)
+        return list(map(partial(tuple.__new__, Transaction), rows))
+
+
+async def _result(future: Future[T]) -> T:
+    try:
+        return await asyncio.wrap_future(future)
+    except sqlite3.OperationalError as exc:
+        raise StreamLost(
+            f"the backlog cannot be sorted in a temporary file: {exc}",
+            hint="set TMPDIR to a folder with more free space",
+        ) from exc
 
 
 def _has_temporary_folder() -> bool:

@@ -117,7 +117,9 @@ async def _read(
         size=size,
     )
     async with configured(connection, _IN_INDEX_ORDER):
-        return list(map(Part._make, await connection.rows(query)))
+        rows = await connection.rows(query)
+    # Part._make would cost a Python call per transaction.
+    return list(map(partial(tuple.__new__, Part), rows))
 
 
 def _ended_between(prev: Visibility, now: Visibility) -> list[Sequence[int]]:
