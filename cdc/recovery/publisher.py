@@ -262,7 +262,7 @@ class RowPublisher:
         return NewerValues(
             known,
             transactions,
-            Copies(known, gaps, selects_unpolled=unpolled),
+            Copies(known, gaps, horizon=bounds.horizon, selects_unpolled=unpolled),
             inserts=lambda: self._inserts(bounds),
             reread=None if survey.disorder else lambda: self._reread(bounds),
         )

@@ -33,6 +33,8 @@ class Origin(Enum):
     """It is no copy: a slot streams those, and polling replays them after the gaps."""
     UNDATED_GAP = auto()
     """Its ``txid`` is in a gap, and nothing suggests that it is a copy."""
+    BELOW_HORIZON = auto()
+    """A resnapshot has selected it for its ``xmin``: it is published, or a copy."""
     OTHER = auto()
     """Its ``txid`` is in no gap, so it may be selected for its ``xmin`` alone."""
 
@@ -45,6 +47,8 @@ class Comparison(NamedTuple):
         later_ms: by how much it is dated after the record; 0 if that is unknown.
         began_earlier: its ``xmin`` precedes the record's transaction.
         copied_by: its ``xmin``.
+        has_successor: a row of its key still has the record's ``txid``, though perhaps
+            with another id, and no lower seq.
 
     """
 
@@ -53,6 +57,7 @@ class Comparison(NamedTuple):
     later_ms: int
     began_earlier: bool
     copied_by: int
+    has_successor: bool
 
 
 class Copies:
@@ -61,15 +66,22 @@ class Copies:
     Args:
         known: scratch space.
         gaps: the xid ranges whose rows may be unpublished.
+        horizon: the xid from which a resnapshot selects rows, if any.
         selects_unpolled: whether rows are selected for lacking a receipt.
 
     """
 
     def __init__(
-        self, known: DiskSet, gaps: Collection[Gap], *, selects_unpolled: bool = False
+        self,
+        known: DiskSet,
+        gaps: Collection[Gap],
+        *,
+        horizon: int | None = None,
+        selects_unpolled: bool = False,
     ) -> None:
         self._known = known
         self._gaps = gaps
+        self._horizon = horizon or 0
         self._selects_unpolled = selects_unpolled
         self._has_rows = False
 
@@ -77,6 +89,8 @@ class Copies:
         """Process a possible copy, or another row of its key."""
         self._has_rows = True
         self._known.put(("row", row.key_hash, row.event_id), [row.seq, row.created_ms])
+        highest = "seq", row.key_hash, xids.truncated(row.xid)
+        self._known.set(highest, max(row.seq, self._known.count(highest)))
         if row.copied_by:
             facts = [
                 row.key_hash,
@@ -113,6 +127,7 @@ class Copies:
             later_ms=created_ms - last_ms if last_ms > 0 else 0,
             began_earlier=bool(last_xid) and xids.precedes(copied_by, last_xid),
             copied_by=copied_by,
+            has_successor=known.count(("seq", key_hash, last_xid)) >= seq,
         )
 
     def _origin(self, row: Insert) -> Origin:
@@ -123,4 +138,6 @@ class Copies:
             return Origin.DATED_GAP
         if self._selects_unpolled and not row.is_in_gap:
             return Origin.UNPOLLED
-        return Origin.UNDATED_GAP if gaps else Origin.OTHER
+        if gaps:
+            return Origin.UNDATED_GAP
+        return Origin.BELOW_HORIZON if row.xid < self._horizon else Origin.OTHER

@@ -155,7 +155,7 @@ def verdict_on_copy(copy: Comparison, by_txid: Verdict, by_xmin: Verdict) -> Ver
     Sequences can be reset, times can be postdated, and transactions can commit out of
     order. So the row's other columns overrule its ``txid`` only if they all agree.
     """
-    origin, has_higher_seq, later_ms, began_earlier, _ = copy
+    origin, has_higher_seq, later_ms, began_earlier, *_ = copy
     if has_higher_seq and later_ms >= 0 and not began_earlier:
         return Verdict.SEND
     if origin is Origin.DATED_GAP:
@@ -172,7 +172,7 @@ def verdict_on_copy(copy: Comparison, by_txid: Verdict, by_xmin: Verdict) -> Ver
 
 def _if_earlier(origin: Origin, by_txid: Verdict) -> Verdict:
     """Judge a row that precedes the record's row by seq, and does not look newer."""
-    if origin is Origin.GAP_OF_COPIES:
+    if origin in (Origin.GAP_OF_COPIES, Origin.BELOW_HORIZON):
         return _if_agreed(Verdict.OMIT, by_txid)
     return Verdict.OMIT if origin is Origin.UNPOLLED else by_txid
 
@@ -183,13 +183,18 @@ def _if_inconclusive(copy: Comparison, by_txid: Verdict, by_xmin: Verdict) -> Ve
     A newer copy looks like that if its seq was copied too, if its transaction
     overlapped the record's, or if the record was polled late.
     """
-    if copy.origin is Origin.UNDATED_GAP:
+    origin, has_lower_seq = copy.origin, copy.has_higher_seq is False
+    if origin is Origin.UNDATED_GAP:
         return by_txid
-    if copy.origin is Origin.OTHER:
-        return by_txid if by_txid is Verdict.SEND else _if_agreed(by_txid, by_xmin)
-    if copy.origin is Origin.GAP_OF_COPIES and copy.has_higher_seq is None:
-        return _if_agreed(Verdict.SEND, by_txid)
-    return Verdict.UNDECIDED
+    if origin is Origin.UNPOLLED:
+        return Verdict.UNDECIDED
+    if by_txid is Verdict.SEND:
+        is_contradicted = has_lower_seq and origin is not Origin.OTHER
+        return Verdict.UNDECIDED if is_contradicted else Verdict.SEND
+    if origin is Origin.GAP_OF_COPIES:
+        return Verdict.UNDECIDED
+    was_renumbered = copy.has_successor and not has_lower_seq
+    return Verdict.OMIT if was_renumbered else _if_agreed(by_txid, by_xmin)
 
 
 def _if_agreed(one: Verdict, other: Verdict) -> Verdict:

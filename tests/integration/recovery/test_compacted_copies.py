@@ -394,3 +394,29 @@ async def test_resnapshot_keeps_a_copy_with_an_old_seq_and_a_new_time(shop):
     await shop.run("resnapshot --yes")
 
     await assert_left_to_operator(shop, copy)
+
+
+async def test_new_id_column_during_an_outage_needs_no_operator(shop):
+    values = await shop.stream("k", "k")
+    await shop.source.drop_slot()
+    await shop.source.execute("ALTER TABLE outbox DROP id, ADD id bigserial")
+
+    await shop.run("resnapshot --yes")
+
+    assert not json.loads(await shop.succeeds("parked", "list", "--skipped", "--json"))
+    assert await shop.values("k") == values
+
+
+async def test_updated_row_does_not_overwrite_a_transaction_that_began_earlier(shop):
+    insert = "INSERT INTO outbox VALUES (DEFAULT, %s, 'k', 't') RETURNING id::text"
+    async with await connect(shop.source.dsn) as slow, slow.transaction():
+        await slow.execute("SELECT pg_current_xact_id()")
+        old = await shop.insert("k")
+        newest = (await (await slow.execute(insert, [shop.topic])).fetchone())["id"]
+    await shop.stream()
+    await shop.source.drop_slot()
+    await shop.lose_record_of(old)
+
+    await shop.run("resnapshot --yes")
+
+    assert await shop.values("k") == [old, newest]
