@@ -49,6 +49,7 @@ class Comparison(NamedTuple):
         copied_by: its ``xmin``.
         has_successor: a row of its key still has the record's ``txid``, though perhaps
             with another id, and no lower seq.
+        has_twin: another row has its ``txid`` and seq, so one of them is a copy.
 
     """
 
@@ -58,6 +59,7 @@ class Comparison(NamedTuple):
     began_earlier: bool
     copied_by: int
     has_successor: bool
+    has_twin: bool
 
 
 class Copies:
@@ -91,6 +93,7 @@ class Copies:
         self._known.put(("row", row.key_hash, row.event_id), [row.seq, row.created_ms])
         highest = "seq", row.key_hash, xids.truncated(row.xid)
         self._known.set(highest, max(row.seq, self._known.count(highest)))
+        self._known.add([("twins", row.key_hash, row.xid, row.seq)])
         if row.copied_by:
             facts = [
                 row.key_hash,
@@ -128,6 +131,7 @@ class Copies:
             began_earlier=bool(last_xid) and xids.precedes(copied_by, last_xid),
             copied_by=copied_by,
             has_successor=known.count(("seq", key_hash, last_xid)) >= seq,
+            has_twin=known.count(("twins", key_hash, xid, seq)) > 1,
         )
 
     def _origin(self, row: Insert) -> Origin:

@@ -150,7 +150,16 @@ class NewerValues:
 
 
 def verdict_on_copy(copy: Comparison, by_txid: Verdict, by_xmin: Verdict) -> Verdict:
-    """Return the verdict on a possible copy, given those by ``txid`` and ``xmin``.
+    """Return the verdict on a possible copy, given those by ``txid`` and ``xmin``."""
+    verdict = _by_columns(copy, by_txid, by_xmin)
+    # The columns of a twin may describe the insert of its original.
+    if verdict is Verdict.OMIT and copy.has_twin and not copy.began_earlier:
+        return Verdict.UNDECIDED
+    return verdict
+
+
+def _by_columns(copy: Comparison, by_txid: Verdict, by_xmin: Verdict) -> Verdict:
+    """Judge a possible copy by its seq and time.
 
     Sequences can be reset, times can be postdated, and transactions can commit out of
     order. So the row's other columns overrule its ``txid`` only if they all agree.

@@ -420,3 +420,23 @@ async def test_updated_row_does_not_overwrite_a_transaction_that_began_earlier(s
     await shop.run("resnapshot --yes")
 
     assert await shop.values("k") == [old, newest]
+
+
+@pytest.mark.parametrize("history", ["resnapshot", "accepted gap", "polling"])
+async def test_older_event_that_is_emitted_again_is_kept(shop, history):
+    values = await shop.stream("k", "k")
+    await (switch(shop, history) if history == "polling" else shop.source.drop_slot())
+    columns = "aggregatetype, aggregateid, type, txid, seq, created_at"
+    clone = await shop.source.value(
+        f"INSERT INTO outbox ({columns})"
+        f" SELECT {columns} FROM outbox WHERE id = %s RETURNING id::text",
+        values[0],
+    )
+
+    if history == "resnapshot":
+        await shop.run("resnapshot --yes")
+    else:
+        await (shop.stream() if history == "polling" else shop.accept_gap())
+    await shop.run(await assert_left_to_operator(shop, clone))
+
+    assert await shop.values("k") == [*values, clone]
