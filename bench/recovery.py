@@ -184,7 +184,7 @@ def _exact(run: Run) -> Run:
 
 
 def summarize(report: Report, events: Events, results: Results) -> None:
-    """Add the table and the targets to a report."""
+    """Add the recovery results, and whether they meet their targets, to a report."""
     last_rows = events.count // 2
     ends: Results = {
         name: [warmed(run, 1 - last_rows / run.events) for run in arrived(runs)]

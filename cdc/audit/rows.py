@@ -235,10 +235,10 @@ class RowReader:
 def _gap_conditions(
     table: OutboxTable, gaps: Mapping[int, tuple[Gap, ...]], position: Position | None
 ) -> tuple[sql.Composable, sql.Composable]:
-    """Return two SQL conditions for a row in a gap, which the relay may have missed.
+    """Return two SQL conditions for rows in xid ranges that the relay may have missed.
 
-    The first also matches rows of the gap that were updated later. The second goes by
-    transaction id alone.
+    The first also matches such rows after an UPDATE has changed their ``xmin``. The
+    second compares transaction ids only.
     """
     if position is None:
         return sql.SQL("false"), sql.SQL("false")

@@ -77,7 +77,11 @@ class HeaderTemplate(NamedTuple):
     parts: tuple[bytes | Field, ...]
 
     def render(self, values: Sequence[Value]) -> bytes | None:
-        """Render the header: a lone NULL column stays NULL; otherwise NULL is empty."""
+        """Fill the header's template with a row's values.
+
+        A NULL value counts as empty text, unless its column is the whole template.
+        The result is then None.
+        """
         texts: list[bytes | None] = [
             part if isinstance(part, bytes) else part.read(values)
             for part in self.parts

@@ -385,7 +385,10 @@ def moved_document(document: bytes, position: str, run_id: bytes | None) -> byte
 
 
 def _without_value(document: bytes) -> Any:
-    """Parse a document; if it is large, omit its value or row and all that follows."""
+    """Parse a parked event's JSON, but not the payload of a large one.
+
+    The payload (the field ``value`` or ``row``) becomes null; later fields are cut off.
+    """
     found = _BEFORE_VALUE.search(document) if len(document) > _LARGE_BYTES else None
     return orjson.loads(document[: found.end()] + b"null}" if found else document)
 

@@ -1,15 +1,18 @@
-"""Records where each ATTACH PARTITION ended, which bounds the rows that it brought.
+"""Identifies the rows that a partition already had when it was attached.
 
-The catalog names the transaction that attached a table, but not when that committed.
-Until then, newer transactions and its own savepoints may have written to the table,
-unseen by the relay. So the relay records the next transaction id at the moment when it
-first sees the partition. Rows from there on were written after the ATTACH, or updated.
-The statistics cannot rule out an UPDATE, because they lag and can be reset, so the
-relay records the time as well. A partition that is still empty has brought no rows.
+The relay has never seen those rows, so retention must keep them. The catalog names the
+transaction that ran ATTACH PARTITION, but not when it committed, and until then newer
+transactions and its own savepoints may have written to the table. So the relay records
+the server's next transaction id when it first sees the partition. A row with that xid
+or a higher one was either inserted after the ATTACH, or is an old row that was updated.
 
-The command ids that tell an attached table from one that was created as a partition do
-not survive a crash or failover. They count only for transactions that began after the
-last restart.
+Postgres's update counters cannot rule out the latter, because they lag and can be
+reset, so the relay also records the time. None of this is needed for a partition that
+is empty when the relay first sees it.
+
+An attached table differs from one that was created as a partition only in the command
+ids (``cmin``) of its catalog rows. Those do not survive a crash or failover, so they
+are trusted only for transactions that began after the last restart.
 """
 
 from __future__ import annotations

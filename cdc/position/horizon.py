@@ -59,7 +59,7 @@ def acknowledged(position: Position, end_lsn: Lsn) -> Position:
 
 
 class Passed(NamedTuple):
-    """The committed transactions that the relay has passed: none is still to be read.
+    """The committed transactions that the relay has moved past, and will not read.
 
     Attributes:
         below: every transaction with a lower xid is passed.
@@ -74,14 +74,14 @@ class Passed(NamedTuple):
     unfinished: frozenset[int] = frozenset()
 
     def includes(self, xid: int, txid: int = 0) -> bool:
-        """Return whether a row was passed; ``txid`` is required for a polled row."""
+        """Return whether the relay has moved past a row; polled rows need ``txid``."""
         return xid < self.below or (
             xid < self.listed_below and self.unfinished.isdisjoint((xid, txid))
         )
 
 
 def passed(position: Position, still_open: Collection[int]) -> Passed:
-    """Return what the relay has passed, given the transactions that are open now.
+    """Return the transactions that the relay has moved past, given the open ones.
 
     An open transaction holds the horizon back, but has no visible rows. Once it has
     committed, any higher xid could be one of its savepoints. A polled row's ``txid``

@@ -50,7 +50,7 @@ def first_position(
 def resumed(
     position: Position, server: ServerState, *, slot: str, plugin: str
 ) -> Position:
-    """Return a stored position adapted to this server, with its term incremented.
+    """Adapt a stored position to this server, and increment its leader term.
 
     After a promotion it is rewound to the timeline switch: later samples describe
     transactions that the new primary never had.
@@ -172,8 +172,8 @@ class ResumeFilter:
     def begin(self, transaction: Begin) -> None:
         """Record the start of a transaction.
 
-        Raises SourceMismatch if the last acknowledged transaction should have come
-        before this one, but did not.
+        Raises SourceMismatch if the stream has gone past the LSN of the last
+        acknowledged transaction without resending it: this is a different WAL history.
         """
         self._transaction = transaction
         self.passed(transaction.commit_lsn)

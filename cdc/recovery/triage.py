@@ -262,7 +262,10 @@ class Triage:
         self._require_recorded(one for one in refused if one.reason == ORDER_UNKNOWN)
 
     def _require_recorded(self, undecided: Iterable[RefusedEvent]) -> None:
-        """Raise unless these skips are stored; a gap would date their rows by txid."""
+        """Raise unless the parking store lists these events as skipped.
+
+        Otherwise the next replay would judge their rows by ``txid``, and omit them.
+        """
         for event in undecided:
             if position_of(event.headers) not in self._store.log.skipped:
                 obstacle = self._store.skip_obstacle

@@ -120,7 +120,7 @@ class Attempt(ABC):
     async def _start_recovery(
         self, lease: LeaderLease, position: Position, reason: str
     ) -> None:
-        """Report a recovery, and store the position in which a stop is recorded.
+        """Report a recovery, and store a position so that a failure can be recorded.
 
         ``position`` has this session's term. A start that finds it after a crash must
         repeat the whole recovery.

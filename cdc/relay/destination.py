@@ -32,7 +32,7 @@ class Destination(NamedTuple):
 
     @classmethod
     def of(cls, address: str, route: str) -> Self:
-        """Return the digests of two descriptions."""
+        """Hash a sink's address and route."""
         return cls(digest_of(address), digest_of(route))
 
 

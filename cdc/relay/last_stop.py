@@ -79,7 +79,7 @@ def summarized(stop: LastStop | None) -> LastStop | None:
 
 
 async def claim_term(positions: PositionStore, position: Position) -> None:
-    """Store a position that has made no progress, for the sake of its term.
+    """Store an unchanged position under a new leader term, to fence earlier leaders.
 
     It keeps its timestamp, if it has one: that marks the start of a possible outage.
     """

@@ -87,7 +87,7 @@ class LockHolder:
     Attributes:
         streams: it is publishing. False for an operator's command, and for a relay
             that is still starting.
-        announced: the digests of its destination.
+        announced: hashes of the broker address and the route that it publishes to.
 
     """
 
@@ -127,14 +127,14 @@ async def take_lock(replication: Connection, name: str, *, wait_s: float) -> boo
 
 
 async def announce(replication: Connection, destination: Destination | None) -> None:
-    """Show standbys where the leader publishes, as a shared lock on the two digests."""
+    """Show standbys where the leader publishes, as the key of an advisory lock."""
     if destination is not None:
         lock = sql.SQL("SELECT pg_catalog.pg_try_advisory_lock_shared({}, {})")
         await replication.row(lock.format(*destination), limit_s=_ANSWER_LIMIT_S)
 
 
 async def mark_tables(replication: Connection, tables: Sequence[TableName]) -> None:
-    """Show which tables a slot is read for, as shared locks on -1 and each digest."""
+    """Show other relays our tables, as one advisory lock on (-1, hash) per table."""
     lock = sql.SQL("pg_catalog.pg_try_advisory_lock_shared(-1, {})")
     locks = [lock.format(one) for one in _digests(tables[:_MAX_MARKED_TABLES])]
     statement = sql.SQL("SELECT {}").format(sql.SQL(", ").join(locks))

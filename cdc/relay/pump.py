@@ -225,7 +225,7 @@ class Pump:
         del self._queues[queue_of]
 
     async def _completes(self, delivery: Delivery) -> bool:
-        """Await a delivery; return False if a stop has withdrawn its batch."""
+        """Await a delivery; return False if the sink withdrew it at shutdown."""
         try:
             await delivery
         except Withdrawn:
@@ -384,14 +384,14 @@ class Relay:
             raise reason
 
     def _leave_time_for_write(self) -> None:
-        """On a stop, move the deadline so that a slow store can finish its write."""
+        """At shutdown, move the deadline so that a slow store can finish its write."""
         limit = self._limit
         if self._is_stopping and limit is not None and not limit.expired():
             due_at = asyncio.get_running_loop().time() + self._checkpointer.write_s
             limit.reschedule(max(due_at, limit.when() or due_at))
 
     def _last_write_s(self) -> float:
-        """Return the time limit of the final write; on a stop, the remaining grace."""
+        """Return the time limit of the final write; at shutdown, the time left."""
         deadline = None if self._limit is None else self._limit.when()
         if not self._is_stopping or deadline is None:
             return LAST_WRITE_S

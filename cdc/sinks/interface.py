@@ -238,7 +238,7 @@ class Sink(ABC):
         """
 
     def wind_down(self, limit_s: float) -> None:
-        """Prepare for a stop: the relay waits ``limit_s`` for the open deliveries.
+        """Prepare for shutdown: the relay waits ``limit_s`` for the open deliveries.
 
         A sink that cannot finish a batch in that time may fail it with Withdrawn.
         """

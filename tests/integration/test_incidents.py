@@ -344,7 +344,7 @@ async def test_printed_remedy_recovers_all_events(
     await flows_again(shop, *(row["id"] for row in every))
 
 
-async def test_check_remedies_prepare_the_server(
+async def test_remedies_printed_by_cdc_check_configure_the_server(
     private_postgres: Callable[..., Any],
     source_of: Callable[..., Awaitable[Source]],
     tmp_path: Path,

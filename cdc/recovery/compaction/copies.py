@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class Origin(Enum):
-    """Why recovery has selected a row, which shows how likely it is to be a copy."""
+    """Why recovery has selected a row, which hints whether its ``txid`` was copied."""
 
     UNPOLLED = auto()
     """It is in no gap and has no receipt, so it is probably a copy."""
@@ -40,7 +40,7 @@ class Origin(Enum):
 
 
 class Comparison(NamedTuple):
-    """How a possible copy relates to the last record of its key.
+    """How a row whose ``txid`` may be copied relates to its key's last record.
 
     Attributes:
         has_higher_seq: None if the record's row has been deleted, or has the same seq.
@@ -63,7 +63,7 @@ class Comparison(NamedTuple):
 
 
 class Copies:
-    """Processes all rows first, and then the records.
+    """Collects the outbox rows first and the topic's records next, to compare them.
 
     Args:
         known: scratch space.
@@ -88,7 +88,7 @@ class Copies:
         self._has_rows = False
 
     def note_row(self, row: Insert) -> None:
-        """Process a possible copy, or another row of its key."""
+        """Remember a row whose ``txid`` may be copied, or another row of its key."""
         self._has_rows = True
         self._known.put(("row", row.key_hash, row.event_id), [row.seq, row.created_ms])
         highest = "seq", row.key_hash, xids.truncated(row.xid)
@@ -105,7 +105,7 @@ class Copies:
             self._known.put(("copy", row.event_id, row.xid), facts)
 
     def note_last(self, topic: str, last: Record | Event, xid: int = 0) -> None:
-        """Process a key's next record, whose ``xid`` is 0 unless it was streamed."""
+        """Remember a key's latest record; ``xid`` is 0 unless it was streamed."""
         if self._has_rows:
             facts = [last.event_id, xid, last.timestamp_ms]
             self._known.put(("record", topic, last.key), facts)

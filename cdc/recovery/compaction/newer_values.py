@@ -65,7 +65,7 @@ class NewerValues:
         self._reread = reread
 
     async def read_copies(self) -> None:
-        """Read the possible copies, once; call this before :meth:`note`."""
+        """Read the rows whose ``txid`` may be copied; call this before :meth:`note`."""
         read, self._inserts = self._inserts, None
         if read is not None:
             async with aclosing(read()) as rows:
@@ -73,7 +73,7 @@ class NewerValues:
                     self._copies.note_row(row)
 
     def note(self, topic: str, records: Iterable[Record]) -> None:
-        """Process the next records of a topic."""
+        """Remember each key's latest record among the next records of a topic."""
         for record in records:
             xid = self._transactions.note(topic, record)
             self._copies.note_last(topic, record, xid)
@@ -150,7 +150,10 @@ class NewerValues:
 
 
 def verdict_on_copy(copy: Comparison, by_txid: Verdict, by_xmin: Verdict) -> Verdict:
-    """Return the verdict on a possible copy, given those by ``txid`` and ``xmin``."""
+    """Decide about a row whose ``txid`` may have been copied from another row.
+
+    ``by_txid`` and ``by_xmin`` are the verdicts if that transaction has inserted it.
+    """
     verdict = _by_columns(copy, by_txid, by_xmin)
     # The columns of a twin may describe the insert of its original.
     if verdict is Verdict.OMIT and copy.has_twin and not copy.began_earlier:
@@ -159,7 +162,7 @@ def verdict_on_copy(copy: Comparison, by_txid: Verdict, by_xmin: Verdict) -> Ver
 
 
 def _by_columns(copy: Comparison, by_txid: Verdict, by_xmin: Verdict) -> Verdict:
-    """Judge a possible copy by its seq and time.
+    """Judge a row whose ``txid`` may be copied by its seq and its time column.
 
     Sequences can be reset, times can be postdated, and transactions can commit out of
     order. So the row's other columns overrule its ``txid`` only if they all agree.

@@ -86,7 +86,7 @@ class Transactions:
         self._newest: dict[tuple[str, bytes | None], str] = {}
 
     def note(self, topic: str, record: Record) -> int:
-        """Process a topic's next record; return its xid, or 0 if not comparable."""
+        """Remember a topic's next record; return its xid, or 0 if not comparable."""
         known, headers, key = self._known, dict(record.headers), record.key
         if follows := self._resnapshots.get(headers.get("cdc.replay") or b""):
             known.set(("follows", topic, key), follows)
@@ -122,7 +122,7 @@ class Transactions:
         return self._newest.get((event.topic, event.key), "") > entry.position
 
     def _precedes_record(self, topic: str, key: bytes | None, xid: int) -> bool:
-        """Compare a row with its key's records, by the gaps and the horizon."""
+        """Return whether xids prove that a row is older than a record of its key."""
         known = self._known
         gaps = [one for one in self._gaps if one.first <= xid < one.end]
         # Rows that predate the relay's use of their table may have committed at any

@@ -17,7 +17,7 @@ _ENTRIES_PER_CALL: Final = 100_000
 
 
 class Trimming:
-    """Visits the streams in turn; :data:`scripts.TRIM` has the policy."""
+    """Deletes old entries, a few streams at a time, with :data:`scripts.TRIM`."""
 
     def __init__(
         self, connection: Connection, settings: RedisSettings, keys: Keys

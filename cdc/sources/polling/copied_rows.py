@@ -52,7 +52,7 @@ async def count_copies(state: PollState, position: Position, polled: Visibility)
 async def with_copies_in_gaps(
     state: PollState, position: Position, polled: Visibility
 ) -> Position:
-    """Return a position that keeps the copies unproven once the receipts are gone."""
+    """Record the rows with a copied ``txid`` as gaps, which outlast the receipts."""
     gaps = {}
     async with statement_limit(state.connection, SCAN_LIMIT_S):
         for table in state.outbox.tables:

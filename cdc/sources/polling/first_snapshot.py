@@ -58,9 +58,10 @@ async def publish_existing_rows(
 
 
 def _placeholder(start: Position) -> Position:
-    """Return a record that can hold a stop, but leaves the relay without a position.
+    """Return a position that only serves to record why the relay has stopped.
 
-    With any other term, the next start would skip the snapshot. It names no slot,
-    because a relay with CDC_SOURCE=slot would take that as a claim to the slot.
+    Its leader term, PREPARED, means that the relay has never run; with any other, the
+    next start would skip the snapshot. It names no slot, because a relay with
+    CDC_SOURCE=slot would take that as a claim to the slot.
     """
     return replace(start, term=PREPARED).with_identity(slot="")

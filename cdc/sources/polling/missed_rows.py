@@ -64,7 +64,7 @@ class MissedRows:
         return self.receipts.annotate(self.deleted.annotate(position))
 
     async def _account_for_copies(self, newest: Poll) -> None:
-        """Keep copies from counting as lost, although no poll selects them either."""
+        """Do not count rows with a copied ``txid`` as lost: no poll selects them."""
         try:
             copies = await count_copies(self._state, self._start, newest.now)
         except SlotError as exc:

@@ -116,7 +116,7 @@ class ReceiptStore:
         return await connection.row(query) == (True,)
 
     async def add_selected(self, connection: Connection, selection: Selection) -> None:
-        """Give receipts to those of a replay's rows that would count as copies."""
+        """Give receipts to a replay's rows whose ``xmin`` is not their ``txid``."""
         query = sql.SQL(
             "WITH step AS (SELECT txid, seq, xmin, {} AS receipt FROM {}) {}"
         )

@@ -48,7 +48,13 @@ SELECT DISTINCT txid::text::int8
 
 
 class _Plan(NamedTuple):
-    """Whether copies get a pass of their own, and the queue is published before it."""
+    """How a replay orders rows with a copied ``txid`` after older events.
+
+    Attributes:
+        has_two_passes: those rows are published after all other unproven rows.
+        drains: the events that still wait for a poll are published before them, too.
+
+    """
 
     has_two_passes: bool = False
     drains: bool = False
@@ -124,7 +130,7 @@ async def _publish(
 async def _with_copies_credited(
     state: PollState, position: Position, newest: Poll
 ) -> Position:
-    """Keep the copies from passing for deleted rows once they have receipts."""
+    """Account for rows with a copied ``txid``, which would otherwise seem deleted."""
     if position.polling.tally is None:
         return position
     passed = (await _passed(state, position.end_lsn, newest)).polled or ""
@@ -155,7 +161,7 @@ async def _with_gaps_receipted(
 
 
 async def _plan(state: PollState, position: Position, newest: Poll) -> _Plan:
-    """Find out whether a copy may be newer than a gap or the queue."""
+    """Find out whether rows with a copied ``txid`` must wait for older events."""
     waiting = [one async for one in state.polls.after(position.end_lsn) if one.events]
     since = waiting[0].prev if waiting else newest.now
     connection, config = state.connection, state.config

@@ -33,7 +33,7 @@ _ROWS: Final = Bounds(txid=REQUEUED_TXID)
 
 
 async def has_requeued(lease: PollLease, position: Position) -> bool:
-    """Return whether requeued rows are next after a position."""
+    """Return whether the next poll holds rows that ``cdc adopt`` has queued again."""
     return await _pending_poll(lease, position) is not None
 
 
@@ -99,7 +99,7 @@ async def publish_requeued(
 
 
 async def _has_outcomes(run: RowPublisher, snapshot: Snapshot) -> bool:
-    """Return whether a requeued row may have been parked, skipped or discarded."""
+    """Return whether the parking store has an event with the id of a queued row."""
     ids = {entry.event_id for entry in Outcomes(None, run.store.log).entries}
     source, mapping = run.config.source, run.config.mapping
     return bool(ids and await snapshot.count(source, mapping, replace(_ROWS, ids=ids)))

@@ -125,7 +125,7 @@ class PollState:
         return ends
 
     async def verify(self, *, is_leader: bool) -> tuple[Poll, Poll]:
-        """Return the oldest and the newest poll if the relay can continue from them.
+        """Check the polls recorded in ``walferry_poll``; return the oldest and newest.
 
         Unless ``is_leader``, a running relay may have advanced since the position was
         read, so the poll table is allowed to be ahead.
@@ -293,7 +293,7 @@ class PollState:
         )
 
     def position_at(self, number: int, newest: Poll) -> Position:
-        """Return the position for starting at an event number, with the next term."""
+        """Return the position for a new leader that starts at an event number."""
         server, stored = self.server, self.stored
         identity = Identity(
             system_id=server.system_id,

@@ -199,7 +199,10 @@ async def refuse_successors_slot(
     positions: PositionStore,
     known: Position,
 ) -> None:
-    """Raise NameTaken if another relay could resume from our slot, and we could not."""
+    """Raise NameTaken if another relay has taken over our slot.
+
+    The slot has then moved past our stored LSN, but not past the other relay's.
+    """
     slot = await read_slot_place(connection, config.source.slot)
     if slot is None or slot.can_resume(known):
         return

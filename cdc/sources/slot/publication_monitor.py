@@ -46,7 +46,7 @@ _log = structlog.get_logger("cdc.relay")
 
 
 class PublicationMonitor:
-    """Compares the publication with the stored position.
+    """Detects changes to the publication since the relay last recorded its state.
 
     ``info`` describes the source at the start of the session. Tables and columns are
     checked about every ``interval_s``.

@@ -38,7 +38,7 @@ NAMED_TABLES: Final = """
 
 
 def names_of(tables: Sequence[TableName]) -> dict[str, list[str]]:
-    """Return the parameters of :data:`NAMED_TABLES`."""
+    """Return the tables' schemas and names as parameters for :data:`NAMED_TABLES`."""
     return {
         "schemas": [table.schema for table in tables],
         "names": [table.name for table in tables],

@@ -67,7 +67,7 @@ class Insert(NamedTuple):
 async def read_inserts(
     connection: Connection, selection: Selection, mapping: EventMapping
 ) -> AsyncGenerator[Insert, None]:
-    """Yield all rows of each key that has a possible copy among the selected rows."""
+    """Yield all rows of each key that has a selected row whose txid may be copied."""
     await connection.run(_PLANNER)
     for table in selection.tables:
         if not (table.traits.is_sequenced and table.id_column and table.key_column):

@@ -59,7 +59,7 @@ async def assert_left_to_operator(shop, event_id):
 
 @pytest.mark.parametrize("evidence", ["seq", "time"])
 @pytest.mark.parametrize("history", ["plain", "switch", "in a gap", "after a gap"])
-async def test_replay_publishes_a_copy_only_if_it_is_the_newest(
+async def test_replay_publishes_a_copied_row_only_if_it_is_the_newest(
     shop, history, evidence
 ):
     missed = await shop.skip("missed") if "gap" in history else []
@@ -92,7 +92,7 @@ async def test_resnapshot_publishes_a_copy_of_a_txid_older_than_its_key(shop, ev
 
 
 @pytest.mark.parametrize("shop", [PARTITIONED], ids=["partitioned"], indirect=True)
-async def test_updated_row_in_a_gap_is_not_replayed_as_a_copy(shop):
+async def test_updated_row_in_a_gap_is_not_replayed_as_a_copied_row(shop):
     await switch(shop, "polling")
     await shop.source.execute("CREATE TABLE loaded (LIKE outbox INCLUDING DEFAULTS)")
     missed = await shop.source.value(
@@ -120,7 +120,9 @@ async def test_updated_row_in_a_gap_is_not_replayed_as_a_copy(shop):
 @pytest.mark.parametrize(
     ("date", "is_pruned"), [("now", False), ("now", True), ("infinity", True)]
 )
-async def test_postdated_row_in_a_gap_does_not_pass_for_a_copy(shop, date, is_pruned):
+async def test_postdated_row_in_a_gap_does_not_pass_for_a_copied_row(
+    shop, date, is_pruned
+):
     (missed,) = await shop.skip("k")
     (newest,) = await shop.stream("k")
     if is_pruned:
@@ -178,7 +180,7 @@ async def test_copy_of_a_gaps_txid_follows_an_event_that_was_queued(shop, is_pru
     assert await shop.values("k") == [queued, newest]
 
 
-async def test_copy_does_not_overwrite_a_newer_row_of_the_same_resnapshot(shop):
+async def test_copied_row_does_not_overwrite_a_newer_row_of_the_same_resnapshot(shop):
     original, first = await shop.stream("other", "k")
     await shop.source.drop_slot()
     await copy_txid(shop, original, "k")
@@ -206,7 +208,7 @@ async def copy_in_an_earlier_transaction(shop):
     return older, newest
 
 
-async def test_copy_by_a_transaction_that_began_earlier_is_the_newest(shop):
+async def test_copied_row_by_a_transaction_that_began_earlier_is_the_newest(shop):
     older, newest = await copy_in_an_earlier_transaction(shop)
 
     await shop.run("replay --unproven --yes")
@@ -215,7 +217,9 @@ async def test_copy_by_a_transaction_that_began_earlier_is_the_newest(shop):
 
 
 @pytest.mark.parametrize("history", ["prune", "switch", "prune and switch"])
-async def test_copy_that_may_be_the_newest_is_kept_for_the_operator(shop, history):
+async def test_copied_row_that_may_be_the_newest_is_kept_for_the_operator(
+    shop, history
+):
     del shop.overrides["CDC_ON_REFUSED"]
     older, newest = await copy_in_an_earlier_transaction(shop)
     if "prune" in history:
@@ -233,7 +237,9 @@ async def test_copy_that_may_be_the_newest_is_kept_for_the_operator(shop, histor
 
 
 @pytest.mark.parametrize("resolution", ["discard", "later event"])
-async def test_updated_copy_does_not_overwrite_a_pruned_newer_value(shop, resolution):
+async def test_updated_copied_row_does_not_overwrite_a_pruned_newer_value(
+    shop, resolution
+):
     shop.overrides["CDC_ON_REFUSED"] = "park"
     await switch(shop, "polling")
     (original,) = await shop.stream("other")
@@ -350,7 +356,7 @@ async def copy_during_an_outage(shop):
 
 
 @pytest.mark.parametrize("recovery", ["resnapshot", "accepted gap"])
-async def test_copy_that_looks_like_an_updated_old_row_is_kept(shop, recovery):
+async def test_copied_row_that_looks_like_an_updated_old_row_is_kept(shop, recovery):
     older, newest = await copy_during_an_outage(shop)
 
     if recovery == "resnapshot":
@@ -362,7 +368,7 @@ async def test_copy_that_looks_like_an_updated_old_row_is_kept(shop, recovery):
     assert await shop.values("k") == [older, newest]
 
 
-async def test_copy_in_a_gap_needs_no_operator_if_its_key_has_a_later_event(shop):
+async def test_copied_row_in_a_gap_needs_no_operator_if_its_key_has_a_later_event(shop):
     older, _ = await copy_during_an_outage(shop)
     await shop.accept_gap()
     (newest,) = await shop.stream("k")
@@ -385,7 +391,7 @@ async def test_row_from_before_a_gap_is_not_made_newer_by_an_update(shop):
     assert await shop.values("k") == [old, newest]
 
 
-async def test_resnapshot_keeps_a_copy_with_an_old_seq_and_a_new_time(shop):
+async def test_resnapshot_keeps_a_copied_row_with_an_old_seq_and_a_new_time(shop):
     original, _ = await shop.stream("other", "k")
     await shop.source.drop_slot()
     copy = await copy_txid(shop, original, "k")

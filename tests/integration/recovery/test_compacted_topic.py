@@ -183,7 +183,7 @@ async def test_replay_does_not_overwrite_events_streamed_before_a_source_switch(
     assert await shop.values("k") == [newest]
 
 
-async def test_corrected_row_does_not_overwrite_a_later_event(shop):
+async def test_row_with_an_edited_payload_does_not_overwrite_a_later_event(shop):
     before = await shop.insert("older")
     _, newer = [await shop.source.insert_event("no topic", k) for k in ("k", "older")]
     (newest,) = await shop.stream("k")

@@ -179,7 +179,7 @@ async def test_resnapshot_honours_parked_and_discarded_events(shop):
     assert len(shop.ids()) == len({*shop.ids()})
 
 
-async def test_parked_event_keeps_its_place_after_a_restore_has_lost_its_row(
+async def test_parked_events_stay_in_order_when_a_restore_loses_one_of_their_rows(
     private_postgres, source_of, tmp_path
 ):
     server = private_postgres("15")

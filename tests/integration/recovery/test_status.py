@@ -192,7 +192,7 @@ async def test_recovery_that_is_stopped_and_then_killed_is_repeated_in_full(
     assert "no reason recorded" in killed
 
 
-async def test_stopped_backfill_changes_only_the_term_and_the_last_stop(
+async def test_failed_backfill_stores_only_its_leader_term_and_why_it_stopped(
     source, tmp_path
 ):
     """Even the timestamp stays: if the slot is lost, the outage is dated from it."""

@@ -151,7 +151,9 @@ async def test_settings_listed_for_unpublished_columns_are_saved(project, tmp_pa
     assert "nothing was missing" in await project.cdc(*command)
 
 
-async def test_constant_header_is_not_saved(project, tmp_path):
+async def test_init_does_not_write_constant_header_values_to_cdc_toml(
+    project, tmp_path
+):
     await project.sql(SIMPLE)
 
     await project.cdc(
@@ -161,7 +163,7 @@ async def test_constant_header_is_not_saved(project, tmp_path):
     assert "hunter2" not in (tmp_path / "cdc.toml").read_text()
 
 
-async def test_only_candidate_for_the_id_column_is_reported_as_a_guess(project):
+async def test_sole_candidate_for_the_id_column_is_reported_as_a_guess(project):
     await project.sql("CREATE TABLE events (token uuid, payload jsonb)")
 
     refusal = await project.cdc("init", "--table", "events", "--yes", code=2)

@@ -243,7 +243,7 @@ async def test_advance_refuses_active_slot(stage: Stage, slots: Command) -> None
     assert "in use by pid" in slots.err
 
 
-async def test_copy_switches_plugin_at_the_same_position(
+async def test_copying_a_slot_switches_plugin_at_the_same_position(
     stage: Stage, slots: Command
 ) -> None:
     arguments = ("copy", "orders", "new", "--plugin", "test_decoding", "--yes")

@@ -14,7 +14,7 @@ from tests.waiting import eventually
 pytestmark = pytest.mark.postgres
 
 
-async def test_check_list_and_watch_agree_on_a_stuck_consumer(stage, slots):
+async def test_slots_check_list_and_watch_agree_on_a_stuck_consumer(stage, slots):
     await catalog.create_slot(stage.admin, "stuck")
     await stage.consumer("stuck")
     await stage.write(20)

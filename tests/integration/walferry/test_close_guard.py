@@ -238,7 +238,9 @@ async def test_closing_a_connection_raises(database, engine, task, scope):
 
 
 @pytest.mark.parametrize("ending", ["close", "commit", "rollback"])
-async def test_middleware_checks_psycopg2_after_the_request(database, task, ending):
+async def test_middleware_raises_if_closing_psycopg2_has_discarded_a_task(
+    database, task, ending
+):
     def dependency():
         with closing(psycopg2.connect(database.dsn)) as connection:
             with tasks_in(connection):

@@ -316,7 +316,7 @@ VALUES
 """
 
 
-async def test_failure_left_by_0_1_0_survives_pruning_and_is_retried_in_order(
+async def test_failure_stored_by_release_0_1_0_survives_pruning_and_retries_in_order(
     consumer,
 ) -> None:
     await consumer.database.execute(STRANDED)

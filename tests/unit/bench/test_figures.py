@@ -77,7 +77,7 @@ def test_incomplete_window_has_no_rate() -> None:
     assert rates([], 1.0) == []
 
 
-def test_thinned_points_keep_the_first_and_the_last() -> None:
+def test_downsampling_keeps_the_first_and_last_point() -> None:
     points = list(range(1_001))
 
     kept = thinned(points, 11)
@@ -85,5 +85,5 @@ def test_thinned_points_keep_the_first_and_the_last() -> None:
     assert kept == list(range(0, 1_001, 100))
 
 
-def test_few_points_are_not_thinned() -> None:
+def test_short_series_is_not_downsampled() -> None:
     assert thinned([1, 2, 3], 3) == [1, 2, 3]

@@ -58,7 +58,7 @@ def test_names_and_titles_are_escaped() -> None:
     assert "5 < 6" in texts
 
 
-def test_a_long_line_is_thinned() -> None:
+def test_chart_downsamples_a_series_with_many_points() -> None:
     line = Line(name="a", points=[(second, second) for second in range(10_000)])
 
     [(_, points)] = lines(draw([[Panel(title="x", lines=[line])]]))

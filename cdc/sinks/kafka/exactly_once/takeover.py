@@ -347,7 +347,7 @@ class ExactlyOnce:
         return [one for one in events if published.must_send(one, topic.partitions)]
 
     def has(self, event: Event) -> bool:
-        """Return whether the read-back has found an event."""
+        """Return whether an event was found among an earlier run's records."""
         return self._published.has(event)
 
     async def touch(self) -> NoReturn:

@@ -185,7 +185,7 @@ class KafkaPositions(CompactedTopic):
         return [(_key(kept.name, kept.term, _OFFSETS), document)]
 
     async def write_offsets(self, offsets: PublishedOffsets) -> None:
-        """Replace the read-back offsets, and write them to the topic immediately."""
+        """Store, at once, the offsets from which the next run looks for sent events."""
         self.offsets = offsets
         async with self._lock:
             producer = await self._ready()
@@ -220,7 +220,7 @@ class KafkaPositions(CompactedTopic):
     async def _read(
         self, producer: Producer, name: str
     ) -> tuple[dict[int, bytes], dict[int, bytes]]:
-        """Return a relay's positions and offsets, by term."""
+        """Return a relay's positions and offsets, by leader term."""
         prefixes = name.encode(), name.encode() + _OFFSETS
         found = await self._scan(producer, prefixes)
         documents, offsets = (found.get(prefix, {}) for prefix in prefixes)

@@ -27,7 +27,7 @@ TRANSACTION: Final = TRANSACTION_LENGTH
 
 @dataclass(slots=True)
 class TopicOffsets:
-    """The read-back offsets of one topic.
+    """Where in one topic the next run starts to look for events already sent.
 
     Attributes:
         topic_id: changes when the topic is recreated; empty before Kafka 2.8.

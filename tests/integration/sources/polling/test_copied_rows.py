@@ -63,7 +63,7 @@ async def assert_kept_until_a_replay(relay, copy):
 
 @pytest.mark.parametrize("polls_in_between", [False, True])
 @pytest.mark.parametrize("kind", CHANGES)
-async def test_copy_is_kept_after_a_migration(relay, kind, polls_in_between):
+async def test_copied_row_is_kept_after_a_migration(relay, kind, polls_in_between):
     source = relay.source
     await relay.run_once(1)
     await load(source)
@@ -81,7 +81,9 @@ async def test_copy_is_kept_after_a_migration(relay, kind, polls_in_between):
 
 @pytest.mark.parametrize("kind", CHANGES)
 @pytest.mark.parametrize("deleter", ["prune", "application"])
-async def test_copy_is_kept_after_a_deletion_and_a_migration(relay, deleter, kind):
+async def test_copied_row_is_kept_after_a_deletion_and_a_migration(
+    relay, deleter, kind
+):
     source = relay.source
     await load(source)
     await relay.run_once(1)
@@ -95,7 +97,7 @@ async def test_copy_is_kept_after_a_deletion_and_a_migration(relay, deleter, kin
     await assert_kept_until_a_replay(relay, copy)
 
 
-async def test_copy_that_differs_from_a_deleted_row_only_in_its_id_is_kept(relay):
+async def test_copied_row_that_differs_from_a_deleted_row_only_in_its_id_is_kept(relay):
     await relay.run_once(1)
     copy = await relay.source.value(
         "WITH gone AS (DELETE FROM outbox RETURNING *)"
@@ -111,7 +113,9 @@ async def test_copy_that_differs_from_a_deleted_row_only_in_its_id_is_kept(relay
 
 
 @pytest.mark.parametrize("command", ["replay --unproven --yes", "switch slot --yes"])
-async def test_copy_from_a_busier_cluster_is_published_by_the_remedy(relay, command):
+async def test_copied_row_from_a_busier_cluster_is_published_by_the_remedy(
+    relay, command
+):
     source = relay.source
     await relay.run_once(1)
     copy = await source.value(COPY.replace("txid FROM", "'2000000000' FROM"))
@@ -126,7 +130,7 @@ async def test_copy_from_a_busier_cluster_is_published_by_the_remedy(relay, comm
     assert relay.ids().count(copy) == 1
 
 
-async def test_running_relay_finds_a_copy_that_is_updated_at_once(relay):
+async def test_running_relay_detects_a_copied_row_updated_right_after_its_insert(relay):
     source = relay.source
     async with relay.process() as process:
         await process.streaming()
@@ -142,7 +146,7 @@ async def test_running_relay_finds_a_copy_that_is_updated_at_once(relay):
     assert relay.ids().count(copy) == 1
 
 
-async def test_copy_is_kept_while_a_late_savepoint_row_is_pruned(relay):
+async def test_copied_row_is_kept_while_a_late_savepoint_row_is_pruned(relay):
     source = relay.source
     async with await connect(source.dsn) as one, one.transaction():
         await insert(one)
@@ -160,7 +164,7 @@ async def test_copy_is_kept_while_a_late_savepoint_row_is_pruned(relay):
     await assert_kept_until_a_replay(relay, copy)
 
 
-async def test_replay_publishes_a_copy_that_the_relay_has_not_seen(relay):
+async def test_replay_publishes_a_copied_row_that_the_relay_has_not_seen(relay):
     await load(relay.source)
     await relay.run_once(1)
     await relay.source.execute("DELETE FROM outbox")
@@ -203,7 +207,7 @@ async def test_updated_copy_of_a_restored_row_is_kept(source_of, tmp_path):
     await assert_kept_until_a_replay(relay, copy)
 
 
-async def test_copy_is_kept_after_a_switch_to_a_slot_and_an_update(relay):
+async def test_copied_row_is_kept_after_a_switch_to_a_slot_and_an_update(relay):
     source = relay.source
     await load(source)
     await relay.run_once(1)
@@ -218,7 +222,7 @@ async def test_copy_is_kept_after_a_switch_to_a_slot_and_an_update(relay):
     assert copy in await source.value(ROWS)
 
 
-async def test_copy_by_an_older_transaction_is_kept_after_a_switch(relay):
+async def test_copied_row_by_an_older_transaction_is_kept_after_a_switch(relay):
     source = relay.source
     async with await connect(source.dsn) as one, one.transaction():
         await one.execute("SELECT pg_current_xact_id()")
@@ -236,7 +240,7 @@ async def test_copy_by_an_older_transaction_is_kept_after_a_switch(relay):
     assert relay.ids().count(copy) == 1
 
 
-async def test_replay_proves_a_copy_but_not_one_in_an_older_open_savepoint(relay):
+async def test_replay_proves_a_copied_row_but_not_one_in_an_older_open_savepoint(relay):
     source = relay.source
     await relay.run_once(1)
     async with await connect(source.dsn) as one, one.transaction():
@@ -253,7 +257,7 @@ async def test_replay_proves_a_copy_but_not_one_in_an_older_open_savepoint(relay
 
 
 @pytest.mark.parametrize("when", ["running", "stopped", "before a replay"])
-async def test_copies_beside_deleted_rows_are_not_reported_as_a_loss(relay, when):
+async def test_copied_rows_beside_deleted_rows_are_not_reported_as_a_loss(relay, when):
     source = relay.source
     await source.execute("CREATE TABLE imported (LIKE outbox INCLUDING ALL)")
     emit = "INSERT INTO {} (aggregatetype, aggregateid, type) SELECT 'a', '1', 't'"
@@ -285,7 +289,9 @@ async def test_copies_beside_deleted_rows_are_not_reported_as_a_loss(relay, when
     assert relay.position().losses.deleted_rows is None
 
 
-async def test_rows_of_an_added_table_are_not_taken_for_copies(source_of, tmp_path):
+async def test_rows_of_an_added_table_are_not_taken_for_copied_rows(
+    source_of, tmp_path
+):
     source = await source_of("18")
     await source.execute(f"{OUTBOX}; {OUTBOX.replace('outbox', 'other')}")
     both = {"CDC_OUTBOX__TABLES": "public.outbox,public.other"}
@@ -306,7 +312,7 @@ async def test_rows_of_an_added_table_are_not_taken_for_copies(source_of, tmp_pa
     assert await source.value("SELECT count(*) FROM other") == 0
 
 
-async def test_replay_on_a_lost_primary_proves_no_copy_on_the_promoted_standby(
+async def test_replay_on_a_lost_primary_proves_no_copied_row_on_the_promoted_standby(
     private_postgres, source_of, tmp_path
 ):
     primary = private_postgres("15")

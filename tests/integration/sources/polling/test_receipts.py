@@ -42,7 +42,7 @@ async def unproven(relay):
 
 
 @pytest.mark.parametrize("rows", [3, 65_000])
-async def test_upgrade_backfills_published_rows_but_not_a_later_copy(relay, rows):
+async def test_upgrade_backfills_published_rows_but_not_a_later_copied_row(relay, rows):
     await publish(relay, rows)
     await forget_receipts(relay)
     await relay.source.execute(COPY)

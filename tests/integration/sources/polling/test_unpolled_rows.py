@@ -203,7 +203,7 @@ async def test_row_copied_before_the_first_start_is_kept(source_of, tmp_path, se
     await assert_prune_keeps_only(relay, copy)
 
 
-async def test_rows_that_a_slot_has_published_are_not_taken_for_copies(relay):
+async def test_rows_that_a_slot_has_published_are_not_taken_for_copied_rows(relay):
     source = relay.source
     unused = await source.value("SELECT pg_current_xact_id()::text")
     await relay.run_once(1)

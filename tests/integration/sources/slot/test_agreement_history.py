@@ -250,7 +250,7 @@ async def restarted(shop: FileRelay) -> None:
     assert await shop.slot_at() < shop.position().end_lsn
 
 
-async def test_removing_an_outbox_table_passes_the_history_check(
+async def test_removing_an_outbox_table_is_not_mistaken_for_a_restore(
     forgetful: FileRelay,
 ) -> None:
     """Delivered events are not resent, and later ones are not omitted."""
@@ -271,7 +271,7 @@ async def test_removing_an_outbox_table_passes_the_history_check(
     assert forgetful.position().recovery.doubt == ""
 
 
-async def test_adding_an_outbox_table_passes_the_history_check(
+async def test_adding_an_outbox_table_is_not_mistaken_for_a_restore(
     forgetful: FileRelay,
 ) -> None:
     """It has rows where the relay's history had no events."""

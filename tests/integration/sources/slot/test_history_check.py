@@ -95,7 +95,7 @@ def now_ms() -> float:
     return time.time() * 1000
 
 
-async def test_rows_older_than_the_last_xid_sample_pass_the_history_check(
+async def test_rows_older_than_the_last_checkpoint_are_not_mistaken_for_a_restore(
     case_of: Callable[..., Awaitable[Case]],
 ) -> None:
     case = await case_of()
@@ -179,7 +179,7 @@ async def test_row_with_a_numeric_id_cannot_verify_the_history(
     assert "cannot verify that" in (await case.judged())[1]
 
 
-async def test_history_check_passes_if_there_are_no_older_rows(
+async def test_no_restore_is_suspected_if_there_are_no_older_rows(
     case_of: Callable[..., Awaitable[Case]],
 ) -> None:
     case = await case_of("made_at timestamptz")

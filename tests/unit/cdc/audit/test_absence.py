@@ -60,7 +60,7 @@ def test_compaction_explains_a_missing_event_only_if_its_key_has_a_later_record(
     assert not Retention(cleanup()).may_be_compacted(EVENT, lasts)
 
 
-def test_any_record_may_have_replaced_an_event_whose_transaction_is_unknown():
+def test_event_without_an_xid_may_be_compacted_by_any_record_of_its_key():
     retention = Retention(cleanup(may_compact=True, tombstone_limit_ms=0))
     event = EVENT._replace(xid=None)
 

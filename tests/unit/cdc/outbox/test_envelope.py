@@ -95,7 +95,7 @@ def test_columns_used_in_the_envelope_are_required():
     assert ("note",) in mapping({"x": "{note}"}).required_columns()
 
 
-def test_events_without_an_envelope_stay_on_the_compiled_path():
+def test_events_without_an_envelope_are_still_mapped_in_c():
     mapper = mapping({}, keep_nulls=True).bind(columns(**ROW)[0], OUTBOX)
 
     assert (mapper.plain is not None) == IS_COMPILED

@@ -171,7 +171,7 @@ def test_fast_path_stops_at_the_row_that_fills_the_batch() -> None:
 @pytest.mark.parametrize(
     ("columns", "is_plain"), [(MAX_COLUMNS, True), (MAX_COLUMNS + 1, False)]
 )
-def test_very_wide_table_is_not_compiled(
+def test_very_wide_table_is_mapped_in_python_instead_of_c(
     columns: int,
     is_plain: bool,  # noqa: FBT001 - a column of the table above
 ) -> None:

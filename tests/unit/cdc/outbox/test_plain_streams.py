@@ -258,7 +258,7 @@ def flushed(subject: Assembler) -> list[object]:
 @compiled
 @pytest.mark.parametrize("plugin", DECODERS)
 @pytest.mark.parametrize("block", range(5))
-def test_compiled_and_python_agree_on_any_stream(plugin: str, block: int) -> None:
+def test_c_and_python_agree_on_any_stream(plugin: str, block: int) -> None:
     for seed in range(100 * block, 100 * block + 100):
         streams = Streams(seed)
         mapping, chunk, room = streams.mapping(), streams.limit(40), streams.limit(9000)

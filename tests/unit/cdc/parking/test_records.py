@@ -178,7 +178,7 @@ async def test_oldest_discard_records_are_dropped_once_they_cannot_be_resent(
     ("key", "xid", "is_same"),
     [(b"fixed", 1, True), (b"k", 9, True), (b"fixed", 9, False)],
 )
-async def test_corrected_row_still_matches_its_parked_event_if_there_is_one_table(
+async def test_row_with_an_edited_payload_matches_its_parked_event_in_a_single_table(
     key, xid, is_same
 ):
     async with ParkingStore(MemorySink(), NAME) as store:

@@ -142,7 +142,7 @@ def test_xid_horizon_at_an_lsn_is_the_xmin_sampled_before_it() -> None:
     assert horizon_at(stored_position(0, horizon=7), Lsn(1)) == 7
 
 
-def test_read_back_starts_at_the_newest_xid_sample_that_is_old_enough() -> None:
+def test_topic_is_read_from_the_last_time_known_to_precede_a_transaction() -> None:
     position = stored_position(
         0,
         samples=(

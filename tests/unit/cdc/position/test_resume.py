@@ -140,7 +140,7 @@ def test_rows_of_a_newly_configured_table_are_published() -> None:
     assert passes(resume_filter, Transaction(140, 9, has_rows=True))
 
 
-def test_skipped_lsn_range_is_dropped_without_failing_the_history_check() -> None:
+def test_skipped_lsn_range_is_dropped_and_not_mistaken_for_a_restore() -> None:
     """A server crash may undo the advance of the slot."""
     last_transaction = Transaction(100, 7, has_rows=True)
     position = position_at(200, last_transaction)

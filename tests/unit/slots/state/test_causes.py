@@ -361,7 +361,7 @@ def test_lagging_consumer_reports_oldest_unconfirmed_time() -> None:
     assert look.unconfirmed_since(slot(wal_status=WalStatus.LOST)) is None
 
 
-def test_heartbeat_is_suggested_only_for_other_consumers() -> None:
+def test_heartbeat_is_suggested_only_for_logical_slots_not_read_by_walferry() -> None:
     assert "heartbeat" in only(behind(30 * MB)).remedy
     assert "heartbeat" not in only(behind(30 * MB, slot_type="physical")).remedy
     assert "/readyz" in only(behind(30 * MB, is_walferry=True)).remedy

@@ -248,7 +248,9 @@ def test_option_that_debezium_ignores_is_a_warning(option):
         ("message.prefix.include.list", "outbox"),
     ],
 )
-def test_option_whose_effect_is_missing_is_reported_as_unsupported(option, value):
+def test_option_that_walferry_cannot_reproduce_is_reported_as_unsupported(
+    option, value
+):
     assert ": unsupported " in verdict(option, value)
 
 

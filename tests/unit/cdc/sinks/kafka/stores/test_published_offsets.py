@@ -118,7 +118,7 @@ def test_topic_ids_survive_storage():
     assert parse(offsets.document()).topic_ids == expected
 
 
-def test_topic_ids_are_read_from_a_record_of_0_2_0():
+def test_topic_ids_are_read_from_a_record_written_by_release_0_2_0():
     document = b'{"version":1,"producer_ids":[7],"topics":{"t":["id",[3]]}}'
 
     assert parse(document).topic_ids == {"t": "id"}
