@@ -1,4 +1,9 @@
-"""The list of built-in sinks."""
+"""The list of built-in sinks.
+
+To add one, create a folder whose module ``kind`` defines ``KIND``, a
+:class:`~cdc.sinks.kind.SinkKind`, and add the folder's name here. ``jsonl`` is the
+smallest example, and ARCHITECTURE.md lists all steps.
+"""
 
 from __future__ import annotations
 
