@@ -258,11 +258,17 @@ class RowPublisher:
             skipped=skipped.values(),
             pending_from=handover.passed if bounds.gaps else "",
         )
-        unpolled = bool(bounds.position and bounds.position.polling.poll)
+        copies = Copies(
+            known,
+            gaps,
+            horizon=bounds.horizon,
+            selects_gaps=bounds.gaps is not None,
+            selects_unpolled=bool(bounds.position and bounds.position.polling.poll),
+        )
         return NewerValues(
             known,
             transactions,
-            Copies(known, gaps, horizon=bounds.horizon, selects_unpolled=unpolled),
+            copies,
             inserts=lambda: self._inserts(bounds),
             reread=None if survey.disorder else lambda: self._reread(bounds),
         )
@@ -422,6 +428,7 @@ class RowPublisher:
             open_snapshot(connection, None) as snapshot,
         ):
             selection = await snapshot.select(source, mapping, bounds)
+            selection = replace(selection, restored_seq=self._restored_seq)
             async with aclosing(read_inserts(connection, selection, mapping)) as rows:
                 async for row in rows:
                     yield row

@@ -56,6 +56,7 @@ async def audit_at_rest(system):
     records = [one for one in await system.broker.records() if not one.is_erased]
     absent = rows - {record.number for record in records}
     compacted = {n for n in rows if history.committed[n].topic == "state"}
+    compacted -= absent & history.discarded  # the audit must call those discarded
     streamed = Counter(record.number for record in records if not record.run)
     counts = Counter(report["counts"])
     found = ("verified", "duplicated", "out_of_order", "compacted", "pending")

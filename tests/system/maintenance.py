@@ -267,6 +267,27 @@ async def copy_undecidable_value(system):
             await system.cdc("replay", "--id", copy.id, "--table", table, "--yes")
 
 
+@step("maintenance", 6, sink=("kafka",), source=("polling",), retention=("off", "1h"))
+async def copy_two_values(system):
+    """Copy two values of a key; the newer has an old ``seq``, and so sorts first."""
+    if system.source != "polling" or system.settings["table"] == "undated":
+        return
+    application, key = system.application, f"state-{max(system.history.committed)}"
+    await steps.compacted_topic(system)
+    await system.unblock()
+    copies = []
+    for columns in {}, {"seq": 1}:
+        (txid,) = await system.database.sql("SELECT pg_current_xact_id()::text")
+        await system.catch_up()
+        copies.append(await application.emit_copy(key, "state", txid=txid, **columns))
+    system.note_gap({copy.number for copy in copies})
+    await steps.replay_unproven(system)
+    for one in (await system.cdc("parked", "list", "--skipped", "--json")).json:
+        if one["id"] == copies[0].id:
+            await system.cdc("parked", "discard", "--skipped", one["position"], "--yes")
+            system.history.discarded.add(copies[0].number)
+
+
 async def _replay_copy(system, *, prunes=False, **expressions):
     """Write a key twice, the second time with column values from before the first."""
     application, key = system.application, f"state-{max(system.history.committed)}"

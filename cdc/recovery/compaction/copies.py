@@ -7,9 +7,10 @@ a copy look older than it is, and a compacted topic would seem to hold a newer v
 from __future__ import annotations
 
 from enum import Enum, auto
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cdc.position.record.coverage import COPIED
+from cdc.recovery.compaction.sort_order import SortOrder
 from cdc.wal import xids
 
 if TYPE_CHECKING:
@@ -37,6 +38,10 @@ class Origin(Enum):
     """A resnapshot has selected it for its ``xmin``: it is published, or a copy."""
     OTHER = auto()
     """Its ``txid`` is in no gap, so it may be selected for its ``xmin`` alone."""
+
+
+_PASSED: Final = Origin.UNPOLLED, Origin.GAP_OF_COPIES, Origin.BELOW_HORIZON
+"""The relay has published the transaction that such a row's ``txid`` names."""
 
 
 class Comparison(NamedTuple):
@@ -69,6 +74,7 @@ class Copies:
         known: scratch space.
         gaps: the xid ranges whose rows may be unpublished.
         horizon: the xid from which a resnapshot selects rows, if any.
+        selects_gaps: whether rows are selected for being in a gap.
         selects_unpolled: whether rows are selected for lacking a receipt.
 
     """
@@ -79,12 +85,15 @@ class Copies:
         gaps: Collection[Gap],
         *,
         horizon: int | None = None,
+        selects_gaps: bool = False,
         selects_unpolled: bool = False,
     ) -> None:
         self._known = known
         self._gaps = gaps
         self._horizon = horizon or 0
+        self._selects_gaps = selects_gaps
         self._selects_unpolled = selects_unpolled
+        self._order = SortOrder(known)
         self._has_rows = False
 
     def note_row(self, row: Insert) -> None:
@@ -94,13 +103,16 @@ class Copies:
         highest = "seq", row.key_hash, xids.truncated(row.xid)
         self._known.set(highest, max(row.seq, self._known.count(highest)))
         self._known.add([("twins", row.key_hash, row.xid, row.seq)])
-        if row.copied_by:
+        origin = self._origin(row)
+        is_passed = origin in _PASSED or (origin is Origin.OTHER and self._selects_gaps)
+        self._order.note_row(row, is_passed=is_passed)
+        if row.may_be_copy:
             facts = [
                 row.key_hash,
                 row.seq,
-                row.copied_by,
+                row.written_by,
                 row.created_ms,
-                self._origin(row).value,
+                origin.value,
             ]
             self._known.put(("copy", row.event_id, row.xid), facts)
 
@@ -109,6 +121,11 @@ class Copies:
         if self._has_rows:
             facts = [last.event_id, xid, last.timestamp_ms]
             self._known.put(("record", topic, last.key), facts)
+            self._order.note_last(topic, last, is_streamed=bool(xid))
+
+    def may_misplace(self, event: Event) -> bool:
+        """Return whether a copy may have displaced a row among those of its key."""
+        return self._order.is_in_doubt(event)
 
     def compare(self, event: Event, xid: int) -> Comparison | None:
         """Compare a row whose ``txid`` is ``xid`` with the last record of its key.

@@ -117,12 +117,12 @@ class NewerValues:
             verdict = verdict_on_copy(copy, by_txid, by_xmin)
         if is_there and verdict is Verdict.UNDECIDED:
             verdict = by_txid
-        if verdict is not Verdict.SEND:
-            return verdict
         # Once an older value has been resent, the newer ones have to follow it again.
         resent = "resent", event.topic, event.key
         if is_there and not self._known.count(resent):
             return Verdict.OMIT
+        if verdict is not Verdict.SEND:
+            return verdict
         self._known.set(resent, 1)
         self._copies.note_last(event.topic, event)
         return Verdict.SEND
@@ -131,11 +131,13 @@ class NewerValues:
         self, event: Event, xid: int, entry: Entry | None, mark: Member
     ) -> Verdict:
         """Return the verdict on a row, assuming that ``xid`` has inserted it."""
+        if self._transactions.has_later_record(event, xid, entry):
+            return Verdict.OMIT
+        if entry is None and self._copies.may_misplace(event):
+            return Verdict.UNDECIDED
         survivor = self._known.count(("survivor", event.topic, event.key))
         is_outranked = 0 < self._known.count(("rank", *mark)) <= survivor
-        if is_outranked or self._transactions.has_later_record(event, xid, entry):
-            return Verdict.OMIT
-        return Verdict.SEND
+        return Verdict.OMIT if is_outranked else Verdict.SEND
 
     def _rank(
         self, event: Event, marks: list[Member], looks_replayed: Callable[[Event], bool]

@@ -2,7 +2,8 @@
 
 A row whose ``xmin`` differs from its ``txid`` was usually updated, or inserted in a
 savepoint. But it may also be a new row with a copied ``txid``, which only its ``seq``
-or its time column reveals.
+or its time column reveals. Transactions are sorted by their last ``seq``, so such a row
+also moves the other rows with that ``txid``.
 """
 
 from __future__ import annotations
@@ -13,7 +14,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from psycopg import sql
 
 from cdc.table.catalog.row_transactions import ROW_XID
-from cdc.table.snapshot.query import in_a_gap, rows_of, selected_rows
+from cdc.table.snapshot.order import same_transaction
+from cdc.table.snapshot.query import in_a_gap, is_in_bounds, is_published, rows_of
 from cdc.table.snapshot.row_cursor import pieces
 
 if TYPE_CHECKING:
@@ -23,15 +25,35 @@ if TYPE_CHECKING:
     from cdc.table.snapshot.query import OutboxTable, Selection
     from slots.postgres import Connection
 
-# With outdated statistics, the planner would compare every pair of rows.
-_PLANNER: Final = "SET LOCAL enable_nestloop = off"
 _MAY_BE_COPY: Final = sql.SQL("(xmin <> txid::xid AND seq > 0)")
-_HAS_CANDIDATES: Final = sql.SQL("SELECT FROM {} AND {} LIMIT 1")
+_HAS_CANDIDATES: Final = sql.SQL("SELECT FROM {} WHERE {} LIMIT 1")
+# A txid of 0 or 1 stands for an unknown transaction, whose rows are never divided.
+# Savepoints continue their transaction's command ids, so a row with a cmin of 0 cannot
+# follow another row of that transaction.
 _INSERTS: Final = sql.SQL("""
-SELECT {id}, pg_catalog.hashtextextended({key}, {oid}), seq, {inserted_by},
-       CASE WHEN {may_be_copy} THEN {xid} END, {created_ms}, {in_a_gap}
-  FROM {rows}
- WHERE {key} IN (SELECT {key} FROM {selected} AND {may_be_copy})
+WITH inserts AS (
+    SELECT {id} AS id, pg_catalog.hashtextextended({key}, {oid}) AS key, seq,
+           {inserted_by} AS inserted_by, {xid} AS written_by,
+           {created_ms} AS created_ms, {may_be_copy} AS may_be_copy,
+           {in_a_gap} AS in_a_gap, {is_selected} AS is_selected,
+           pg_catalog.max(seq) OVER whole AS last,
+           pg_catalog.max(seq) FILTER (WHERE xmin = txid::xid OR txid <= '1')
+               OVER whole AS last_certain,
+           pg_catalog.max(seq) FILTER (WHERE cmin::text <> '0')
+               OVER (PARTITION BY {transaction}, {time}) AS last_savepoint,
+           pg_catalog.max(seq) OVER (PARTITION BY {transaction}, {time}, {xid})
+               AS last_written,
+           pg_catalog.count(*) OVER (PARTITION BY txid, seq) > 1 AS has_twin
+      FROM {rows} WINDOW whole AS (PARTITION BY {transaction})),
+keys AS (
+    SELECT *, pg_catalog.bool_or(is_selected) OVER same_key AND pg_catalog.bool_or(
+                  may_be_copy OR last > GREATEST(last_certain, last_written)
+              ) OVER same_key AS is_needed
+      FROM inserts WINDOW same_key AS (PARTITION BY key))
+SELECT id, key, seq, inserted_by, written_by, created_ms, last,
+       GREATEST(last_certain, last_written, last_savepoint),
+       GREATEST(last_certain, last_written), may_be_copy, has_twin, in_a_gap
+  FROM keys WHERE is_needed
 """)
 _KEY: Final = sql.SQL('pg_catalog.concat({}) COLLATE pg_catalog."C"')
 # A time in the future is not the time of the insert.
@@ -48,9 +70,15 @@ class Insert(NamedTuple):
     Attributes:
         key_hash: equal for the rows with the same table and key.
         xid: the transaction that inserted it, if its ``txid`` is its own.
-        copied_by: its ``xmin``, if it may be a copy; otherwise 0.
+        written_by: its ``xmin``.
         created_ms: its earliest possible creation time; 0 if that is unknown, or cannot
             be compared with the timestamps of records.
+        last_seq: the highest seq with its ``txid``, by which it is sorted.
+        last_savepoint_seq: ``last_own_seq``, or that of a later row which looks like a
+            savepoint's.
+        last_own_seq: the highest seq among the rows with its ``txid`` that cannot be
+            copies, or that have its ``xmin`` and time.
+        has_twin: another row has its ``txid`` and seq, so one of them is a copy.
         is_in_gap: a gap selects it, by its transaction or its time.
 
     """
@@ -59,22 +87,27 @@ class Insert(NamedTuple):
     key_hash: int
     seq: int
     xid: int
-    copied_by: int
+    written_by: int
     created_ms: int
+    last_seq: int
+    last_savepoint_seq: int
+    last_own_seq: int
+    may_be_copy: bool
+    has_twin: bool
     is_in_gap: bool
 
 
 async def read_inserts(
     connection: Connection, selection: Selection, mapping: EventMapping
 ) -> AsyncGenerator[Insert, None]:
-    """Yield all rows of each key that has a selected row whose txid may be copied."""
-    await connection.run(_PLANNER)
+    """Yield all rows of the selected keys whose order a copied txid may affect."""
     for table in selection.tables:
         if not (table.traits.is_sequenced and table.id_column and table.key_column):
             continue
-        selected = selected_rows(table, selection)
-        if not await connection.rows(_HAS_CANDIDATES.format(selected, _MAY_BE_COPY)):
+        rows = rows_of(table)
+        if not await connection.rows(_HAS_CANDIDATES.format(rows, _MAY_BE_COPY)):
             continue
+        time = table.time_column if table.time_column in table.traits.readable else None
         query = _INSERTS.format(
             id=sql.Identifier(table.id_column),
             key=_KEY.format(sql.Identifier(table.key_column)),
@@ -84,21 +117,26 @@ async def read_inserts(
             xid=ROW_XID,
             created_ms=_created_ms(table, mapping),
             in_a_gap=in_a_gap(table, selection.bounds.gaps or {}),
-            rows=rows_of(table),
-            selected=selected,
+            is_selected=sql.SQL("({} AND {})").format(
+                is_published(table), is_in_bounds(table, selection)
+            ),
+            transaction=same_transaction(selection.restored_seq),
+            time=sql.Identifier(time or "txid"),
+            rows=rows,
         )
         async with aclosing(pieces(connection, query.as_bytes(connection))) as read:
-            async for rows in read:
-                for event_id, *numbers, in_gap in rows:
+            async for piece in read:
+                for event_id, *numbers, is_copy, has_twin, in_gap in piece:
                     text = (event_id or b"").decode(errors="replace")
                     values = (int(one or 0) for one in numbers)
-                    yield Insert._make([text, *values, in_gap == b"t"])
+                    flags = (one == b"t" for one in (is_copy, has_twin, in_gap))
+                    yield Insert._make([text, *values, *flags])
 
 
 def _created_ms(table: OutboxTable, mapping: EventMapping) -> sql.Composable:
     name = table.time_column
     if name not in table.traits.readable or {*mapping.columns.timestamp} - {name}:
-        return sql.NULL
+        return sql.SQL("NULL::int8")
     column = sql.Identifier(name)
     # A record's timestamp takes a column without a time zone for UTC.
     zones = table.zones.possible

@@ -36,10 +36,8 @@ CASE WHEN pg_catalog.bool_and(
 # A new cluster reuses the txids of restored rows. Those rows are the ones whose txid is
 # newer than their xmin, and they are not part of the transaction that has it now.
 # After an UPDATE, only their seq shows that.
-_LAST_INSERT: Final = sql.SQL(
-    "pg_catalog.max(seq) OVER (PARTITION BY txid, txid::text::int8 > {} OR seq <= {}),"
-    " seq"
-)
+_TRANSACTION: Final = sql.SQL("txid, txid::text::int8 > {} OR seq <= {}")
+_LAST_INSERT: Final = sql.SQL("pg_catalog.max(seq) OVER (PARTITION BY {}), seq")
 _TRAITS: Final = sql.SQL("""
 SELECT ARRAY(SELECT a.attname::text FROM pg_catalog.pg_attribute a
               WHERE a.attrelid = %(oid)s::oid AND a.attnum > 0 AND NOT a.attisdropped
@@ -127,7 +125,7 @@ def publishing_order(
                     written_at=COMMIT_TIME,
                 )
             )
-        keys.append(_LAST_INSERT.format(ROW_XID, restored_seq))
+        keys.append(_LAST_INSERT.format(same_transaction(restored_seq)))
         if all_sequenced:
             return [*keys, *_PLACE]
     if tracks_commits and not traits.was_updated:
@@ -152,6 +150,11 @@ def publishing_order(
             ).format(sql.Identifier(time_column), _STATEMENT)
         )
     return [*keys, ROW_XID, _STATEMENT, *_PLACE]
+
+
+def same_transaction(restored_seq: int) -> sql.Composed:
+    """Return the expressions that are equal for rows sorted as one transaction."""
+    return _TRANSACTION.format(ROW_XID, restored_seq)
 
 
 def bounding_order(*, tracks_commits: bool) -> list[sql.Composable]:

@@ -1,0 +1,142 @@
+"""A key's newest value survives any mix of inserts, updates and copied rows.
+
+Each key gets its own random history, so that one recovery covers hundreds of them.
+"""
+
+import json
+import random
+from collections import defaultdict
+
+import pytest
+
+from tests.integration.recovery.test_compacted_copies import switch
+from tests.integration.recovery.test_compacted_topic import shop
+from tests.servers.postgres import connect
+
+__all__ = ["shop"]
+
+pytestmark = [pytest.mark.postgres, pytest.mark.kafka]
+
+KEYS = [f"key{number}" for number in range(300)]
+# A copy of txid, seq and time together cannot be told from an old row that was updated.
+COPIED_COLUMNS = "txid", "txid, created_at", "txid, seq"
+# The pause gives each row a later millisecond than the row before it.
+INSERT = """
+INSERT INTO outbox (aggregatetype, aggregateid, type) SELECT %s, %s, 'insert'
+  FROM pg_sleep(0.001) RETURNING id::text
+"""
+COPY = """
+INSERT INTO outbox (aggregatetype, aggregateid, type, {0})
+SELECT %s, %s, '{0}', {0} FROM outbox, pg_sleep(0.001) WHERE id = %s
+RETURNING id::text
+"""
+
+
+class Histories:
+    def __init__(self, shop, seed):
+        self.shop = shop
+        self.rng = random.Random(seed)  # noqa: S311
+        self.steps = defaultdict(list)
+        self.newest = {}
+        self.inserted = {}  # the key of each row that is no copy
+        self.near_copies = set()
+
+    async def write(self):
+        originals = list(self.inserted)
+        async with await connect(self.shop.source.dsn) as connection:
+            await connection.execute("SET synchronous_commit = off")
+            for key in KEYS:
+                for _ in range(self.rng.choice([0, 1, 1, 2])):
+                    await self._write_one(connection, key, originals)
+        await self.shop.insert("flushes the WAL")
+
+    async def _write_one(self, connection, key, originals):
+        copies = COPIED_COLUMNS if originals else ()
+        step = self.rng.choice(["insert", "insert", "update", *copies])
+        self.steps[key].append(step)
+        if step == "update":
+            update = "UPDATE outbox SET type = type WHERE aggregateid = %s"
+            await connection.execute(update, [key])
+            return
+        query, values = INSERT, [self.shop.topic, key]
+        if step != "insert":
+            original = self.rng.choice(originals)
+            query, values = COPY.format(step), [*values, original]
+            self.near_copies |= {key, self.inserted[original]}
+        cursor = await connection.execute(query, values)
+        self.newest[key] = (await cursor.fetchone())["id"]
+        if step == "insert":
+            self.inserted[self.newest[key]] = key
+
+    async def run(self, step):
+        shop = self.shop
+        if step == "write":
+            await self.write()
+            return
+        for key in KEYS:
+            self.steps[key].append(f"[{step}]")
+        if step == "stream":
+            await shop.stream()
+        elif step == "drop":
+            await shop.source.drop_slot()
+        elif step == "accept":
+            await shop.accept_gap()
+        elif step in ("slot", "polling"):
+            await switch(shop, step)
+        else:
+            words = {"replay": "replay --unproven", "prune": "prune --keep 0s"}
+            await shop.run(f"{words.get(step, step)} --yes")
+
+
+async def last_values(shop):
+    records = await shop.topics.read_to_end(shop.topic)
+    return {one.key.decode(): dict(one.headers)["id"].decode() for one in records}
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        "write stream drop write accept replay",
+        pytest.param("write stream drop write resnapshot", marks=pytest.mark.slow),
+        pytest.param("drop write accept replay", marks=pytest.mark.slow),
+        "drop write resnapshot",
+        pytest.param(
+            "polling write stream write stream replay", marks=pytest.mark.slow
+        ),
+        "polling write stream write slot replay",
+    ],
+)
+async def test_newest_value_is_last_in_the_topic_or_kept_for_the_operator(shop, steps):
+    histories = Histories(shop, seed=steps)
+
+    for step in ["write", *steps.split(), "stream", "prune"]:
+        await histories.run(step)
+
+    last = await last_values(shop)
+    listed = await shop.succeeds("parked", "list", "--skipped", "--json")
+    rows = await shop.source.value("SELECT array_agg(id::text) FROM outbox")
+    kept = {one["id"] for one in json.loads(listed)}.intersection(rows or ())
+    stale = {key for key, newest in histories.newest.items() if last.get(key) != newest}
+    lost = {key for key in stale if histories.newest[key] not in kept}
+    assert [histories.steps[key] for key in sorted(lost)] == []
+    assert stale <= histories.near_copies
+
+
+@pytest.mark.parametrize("history", ["savepoint", "rewrite"])
+async def test_overlapping_writers_of_a_key_need_no_operator(shop, history):
+    """The transaction that inserts first commits last, after one more insert."""
+    await shop.source.drop_slot()
+    async with await connect(shop.source.dsn) as slow, slow.transaction():
+        newest = (await (await slow.execute(INSERT, [shop.topic, "k"])).fetchone())[
+            "id"
+        ]
+        older = await shop.insert("k")
+        async with slow.transaction():
+            await slow.execute(INSERT, [shop.topic, "other"])
+    if history == "rewrite":
+        await shop.source.execute("ALTER TABLE outbox ADD noise real DEFAULT random()")
+
+    report = await shop.succeeds("resnapshot", "--yes", "--json")
+
+    assert json.loads(report)["withheld"] == {}
+    assert await shop.values("k") == [older, newest]
