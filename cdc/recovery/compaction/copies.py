@@ -10,17 +10,17 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cdc.position.record.coverage import COPIED
-from cdc.recovery.compaction.sort_order import SortOrder
+from cdc.recovery.compaction.sort_order import may_follow, orders_differ, sort_keys
+from cdc.table.snapshot.inserts import Insert
 from cdc.wal import xids
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Iterator
 
     from cdc.outbox import Event
     from cdc.position import Gap
     from cdc.recovery.disk_set import DiskSet
     from cdc.sinks import Record
-    from cdc.table.snapshot.inserts import Insert
 
 
 class Origin(Enum):
@@ -54,7 +54,7 @@ class Comparison(NamedTuple):
         copied_by: its ``xmin``.
         has_successor: a row of its key still has the record's ``txid``, though perhaps
             with another id, and no lower seq.
-        has_twin: another row has its ``txid`` and seq, so one of them is a copy.
+        has_twin: another row of its key has its ``txid`` and seq, so one is a copy.
 
     """
 
@@ -93,39 +93,35 @@ class Copies:
         self._horizon = horizon or 0
         self._selects_gaps = selects_gaps
         self._selects_unpolled = selects_unpolled
-        self._order = SortOrder(known)
-        self._has_rows = False
+        self._tables: set[int] = set()
 
     def note_row(self, row: Insert) -> None:
         """Remember a row whose ``txid`` may be copied, or another row of its key."""
-        self._has_rows = True
-        self._known.put(("row", row.key_hash, row.event_id), [row.seq, row.created_ms])
-        highest = "seq", row.key_hash, xids.truncated(row.xid)
-        self._known.set(highest, max(row.seq, self._known.count(highest)))
-        self._known.add([("twins", row.key_hash, row.xid, row.seq)])
-        origin = self._origin(row)
-        is_passed = origin in _PASSED or (origin is Origin.OTHER and self._selects_gaps)
-        self._order.note_row(row, is_passed=is_passed)
+        known = self._known
+        self._tables.add(row.table)
+        known.put(("key", row.table, row.event_id), [row.key_hash])
+        known.put(("row", row.key_hash, row.event_id), [*row])
         if row.may_be_copy:
-            facts = [
-                row.key_hash,
-                row.seq,
-                row.written_by,
-                row.created_ms,
-                origin.value,
-            ]
-            self._known.put(("copy", row.event_id, row.xid), facts)
+            known.put(("copy", row.event_id, row.xid), [*row])
+        highest = "seq", row.key_hash, xids.truncated(row.xid)
+        known.set(highest, max(row.seq, known.count(highest)))
+        known.add([("twins", row.key_hash, row.xid, row.seq)])
 
     def note_last(self, topic: str, last: Record | Event, xid: int = 0) -> None:
         """Remember a key's latest record; ``xid`` is 0 unless it was streamed."""
-        if self._has_rows:
-            facts = [last.event_id, xid, last.timestamp_ms]
-            self._known.put(("record", topic, last.key), facts)
-            self._order.note_last(topic, last, is_streamed=bool(xid))
+        if not self._tables:
+            return
+        facts = [last.event_id, xid, last.timestamp_ms]
+        self._known.put(("record", topic, last.key), facts)
+        for row in self._rows_with_id(last.event_id):
+            newest = "newest", row.key_hash, topic, last.key
+            before = self._known.get(newest) or sort_keys(row)
+            self._known.put(newest, [*map(max, before, sort_keys(row))])
 
     def may_misplace(self, event: Event) -> bool:
         """Return whether a copy may have displaced a row among those of its key."""
-        return self._order.is_in_doubt(event)
+        rows = self._rows_with_id(event.event_id)
+        return any(self._is_in_doubt(row, event) for row in rows)
 
     def compare(self, event: Event, xid: int) -> Comparison | None:
         """Compare a row whose ``txid`` is ``xid`` with the last record of its key.
@@ -133,23 +129,51 @@ class Copies:
         Returns None if the row cannot be a copy, or its key has no other last record.
         """
         known = self._known
-        row = self._has_rows and known.get(("copy", event.event_id, xid))
+        row = self._tables and self._row("copy", event.event_id, xid)
         if not row or not (record := known.get(("record", event.topic, event.key))):
             return None
-        key_hash, seq, copied_by, created_ms, origin = row
         last_id, last_xid, record_ms = record
         if last_id == event.event_id:
             return None
-        last_seq, last_ms = known.get(("row", key_hash, last_id)) or (None, record_ms)
+        last = self._row("row", row.key_hash, last_id)
+        last_ms = last.created_ms if last else record_ms
         return Comparison(
-            Origin(origin),
-            has_higher_seq=None if last_seq in (None, seq) else seq > last_seq,
-            later_ms=created_ms - last_ms if last_ms > 0 else 0,
-            began_earlier=bool(last_xid) and xids.precedes(copied_by, last_xid),
-            copied_by=copied_by,
-            has_successor=known.count(("seq", key_hash, last_xid)) >= seq,
-            has_twin=known.count(("twins", key_hash, xid, seq)) > 1,
+            self._origin(row),
+            has_higher_seq=row.seq > last.seq if last and row.seq != last.seq else None,
+            later_ms=row.created_ms - last_ms if last_ms > 0 else 0,
+            began_earlier=bool(last_xid) and xids.precedes(row.written_by, last_xid),
+            copied_by=row.written_by,
+            has_successor=known.count(("seq", row.key_hash, last_xid)) >= row.seq,
+            has_twin=known.count(("twins", row.key_hash, xid, row.seq)) > 1,
         )
+
+    def _is_in_doubt(self, row: Insert, event: Event) -> bool:
+        key = event.topic, event.key
+        if not (newest := self._known.get(("newest", row.key_hash, *key))):
+            return False
+        if orders_differ(sort_keys(row), newest):
+            return True
+        last_id, last_xid, record_ms = self._known.get(("record", *key))
+        if (last := self._row("row", row.key_hash, last_id)) is None:
+            return False
+        committed_ms = record_ms if last_xid else 0
+        return may_follow(
+            row, last, is_passed=self._is_passed(row), committed_ms=committed_ms
+        ) or may_follow(last, row, is_passed=self._is_passed(last))
+
+    def _rows_with_id(self, event_id: str) -> Iterator[Insert]:
+        """Yield the row with an id from each table, since an event names no table."""
+        for table in self._tables:
+            for key_hash in self._known.get(("key", table, event_id)):
+                yield Insert._make(self._known.get(("row", key_hash, event_id)))
+
+    def _row(self, *member: str | int) -> Insert | None:
+        noted = self._known.get(member)
+        return Insert._make(noted) if noted else None
+
+    def _is_passed(self, row: Insert) -> bool:
+        origin = self._origin(row)
+        return origin in _PASSED or (origin is Origin.OTHER and self._selects_gaps)
 
     def _origin(self, row: Insert) -> Origin:
         gaps = [one for one in self._gaps if one.first <= row.xid < one.end]

@@ -28,8 +28,6 @@ if TYPE_CHECKING:
 _MAY_BE_COPY: Final = sql.SQL("(xmin <> txid::xid AND seq > 0)")
 _HAS_CANDIDATES: Final = sql.SQL("SELECT FROM {} WHERE {} LIMIT 1")
 # A txid of 0 or 1 stands for an unknown transaction, whose rows are never divided.
-# Savepoints continue their transaction's command ids, so a row with a cmin of 0 cannot
-# follow another row of that transaction.
 _INSERTS: Final = sql.SQL("""
 WITH inserts AS (
     SELECT {id} AS id, pg_catalog.hashtextextended({key}, {oid}) AS key, seq,
@@ -37,22 +35,16 @@ WITH inserts AS (
            {created_ms} AS created_ms, {may_be_copy} AS may_be_copy,
            {in_a_gap} AS in_a_gap, {is_selected} AS is_selected,
            pg_catalog.max(seq) OVER whole AS last,
-           pg_catalog.max(seq) FILTER (WHERE xmin = txid::xid OR txid <= '1')
-               OVER whole AS last_certain,
-           pg_catalog.max(seq) FILTER (WHERE cmin::text <> '0')
-               OVER (PARTITION BY {transaction}, {time}) AS last_savepoint,
-           pg_catalog.max(seq) OVER (PARTITION BY {transaction}, {time}, {xid})
-               AS last_written,
+           GREATEST(seq, pg_catalog.max(seq)
+               FILTER (WHERE xmin = txid::xid OR txid <= '1') OVER whole) AS last_own,
            pg_catalog.count(*) OVER (PARTITION BY txid, seq) > 1 AS has_twin
       FROM {rows} WINDOW whole AS (PARTITION BY {transaction})),
 keys AS (
     SELECT *, pg_catalog.bool_or(is_selected) OVER same_key AND pg_catalog.bool_or(
-                  may_be_copy OR last > GREATEST(last_certain, last_written)
-              ) OVER same_key AS is_needed
+                  may_be_copy OR last > last_own) OVER same_key AS is_needed
       FROM inserts WINDOW same_key AS (PARTITION BY key))
-SELECT id, key, seq, inserted_by, written_by, created_ms, last,
-       GREATEST(last_certain, last_written, last_savepoint),
-       GREATEST(last_certain, last_written), may_be_copy, has_twin, in_a_gap
+SELECT id, key, seq, inserted_by, written_by, created_ms, last, last_own,
+       may_be_copy, has_twin, in_a_gap
   FROM keys WHERE is_needed
 """)
 _KEY: Final = sql.SQL('pg_catalog.concat({}) COLLATE pg_catalog."C"')
@@ -68,21 +60,20 @@ class Insert(NamedTuple):
     """What a row's columns say about its insert.
 
     Attributes:
+        table: the oid of its table.
         key_hash: equal for the rows with the same table and key.
         xid: the transaction that inserted it, if its ``txid`` is its own.
         written_by: its ``xmin``.
         created_ms: its earliest possible creation time; 0 if that is unknown, or cannot
             be compared with the timestamps of records.
         last_seq: the highest seq with its ``txid``, by which it is sorted.
-        last_savepoint_seq: ``last_own_seq``, or that of a later row which looks like a
-            savepoint's.
-        last_own_seq: the highest seq among the rows with its ``txid`` that cannot be
-            copies, or that have its ``xmin`` and time.
+        last_own_seq: the same, if the other rows that may be copies are left out.
         has_twin: another row has its ``txid`` and seq, so one of them is a copy.
         is_in_gap: a gap selects it, by its transaction or its time.
 
     """
 
+    table: int
     event_id: str
     key_hash: int
     seq: int
@@ -90,7 +81,6 @@ class Insert(NamedTuple):
     written_by: int
     created_ms: int
     last_seq: int
-    last_savepoint_seq: int
     last_own_seq: int
     may_be_copy: bool
     has_twin: bool
@@ -107,7 +97,6 @@ async def read_inserts(
         rows = rows_of(table)
         if not await connection.rows(_HAS_CANDIDATES.format(rows, _MAY_BE_COPY)):
             continue
-        time = table.time_column if table.time_column in table.traits.readable else None
         query = _INSERTS.format(
             id=sql.Identifier(table.id_column),
             key=_KEY.format(sql.Identifier(table.key_column)),
@@ -121,7 +110,6 @@ async def read_inserts(
                 is_published(table), is_in_bounds(table, selection)
             ),
             transaction=same_transaction(selection.restored_seq),
-            time=sql.Identifier(time or "txid"),
             rows=rows,
         )
         async with aclosing(pieces(connection, query.as_bytes(connection))) as read:
@@ -130,7 +118,7 @@ async def read_inserts(
                     text = (event_id or b"").decode(errors="replace")
                     values = (int(one or 0) for one in numbers)
                     flags = (one == b"t" for one in (is_copy, has_twin, in_gap))
-                    yield Insert._make([text, *values, *flags])
+                    yield Insert._make([table.relation.oid, text, *values, *flags])
 
 
 def _created_ms(table: OutboxTable, mapping: EventMapping) -> sql.Composable:

@@ -6,6 +6,7 @@ Each key gets its own random history, so that one recovery covers hundreds of th
 import json
 import random
 from collections import defaultdict
+from contextlib import nullcontext
 
 import pytest
 
@@ -25,6 +26,8 @@ INSERT = """
 INSERT INTO outbox (aggregatetype, aggregateid, type) SELECT %s, %s, 'insert'
   FROM pg_sleep(0.001) RETURNING id::text
 """
+UPDATE = "UPDATE outbox SET type = type WHERE aggregateid = %s"
+REWRITE = "ALTER TABLE outbox ADD noise real DEFAULT random()"
 COPY = """
 INSERT INTO outbox (aggregatetype, aggregateid, type, {0})
 SELECT %s, %s, '{0}', {0} FROM outbox, pg_sleep(0.001) WHERE id = %s
@@ -55,15 +58,19 @@ class Histories:
         step = self.rng.choice(["insert", "insert", "update", *copies])
         self.steps[key].append(step)
         if step == "update":
-            update = "UPDATE outbox SET type = type WHERE aggregateid = %s"
-            await connection.execute(update, [key])
+            await connection.execute(UPDATE, [key])
             return
         query, values = INSERT, [self.shop.topic, key]
         if step != "insert":
             original = self.rng.choice(originals)
             query, values = COPY.format(step), [*values, original]
             self.near_copies |= {key, self.inserted[original]}
-        cursor = await connection.execute(query, values)
+        async with connection.transaction():
+            if (
+                self.rng.random() < 0.5
+            ):  # like a savepoint's row, it gets a cmin above 0
+                await connection.execute(UPDATE, ["no such key"])
+            cursor = await connection.execute(query, values)
         self.newest[key] = (await cursor.fetchone())["id"]
         if step == "insert":
             self.inserted[self.newest[key]] = key
@@ -79,6 +86,8 @@ class Histories:
             await shop.stream()
         elif step == "drop":
             await shop.source.drop_slot()
+        elif step == "rewrite":
+            await shop.source.execute(REWRITE)
         elif step == "accept":
             await shop.accept_gap()
         elif step in ("slot", "polling"):
@@ -100,6 +109,7 @@ async def last_values(shop):
         pytest.param("write stream drop write resnapshot", marks=pytest.mark.slow),
         pytest.param("drop write accept replay", marks=pytest.mark.slow),
         "drop write resnapshot",
+        "drop write write rewrite resnapshot",
         pytest.param(
             "polling write stream write stream replay", marks=pytest.mark.slow
         ),
@@ -122,21 +132,54 @@ async def test_newest_value_is_last_in_the_topic_or_kept_for_the_operator(shop, 
     assert stale <= histories.near_copies
 
 
-@pytest.mark.parametrize("history", ["savepoint", "rewrite"])
-async def test_overlapping_writers_of_a_key_need_no_operator(shop, history):
-    """The transaction that inserts first commits last, after one more insert."""
+async def insert(connection, shop, key):
+    cursor = await connection.execute(INSERT, [shop.topic, key])
+    return (await cursor.fetchone())["id"]
+
+
+async def overlap(shop, history, *, newest_first):
+    """Write key k twice, and return the ids in commit order.
+
+    The transaction that commits last begins first, and also writes another key.
+    """
     await shop.source.drop_slot()
+    first, last = ("k", "other") if newest_first else ("other", "k")
     async with await connect(shop.source.dsn) as slow, slow.transaction():
-        newest = (await (await slow.execute(INSERT, [shop.topic, "k"])).fetchone())[
-            "id"
-        ]
+        ids = {first: await insert(slow, shop, first)}
         older = await shop.insert("k")
-        async with slow.transaction():
-            await slow.execute(INSERT, [shop.topic, "other"])
+        async with slow.transaction() if history == "savepoint" else nullcontext():
+            ids[last] = await insert(slow, shop, last)
     if history == "rewrite":
-        await shop.source.execute("ALTER TABLE outbox ADD noise real DEFAULT random()")
+        await shop.source.execute(REWRITE)
+    return [older, ids["k"]]
+
+
+@pytest.mark.parametrize(
+    ("history", "newest_first"),
+    [("plain", True), ("savepoint", False), ("rewrite", False)],
+)
+async def test_overlapping_writers_need_no_operator_if_their_order_is_certain(
+    shop, history, newest_first
+):
+    ids = await overlap(shop, history, newest_first=newest_first)
 
     report = await shop.succeeds("resnapshot", "--yes", "--json")
 
     assert json.loads(report)["withheld"] == {}
+    assert await shop.values("k") == ids
+
+
+@pytest.mark.parametrize("history", ["savepoint", "rewrite"])
+async def test_operator_decides_if_the_order_depends_on_a_row_that_may_be_a_copy(
+    shop, history
+):
+    older, newest = await overlap(shop, history, newest_first=True)
+
+    await shop.run("resnapshot --yes")
+    await shop.stream()
+    await shop.run("prune --keep 0s --yes")
+
+    listed = await shop.succeeds("parked", "list", "--skipped", "--json")
+    assert [one["id"] for one in json.loads(listed)] == [newest]
+    await shop.succeeds("replay", "--id", newest, "--yes")
     assert await shop.values("k") == [older, newest]
