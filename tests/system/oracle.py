@@ -295,7 +295,8 @@ def _inversion(history, late, early):
     event = history.committed[late.number]
     is_skipped = event.is_rejectable and history.settings["rejected"] == "skip"
     was_passed = is_skipped or late.number in history.in_skipped_gap
-    if (late.run and was_passed) or late.run in history.late_recoveries:
+    is_late = (late.run and was_passed) or late.run in history.late_recoveries
+    if is_late and not _is_sorted_state(history, late, early):
         return Exemption.LATE_RECOVERY
     if any(
         late.number in rows and early.number not in earlier
@@ -308,6 +309,15 @@ def _inversion(history, late, early):
     if (late.run or opened_with < late.number) and early.run and not event.has_sequence:
         return Exemption.APPROXIMATE_ORDER
     return None
+
+
+def _is_sorted_state(history, late, early):
+    """Tell if one recovery had to order two values of a compacted key itself."""
+    return (
+        late.topic in history.compacted_topics
+        and late.run == early.run
+        and all(history.committed[one.number].has_sequence for one in (late, early))
+    )
 
 
 def _stale(history, records):

@@ -149,6 +149,12 @@ def test_compaction_has_to_leave_the_newest_value():
     assert ("stale", 1) in violations([1, 2, 1], compacted_topics={"orders"})
 
 
+def test_late_recovery_does_not_excuse_its_own_order_in_a_compacted_topic():
+    late = {"compacted_topics": {"orders"}, "late_recoveries": {"run"}}
+
+    assert ("stale", 1) in violations([record(2, "run"), record(1, "run")], **late)
+
+
 def test_event_lost_in_a_failover_compacts_those_before_it():
     lost = {"lost_in_failover": {3}, "reported_lost": {3}, "rows": []}
     state = {"compacted_topics": {"orders"}, **lost}
