@@ -7,10 +7,11 @@ older events of their keys. A row has no commit LSN, so transaction ids are comp
 
 from __future__ import annotations
 
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
+from cdc.errors import SinkDenied
 from cdc.position.resume import UntilFilter
 from cdc.recovery.disk_set import DiskSet
 from cdc.retention import unpublished_in
@@ -21,10 +22,11 @@ from cdc.wal import xids
 from slots.lsn import Lsn
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
     from cdc.position import Gap, Position
     from cdc.recovery.publisher import RowPublisher
+    from cdc.sinks import Sink
     from cdc.sources.slot.lease import Lease
     from cdc.table.catalog.source_config import SourceInfo
     from cdc.table.snapshot.reader import Snapshot
@@ -70,26 +72,29 @@ async def last_older_commit(
     covered = position.coverage.by_table
     since = {table: covered[oid].since for table, oid in info.tables.items()}
     backlog = partial(pending_inserts, connection, run.config, info, position)
-    last, has_older = None, False
+    last, has_older, has_replaced = None, False, False
     with DiskSet() as known:
         async with open_snapshot(connection, None) as snapshot:
             async with aclosing(backlog()) as inserts:
                 async for begun, mapper, insert in inserts:
                     known.add([(str(mapper.table), *mapper.id_and_key(insert.values))])
                     has_older = has_older or xids.precedes(begun.xid, end)
+                    has_replaced |= xids.precedes(begun.xid, since[mapper.table])
             if not has_older:
                 return None
-            await _note_newest_rows(run, snapshot, gaps, known)
+            topics = await _note_newest_rows(run, snapshot, gaps, known)
+            compacted = await _compacted(run.sink, topics) if has_replaced else set()
             async with aclosing(backlog()) as inserts:
                 async for begun, mapper, insert in inserts:
                     # A replaced table's event may have been copied into the new table.
-                    # That copy is reliably recognized only while the event is pending.
-                    if xids.precedes(begun.xid, since[mapper.table]):
-                        continue
+                    # That copy is reliably recognized only while the event is pending,
+                    # so it goes first only where it would overwrite a newer value.
+                    is_replaced = xids.precedes(begun.xid, since[mapper.table])
                     _, key = mapper.id_and_key(insert.values)
-                    newest = known.count(("newest", key))
-                    if newest and xids.precedes(begun.xid, newest):
-                        last = begun.commit_lsn
+                    for topic, newest in known.get(("newest", key)):
+                        is_older = xids.precedes(begun.xid, newest)
+                        if is_older and (topic in compacted or not is_replaced):
+                            last = begun.commit_lsn
     return last
 
 
@@ -98,8 +103,12 @@ async def _note_newest_rows(
     snapshot: Snapshot,
     gaps: Mapping[int, tuple[Gap, ...]],
     known: DiskSet,
-) -> None:
-    """Store the highest xid of each key's gap rows, except for those in ``known``."""
+) -> set[str]:
+    """Store the highest xid of each key's gap rows by topic, and return the topics.
+
+    The rows in ``known`` are pending, and do not count.
+    """
+    topics = set()
     ranges = set().union(*gaps.values())
     skipped = {entry.event_id for entry in run.store.log.skipped.values()}
     async with aclosing(run.pieces(snapshot, Bounds(gaps=gaps))) as pieces:
@@ -110,5 +119,20 @@ async def _note_newest_rows(
                     continue
                 # A row outside the gaps was updated, so its xid does not show its age.
                 if any(gap.first <= xid < gap.end for gap in ranges):
-                    newest = "newest", event.key
-                    known.set(newest, max(xid, known.count(newest)))
+                    by_topic = dict(known.get(("newest", event.key)))
+                    by_topic[event.topic] = max(xid, by_topic.get(event.topic, 0))
+                    known.put(("newest", event.key), [*by_topic.items()])
+                    topics.add(event.topic)
+    return topics
+
+
+async def _compacted(sink: Sink, topics: Iterable[str]) -> set[str]:
+    """Return the topics that are known to be compacted."""
+    compacted: set[str] = set()
+    if (reader := sink.record_reader) is not None:
+        async with reader:
+            for topic in filter(None, topics):  # an invalid row has no topic
+                with suppress(SinkDenied):
+                    if (await reader.retained(topic)).is_compacted:
+                        compacted.add(topic)
+    return compacted
