@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
     from cdc.outbox import Event
-    from cdc.parking.entry import Entry
+    from cdc.recovery.candidate import Candidate
     from cdc.recovery.compaction.newer_values import NewerValues
     from cdc.recovery.disk_set import DiskSet, Member
     from cdc.recovery.read_back import Boundary
@@ -76,15 +76,10 @@ class PublishedIds:
         """Return False only for a row to send; much cheaper than :meth:`judge`."""
         return self._is_compacted.get(event.topic, True) or event.event_id in self._ids
 
-    async def judge(
-        self, event: Event, xid: int, entry: Entry | None = None
-    ) -> Verdict:
-        """Decide about a row that transaction ``xid`` has inserted.
-
-        ``entry`` is its recorded outcome, if it has one.
-        """
-        topic, known = event.topic, self._known
-        marks = self._marks(event, xid)
+    async def judge(self, row: Candidate) -> Verdict:
+        """Decide whether to publish a row."""
+        event, topic, known = row.event, row.event.topic, self._known
+        marks = self._marks(event, row.xid)
         if not marks:
             return Verdict.SEND
         if topic not in self._is_compacted:
@@ -97,7 +92,7 @@ class PublishedIds:
                 self._is_compacted[topic] = False
         is_there = any(map(known.count if len(marks) == 1 else known.take, marks))
         if self._is_compacted[topic]:
-            return self._newer.judge(event, xid, entry, marks[0], is_there=is_there)
+            return self._newer.judge(row, marks[0], is_there=is_there)
         return Verdict.OMIT if is_there else Verdict.SEND
 
     async def _learn(self, topic: str) -> None:

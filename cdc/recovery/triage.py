@@ -15,8 +15,7 @@ later parked events of that key follow it, even if they have no row.
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
-from itertools import count
+from itertools import count, repeat
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import structlog
@@ -29,6 +28,7 @@ from cdc.parking.log import RefusedEvent, moved_document, refuse
 from cdc.parking.order import Keys, ParkedHead
 from cdc.parking.policy import BEHIND
 from cdc.parking.rejections import Rejections
+from cdc.recovery.candidate import Candidate
 from cdc.recovery.compaction.newer_values import ORDER_UNKNOWN, Verdict
 from cdc.recovery.unread_events import UnreadEvents
 from cdc.wal import xids
@@ -54,24 +54,6 @@ _MAKE_ROOM: Final = (
 )
 
 _log = structlog.get_logger("cdc.recovery")
-
-
-@dataclass(slots=True)
-class Candidate:
-    """A row that the sink does not hold.
-
-    Attributes:
-        entry: its recorded outcome, if it has one.
-        reason: why it is withheld from the sink; empty if it is not.
-        is_undecided: it may overwrite a newer value, and is skipped under every policy.
-
-    """
-
-    event: Event
-    xid: int
-    entry: Entry | None = None
-    reason: str = ""
-    is_undecided: bool = False
 
 
 class Handover(NamedTuple):
@@ -171,7 +153,7 @@ class Triage:
 
         Raises MappingError for an invalid row if the policy is to stop.
         """
-        rows = list(map(Candidate, piece, piece.xids))
+        rows = list(map(Candidate, repeat(piece.table), piece, piece.xids))
         if self._outcomes.entries:
             for row in rows:
                 row.entry = self._outcomes.claim(row.event, piece.table, row.xid)
@@ -197,7 +179,7 @@ class Triage:
         entry = row.entry
         if not row.event.topic or (entry and entry.outcome is Outcome.PARKED):
             return False
-        verdict = await published.judge(row.event, row.xid, entry)
+        verdict = await published.judge(row)
         if verdict is not Verdict.OMIT:
             row.is_undecided = verdict is Verdict.UNDECIDED
             return False

@@ -54,7 +54,8 @@ async def replace_table(system):
     # Recovery reads only the new table, so rows that still need it have to move.
     needs_rows = system.has_rejected_event or system.has_skipped_gap
     if needs_rows or system.rng.random() < 0.5:
-        copy = _COPY_ROWS + _CONTINUE_SEQ * application.has_sequence
+        continues_seq = application.has_sequence and len(rows) % 2
+        copy = _COPY_ROWS + _CONTINUE_SEQ * continues_seq
         history.note_rewrite()
     else:
         history.left_behind |= rows

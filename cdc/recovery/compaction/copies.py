@@ -10,12 +10,17 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cdc.position.record.coverage import COPIED
-from cdc.recovery.compaction.sort_order import may_follow, orders_differ, sort_keys
+from cdc.recovery.compaction.sort_order import (
+    is_order_uncertain,
+    may_follow,
+    may_precede,
+    sort_keys,
+)
 from cdc.table.snapshot.inserts import Insert
 from cdc.wal import xids
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Collection
 
     from cdc.outbox import Event
     from cdc.position import Gap
@@ -51,6 +56,7 @@ class Comparison(NamedTuple):
         has_higher_seq: None if the record's row has been deleted, or has the same seq.
         later_ms: by how much it is dated after the record; 0 if that is unknown.
         began_earlier: its ``xmin`` precedes the record's transaction.
+        is_overlapped: the record's transaction may have outlasted its own.
         copied_by: its ``xmin``.
         has_successor: a row of its key still has the record's ``txid``, though perhaps
             with another id, and no lower seq.
@@ -62,6 +68,7 @@ class Comparison(NamedTuple):
     has_higher_seq: bool | None
     later_ms: int
     began_earlier: bool
+    is_overlapped: bool
     copied_by: int
     has_successor: bool
     has_twin: bool
@@ -93,43 +100,47 @@ class Copies:
         self._horizon = horizon or 0
         self._selects_gaps = selects_gaps
         self._selects_unpolled = selects_unpolled
-        self._tables: set[int] = set()
+        self._has_rows = False
 
     def note_row(self, row: Insert) -> None:
         """Remember a row whose ``txid`` may be copied, or another row of its key."""
         known = self._known
-        self._tables.add(row.table)
-        known.put(("key", row.table, row.event_id), [row.key_hash])
+        self._has_rows = True
+        keys = self._keys_by_table(row.event_id) | {row.table: row.key_hash}
+        known.put(("keys", row.event_id), [*keys.items()])
         known.put(("row", row.key_hash, row.event_id), [*row])
         if row.may_be_copy:
-            known.put(("copy", row.event_id, row.xid), [*row])
+            known.put(("copy", row.table, row.event_id, row.xid), [*row])
         highest = "seq", row.key_hash, xids.truncated(row.xid)
         known.set(highest, max(row.seq, known.count(highest)))
         known.add([("twins", row.key_hash, row.xid, row.seq)])
 
     def note_last(self, topic: str, last: Record | Event, xid: int = 0) -> None:
         """Remember a key's latest record; ``xid`` is 0 unless it was streamed."""
-        if not self._tables:
+        if not self._has_rows:
             return
         facts = [last.event_id, xid, last.timestamp_ms]
         self._known.put(("record", topic, last.key), facts)
-        for row in self._rows_with_id(last.event_id):
+        # A record does not name its table, so it counts for each that has its id.
+        for row in self._rows_by_table(last.event_id).values():
             newest = "newest", row.key_hash, topic, last.key
             before = self._known.get(newest) or sort_keys(row)
             self._known.put(newest, [*map(max, before, sort_keys(row))])
 
-    def may_misplace(self, event: Event) -> bool:
+    def may_misplace(self, table: str, event: Event) -> bool:
         """Return whether a copy may have displaced a row among those of its key."""
-        rows = self._rows_with_id(event.event_id)
-        return any(self._is_in_doubt(row, event) for row in rows)
+        if not self._has_rows:
+            return False
+        row = self._rows_by_table(event.event_id).get(table)
+        return row is not None and self._is_in_doubt(row, event)
 
-    def compare(self, event: Event, xid: int) -> Comparison | None:
+    def compare(self, table: str, event: Event, xid: int) -> Comparison | None:
         """Compare a row whose ``txid`` is ``xid`` with the last record of its key.
 
         Returns None if the row cannot be a copy, or its key has no other last record.
         """
         known = self._known
-        row = self._tables and self._row("copy", event.event_id, xid)
+        row = self._has_rows and self._row("copy", table, event.event_id, xid)
         if not row or not (record := known.get(("record", event.topic, event.key))):
             return None
         last_id, last_xid, record_ms = record
@@ -137,11 +148,13 @@ class Copies:
             return None
         last = self._row("row", row.key_hash, last_id)
         last_ms = last.created_ms if last else record_ms
+        streamed_ms = record_ms if last_xid else 0
         return Comparison(
             self._origin(row),
             has_higher_seq=row.seq > last.seq if last and row.seq != last.seq else None,
             later_ms=row.created_ms - last_ms if last_ms > 0 else 0,
             began_earlier=bool(last_xid) and xids.precedes(row.written_by, last_xid),
+            is_overlapped=bool(last and may_precede(row, last, streamed_ms)),
             copied_by=row.written_by,
             has_successor=known.count(("seq", row.key_hash, last_xid)) >= row.seq,
             has_twin=known.count(("twins", row.key_hash, xid, row.seq)) > 1,
@@ -151,7 +164,7 @@ class Copies:
         key = event.topic, event.key
         if not (newest := self._known.get(("newest", row.key_hash, *key))):
             return False
-        if orders_differ(sort_keys(row), newest):
+        if is_order_uncertain(sort_keys(row), newest):
             return True
         last_id, last_xid, record_ms = self._known.get(("record", *key))
         if (last := self._row("row", row.key_hash, last_id)) is None:
@@ -161,11 +174,14 @@ class Copies:
             row, last, is_passed=self._is_passed(row), committed_ms=committed_ms
         ) or may_follow(last, row, is_passed=self._is_passed(last))
 
-    def _rows_with_id(self, event_id: str) -> Iterator[Insert]:
-        """Yield the row with an id from each table, since an event names no table."""
-        for table in self._tables:
-            for key_hash in self._known.get(("key", table, event_id)):
-                yield Insert._make(self._known.get(("row", key_hash, event_id)))
+    def _keys_by_table(self, event_id: str) -> dict[str, int]:
+        return dict(self._known.get(("keys", event_id)))
+
+    def _rows_by_table(self, event_id: str) -> dict[str, Insert]:
+        return {
+            table: Insert._make(self._known.get(("row", key_hash, event_id)))
+            for table, key_hash in self._keys_by_table(event_id).items()
+        }
 
     def _row(self, *member: str | int) -> Insert | None:
         noted = self._known.get(member)

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Iterable
 
     from cdc.outbox import Event
-    from cdc.parking.entry import Entry
+    from cdc.recovery.candidate import Candidate
     from cdc.recovery.compaction.copies import Comparison, Copies
     from cdc.recovery.compaction.transactions import Transactions
     from cdc.recovery.disk_set import DiskSet, Member
@@ -98,22 +98,15 @@ class NewerValues:
                     if event.topic == topic:
                         self._rank(event, marks_of(event, xid), looks_replayed)
 
-    def judge(
-        self,
-        event: Event,
-        xid: int,
-        entry: Entry | None,
-        mark: Member,
-        *,
-        is_there: bool,
-    ) -> Verdict:
+    def judge(self, row: Candidate, mark: Member, *, is_there: bool) -> Verdict:
         """Decide about a row; ``is_there`` tells whether the topic has its record."""
+        event, entry = row.event, row.entry
         if entry is not None and entry.reason == ORDER_UNKNOWN:
             is_settled = is_there or self._transactions.has_later_position(event, entry)
             return Verdict.OMIT if is_settled else Verdict.UNDECIDED
-        verdict = by_txid = self._if_inserted_by(event, xid, entry, mark)
-        if entry is None and (copy := self._copies.compare(event, xid)):
-            by_xmin = self._if_inserted_by(event, copy.copied_by, entry, mark)
+        verdict = by_txid = self._if_inserted_by(row, row.xid, mark)
+        if entry is None and (copy := self._copies.compare(row.table, event, row.xid)):
+            by_xmin = self._if_inserted_by(row, copy.copied_by, mark)
             verdict = verdict_on_copy(copy, by_txid, by_xmin)
         if is_there and verdict is Verdict.UNDECIDED:
             verdict = by_txid
@@ -127,13 +120,12 @@ class NewerValues:
         self._copies.note_last(event.topic, event)
         return Verdict.SEND
 
-    def _if_inserted_by(
-        self, event: Event, xid: int, entry: Entry | None, mark: Member
-    ) -> Verdict:
+    def _if_inserted_by(self, row: Candidate, xid: int, mark: Member) -> Verdict:
         """Return the verdict on a row, assuming that ``xid`` has inserted it."""
+        event, entry = row.event, row.entry
         if self._transactions.has_later_record(event, xid, entry):
             return Verdict.OMIT
-        if entry is None and self._copies.may_misplace(event):
+        if entry is None and self._copies.may_misplace(row.table, event):
             return Verdict.UNDECIDED
         survivor = self._known.count(("survivor", event.topic, event.key))
         is_outranked = 0 < self._known.count(("rank", *mark)) <= survivor
@@ -169,8 +161,8 @@ def _by_columns(copy: Comparison, by_txid: Verdict, by_xmin: Verdict) -> Verdict
     Sequences can be reset, times can be postdated, and transactions can commit out of
     order. So the row's other columns overrule its ``txid`` only if they all agree.
     """
-    origin, has_higher_seq, later_ms, began_earlier, *_ = copy
-    if has_higher_seq and later_ms >= 0 and not began_earlier:
+    origin, has_higher_seq, later_ms, began_earlier, is_overlapped, *_ = copy
+    if has_higher_seq and later_ms >= 0 and not (began_earlier or is_overlapped):
         return Verdict.SEND
     if origin is Origin.DATED_GAP:
         return by_txid

@@ -16,6 +16,7 @@ from psycopg import sql
 from cdc.table.catalog.row_transactions import ROW_XID
 from cdc.table.snapshot.order import same_transaction
 from cdc.table.snapshot.query import in_a_gap, is_in_bounds, is_published, rows_of
+from cdc.table.snapshot.restarted_seq import with_continued_seq
 from cdc.table.snapshot.row_cursor import pieces
 
 if TYPE_CHECKING:
@@ -30,12 +31,12 @@ _HAS_CANDIDATES: Final = sql.SQL("SELECT FROM {} WHERE {} LIMIT 1")
 # A txid of 0 or 1 stands for an unknown transaction, whose rows are never divided.
 _INSERTS: Final = sql.SQL("""
 WITH inserts AS (
-    SELECT {id} AS id, pg_catalog.hashtextextended({key}, {oid}) AS key, seq,
-           {inserted_by} AS inserted_by, {xid} AS written_by,
+    SELECT {id} AS id, pg_catalog.hashtextextended({key}, {oid}) AS key,
+           {seq} AS seq, {inserted_by} AS inserted_by, {xid} AS written_by,
            {created_ms} AS created_ms, {may_be_copy} AS may_be_copy,
            {in_a_gap} AS in_a_gap, {is_selected} AS is_selected,
-           pg_catalog.max(seq) OVER whole AS last,
-           GREATEST(seq, pg_catalog.max(seq)
+           pg_catalog.max({seq}) OVER whole AS last,
+           GREATEST({seq}, pg_catalog.max({seq})
                FILTER (WHERE xmin = txid::xid OR txid <= '1') OVER whole) AS last_own,
            pg_catalog.count(*) OVER (PARTITION BY txid, seq) > 1 AS has_twin
       FROM {rows} WINDOW whole AS (PARTITION BY {transaction})),
@@ -60,7 +61,6 @@ class Insert(NamedTuple):
     """What a row's columns say about its insert.
 
     Attributes:
-        table: the oid of its table.
         key_hash: equal for the rows with the same table and key.
         xid: the transaction that inserted it, if its ``txid`` is its own.
         written_by: its ``xmin``.
@@ -73,7 +73,7 @@ class Insert(NamedTuple):
 
     """
 
-    table: int
+    table: str
     event_id: str
     key_hash: int
     seq: int
@@ -101,6 +101,7 @@ async def read_inserts(
             id=sql.Identifier(table.id_column),
             key=_KEY.format(sql.Identifier(table.key_column)),
             oid=table.relation.oid,
+            seq=(await with_continued_seq(connection, table)).traits.seq,
             inserted_by=table.traits.inserted_by,
             may_be_copy=_MAY_BE_COPY,
             xid=ROW_XID,
@@ -118,7 +119,7 @@ async def read_inserts(
                     text = (event_id or b"").decode(errors="replace")
                     values = (int(one or 0) for one in numbers)
                     flags = (one == b"t" for one in (is_copy, has_twin, in_gap))
-                    yield Insert._make([table.relation.oid, text, *values, *flags])
+                    yield Insert._make([str(table.name), text, *values, *flags])
 
 
 def _created_ms(table: OutboxTable, mapping: EventMapping) -> sql.Composable:

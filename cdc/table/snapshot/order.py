@@ -37,7 +37,7 @@ CASE WHEN pg_catalog.bool_and(
 # newer than their xmin, and they are not part of the transaction that has it now.
 # After an UPDATE, only their seq shows that.
 _TRANSACTION: Final = sql.SQL("txid, txid::text::int8 > {} OR seq <= {}")
-_LAST_INSERT: Final = sql.SQL("pg_catalog.max(seq) OVER (PARTITION BY {}), seq")
+_LAST_INSERT: Final = sql.SQL("pg_catalog.max({0}) OVER (PARTITION BY {1}), {0}")
 _TRAITS: Final = sql.SQL("""
 SELECT ARRAY(SELECT a.attname::text FROM pg_catalog.pg_attribute a
               WHERE a.attrelid = %(oid)s::oid AND a.attnum > 0 AND NOT a.attisdropped
@@ -68,6 +68,7 @@ class Traits(NamedTuple):
         serial: another column that is filled from a sequence.
         was_updated: the server's statistics have counted an UPDATE.
         created_by: the transaction that created it in its schema.
+        seq: numbers its rows in the order of their inserts; see ``restarted_seq``.
 
     """
 
@@ -76,6 +77,7 @@ class Traits(NamedTuple):
     serial: str | None = None
     was_updated: bool = False
     created_by: int = 0
+    seq: sql.Composable = sql.SQL("seq")
 
     @property
     def inserted_by(self) -> sql.Composable:
@@ -125,7 +127,7 @@ def publishing_order(
                     written_at=COMMIT_TIME,
                 )
             )
-        keys.append(_LAST_INSERT.format(same_transaction(restored_seq)))
+        keys.append(_LAST_INSERT.format(traits.seq, same_transaction(restored_seq)))
         if all_sequenced:
             return [*keys, *_PLACE]
     if tracks_commits and not traits.was_updated:

@@ -30,6 +30,7 @@ from cdc.table.snapshot.query import (
     rows_query,
     selected_rows,
 )
+from cdc.table.snapshot.restarted_seq import with_continued_seq
 from cdc.table.snapshot.row_cursor import PIECE_BYTES, pieces
 from cdc.table.snapshot.survey import (
     Census,
@@ -210,9 +211,13 @@ class Snapshot:
             )
         await self._connection.run(_PLANNER, limit_s=_ANSWER_LIMIT_S)
         all_sequenced = survey is not None and not survey.disorder
+        # Looking up a few ids is not worth a scan for a restarted sequence.
+        first_xid = survey.first_xid if survey else self.xmax if bounds.ids else 0
         for table in selection.tables:
             mapper = mapping.bind(table.relation, table.name)
-            composed = rows_query(table, selection, all_sequenced=all_sequenced)
+            with self._explained(table, bounds.key):
+                ordered = await with_continued_seq(self._connection, table, first_xid)
+            composed = rows_query(ordered, selection, all_sequenced=all_sequenced)
             query = composed.as_bytes(self._connection)
             reader = pieces(self._connection, query, piece_bytes=piece_bytes)
             with self._explained(table, bounds.key):

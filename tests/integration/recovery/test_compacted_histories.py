@@ -110,6 +110,7 @@ async def last_values(shop):
         pytest.param("drop write accept replay", marks=pytest.mark.slow),
         "drop write resnapshot",
         "drop write write rewrite resnapshot",
+        "stream drop write accept write stream rewrite replay replay",
         pytest.param(
             "polling write stream write stream replay", marks=pytest.mark.slow
         ),
@@ -142,7 +143,6 @@ async def overlap(shop, history, *, newest_first):
 
     The transaction that commits last begins first, and also writes another key.
     """
-    await shop.source.drop_slot()
     first, last = ("k", "other") if newest_first else ("other", "k")
     async with await connect(shop.source.dsn) as slow, slow.transaction():
         ids = {first: await insert(slow, shop, first)}
@@ -161,6 +161,7 @@ async def overlap(shop, history, *, newest_first):
 async def test_overlapping_writers_need_no_operator_if_their_order_is_certain(
     shop, history, newest_first
 ):
+    await shop.source.drop_slot()
     ids = await overlap(shop, history, newest_first=newest_first)
 
     report = await shop.succeeds("resnapshot", "--yes", "--json")
@@ -173,6 +174,7 @@ async def test_overlapping_writers_need_no_operator_if_their_order_is_certain(
 async def test_operator_decides_if_the_order_depends_on_a_row_that_may_be_a_copy(
     shop, history
 ):
+    await shop.source.drop_slot()
     older, newest = await overlap(shop, history, newest_first=True)
 
     await shop.run("resnapshot --yes")

@@ -1,4 +1,4 @@
-"""A row that a copied txid has displaced is in doubt, whatever other tables hold."""
+"""A row is in doubt if a possible copy decides its place among the rows of its key."""
 
 import pytest
 
@@ -8,24 +8,52 @@ from cdc.recovery.disk_set import DiskSet
 from cdc.table.snapshot.inserts import Insert
 
 
-def row(table, seq, last_seq):
-    """An ordinary row with a serial id; a copy gives its transaction ``last_seq``."""
-    xid = 1000 + seq
-    flags = {"may_be_copy": False, "has_twin": False, "is_in_gap": False}
-    return Insert(table, str(seq), table, seq, xid, xid, 0, last_seq, seq, **flags)
+def row(table, seq, last_seq, xid=None):
+    """A row with a serial id; a possible copy gives its transaction ``last_seq``."""
+    xid, key_hash = xid or 1000 + seq, ord(table)
+    flags = {"may_be_copy": True, "has_twin": False, "is_in_gap": False}
+    return Insert(table, str(seq), key_hash, seq, xid, 2000, 0, last_seq, seq, **flags)
 
 
 def event(event_id):
     return Event(event_id, "orders", b"k", b"", [], 0, b"k", 0)
 
 
-@pytest.mark.parametrize("displaced_in", [1, 2, None])
-def test_rows_with_the_same_ids_in_another_table_do_not_hide_a_doubt(displaced_in):
+@pytest.fixture
+def copies():
     with DiskSet() as known:
-        copies = Copies(known, [])
-        for table in 1, 2:
-            copies.note_row(row(table, 1, last_seq=3 if table == displaced_in else 1))
-            copies.note_row(row(table, 2, last_seq=2))
-        copies.note_last("orders", event("2"))
+        yield Copies(known, [])
 
-        assert copies.may_misplace(event("1")) == bool(displaced_in)
+
+@pytest.mark.parametrize(
+    ("published", "judged", "is_in_doubt"),
+    [
+        ((1, 2), (3, 4), False),
+        ((3, 4), (1, 2), False),
+        ((1, 3, 1001), (2, 3, 1001), False),
+        ((2, 2), (1, 3), True),
+        ((1, 3), (2, 4), True),
+        ((2, 4), (1, 3), True),
+    ],
+)
+def test_row_is_in_doubt_if_its_transaction_may_overlap_another(
+    copies, published, judged, is_in_doubt
+):
+    copies.note_row(row("a", *published))
+    copies.note_row(row("a", *judged))
+    copies.note_last("orders", event(str(published[0])))
+
+    assert copies.may_misplace("a", event(str(judged[0]))) == is_in_doubt
+
+
+@pytest.mark.parametrize("displaced_in", "ab")
+def test_rows_with_the_same_ids_in_another_table_are_judged_apart(copies, displaced_in):
+    for table in "ab":
+        copies.note_row(row(table, 1, last_seq=3 if table == displaced_in else 1))
+        copies.note_row(row(table, 2, last_seq=2))
+    copies.note_last("orders", event("2"))
+
+    for table in "ab":
+        assert copies.may_misplace(table, event("1")) == (table == displaced_in)
+        comparison = copies.compare(table, event("1"), 1001)
+        assert comparison.has_higher_seq is False

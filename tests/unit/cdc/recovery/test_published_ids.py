@@ -11,6 +11,7 @@ from cdc.outbox import Event
 from cdc.outbox.event_position import EventPosition
 from cdc.position import Gap, PastResnapshot
 from cdc.position.gaps import NO_END
+from cdc.recovery.candidate import Candidate
 from cdc.recovery.compaction.copies import Copies
 from cdc.recovery.compaction.newer_values import NewerValues, Verdict
 from cdc.recovery.compaction.transactions import Transactions
@@ -65,7 +66,8 @@ def published_ids(reader, known, *, gaps=(), reread=None, **options):
 
 
 async def omits(published, row, xid):
-    return {Verdict.OMIT: True, Verdict.SEND: False}[await published.judge(row, xid)]
+    verdict = await published.judge(Candidate("outbox", row, xid))
+    return {Verdict.OMIT: True, Verdict.SEND: False}[verdict]
 
 
 def event(event_id, topic="t", key=b"k", value=b"v"):

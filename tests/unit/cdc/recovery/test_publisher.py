@@ -85,8 +85,8 @@ class Subject:
     def may_have(self, _event):
         return True
 
-    async def judge(self, event, _xid, _entry):
-        return Verdict.OMIT if event.event_id in self._held else Verdict.SEND
+    async def judge(self, row):
+        return Verdict.OMIT if row.event.event_id in self._held else Verdict.SEND
 
     async def publish(self, pieces):
         async with self._publisher as publisher:
