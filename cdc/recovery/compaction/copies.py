@@ -39,13 +39,13 @@ class Origin(Enum):
     """It is no copy: a slot streams those, and polling replays them after the gaps."""
     UNDATED_GAP = auto()
     """Its ``txid`` is in a gap, and nothing suggests that it is a copy."""
-    BELOW_HORIZON = auto()
-    """A resnapshot has selected it for its ``xmin``: it is published, or a copy."""
+    REWRITTEN = auto()
+    """It is selected for its ``xmin`` alone: it is published, or a copy."""
     OTHER = auto()
-    """Its ``txid`` is in no gap, so it may be selected for its ``xmin`` alone."""
+    """Its ``txid`` is in no gap, but the relay has not passed it."""
 
 
-_PASSED: Final = Origin.UNPOLLED, Origin.GAP_OF_COPIES, Origin.BELOW_HORIZON
+_PASSED: Final = Origin.UNPOLLED, Origin.GAP_OF_COPIES, Origin.REWRITTEN
 """The relay has published the transaction that such a row's ``txid`` names."""
 
 
@@ -57,6 +57,7 @@ class Comparison(NamedTuple):
         later_ms: by how much it is dated after the record; 0 if that is unknown.
         began_earlier: its ``xmin`` precedes the record's transaction.
         is_overlapped: the record's transaction may have outlasted its own.
+        predates_commit: it is dated no later than the streamed record's timestamp.
         copied_by: its ``xmin``.
         has_successor: a row of its key still has the record's ``txid``, though perhaps
             with another id, and no lower seq.
@@ -69,6 +70,7 @@ class Comparison(NamedTuple):
     later_ms: int
     began_earlier: bool
     is_overlapped: bool
+    predates_commit: bool
     copied_by: int
     has_successor: bool
     has_twin: bool
@@ -155,6 +157,7 @@ class Copies:
             later_ms=row.created_ms - last_ms if last_ms > 0 else 0,
             began_earlier=bool(last_xid) and xids.precedes(row.written_by, last_xid),
             is_overlapped=bool(last and may_precede(row, last, streamed_ms)),
+            predates_commit=0 < row.created_ms <= streamed_ms,
             copied_by=row.written_by,
             has_successor=known.count(("seq", row.key_hash, last_xid)) >= row.seq,
             has_twin=known.count(("twins", row.key_hash, xid, row.seq)) > 1,
@@ -188,8 +191,7 @@ class Copies:
         return Insert._make(noted) if noted else None
 
     def _is_passed(self, row: Insert) -> bool:
-        origin = self._origin(row)
-        return origin in _PASSED or (origin is Origin.OTHER and self._selects_gaps)
+        return self._origin(row) in _PASSED
 
     def _origin(self, row: Insert) -> Origin:
         gaps = [one for one in self._gaps if one.first <= row.xid < one.end]
@@ -201,4 +203,5 @@ class Copies:
             return Origin.UNPOLLED
         if gaps:
             return Origin.UNDATED_GAP
-        return Origin.BELOW_HORIZON if row.xid < self._horizon else Origin.OTHER
+        is_passed = self._selects_gaps or row.xid < self._horizon
+        return Origin.REWRITTEN if is_passed else Origin.OTHER

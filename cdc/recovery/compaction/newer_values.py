@@ -108,7 +108,7 @@ class NewerValues:
         if entry is None and (copy := self._copies.compare(row.table, event, row.xid)):
             by_xmin = self._if_inserted_by(row, copy.copied_by, mark)
             verdict = verdict_on_copy(copy, by_txid, by_xmin)
-        if is_there and verdict is Verdict.UNDECIDED:
+        if is_there and verdict is Verdict.UNDECIDED and by_txid is Verdict.SEND:
             verdict = by_txid
         # Once an older value has been resent, the newer ones have to follow it again.
         resent = "resent", event.topic, event.key
@@ -148,7 +148,13 @@ def verdict_on_copy(copy: Comparison, by_txid: Verdict, by_xmin: Verdict) -> Ver
 
     ``by_txid`` and ``by_xmin`` are the verdicts if that transaction has inserted it.
     """
-    verdict = _by_columns(copy, by_txid, by_xmin)
+    # The record's transaction may have begun first and then waited for the key's lock,
+    # so a later time counts against a published row only if it is after that commit.
+    is_older = copy.has_higher_seq is False and copy.predates_commit
+    if is_older and copy.origin is Origin.REWRITTEN:
+        verdict = Verdict.OMIT
+    else:
+        verdict = _by_columns(copy, by_txid, by_xmin)
     # The columns of a twin may describe the insert of its original.
     if verdict is Verdict.OMIT and copy.has_twin and not copy.began_earlier:
         return Verdict.UNDECIDED
@@ -167,7 +173,7 @@ def _by_columns(copy: Comparison, by_txid: Verdict, by_xmin: Verdict) -> Verdict
     if origin is Origin.DATED_GAP:
         return by_txid
     if has_higher_seq:
-        return _if_agreed(Verdict.SEND, by_txid)
+        return Verdict.UNDECIDED if is_overlapped else _if_agreed(Verdict.SEND, by_txid)
     looks_newer = later_ms > 0 and not began_earlier
     if has_higher_seq is None and looks_newer:
         return Verdict.SEND
@@ -178,7 +184,7 @@ def _by_columns(copy: Comparison, by_txid: Verdict, by_xmin: Verdict) -> Verdict
 
 def _if_earlier(origin: Origin, by_txid: Verdict) -> Verdict:
     """Judge a row that precedes the record's row by seq, and does not look newer."""
-    if origin in (Origin.GAP_OF_COPIES, Origin.BELOW_HORIZON):
+    if origin in (Origin.GAP_OF_COPIES, Origin.REWRITTEN):
         return _if_agreed(Verdict.OMIT, by_txid)
     return Verdict.OMIT if origin is Origin.UNPOLLED else by_txid
 

@@ -40,7 +40,11 @@ def may_precede(row: Insert, other: Insert, timestamp_ms: int) -> bool:
     That takes a later insert by the other's transaction. ``timestamp_ms`` is that of
     the other's streamed record, or 0.
     """
-    if row.xid == other.xid or not other.seq < row.seq < other.last_seq:
+    if (
+        row.xid == other.xid
+        or row.last_own_seq > other.last_seq
+        or row.seq <= other.seq
+    ):
         return False
     return not _is_dated_after_commit(row, other, timestamp_ms)
 

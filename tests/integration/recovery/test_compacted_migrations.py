@@ -1,16 +1,23 @@
 """Migrations leave each key's newest value last in a compacted topic."""
 
+import json
+
 import pytest
 
-from tests.integration.recovery.test_compacted_histories import REWRITE, overlap
+from tests.integration.recovery.test_compacted_histories import REWRITE, insert, overlap
 from tests.integration.recovery.test_compacted_topic import shop
 from tests.relays.to_file import accepted_gap
+from tests.servers.postgres import connect
 
 __all__ = ["shop"]
 
 pytestmark = [pytest.mark.postgres, pytest.mark.kafka]
 
 CREATE = "CREATE TABLE rebuilt (LIKE outbox INCLUDING ALL);"
+UPDATE_LATER_SEQ = """
+UPDATE outbox SET type = type
+ WHERE seq = (SELECT max(seq) FROM outbox WHERE aggregateid = 'k')
+"""
 COPY = "INSERT INTO rebuilt SELECT * FROM outbox;"
 CONTINUE_SEQ = "ALTER TABLE rebuilt ALTER seq RESTART 1000;"
 SWAP = "ALTER TABLE outbox RENAME TO retired; ALTER TABLE rebuilt RENAME TO outbox;"
@@ -42,7 +49,7 @@ async def test_value_in_a_rebuilt_table_follows_that_of_the_old_one(
     assert await shop.values("k") == [older, newest]
 
 
-@pytest.mark.parametrize("change", ["UPDATE outbox SET type = type", REWRITE])
+@pytest.mark.parametrize("change", [UPDATE_LATER_SEQ, REWRITE])
 async def test_changed_row_does_not_overwrite_a_transaction_that_outlasted_it(
     shop, change
 ):
@@ -55,3 +62,27 @@ async def test_changed_row_does_not_overwrite_a_transaction_that_outlasted_it(
     await shop.run("resnapshot --yes")
 
     assert await shop.values("k") == [older, newest]
+
+
+@pytest.mark.parametrize("recovery", ["resnapshot", "replay --unproven"])
+async def test_updated_row_is_older_than_that_of_a_writer_that_waited_for_its_lock(
+    shop, recovery
+):
+    """The newer row has the lower txid and the earlier time."""
+    async with await connect(shop.source.dsn) as slow, slow.transaction():
+        await slow.execute("SELECT pg_current_xact_id(), pg_sleep(0.01)")
+        older = await shop.insert("k")
+        newest = await insert(slow, shop, "k")
+    await shop.stream()
+    await shop.lose_record_of(older)
+    await shop.source.drop_slot()
+    if recovery != "resnapshot":
+        await shop.accept_gap()
+    await shop.source.execute("UPDATE outbox SET type = type WHERE id <> %s", newest)
+
+    await shop.run(f"{recovery} --yes")
+
+    assert await shop.values("k") == [older, newest]
+    assert (
+        json.loads(await shop.succeeds("parked", "list", "--skipped", "--json")) == []
+    )
