@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from cdc.position.record.coverage import COPIED
 from cdc.recovery.compaction.sort_order import (
     is_order_uncertain,
+    looks_older,
     may_follow,
     may_precede,
     sort_keys,
@@ -57,7 +58,7 @@ class Comparison(NamedTuple):
         later_ms: by how much it is dated after the record; 0 if that is unknown.
         began_earlier: its ``xmin`` precedes the record's transaction.
         is_overlapped: the record's transaction may have outlasted its own.
-        predates_commit: it is dated no later than the streamed record's timestamp.
+        looks_older: its seq and its time both place it before the record.
         copied_by: its ``xmin``.
         has_successor: a row of its key still has the record's ``txid``, though perhaps
             with another id, and no lower seq.
@@ -70,7 +71,7 @@ class Comparison(NamedTuple):
     later_ms: int
     began_earlier: bool
     is_overlapped: bool
-    predates_commit: bool
+    looks_older: bool
     copied_by: int
     has_successor: bool
     has_twin: bool
@@ -157,7 +158,7 @@ class Copies:
             later_ms=row.created_ms - last_ms if last_ms > 0 else 0,
             began_earlier=bool(last_xid) and xids.precedes(row.written_by, last_xid),
             is_overlapped=bool(last and may_precede(row, last, streamed_ms)),
-            predates_commit=0 < row.created_ms <= streamed_ms,
+            looks_older=bool(last and looks_older(row, last, streamed_ms)),
             copied_by=row.written_by,
             has_successor=known.count(("seq", row.key_hash, last_xid)) >= row.seq,
             has_twin=known.count(("twins", row.key_hash, xid, row.seq)) > 1,

@@ -148,10 +148,7 @@ def verdict_on_copy(copy: Comparison, by_txid: Verdict, by_xmin: Verdict) -> Ver
 
     ``by_txid`` and ``by_xmin`` are the verdicts if that transaction has inserted it.
     """
-    # The record's transaction may have begun first and then waited for the key's lock,
-    # so a later time counts against a published row only if it is after that commit.
-    is_older = copy.has_higher_seq is False and copy.predates_commit
-    if is_older and copy.origin is Origin.REWRITTEN:
+    if copy.looks_older and copy.origin is Origin.REWRITTEN:
         verdict = Verdict.OMIT
     else:
         verdict = _by_columns(copy, by_txid, by_xmin)

@@ -34,6 +34,18 @@ def is_order_uncertain(one: SortKeys, other: SortKeys) -> bool:
     return lowest < other_highest and other_lowest < highest
 
 
+def looks_older(row: Insert, other: Insert, timestamp_ms: int) -> bool:
+    """Return whether a row's seq and time both place it before another.
+
+    The other's transaction may have begun first and then waited for the key's lock. So
+    its streamed record's ``timestamp_ms`` is a better limit than its creation time.
+    """
+    if row.seq >= other.seq or not row.created_ms:
+        return False
+    sorts_first = row.xid == other.xid or row.last_seq < other.last_own_seq
+    return row.created_ms <= max(timestamp_ms, other.created_ms if sorts_first else 0)
+
+
 def may_precede(row: Insert, other: Insert, timestamp_ms: int) -> bool:
     """Return whether a row may have committed before one with a lower seq.
 

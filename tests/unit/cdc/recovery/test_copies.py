@@ -57,3 +57,24 @@ def test_rows_with_the_same_ids_in_another_table_are_judged_apart(copies, displa
         assert copies.may_misplace(table, event("1")) == (table == displaced_in)
         comparison = copies.compare(table, event("1"), 1001)
         assert comparison.has_higher_seq is False
+
+
+@pytest.mark.parametrize(
+    ("created_ms", "last_seq", "xid", "looks_older"),
+    [
+        (100, 1, 0, True),
+        (100, 3, 0, False),
+        (150, 1, 0, False),
+        (150, 1, 1002, True),
+        (250, 1, 1002, False),
+        (0, 1, 1002, False),
+    ],
+)
+def test_row_looks_older_if_dated_before_a_later_row_or_its_streamed_commit(
+    copies, created_ms, last_seq, xid, looks_older
+):
+    copies.note_row(row("a", 1, last_seq)._replace(created_ms=created_ms))
+    copies.note_row(row("a", 2, 2)._replace(created_ms=100))
+    copies.note_last("orders", event("2")._replace(timestamp_ms=200), xid)
+
+    assert copies.compare("a", event("1"), 1001).looks_older == looks_older
