@@ -132,7 +132,7 @@ async def revoke_grants(system):
     await migrate(system, f"REVOKE ALL ON {{table}} FROM {RELAY_ROLE}")
     await system.write()
     result = await system.cdc("check", codes=(0, 3))
-    grants = re.findall(r"GRANT [^;]+;", result.out + result.err)
+    grants = re.findall(r"GRANT [^;\n]+", result.out + result.err)
     if system.source == "polling" and not grants:
         raise Violation("no remedy", result.out + result.err)
     for statement in grants:
