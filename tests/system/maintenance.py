@@ -18,7 +18,7 @@ from tests.system.waiting import Violation, until
 
 _REQUIREMENT, _OPERATOR, _IN_USE = 3, 4, 6
 _COPY_ROWS = "INSERT INTO {new} SELECT * FROM {old};"
-# LIKE gives an identity column a new sequence, which has to continue the old one.
+# LIKE gives an identity column a new sequence, which starts at 1 without this.
 _CONTINUE_SEQ = """
 SELECT setval(s, GREATEST(pg_sequence_last_value(s), (SELECT max(seq) FROM {new})))
   FROM pg_get_serial_sequence('{new}', 'seq') AS s;
@@ -51,12 +51,11 @@ async def replace_table(system):
     await _fall_behind(system)
     table, old = application.tables[0], f"retired_{max(history.committed)}"
     rows = await application.rows(tables=[table])
-    copy, restarts_seq = "", False
+    copy = ""
     # Recovery reads only the new table, so rows that still need it have to move.
     needs_rows = system.has_rejected_event or system.has_skipped_gap
     if needs_rows or system.rng.random() < 0.5:
-        restarts_seq = application.has_sequence and len(rows) % 2 == 0
-        continues_seq = application.has_sequence and not restarts_seq
+        continues_seq = application.has_sequence and len(rows) % 2 == 1
         copy = _COPY_ROWS + _CONTINUE_SEQ * continues_seq
         history.note_rewrite()
     else:
@@ -76,8 +75,6 @@ async def replace_table(system):
     await system.init(upgrade=application.has_sequence)
     system.may_stop = True
     await system.catch_up()
-    if restarts_seq:  # as the manual advises, if only after the recovery
-        await system.database.sql(_CONTINUE_SEQ.format(new=table))
 
 
 @step("maintenance")

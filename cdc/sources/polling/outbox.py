@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from psycopg import sql
 
 from cdc.sources.polling.survey import STEP_ROWS, survey
+from cdc.table.catalog.sequences import read_sequences
 from slots.errors import SlotError
 from slots.postgres.steps import is_timeout
 
@@ -49,21 +50,6 @@ WITH RECURSIVE typed AS (
            ) AS below (base)
      WHERE NOT is_base)
 SELECT attrelid::int8, attname, type::int8 FROM typed WHERE is_base ORDER BY attnum
-"""
-_SEQUENCES: Final = """
-SELECT DISTINCT relid::int8
-  FROM pg_attribute a, LATERAL (
-       SELECT objid FROM pg_depend
-        WHERE classid = 'pg_class'::regclass AND refclassid = 'pg_class'::regclass
-          AND refobjid = a.attrelid AND refobjsubid = a.attnum
-        UNION
-       SELECT refobjid FROM pg_depend
-        WHERE classid = 'pg_attrdef'::regclass AND objid = (
-              SELECT oid FROM pg_attrdef
-               WHERE adrelid = a.attrelid AND adnum = a.attnum)
-       OFFSET 0) AS used (relid)
- WHERE a.attrelid = ANY (%s::int8[]::oid[]) AND a.attname = 'seq'
-   AND (SELECT relkind FROM pg_class WHERE oid = relid) = 'S'
 """
 # Restarting a sequence changes its relfilenode, and setting a default rewrites the
 # column's pg_attribute row.
@@ -156,7 +142,7 @@ async def describe(
 ) -> Outbox:
     """Read the columns of existing tables, whose id is in one of ``id_columns``."""
     oids = [table.oid or 0 for table in tables]
-    sequences = tuple(oid for (oid,) in await connection.rows(_SEQUENCES, [oids]))
+    sequences = await read_sequences(connection, oids)
     # The digest comes first, so that a concurrent change invalidates it.
     names = [table.table_name for table in tables]
     digest = sql.SQL("SELECT {}").format(_layout(names, sequences))

@@ -13,21 +13,13 @@ from psycopg import sql
 
 from cdc.sources.polling.outbox import count_between, rows_between, snapshot
 from cdc.sources.polling.poll import Visibility
-from cdc.wal import xids
+from cdc.table.catalog.sequences import read_changes
 from slots.postgres import SCAN_LIMIT_S, statement_limit
 
 if TYPE_CHECKING:
     from cdc.sources.polling.poll import Poll
     from cdc.sources.polling.state import PollState
 
-# RESTART rewrites the sequence's catalog row, and a new default that of the column.
-_CHANGED_BY: Final = """
-SELECT pg_current_snapshot()::text, ARRAY(
-    SELECT xmin::text::int8 FROM pg_class WHERE oid = ANY (%(sequences)s::int8[]::oid[])
-     UNION
-    SELECT xmin::text::int8 FROM pg_attribute
-     WHERE attrelid = ANY (%(tables)s::int8[]::oid[]) AND attname = 'seq')
-"""
 _NUMBERS_REPEAT: Final = sql.SQL("""
 SELECT min(seq) FILTER (WHERE txid >= {change}) <= {max_seq}
        OR count(DISTINCT seq) < count(*)
@@ -38,13 +30,11 @@ SELECT min(seq) FILTER (WHERE txid >= {change}) <= {max_seq}
 async def split_at_new_sequence(state: PollState, last: Poll) -> Poll:
     """Record the rows that precede a change of the sequence; return the newest poll."""
     connection, tables = state.connection, state.outbox.tables
-    asked = {
-        "sequences": list(state.outbox.sequences),
-        "tables": [t.oid for t in tables],
-    }
-    ((text, changed_by),) = await connection.rows(_CHANGED_BY, asked)
+    oids = [table.oid for table in tables]
+    changes = await read_changes(connection, oids, state.outbox.sequences)
+    ((text,),) = await connection.rows("SELECT pg_current_snapshot()::text")
     now = Visibility.parse(text)
-    for change in sorted(xids.full_at_or_before(xid, now.xmax) for xid in changed_by):
+    for change in changes:
         if change < last.now.xmax:
             continue
         query = _NUMBERS_REPEAT.format(

@@ -97,12 +97,13 @@ async def read_inserts(
         rows = rows_of(table)
         if not await connection.rows(_HAS_CANDIDATES.format(rows, _MAY_BE_COPY)):
             continue
+        traits = (await with_continued_seq(connection, table)).traits
         query = _INSERTS.format(
             id=sql.Identifier(table.id_column),
             key=_KEY.format(sql.Identifier(table.key_column)),
             oid=table.relation.oid,
-            seq=(await with_continued_seq(connection, table)).traits.seq,
-            inserted_by=table.traits.inserted_by,
+            seq=traits.seq,
+            inserted_by=traits.inserted_by,
             may_be_copy=_MAY_BE_COPY,
             xid=ROW_XID,
             created_ms=_created_ms(table, mapping),
@@ -110,7 +111,7 @@ async def read_inserts(
             is_selected=sql.SQL("({} AND {})").format(
                 is_published(table), is_in_bounds(table, selection)
             ),
-            transaction=same_transaction(selection.restored_seq),
+            transaction=same_transaction(traits, selection.restored_seq),
             rows=rows,
         )
         async with aclosing(pieces(connection, query.as_bytes(connection))) as read:

@@ -36,7 +36,7 @@ CASE WHEN pg_catalog.bool_and(
 # A new cluster reuses the txids of restored rows. Those rows are the ones whose txid is
 # newer than their xmin, and they are not part of the transaction that has it now.
 # After an UPDATE, only their seq shows that.
-_TRANSACTION: Final = sql.SQL("txid, txid::text::int8 > {} OR seq <= {}")
+_TRANSACTION: Final = sql.SQL("txid, txid::text::int8 > {} OR {} <= {}")
 _LAST_INSERT: Final = sql.SQL("pg_catalog.max({0}) OVER (PARTITION BY {1}), {0}")
 _TRAITS: Final = sql.SQL("""
 SELECT ARRAY(SELECT a.attname::text FROM pg_catalog.pg_attribute a
@@ -127,7 +127,8 @@ def publishing_order(
                     written_at=COMMIT_TIME,
                 )
             )
-        keys.append(_LAST_INSERT.format(traits.seq, same_transaction(restored_seq)))
+        transaction = same_transaction(traits, restored_seq)
+        keys.append(_LAST_INSERT.format(traits.seq, transaction))
         if all_sequenced:
             return [*keys, *_PLACE]
     if tracks_commits and not traits.was_updated:
@@ -154,9 +155,9 @@ def publishing_order(
     return [*keys, ROW_XID, _STATEMENT, *_PLACE]
 
 
-def same_transaction(restored_seq: int) -> sql.Composed:
+def same_transaction(traits: Traits, restored_seq: int) -> sql.Composed:
     """Return the expressions that are equal for rows sorted as one transaction."""
-    return _TRANSACTION.format(ROW_XID, restored_seq)
+    return _TRANSACTION.format(ROW_XID, traits.seq, restored_seq)
 
 
 def bounding_order(*, tracks_commits: bool) -> list[sql.Composable]:

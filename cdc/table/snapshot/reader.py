@@ -213,6 +213,8 @@ class Snapshot:
         all_sequenced = survey is not None and not survey.disorder
         # Looking up a few ids is not worth a scan for a restarted sequence.
         first_xid = survey.first_xid if survey else self.xmax if bounds.ids else 0
+        if selection.restored_seq:
+            first_xid = 0  # another cluster's ids do not show a row's age
         for table in selection.tables:
             mapper = mapping.bind(table.relation, table.name)
             with self._explained(table, bounds.key):

@@ -6,6 +6,7 @@ from tests.integration.recovery.test_compacted_migrations import COPY, CREATE, S
 from tests.integration.recovery.test_outcomes import RANDOM, TABLE
 from tests.relays.to_file import FileRelay
 from tests.servers.postgres import connect
+from tests.servers.postgres_copies import dump, restore
 
 pytestmark = pytest.mark.postgres
 
@@ -14,42 +15,115 @@ INSERT INTO outbox (aggregatetype, aggregateid, type) VALUES ('order', 'k', 'set
 RETURNING id::text
 """
 ROWS = ["insert"] * 4
-CONTINUE = "SELECT setval(pg_get_serial_sequence('outbox', 'seq'), 1000)"
+CONTINUE = "SELECT setval(pg_get_serial_sequence('outbox', 'seq'), 10000)"
+REBUILD = CREATE + COPY + SWAP
+RESTART = "ALTER TABLE outbox ALTER seq RESTART"
+REWRITE = "ALTER TABLE outbox ADD noise real DEFAULT random()"
+PRUNED = "ALTER TABLE outbox ALTER seq RESTART 1000"
+USE_XID = "SELECT pg_current_xact_id()"
 HISTORIES = {
-    "restart": ["ALTER TABLE outbox ALTER seq RESTART"],
-    "rebuild": [CREATE + COPY + SWAP],
-    "rebuild in steps": [CREATE, *ROWS, COPY + SWAP],
-    "new numbers overtake": [CREATE + COPY + SWAP, *ROWS, *ROWS],
-    "late setval": [CREATE + COPY + SWAP, *ROWS, CONTINUE],
-    "savepoints": [CREATE + COPY + SWAP, "savepoint", "savepoint"],
-    "open transaction": ["begin", CREATE + COPY + SWAP, "commit"],
+    "restart": [*ROWS, RESTART, *ROWS],
+    "rebuild": [*ROWS, REBUILD, *ROWS],
+    "rebuild in steps": [*ROWS, CREATE, *ROWS, COPY + SWAP, *ROWS],
+    "rebuild of a pruned table": [PRUNED, *ROWS, REBUILD, *ROWS],
+    "new numbers overtake": [*ROWS, REBUILD, *ROWS * 3],
+    "late setval": [*ROWS, REBUILD, *ROWS, CONTINUE, *ROWS],
+    "savepoints": [*ROWS, REBUILD, "savepoint", "savepoint", *ROWS],
+    "open transaction": [*ROWS, "begin", REBUILD, "commit", *ROWS],
+    "copy after the rename": [
+        *(PRUNED, *ROWS, CREATE + SWAP, *ROWS),
+        "INSERT INTO outbox SELECT * FROM retired",
+    ],
+    "three restarts": [*[*ROWS, RESTART] * 3, *ROWS],
+    "slow transaction without a restart": ["begin", *ROWS, "commit", *ROWS],
 }
 
 
-async def insert(connection):
-    return (await (await connection.execute(INSERT)).fetchone())["id"]
+class Writer:
+    """Runs the steps of a history, and notes the ids in commit order."""
+
+    def __init__(self):
+        self.ids = []
+
+    async def run(self, source, steps):
+        async with await connect(source.dsn) as app, await connect(source.dsn) as slow:
+            for step in steps:
+                if step == "insert":
+                    await self._insert(app)
+                elif step == "savepoint":
+                    async with app.transaction(), app.transaction():
+                        await self._insert(app)
+                elif step == "begin":
+                    await slow.execute("BEGIN; SELECT pg_current_xact_id()")
+                elif step == "commit":
+                    await self._insert(slow)
+                    await slow.execute("COMMIT")
+                else:
+                    await app.execute(step)
+
+    async def _insert(self, connection):
+        self.ids.append((await (await connection.execute(INSERT)).fetchone())["id"])
 
 
-@pytest.mark.parametrize("history", HISTORIES)
-async def test_rows_are_recovered_in_commit_order(source_of, tmp_path, history):
-    source = await source_of("18")
-    await source.create_outbox(TABLE.format(RANDOM))
-    relay, ids = FileRelay(source=source, path=tmp_path / "events.jsonl"), []
-    async with await connect(source.dsn) as app, await connect(source.dsn) as slow:
-        for step in [*ROWS, *HISTORIES[history], *ROWS]:
-            if step == "insert":
-                ids.append(await insert(app))
-            elif step == "savepoint":
-                async with app.transaction(), app.transaction():
-                    ids.append(await insert(app))
-            elif step == "begin":
-                await slow.execute("BEGIN; SELECT pg_current_xact_id()")
-            elif step == "commit":
-                ids.append(await insert(slow))
-                await slow.execute("COMMIT")
-            else:
-                await app.execute(step)
-
+async def recovered(source, tmp_path):
+    relay = FileRelay(source=source, path=tmp_path / "events.jsonl")
     await relay.succeeds("replay", "--since", "1970-01-01", "--yes")
+    return relay.ids()
 
-    assert relay.ids() == ids
+
+@pytest.mark.parametrize("afterwards", [[], [REWRITE]], ids=["fresh", "rewritten"])
+@pytest.mark.parametrize("history", HISTORIES)
+async def test_rows_are_recovered_in_commit_order(
+    source_of, tmp_path, history, afterwards
+):
+    source, writer = await source_of("18"), Writer()
+    await source.create_outbox(TABLE.format(RANDOM))
+
+    await writer.run(source, [*HISTORIES[history], *afterwards])
+
+    assert await recovered(source, tmp_path) == writer.ids
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        pytest.param([*ROWS, REBUILD, *ROWS], ROWS, id="before"),
+        pytest.param([PRUNED, *ROWS, REBUILD, *ROWS], ROWS, id="pruned"),
+        pytest.param([*ROWS * 3, REBUILD, *ROWS], [*ROWS, REWRITE], id="rewritten"),
+        pytest.param([*[USE_XID] * 99, *ROWS], [*ROWS, REBUILD, *ROWS], id="after"),
+    ],
+)
+async def test_rows_from_another_cluster_are_recovered_in_commit_order(
+    source_of, private_postgres, tmp_path, before, after
+):
+    servers, writer = [private_postgres(), private_postgres()], Writer()
+    old, new = [await source_of(server=server) for server in servers]
+    await old.create_outbox(TABLE.format(RANDOM))
+    # Unless `before` uses up more ids, the new cluster soon reuses those of its rows.
+    await writer.run(old, [USE_XID] * 6 + before)
+
+    restore(servers[1], new.dsn, dump(servers[0], old.dsn))
+    await writer.run(new, after)
+
+    assert await recovered(new, tmp_path) == writer.ids
+
+
+async def test_many_earlier_transactions_show_a_restart(source_of, tmp_path):
+    """No number repeats or exceeds the sequence, and the rewrite resets xmin."""
+    source, writer = await source_of("18"), Writer()
+    await source.create_outbox(TABLE.format(RANDOM))
+    many = [PRUNED, *ROWS * 250]
+
+    await writer.run(source, [*many, REBUILD, *ROWS, CONTINUE, *ROWS, REWRITE])
+
+    assert await recovered(source, tmp_path) == writer.ids
+
+
+async def test_skewed_clocks_do_not_pass_for_a_restart(source_of, tmp_path):
+    source, writer = await source_of("18"), Writer()
+    await source.create_outbox(TABLE.format(RANDOM))
+    skew = "ALTER TABLE outbox ALTER created_at SET DEFAULT now() - interval '1 hour'"
+
+    await writer.run(source, [*ROWS, skew, *ROWS * 250, REBUILD, CONTINUE, *ROWS])
+
+    assert await recovered(source, tmp_path) == writer.ids
