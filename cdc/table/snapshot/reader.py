@@ -212,16 +212,17 @@ class Snapshot:
         await self._connection.run(_PLANNER, limit_s=_ANSWER_LIMIT_S)
         all_sequenced = survey is not None and not survey.disorder
         # Looking up a few ids is not worth a scan for a restarted sequence.
-        first_xid = survey.first_xid if survey else self.xmax if bounds.ids else 0
-        if selection.restored_seq:
-            first_xid = 0  # another cluster's ids do not show a row's age
+        needs_order = survey.rows > 1 if survey else not bounds.ids
+        first_xid = survey.first_xid if survey else 0
         for table in selection.tables:
             mapper = mapping.bind(table.relation, table.name)
-            with self._explained(table, bounds.key):
-                ordered = await with_continued_seq(self._connection, table, first_xid)
+            ordered, connection = table, self._connection
+            if needs_order:
+                with self._explained(table, bounds.key):
+                    ordered = await with_continued_seq(connection, table, first_xid)
             composed = rows_query(ordered, selection, all_sequenced=all_sequenced)
-            query = composed.as_bytes(self._connection)
-            reader = pieces(self._connection, query, piece_bytes=piece_bytes)
+            query = composed.as_bytes(connection)
+            reader = pieces(connection, query, piece_bytes=piece_bytes)
             with self._explained(table, bounds.key):
                 async with aclosing(reader) as read:
                     async for rows in read:

@@ -20,6 +20,9 @@ REBUILD = CREATE + COPY + SWAP
 RESTART = "ALTER TABLE outbox ALTER seq RESTART"
 REWRITE = "ALTER TABLE outbox ADD noise real DEFAULT random()"
 PRUNED = "ALTER TABLE outbox ALTER seq RESTART 1000"
+GRANT = "GRANT USAGE ON SEQUENCE outbox_seq_seq TO PUBLIC"
+NO_TIME = "ALTER TABLE outbox ALTER created_at DROP DEFAULT"
+SKEW = "ALTER TABLE outbox ALTER created_at SET DEFAULT now() - interval '1 hour'"
 USE_XID = "SELECT pg_current_xact_id()"
 HISTORIES = {
     "restart": [*ROWS, RESTART, *ROWS],
@@ -35,6 +38,12 @@ HISTORIES = {
         "INSERT INTO outbox SELECT * FROM retired",
     ],
     "three restarts": [*[*ROWS, RESTART] * 3, *ROWS],
+    "slow transaction after a restart": [
+        *(*ROWS * 2, RESTART, "begin", *ROWS, "commit")
+    ],
+    "lower setval": [PRUNED, *ROWS, CONTINUE.replace("10000", "1"), *ROWS],
+    "missing time": [*ROWS, RESTART, *ROWS, NO_TIME, *ROWS],
+    "grant during a slow transaction": ["begin", GRANT, "insert", "commit"],
     "slow transaction without a restart": ["begin", *ROWS, "commit", *ROWS],
 }
 
@@ -91,6 +100,7 @@ async def test_rows_are_recovered_in_commit_order(
         pytest.param([PRUNED, *ROWS, REBUILD, *ROWS], ROWS, id="pruned"),
         pytest.param([*ROWS * 3, REBUILD, *ROWS], [*ROWS, REWRITE], id="rewritten"),
         pytest.param([*[USE_XID] * 99, *ROWS], [*ROWS, REBUILD, *ROWS], id="after"),
+        pytest.param([*[USE_XID] * 600, *ROWS], [SKEW, *ROWS * 60], id="none"),
     ],
 )
 async def test_rows_from_another_cluster_are_recovered_in_commit_order(
@@ -122,8 +132,7 @@ async def test_many_earlier_transactions_show_a_restart(source_of, tmp_path):
 async def test_skewed_clocks_do_not_pass_for_a_restart(source_of, tmp_path):
     source, writer = await source_of("18"), Writer()
     await source.create_outbox(TABLE.format(RANDOM))
-    skew = "ALTER TABLE outbox ALTER created_at SET DEFAULT now() - interval '1 hour'"
 
-    await writer.run(source, [*ROWS, skew, *ROWS * 250, REBUILD, CONTINUE, *ROWS])
+    await writer.run(source, [*ROWS, SKEW, *ROWS * 250, REBUILD, CONTINUE, *ROWS])
 
     assert await recovered(source, tmp_path) == writer.ids
