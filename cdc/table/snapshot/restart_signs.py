@@ -29,6 +29,10 @@ _IS_REPEATED: Final = sql.SQL("""
 {began} < pg_catalog.max({began}) OVER (PARTITION BY {seq})
 AND (txid <= '1' OR pg_catalog.min({txid}) OVER (PARTITION BY {seq})
                     < pg_catalog.max({txid}) OVER (PARTITION BY {seq}))""")
+# If any row is above the sequence's value, then so is the last of the earlier rows.
+_IS_LATER: Final = sql.SQL("""
+pg_catalog.bool_or({above}) OVER ()
+OR {began} > pg_catalog.min({began}) OVER (PARTITION BY {seq})""")
 _OF_LOWEST: Final = sql.SQL("""
 (SELECT {0} FROM {rows} WHERE seq > 0
     AND {seq} = (SELECT pg_catalog.min({seq}) FROM {rows} WHERE seq > 0) LIMIT 1)""")
@@ -115,8 +119,7 @@ class Signs:
             self._began,
             sql.SQL("({} OR {}) IS TRUE").format(is_above, is_repeated),
             self._has_reused(last_value),
-            # If any row is above, then so is the last of the earlier rows.
-            is_later=sql.SQL("pg_catalog.bool_or({}) OVER ()").format(is_above),
+            is_later=_IS_LATER.format(above=is_above, began=self._began, seq=self.seq),
         )
 
     def _lowest_is_late(self, time_column: str) -> Sign:

@@ -41,6 +41,9 @@ HISTORIES = {
     "slow transaction after a restart": [
         *(*ROWS * 2, RESTART, "begin", *ROWS, "commit")
     ],
+    "slow transaction that repeats a number": [
+        *(*ROWS, "insert", RESTART, "begin", *ROWS, "commit", *ROWS)
+    ],
     "lower setval": [PRUNED, *ROWS, CONTINUE.replace("10000", "1"), *ROWS],
     "missing time": [*ROWS, RESTART, *ROWS, NO_TIME, *ROWS],
     "grant during a slow transaction": ["begin", GRANT, "insert", "commit"],
