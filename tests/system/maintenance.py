@@ -155,7 +155,7 @@ async def attach_partition(system, *, was_attached_empty=False):
         f"CREATE TABLE {archive} (LIKE {table} INCLUDING DEFAULTS);"
         f" ALTER TABLE {archive} ALTER created_at SET DEFAULT '{year:04}-06-01'"
     )
-    if system.rng.random() < 0.5:
+    if has_zero_txid := system.rng.random() < 0.5:
         # Like the rows of an outbox that is older than its txid column.
         await database.sql(f"ALTER TABLE {archive} ALTER txid SET DEFAULT '0'")
     bounds = f"FROM ('{year:04}-01-01') TO ('{year + 1:04}-01-01')"
@@ -173,6 +173,8 @@ async def attach_partition(system, *, was_attached_empty=False):
         await migration.execute(attach)
     await database.sql("SELECT pg_stat_force_next_flush()")
     system.history.backdated |= loaded
+    if has_zero_txid:
+        system.history.zero_txid |= loaded
     system.note_gap(loaded)
     if system.rng.random() < 0.5:
         if system.rng.random() < 0.7:

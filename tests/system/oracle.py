@@ -110,6 +110,8 @@ class History:
     backdated: set[int] = field(default_factory=set)
     # How many streamed copies there were once the stored position had passed them.
     checkpointed: dict[int, int] = field(default_factory=dict)
+    # Inserted with a txid of 0 into a table that has the column.
+    zero_txid: set[int] = field(default_factory=set)
     # Their row no longer has the server, transaction or contents of its record.
     unmatchable: set[int] = field(default_factory=set)
     # Committed before something after which a position may belong to another event.
@@ -119,6 +121,7 @@ class History:
         """A rewritten row keeps its transaction only in the column ``txid``."""
         events = self.committed.values()
         self.unmatchable |= {one.number for one in events if not one.has_sequence}
+        self.unmatchable |= self.zero_txid
 
 
 class Anomaly(NamedTuple):
