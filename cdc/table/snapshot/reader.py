@@ -211,7 +211,7 @@ class Snapshot:
             )
         await self._connection.run(_PLANNER, limit_s=_ANSWER_LIMIT_S)
         all_sequenced = survey is not None and not survey.disorder
-        # Looking up a few ids is not worth a scan for a restarted sequence.
+        # One row, or a lookup by id, is not worth a scan for a restarted sequence.
         needs_order = survey.rows > 1 if survey else not bounds.ids
         first_xid = survey.first_xid if survey else 0
         for table in selection.tables:
