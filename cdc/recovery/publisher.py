@@ -200,7 +200,7 @@ class RowPublisher:
         _warn(survey)
         self.progress = Progress(
             total=survey.rows,
-            disorder=survey.disorder,
+            disorder=survey.approximation,
             began_at=time.monotonic(),
             is_dry_run=self.dry_run,
         )
@@ -483,10 +483,10 @@ class _Batches:
 
 
 def _warn(survey: Survey) -> None:
-    if survey.disorder:
+    if survey.approximation:
         _log.warning(
             "order_approximate",
-            reason=f"the order of events is approximate: {survey.disorder}",
+            reason=f"the order of events is approximate: {survey.approximation}",
             remedy="`cdc init --upgrade` adds txid and seq for future rows"
             * ("txid" in survey.disorder),
         )

@@ -16,7 +16,7 @@ from psycopg import sql
 from cdc.table.catalog.row_transactions import ROW_XID
 from cdc.table.snapshot.order import same_transaction
 from cdc.table.snapshot.query import in_a_gap, is_in_bounds, is_published, rows_of
-from cdc.table.snapshot.restarted_seq import with_continued_seq
+from cdc.table.snapshot.restarted_seq import read_numbering
 from cdc.table.snapshot.row_cursor import pieces
 
 if TYPE_CHECKING:
@@ -97,7 +97,7 @@ async def read_inserts(
         rows = rows_of(table)
         if not await connection.rows(_HAS_CANDIDATES.format(rows, _MAY_BE_COPY)):
             continue
-        traits = (await with_continued_seq(connection, table)).traits
+        traits = (await read_numbering(connection, table)).applied_to(table).traits
         query = _INSERTS.format(
             id=sql.Identifier(table.id_column),
             key=_KEY.format(sql.Identifier(table.key_column)),

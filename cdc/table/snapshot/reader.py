@@ -30,7 +30,7 @@ from cdc.table.snapshot.query import (
     rows_query,
     selected_rows,
 )
-from cdc.table.snapshot.restarted_seq import with_continued_seq
+from cdc.table.snapshot.restarted_seq import Numbering, read_numbering
 from cdc.table.snapshot.row_cursor import PIECE_BYTES, pieces
 from cdc.table.snapshot.survey import (
     Census,
@@ -163,7 +163,17 @@ class Snapshot:
             at_ms=self.at_ms,
             xmax=self.xmax,
         )
+        numberings = {
+            oid: await self._numbering(summary.table, survey.first_xid)
+            for oid, summary in tables.items()
+            if sum(group.rows for group in summary.selected) > 1
+        }
+        survey = survey._replace(numberings=numberings)
         return Census(survey, replace(selection, starts=survey.starts), tables)
+
+    async def _numbering(self, table: OutboxTable, first_xid: int = 0) -> Numbering:
+        with self._explained(table, None):
+            return await read_numbering(self._connection, table, first_xid)
 
     async def ages(
         self,
@@ -211,15 +221,14 @@ class Snapshot:
             )
         await self._connection.run(_PLANNER, limit_s=_ANSWER_LIMIT_S)
         all_sequenced = survey is not None and not survey.disorder
-        # One row, or a lookup by id, is not worth a scan for a restarted sequence.
-        needs_order = survey.rows > 1 if survey else not bounds.ids
-        first_xid = survey.first_xid if survey else 0
         for table in selection.tables:
             mapper = mapping.bind(table.relation, table.name)
-            ordered, connection = table, self._connection
-            if needs_order:
-                with self._explained(table, bounds.key):
-                    ordered = await with_continued_seq(connection, table, first_xid)
+            numbering, connection = Numbering(), self._connection
+            if survey is not None:
+                numbering = survey.numberings.get(table.relation.oid or 0, numbering)
+            elif not bounds.ids:  # a lookup by id is not worth a scan for restarts
+                numbering = await self._numbering(table)
+            ordered = numbering.applied_to(table)
             composed = rows_query(ordered, selection, all_sequenced=all_sequenced)
             query = composed.as_bytes(connection)
             reader = pieces(connection, query, piece_bytes=piece_bytes)

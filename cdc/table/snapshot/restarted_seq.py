@@ -8,12 +8,16 @@ numbering had continued.
 A transaction that began later can also have a lower number because another one was
 slow. So a restart needs a sign (``restart_signs``), which identifies some of the
 earlier rows. The new numbering begins with the first low number that follows those.
+
+No sign proves on which side of the restart every row belongs, so the result comes with
+a doubt for the operator. A row that copies an old ``seq`` also passes for a restart: it
+leaves the same numbers as a restart, one insert and a ``setval``.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from psycopg import sql
 
@@ -29,20 +33,33 @@ if TYPE_CHECKING:
 
 _MAX_RESTARTS: Final = 4
 """How many restarts are followed. Each doubles the size of the sort key."""
+_MAX_SEQ: Final = 2**62
+"""From this number on, continuing the numbering could overflow ``bigint``."""
 
-# Rows whose xmin differs from their txid may repeat a number because they are copies.
-_IS_SUSPECT: Final = sql.SQL("""
+_RESTARTED: Final = (
+    "seq has restarted in {}, and rows written around a restart may be out of order"
+)
+_REPEATED: Final = "different transactions have the same seq in {}"
+_BEYOND_LIMITS: Final = (
+    f"seq has restarted in {{}} more than {_MAX_RESTARTS} times or after reaching 2^62,"
+    " so later rows may be published before earlier ones"
+)
+
+_SORTED_ROWS: Final = sql.SQL("{} WHERE seq > 0 AND txid >= {}::xid8")
+# Whether a restart is possible, and whether any number occurs twice.
+_SCREEN: Final = sql.SQL("""
 SELECT pg_catalog.bool_or({txid} NOT BETWEEN {change} AND {xid})
-       OR pg_catalog.max(seq) > {last_value}::int8
-       OR pg_catalog.count(DISTINCT seq) FILTER (WHERE xmin = txid::xid)
-          < pg_catalog.count(*) FILTER (WHERE xmin = txid::xid)
-  FROM {rows} WHERE seq > 0 AND txid >= {first_xid}::xid8
+       OR pg_catalog.max(seq) > {last_value}::int8,
+       pg_catalog.count(DISTINCT seq) < pg_catalog.count(*)
+  FROM {rows}
 """)
+_SHARES_NUMBER: Final = sql.SQL("""
+SELECT FROM {rows} GROUP BY seq
+HAVING pg_catalog.min({txid}) < pg_catalog.max({txid}) LIMIT 1""")
 _LACKS_TIME: Final = sql.SQL(
     "SELECT FROM {} WHERE seq > 0 AND pg_catalog.isfinite({}) IS NOT TRUE LIMIT 1"
 )
-# Percentiles, because a few transactions may have been open across the restart. The
-# limit on seq rules out an overflow.
+# Percentiles, because a few transactions may have been open across the restart.
 _RESTART: Final = sql.SQL("""
 WITH numbered AS (
     SELECT {seq} AS seq, {began} AS began, {xid} AS written_by,
@@ -63,7 +80,7 @@ SELECT first, median, highest,
        (SELECT pg_catalog.min(began) FROM numbered
          WHERE began > {ended} AND (is_later OR began >= first))
   FROM earlier, low, (SELECT pg_catalog.max(seq) FROM numbered) AS seqs (highest)
- WHERE first IS NOT NULL AND highest < 2 ^ 62 AND {proof}
+ WHERE first IS NOT NULL AND {proof}
 """)
 # Before `settled`, transactions of both numberings may have begun.
 _CONTINUED: Final = sql.SQL("""
@@ -72,40 +89,76 @@ _CONTINUED: Final = sql.SQL("""
               THEN {highest} ELSE 0 END)""")
 
 
-async def with_continued_seq(
-    connection: Connection, table: OutboxTable, first_xid: int = 0
-) -> OutboxTable:
-    """Return the table with a ``traits.seq`` that keeps increasing across a restart.
+class Numbering(NamedTuple):
+    """The numbers by which a table's rows are sorted.
 
-    ``first_xid`` is the lowest ``txid`` that will be sorted.
+    Attributes:
+        seq: an expression that keeps increasing across a restart.
+        doubt: why it may misplace rows; empty if ``seq`` shows no irregularity.
+
     """
+
+    seq: sql.Composable = sql.SQL("seq")
+    doubt: str = ""
+
+    def applied_to(self, table: OutboxTable) -> OutboxTable:
+        """Return the table, to be sorted by these numbers."""
+        return replace(table, traits=table.traits._replace(seq=self.seq))
+
+
+async def read_numbering(
+    connection: Connection, table: OutboxTable, first_xid: int = 0
+) -> Numbering:
+    """Look for restarts; ``first_xid`` is the lowest ``txid`` that will be sorted."""
     if not table.traits.is_sequenced:
-        return table
+        return Numbering()
     oids, rows = [table.relation.oid or 0], rows_of(table)
     sequences = await read_sequences(connection, oids)
-    created_by = table.traits.created_by
-    changed_by = max([created_by, *await read_changes(connection, oids, sequences)])
+    changes = await read_changes(connection, oids, sequences)
+    changed_by = max([table.traits.created_by, *changes])
     last_value = await read_last_value(connection, sequences)
-    query = _IS_SUSPECT.format(
+    sorted_rows = _SORTED_ROWS.format(rows, str(first_xid))
+    query = _SCREEN.format(
         txid=TXID,
         change=changed_by,
         xid=ROW_XID,
         last_value=last_value,
-        rows=rows,
-        first_xid=str(first_xid),
+        rows=sorted_rows,
     )
-    if await connection.row(query) != (True,):
-        return table
+    ((is_suspect, has_duplicates),) = await connection.rows(query)
+    if has_duplicates and not is_suspect:
+        # Rows whose xmin differs from their txid may repeat a number as copies.
+        original_rows = sql.SQL("{} AND xmin = txid::xid").format(sorted_rows)
+        is_suspect = await _shares_number(connection, original_rows)
 
-    time_column = await _usable_time_column(connection, table)
-    signs = Signs(rows, table.traits.seq, time_column, last_value)
+    if is_suspect:
+        time_column = await _usable_time_column(connection, table)
+        signs = Signs(rows, table.traits.seq, time_column, last_value)
+        numbering = await _follow_restarts(connection, table, signs, changed_by)
+        if numbering.doubt:
+            return numbering
+    if has_duplicates and await _shares_number(connection, sorted_rows):
+        return Numbering(doubt=_REPEATED.format(table.name))
+    return Numbering()
+
+
+async def _follow_restarts(
+    connection: Connection, table: OutboxTable, signs: Signs, changed_by: int
+) -> Numbering:
+    """Return the numbering continued across every restart that has a sign."""
     restarts = 0
-    for sign_of in signs.in_order(created_by, changed_by):
-        while restarts < _MAX_RESTARTS and (
-            seq := await _across(connection, signs, sign_of(signs))
-        ):
+    for sign_of in signs.in_order(table.traits.created_by, changed_by):
+        while found := await _across(connection, signs, sign_of(signs)):
+            seq, highest = found
+            if restarts == _MAX_RESTARTS or highest >= _MAX_SEQ:
+                return Numbering(signs.seq, _BEYOND_LIMITS.format(table.name))
             signs, restarts = replace(signs, seq=seq), restarts + 1
-    return replace(table, traits=table.traits._replace(seq=signs.seq))
+    return Numbering(signs.seq, _RESTARTED.format(table.name) if restarts else "")
+
+
+async def _shares_number(connection: Connection, rows: sql.Composable) -> bool:
+    """Return whether different transactions have the same ``seq`` in these rows."""
+    return bool(await connection.rows(_SHARES_NUMBER.format(rows=rows, txid=TXID)))
 
 
 async def _usable_time_column(connection: Connection, table: OutboxTable) -> str | None:
@@ -119,12 +172,16 @@ async def _usable_time_column(connection: Connection, table: OutboxTable) -> str
 
 async def _across(
     connection: Connection, signs: Signs, sign: Sign
-) -> sql.Composable | None:
-    """Return the numbering continued across the restart that a sign shows, if any."""
+) -> tuple[sql.Composable, int] | None:
+    """Return the numbering continued across the restart that a sign shows, if any.
+
+    The second value is the highest number so far, which is added to the later ones.
+    """
     parts = {**sign._asdict(), "seq": signs.seq}
     query = _RESTART.format(rows=signs.rows, xid=ROW_XID, **parts)
     for first, median, highest, settled in await connection.rows(query):
-        return _CONTINUED.format(
+        seq = _CONTINUED.format(
             first=first, median=median, highest=highest, settled=settled, **parts
         )
+        return seq, highest
     return None

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
     from cdc.table.snapshot.query import OutboxTable, Selection
+    from cdc.table.snapshot.restarted_seq import Numbering
 
 _GROUPS: Final = sql.SQL("""
 SELECT {is_published}, {is_in_bounds}, {is_recent},
@@ -133,11 +134,12 @@ class Survey(NamedTuple):
 
     Attributes:
         oldest_ms: a lower bound on their insert times; Unix time, 0 if unknown.
-        disorder: why their order is only approximate; empty if it is exact.
+        disorder: why ``txid`` and ``seq`` cannot order them; empty if they can.
         ambiguities: a message for each bounding time column whose zone is unknown.
         first_xid: a lower bound on their ``txid``; 0 if unknown.
         starts: see :class:`cdc.table.snapshot.query.Selection`.
         restored_seq: rows up to this ``seq`` are known to come from another cluster.
+        numberings: by oid, for the tables that have several selected rows.
 
     """
 
@@ -148,6 +150,13 @@ class Survey(NamedTuple):
     first_xid: int = 0
     starts: Mapping[int, str | None] = {}
     restored_seq: int = 0
+    numberings: Mapping[int, Numbering] = {}
+
+    @property
+    def approximation(self) -> str:
+        """Why the order is only approximate; empty if it is exact."""
+        doubts = (numbering.doubt for numbering in self.numberings.values())
+        return "; ".join(filter(None, (self.disorder, *doubts)))
 
 
 class Census(NamedTuple):

@@ -1,4 +1,4 @@
-"""Recovery keeps commit order when the numbering of ``seq`` starts again."""
+"""Recovery keeps commit order when ``seq`` starts again, and warns of the restart."""
 
 import pytest
 
@@ -14,6 +14,7 @@ INSERT = """
 INSERT INTO outbox (aggregatetype, aggregateid, type) VALUES ('order', 'k', 'set')
 RETURNING id::text
 """
+COPY_SEQ = INSERT.replace("type)", "type, seq)").replace("'set')", "'set', 2)")
 ROWS = ["insert"] * 4
 CONTINUE = "SELECT setval(pg_get_serial_sequence('outbox', 'seq'), 10000)"
 REBUILD = CREATE + COPY + SWAP
@@ -37,7 +38,7 @@ HISTORIES = {
         *(PRUNED, *ROWS, CREATE + SWAP, *ROWS),
         "INSERT INTO outbox SELECT * FROM retired",
     ],
-    "three restarts": [*[*ROWS, RESTART] * 3, *ROWS],
+    "four restarts": [*[*ROWS, RESTART] * 4, *ROWS],
     "slow transaction after a restart": [
         *(*ROWS * 2, RESTART, "begin", *ROWS, "commit")
     ],
@@ -46,8 +47,24 @@ HISTORIES = {
     ],
     "lower setval": [PRUNED, *ROWS, CONTINUE.replace("10000", "1"), *ROWS],
     "missing time": [*ROWS, RESTART, *ROWS, NO_TIME, *ROWS],
+}
+WITHOUT_RESTART = {
+    "rebuild with setval": [*ROWS, REBUILD, CONTINUE, *ROWS],
+    "restart that no row follows": [*ROWS, RESTART],
     "grant during a slow transaction": ["begin", GRANT, "insert", "commit"],
     "slow transaction without a restart": ["begin", *ROWS, "commit", *ROWS],
+}
+BEYOND_LIMITS = {
+    "five restarts": [*[*ROWS, RESTART] * 5, *ROWS],
+    "numbers that would overflow": [f"{RESTART} {2**62}", *ROWS, REBUILD, *ROWS],
+    "two restarts with one sign": [
+        *(PRUNED, *ROWS, f"{RESTART} 100", *ROWS, RESTART, *ROWS)
+    ],
+    "slow transaction next to a restart": [*ROWS, RESTART, "begin", *ROWS, "commit"],
+    "copied seq during a slow transaction": [
+        *(*ROWS, GRANT, "begin", "copy", "insert", "commit")
+    ],
+    "setval to a used number": [*ROWS, CONTINUE.replace("10000", "1"), *ROWS],
 }
 
 
@@ -67,33 +84,72 @@ class Writer:
                         await self._insert(app)
                 elif step == "begin":
                     await slow.execute("BEGIN; SELECT pg_current_xact_id()")
+                elif step == "copy":
+                    await self._insert(app, COPY_SEQ)
                 elif step == "commit":
                     await self._insert(slow)
                     await slow.execute("COMMIT")
                 else:
                     await app.execute(step)
 
-    async def _insert(self, connection):
-        self.ids.append((await (await connection.execute(INSERT)).fetchone())["id"])
+    async def _insert(self, connection, insert=INSERT):
+        self.ids.append((await (await connection.execute(insert)).fetchone())["id"])
 
 
-async def recovered(source, tmp_path):
+async def recovered(source, tmp_path, *, warns=True):
+    """Replay all rows, check whether the command warned, and return their ids."""
     relay = FileRelay(source=source, path=tmp_path / "events.jsonl")
-    await relay.succeeds("replay", "--since", "1970-01-01", "--yes")
+    output = await relay.output("replay", "--since", "1970-01-01", "--yes")
+    assert ("order_approximate" in output) == warns, output
     return relay.ids()
 
 
 @pytest.mark.parametrize("afterwards", [[], [REWRITE]], ids=["fresh", "rewritten"])
-@pytest.mark.parametrize("history", HISTORIES)
+@pytest.mark.parametrize("history", HISTORIES | WITHOUT_RESTART)
 async def test_rows_are_recovered_in_commit_order(
     source_of, tmp_path, history, afterwards
 ):
     source, writer = await source_of("18"), Writer()
     await source.create_outbox(TABLE.format(RANDOM))
 
-    await writer.run(source, [*HISTORIES[history], *afterwards])
+    await writer.run(source, [*(HISTORIES | WITHOUT_RESTART)[history], *afterwards])
 
-    assert await recovered(source, tmp_path) == writer.ids
+    assert await recovered(source, tmp_path, warns=history in HISTORIES) == writer.ids
+
+
+@pytest.mark.parametrize("history", BEYOND_LIMITS)
+async def test_rows_that_cannot_be_ordered_are_recovered_with_a_warning(
+    source_of, tmp_path, history
+):
+    source, writer = await source_of("18"), Writer()
+    await source.create_outbox(TABLE.format(RANDOM))
+
+    await writer.run(source, [*BEYOND_LIMITS[history], REWRITE])
+
+    assert sorted(await recovered(source, tmp_path)) == sorted(writer.ids)
+
+
+async def test_resnapshot_warns_of_a_restart(source_of, tmp_path):
+    source, writer = await source_of("18"), Writer()
+    await source.create_outbox(TABLE.format(RANDOM))
+    relay = FileRelay(source=source, path=tmp_path / "events.jsonl")
+    await writer.run(source, HISTORIES["rebuild"])
+    await source.execute("ALTER PUBLICATION walferry SET TABLE outbox")
+
+    assert "order_approximate" in await relay.output("resnapshot", "--all", "--yes")
+    assert relay.ids() == writer.ids
+
+
+async def test_restart_before_the_selected_rows_causes_no_warning(source_of, tmp_path):
+    source, writer = await source_of("18"), Writer()
+    await source.create_outbox(TABLE.format(RANDOM))
+    relay = FileRelay(source=source, path=tmp_path / "events.jsonl")
+    await writer.run(source, HISTORIES["rebuild"])
+
+    output = await relay.output("replay", "--since", writer.ids[-3], "--yes")
+
+    assert "order_approximate" not in output
+    assert relay.ids() == writer.ids[-3:]
 
 
 @pytest.mark.parametrize(
@@ -118,7 +174,8 @@ async def test_rows_from_another_cluster_are_recovered_in_commit_order(
     restore(servers[1], new.dsn, dump(servers[0], old.dsn))
     await writer.run(new, after)
 
-    assert await recovered(new, tmp_path) == writer.ids
+    warns = REBUILD in before + after
+    assert await recovered(new, tmp_path, warns=warns) == writer.ids
 
 
 async def test_many_earlier_transactions_show_a_restart(source_of, tmp_path):
@@ -138,4 +195,4 @@ async def test_skewed_clocks_do_not_pass_for_a_restart(source_of, tmp_path):
 
     await writer.run(source, [*ROWS, SKEW, *ROWS * 250, REBUILD, CONTINUE, *ROWS])
 
-    assert await recovered(source, tmp_path) == writer.ids
+    assert await recovered(source, tmp_path, warns=False) == writer.ids
