@@ -156,7 +156,11 @@ class Alarms:
     def report(
         self, name: str, findings: Collection[Finding], now: datetime
     ) -> tuple[Change, ...]:
-        """Set the findings of a consumer that has no slot; return the alarm changes."""
+        """Replace the active alarms with ``findings``; return the alarms that changed.
+
+        This takes the place of :meth:`observe` for a consumer that has no slot to read,
+        such as a polling relay. ``name`` is used as the alarms' slot name.
+        """
         return self._update({(name, one.kind): (one, None) for one in findings}, now)
 
     def _update(

@@ -1,7 +1,7 @@
-"""Renders the log for a terminal: one sentence per event, with its remedy below.
+"""Renders the log for a terminal: one line per log event, with its remedy below.
 
-This module does no I/O. An event without a sentence template is rendered from its name
-and fields. Secrets are masked by an earlier processor.
+This module does no I/O. A log event without a message template in ``SENTENCES`` is
+rendered from its name and fields. Secrets are masked by an earlier processor.
 """
 
 from __future__ import annotations
@@ -185,7 +185,7 @@ class ConsoleLines:
 
 
 def sentence(event: Mapping[str, Any]) -> str:
-    """Return an event's one-line message."""
+    """Return the one-line message for a log event."""
     name = _text(event.get("event", ""))
     if name == "state":
         return STATES.get(str(event.get("state"))) or f"Now {_text(event.get('state'))}"
@@ -211,7 +211,7 @@ def sentence(event: Mapping[str, Any]) -> str:
 
 
 def _is_complete(template: str, event: Mapping[str, Any]) -> bool:
-    """Return whether an event has a value for each field of its sentence."""
+    """Return whether a log event has a value for each placeholder of a template."""
     fields = set(re.findall(r"{(\w+)}", template)) - {"where"}
     return all(event.get(field) is not None for field in fields)
 
@@ -231,7 +231,7 @@ def show_precise_seconds(seconds: float) -> str:
 
 
 class _DisplayFields(dict[str, Any]):
-    """An event's fields, formatted for display."""
+    """A log event's fields, formatted for display."""
 
     def __getitem__(self, name: str) -> str:
         value = self.get(name)

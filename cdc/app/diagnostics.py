@@ -69,7 +69,12 @@ async def audit_outbox(
     request: AuditRequest,
     on_progress: Callable[[str, int, int], None] = lambda *_: None,
 ) -> Report:
-    """Run an audit; advance its state file unless rows are faulty or in doubt."""
+    """Run an audit, and return its report.
+
+    The state file of an incremental audit is not updated if a row violates the delivery
+    guarantee, or may be either lost or merely old. The next audit then checks the same
+    rows again.
+    """
     config, sink = relay_of(settings), sink_of(settings)
     reader = sink.record_reader
     if reader is None:

@@ -1,4 +1,4 @@
-"""Formats the report that an operator sees when the relay stops on a mismatch."""
+"""Formats the report shown when the source no longer matches the stored position."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def screen(found: SourceMismatch, *, now_ms: int) -> list[str]:
 
 
 def facts(found: SourceMismatch, now_ms: int) -> dict[str, str]:
-    """Return where the relay was, and what may be missing since."""
+    """Return the report's lines by label: the last position, and what may be lost."""
     position = found.position
     left_at = datetime.fromtimestamp(position.stored_at_ms / 1000, UTC)
     return {

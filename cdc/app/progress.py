@@ -19,7 +19,7 @@ _ROUND_RATES_FROM: Final = 10
 
 _SAMPLE_S: Final = 2.0
 _SAMPLES: Final = 150
-"""Five minutes, which is what the status page shows."""
+"""How many samples are kept: the five minutes that the status page shows."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class _Count:
 
 
 class Progress:
-    """Computes rates from the metrics, over the time since the previous step.
+    """Computes throughput and latency from the metrics, between :meth:`step` calls.
 
     Attributes:
         latency_s: the mean time from commit to acknowledgement, in the last step that

@@ -97,10 +97,10 @@ class Service:
         self._standby = Standby(self._config)
         self._session: Attempt | None = None
         self._recovery: AutomaticRecovery | None = None
-        """The latest automatic recovery since that session, if any."""
+        """The latest automatic recovery since ``_session`` ended, if any."""
         self._source_watch: SourceWatch | None = None
         self._open_term: int | None = None
-        """The last term that this process led, while no stop is recorded for it."""
+        """The last leader term of this process; None once its stop is recorded."""
         self._stop_signals: list[str] = []
         self._is_console = is_console(settings)
         self._recent = RecentProgress(metrics)
@@ -270,9 +270,10 @@ class Service:
         return True
 
     def _source_must_exist(self) -> bool:
-        """Return whether a missing slot or other source object is an alarm by now.
+        """Return whether a missing slot or other source object should raise an alarm.
 
-        It is not during startup, or while a first snapshot has yet to create it.
+        It should not during startup, or while a first snapshot has yet to create that
+        object.
         """
         if self._config.first_snapshot:
             return self._has_streamed() or self.supervisor.state in OPERATOR
@@ -381,7 +382,7 @@ class Service:
         return self._sink.appends_once
 
     def screen(self) -> list[str]:
-        """Return the operator's report on a source that mismatches the position.
+        """Return the report shown if the source does not match the stored position.
 
         The result is empty if the relay has not stopped for such a mismatch.
         """

@@ -81,12 +81,13 @@ def relay_page(  # noqa: PLR0913 - one argument per part of the page
         health: decides the page's level, and which alarms it shows.
         mismatch: the mismatch between the source and the stored position that needs an
             operator, if any.
-        samples: the recent samples, each with its age.
+        samples: recent throughput and latency measurements, each with its age.
         taken: the events published to each topic.
         view: the source monitor's latest sample.
         source: the sections about the slot, or the backlog.
         now_s: Unix time.
-        parked: the oldest parked events that are not just blocked by another.
+        parked: the oldest parked events, except those that only wait behind another
+            parked event.
 
     """
     state, level = State(status["state"]), health.level
@@ -139,7 +140,7 @@ def _relay_advice(
     mismatch: SourceMismatch | None,
     now_s: float,
 ) -> Iterator[Advice]:
-    """Yield the remedy for the headline, then whatever else the sink waits for."""
+    """Yield the remedy for the page's main problem, then the sink's other delays."""
     if mismatch is not None:
         choices = [f"`{one}`: {what}" for one, what in mismatch.choices.items()]
         known = facts(mismatch, round(now_s * 1000))

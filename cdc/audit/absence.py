@@ -47,7 +47,11 @@ class LastOfKey(NamedTuple):
 
 
 class Explanation(NamedTuple):
-    """Why an event is absent; ``is_in_doubt`` if it is lost unless its row is older."""
+    """Why the sink has no record of an event.
+
+    ``is_in_doubt`` means that the verdict holds only if the row is old and was updated
+    later. If the row is as new as it looks, the event is lost.
+    """
 
     verdict: Verdict
     is_in_doubt: bool = False
@@ -70,7 +74,11 @@ class Retention:
     skew_ms: int = 0
 
     def explain(self, event: Absent, lasts: Collection[LastOfKey] | None) -> Verdict:
-        """Return an event's verdict; ``lasts`` is None if it has no key."""
+        """Return whether an event without a record is compacted, expired or missing.
+
+        ``lasts`` holds the last record of the event's key in each partition. It is None
+        if the event has no key.
+        """
         if lasts is not None and self.may_be_compacted(event, lasts):
             return Verdict.COMPACTED
         return Verdict.EXPIRED if self.may_have_expired(event) else Verdict.MISSING
@@ -82,10 +90,12 @@ class Retention:
         xid: int,
         earliest_ms: Callable[[int], int],
     ) -> Explanation:
-        """Judge an event whose time may be that of an UPDATE by transaction ``xid``.
+        """Like :meth:`explain`, for a row that transaction ``xid`` may have updated.
 
-        Its row was inserted either then, or at any time since ``earliest_ms`` of its
-        own transaction. The verdict is certain only if both ends agree.
+        The row's time may be that of the UPDATE, so the INSERT may be much older. The
+        event is judged for both extremes: inserted by ``xid``, and inserted as early as
+        ``earliest_ms`` allows for its original transaction. The result is in doubt if
+        only the earlier time explains the missing record.
         """
         own = None if event.xid == xid else event.xid
         newest = self.explain(event._replace(xid=own or xid), lasts)
@@ -150,9 +160,9 @@ class Retention:
 class Timeline:
     """Estimates the commit time of a row without a timestamp from its xid.
 
-    Each mark is a transaction id and a time before which neither that transaction nor a
-    later one had committed. ``newest`` is a 64-bit transaction id at or above all
-    others, used to resolve wraparound.
+    ``marks`` are pairs of a transaction id and a time before which neither that
+    transaction nor a later one had committed. ``newest`` is a 64-bit transaction id at
+    or above all others, used to resolve wraparound.
     """
 
     def __init__(self, marks: Iterable[tuple[int, int]], newest: int) -> None:

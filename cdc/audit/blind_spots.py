@@ -43,7 +43,7 @@ def recent_since_ms(newest_ms: int | None, now_ms: int) -> int:
 
 
 class BlindSpots:
-    """Tallies the rows that were not checked.
+    """Counts the rows that the audit could not check, to tell if it is inconclusive.
 
     ``recent`` is the number of rows written since ``since_ms`` or at an unknown time.
     """
@@ -57,7 +57,11 @@ class BlindSpots:
         self._overdue = 0
 
     def add(self, verdict: Verdict, row: Row, *, is_in_doubt: bool) -> None:
-        """Count a row's verdict; ``is_in_doubt`` if only an update explains it."""
+        """Count a row's verdict.
+
+        ``is_in_doubt`` means that the row's event is lost, unless the row is old and
+        only looks new because it was updated.
+        """
         if row.time_ms is None or row.time_ms >= self._since_ms:
             self._recent -= verdict in WITHHELD
             self._unchecked[verdict] += verdict in UNCHECKED

@@ -47,13 +47,16 @@ UNCHECKED: Final = tuple(
 
 
 class Dating(enum.IntEnum):
-    """Which write a row's time describes, or its xid if it has no time."""
+    """Whether a row's time is that of its INSERT, or possibly of a later write.
+
+    For a row without a time, this applies to its xid instead.
+    """
 
     INSERT = 0
     LAST_WRITE = 1
-    """Taken for the INSERT, because nothing suggests a later write."""
+    """The time of the last write, assumed to be the INSERT: no update is evident."""
     REWRITE = 2
-    """The last write, and there is a sign that it may not be the INSERT."""
+    """The time of the last write, which may be an UPDATE or a table rewrite."""
 
 
 class Row(NamedTuple):
@@ -148,14 +151,17 @@ def judge(
 
 
 def has_extra_copy(row: Row, rows: Sequence[Row], matches: Sequence[Copy]) -> bool:
-    """Return whether a replay added a record; other tables may have identical rows."""
+    """Return whether the sink has an extra record of a row because of a replay.
+
+    Other outbox tables may have identical rows, each of which accounts for one record.
+    """
     if all(one.position for one in matches):
         return False
     return len(matches) > sum(other[:3] == row[:3] for other in rows)
 
 
 def first_copy(row: Row, copies: Sequence[Copy]) -> Copy | None:
-    """Return the first streamed record of a row; None if that is ambiguous.
+    """Return a row's first record, ignoring replayed ones; None if it is ambiguous.
 
     This record determines the row's place in the order of its key.
     """

@@ -74,7 +74,7 @@ def _write_ids(ids: Iterator[str]) -> tuple[Path, list[str]]:
                 digest.update(line)
             else:
                 unfit.append(event_id)
-    # Named by content, so that a cron job does not leave a copy with each run.
+    # Name the file by its content, so that a cron job does not add one with each run.
     path = Path(file.name)
     with suppress(OSError):
         path = path.replace(

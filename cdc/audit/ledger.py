@@ -207,9 +207,10 @@ class Ledger:
         self._database.execute(f"DELETE FROM copies WHERE topic IN ({listed})")  # noqa: S608 - only integers
 
     def unusual(self) -> Iterator[tuple[list[Row], list[Copy]]]:
-        """Start a comparison: yield the rows and records of each id that may be faulty.
+        """Yield the outbox rows and sink records of each event id that may be faulty.
 
-        Every other row has exactly one record, which matches it and is in order.
+        Every other row has exactly one record, which matches it and is in order. This
+        also clears the results of the previous comparison.
         """
         query = self._database.execute
         query("DELETE FROM firsts")
@@ -231,11 +232,14 @@ class Ledger:
             yield list(group), found
 
     def skews(self) -> tuple[dict[int, int], set[int]]:
-        """Compare the times of rows with those of their records.
+        """Find clock skew and updated tables by comparing row and record times.
 
-        Return, by topic, how far at most a row's time is ahead, and the tables that
-        were updated. A row from a later transaction than its record shows an update,
-        even after a crash has reset the statistics, and says nothing about clocks.
+        Returns two things: for each topic, the most by which a row's time is ahead of
+        its record's timestamp; and the tables that were updated.
+
+        A row that is newer than its record and has another xid was updated, so it is
+        not counted as clock skew. This reveals an update even after a crash has reset
+        Postgres's statistics.
         """
         skews_ms: dict[int, int] = {}
         updated = set()
@@ -252,7 +256,7 @@ class Ledger:
         return stream is not None and self._suspects[stream % _FILTER_SIZE] > 0
 
     def add_first(self, row: Row, copy: Copy, verdict: str) -> None:
-        """Keep a row's first record for :meth:`firsts`."""
+        """Store a row's first sink record, for the check of each key's order."""
         self._insert("firsts", [(*row, *copy, verdict)])
 
     def firsts(self) -> Iterator[tuple[Row, Copy, str]]:
@@ -262,7 +266,7 @@ class Ledger:
             yield _row(one[:_ROW_WIDTH]), _copy(one[_ROW_WIDTH:-1]), one[-1]
 
     def add_missing(self, row: Row) -> None:
-        """Keep a row's id for :meth:`missing`."""
+        """Store the id of a row whose event is missing, for the replay command."""
         self._insert("missing", [(row.table, row.xid, row.event_id)])
 
     def missing(self, table: int) -> Iterator[str]:

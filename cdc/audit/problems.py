@@ -1,4 +1,4 @@
-"""Reports an unreachable server as a problem, so that a command shows the rest."""
+"""Turns a server's error into a listed problem, so that a command can continue."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
 """One audit: reconciles the outbox tables with what the sink holds.
 
-The order of the reads makes it safe alongside a running relay: the position, then the
-parked events, the rows, the records, and last the sink's retention. An event that the
-relay advances during the audit always moves to a place that is read later, so it is not
-missed.
+The audit can run alongside a relay because of the order in which it reads: the stored
+position, the parked events, the outbox rows, the sink's records, and last the sink's
+retention. If the relay publishes an event during the audit, the event moves to a place
+that is read later, so it is not missed.
 """
 
 from __future__ import annotations
@@ -87,7 +87,8 @@ class Reconciliation:
         self._suspect_topics: set[int] = set()
         self._updated_tables: set[int] = set()
         self._own_since = self._sql_column = ""
-        # The ledger keeps plain numbers, but a sink's offsets may print differently.
+        # The ledger stores offsets as plain ints. A sink's own int subclass may print
+        # them differently, so findings convert them back to it.
         self._offset_type: type[int] = int
         self._samples: Sequence[TransactionSample] = ()
         self._timeline: Timeline | None = None
@@ -267,7 +268,8 @@ class Reconciliation:
         if self._may_be_rewritten(row):  # its record tells when it was inserted
             time_ms = row.time_ms and min(row.time_ms, first.time_ms)
             row = row._replace(time_ms=time_ms, dating=Dating.INSERT)
-        # A duplicate looks out of order once its first copy has been removed.
+        # A duplicate looks out of order once retention or compaction has removed the
+        # event's first record.
         may_be_gone = self._explain(row) != Verdict.MISSING
         return not (may_be_gone and Verdict.DUPLICATED in self._report.tolerated)
 

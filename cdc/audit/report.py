@@ -60,7 +60,8 @@ class Report:
         in_doubt: how many of those rows may be lost or merely old.
         losses: what the relay knows to be lost, whether or not the rows remain.
         replay: the commands that publish exactly the missing events.
-        replayed_copies: verified rows with an extra copy from a replay or resnapshot.
+        replayed_copies: the number of verified rows that have an extra record in the
+            sink, from a replay or resnapshot.
 
     """
 

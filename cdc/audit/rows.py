@@ -87,7 +87,7 @@ class TableRow(NamedTuple):
             UPDATE.
         is_unselected: the polling source has moved past the row without selecting it.
         insert_xid: the 32-bit transaction id that orders it among the events of its
-            key; None if an UPDATE may have left it nothing to be ordered by.
+            key; None if an UPDATE may have overwritten the only evidence of that order.
         dating: whether ``time_ms`` also holds for its INSERT.
 
     """
@@ -169,8 +169,9 @@ class RowReader:
         xid, txid = int(digits or 0), int(txid_digits or 0)
         may_have_changed = self._has_updates or xids.truncated(xid) in self._alterations
         is_dated = time_ms and self._has_time_column
-        # With a txid of its own, a row is in a gap by both conditions or by neither.
-        # One that predates that column may have been updated at any time since.
+        # For a row with a real txid, by_time and by_xid agree on whether it is in a
+        # gap. A row that predates the txid column may have been updated at any time
+        # since the column was added.
         has_time = time_ms or (self._has_time_column and by_time == b"t")
         may_be_updated = (
             not is_dated
@@ -203,10 +204,13 @@ class RowReader:
     def _times(
         self, table: OutboxTable, backfills: Collection[str]
     ) -> tuple[sql.Composable, sql.Composable]:
-        """Return SQL for a row's earliest time, and for whether its INSERT left one.
+        """Return SQL for a row's earliest known time, and whether it dates the INSERT.
 
-        An UPDATE changes the commit timestamp, but neither that of ``txid`` nor the
-        time column. ``backfills`` are the values that older rows got when it was added.
+        An UPDATE changes the row's commit timestamp. The time column and the commit
+        timestamp of ``txid`` stay the same, so only these two date the INSERT.
+
+        ``backfills`` are the values that existing rows got when the time column was
+        added. They are ignored.
         """
         times: list[sql.Composable] = [sql.SQL("'infinity'::timestamptz")]
         tracks_commits = self._selection.tracks_commits
@@ -254,10 +258,11 @@ def _gap_conditions(
 
 
 def _dated(gap: Gap, table: OutboxTable, position: Position) -> Gap:
-    """Give a closed gap an end time, unless its own rows supplied a usable one.
+    """Return the gap with an estimated end time, if it has ended but lacks one.
 
-    Without an end time, any later row could be a row of the gap that was updated.
-    Pruning has to assume that, but an audit that did would never report a loss again.
+    The end time normally comes from the newest of the gap's rows. Without it, any later
+    row could be a row of the gap that was updated. Pruning has to assume that, but an
+    audit that did so would never report a loss again.
     """
     samples, latest, column = position.coverage.samples, gap.latest, table.time_column
     if latest in (UNCHANGED, COPIED):

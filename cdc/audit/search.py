@@ -1,8 +1,9 @@
 """Bounded searches of a sink for the records of a few events.
 
-A broker's time index only gives a lower bound. After a catch-up it points to the
-transaction marker that the relay writes at startup, whose timestamp is newer than the
-whole backlog that follows it. So the start of a search is found by bisecting offsets.
+The start of a search is found by bisecting offsets, because a broker's time index only
+gives a lower bound. For example, a relay writes a transaction marker at startup, and
+then publishes its backlog with older timestamps. For any time within that backlog, the
+index points to the marker.
 """
 
 from __future__ import annotations
@@ -149,7 +150,7 @@ class Search:
     async def _bisect(
         self, topic: str, partition: int, start: Start, offsets: range
     ) -> int:
-        """Return an offset shortly before the start."""
+        """Return an offset shortly before the time or transaction in ``start``."""
         low = at = offsets.start  # usually right, so it is tried first
         high = offsets.stop
         while start != Start() and high - low > _LOOKAHEAD:

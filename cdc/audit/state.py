@@ -64,7 +64,8 @@ class AuditState:
         history: changes when the relay moves to another server or epoch.
         horizon: every row below this transaction id is audited.
         server_started_us: the server's start time; None in a file from release 0.2.0.
-        anchor: None if there was no row below the horizon.
+        anchor: the newest row below the horizon, which shows after a restart that the
+            server was not restored to an earlier point; None if there was no such row.
 
     """
 

@@ -43,8 +43,8 @@ class RelayStatus:
     Attributes:
         processes: None if Postgres could not be queried.
         holder: the Postgres session with the leader lock.
-        last_run: the record of the last leader. That is the position or, until a
-            polling relay has finished its first snapshot, a placeholder.
+        last_run: what the last leader stored. That is its position, or a placeholder if
+            a polling relay has not finished its first snapshot.
         parked: None if the sink could not be queried.
 
     """
@@ -151,7 +151,8 @@ async def read_status(
 async def _read_processes(
     connection: Connection, config: RelayConfig, status: RelayStatus
 ) -> None:
-    # A new leader's heartbeat follows its lock by a moment.
+    # A new leader takes the lock just before its heartbeat says so. If the lock is held
+    # but no process reports that it leads, read once more.
     for pause_s in (0, INTERVAL_S / 2):
         await asyncio.sleep(pause_s)
         status.processes = await read_heartbeats(connection, config)

@@ -328,7 +328,7 @@ class Trace:
         return MEANINGS[verdict] + (doubt if is_in_doubt else "")
 
     def _starts(self, time_ms: int | None, xid: int | None = None) -> list[Start]:
-        """Return where to search, the most promising place first."""
+        """Return the points from which to search the sink, the most likely first."""
         if self.request.since_ms is not None:
             return [Start(max(0, self.request.since_ms))]
         times = [Start(max(0, time_ms - one)) for one in _MARGINS_MS] if time_ms else []
@@ -424,7 +424,8 @@ def _of_row(
         insert_xid=row.insert_xid,
         written_ms=row.time_ms,
         is_unselected=row.is_unselected and verdict is Verdict.UNPROVEN,
-        # A row without a time is dated by its id, which no update changes.
+        # Without a time, a row's age comes from its UUIDv7 id, if it has one. An UPDATE
+        # does not change that.
         may_be_rewritten=row.dating == Dating.REWRITE
         and bool(row.time_ms or not _time_in(row.event_id)),
         earliest_ms=earliest_ms,

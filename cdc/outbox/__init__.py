@@ -47,7 +47,7 @@ _MOVED: Final = {"Policy": "cdc.parking.policy", "Refusals": "cdc.parking.policy
 
 
 def __getattr__(name: str) -> Any:
-    """Resolve a released name that now lives in a higher layer."""
+    """Import a name that has moved to another package, for backward compatibility."""
     if name not in _MOVED:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(importlib.import_module(_MOVED[name]), name)

@@ -81,13 +81,20 @@ class ColumnMapping:
 
     @property
     def schema_route(self) -> Template:
-        """The aggregate type placeholder, if the envelope's schema name uses it."""
+        """The template for the aggregate type in the name of the envelope's schema.
+
+        It is ``{aggregatetype}`` if the configured schema contains that placeholder,
+        and otherwise empty.
+        """
         is_used = self.envelope and ROUTE in self.encoding.value_schema
         return Template.parse(ROUTE if is_used else "")
 
     @property
     def detects_headers(self) -> bool:
-        """Whether the headers column is auto-detected, so cannot invalidate a row."""
+        """Whether the headers column is auto-detected rather than configured.
+
+        An invalid value in an auto-detected column does not cause a row's rejection.
+        """
         return self.columns.headers == AUTO
 
     @property
@@ -124,7 +131,7 @@ class ColumnMapping:
         return tuple(dict.fromkeys(filter(None, found)))
 
     def headers_column(self, columns: Collection[Column]) -> tuple[str, ...]:
-        """Return the names that the headers column of this layout may have."""
+        """Return the possible names of the headers column, given a table's columns."""
         if not self.detects_headers:
             return self.columns.headers
         is_found = _HEADERS in columns and _HEADERS.name not in self.columns.payload

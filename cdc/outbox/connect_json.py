@@ -129,9 +129,11 @@ def _expanded(value: bytes, *, keeps_nulls: bool) -> bytes:
 
 
 def _align(values: list[Any], untyped: tuple[object, ...]) -> None:
-    """Give objects that share one inferred schema the same members, in place.
+    """Give sibling JSON objects the same members, in place, as Debezium does.
 
-    A member whose values are all among ``untyped`` has no schema, and is dropped.
+    Debezium infers one schema for all objects in an array, so a member that only some
+    of them have becomes null in the others. A member whose values are all among
+    ``untyped`` has no schema, and is dropped.
     """
     objects = [one for one in values if isinstance(one, dict)]
     names = dict.fromkeys(

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 PAYLOAD: Final = "payload"
 ROUTE: Final = "{aggregatetype}"
-"""Debezium puts the routed value into the name of an envelope's schema."""
+"""Stands for the aggregate type, which Debezium puts in an envelope's schema name."""
 
 
 class Member(NamedTuple):

@@ -64,9 +64,11 @@ class _DetectedHeaders(Event):
 
 @cache
 def with_detected_headers(first: int) -> type[Event]:
-    """Return the event subclass whose detected headers start at index ``first``.
+    """Return an Event subclass that marks the headers from an auto-detected column.
 
-    The index is stored on the class because custom sinks rely on the tuple's fields.
+    In such an event, the headers from the row's ``headers`` column start at index
+    ``first``, so that :func:`without_detected_headers` can remove them. The index is a
+    class attribute because a new tuple field would break custom sinks.
     """
     return type("Event", (_DetectedHeaders,), {"__slots__": (), "first": first})
 

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from cdc.wal.changes import Relation, Value
 
 IS_COMPILED: Final = Plan is not None
-"""Whether the compiled core, _rows.c, is available for plain rows."""
+"""Whether the C extension, _rows.c, is available to map ordinary rows faster."""
 
 MAX_COLUMNS: Final = 256
 """The widest table that the compiled core handles."""
@@ -218,9 +218,9 @@ class RowMapper:
     def _event(
         self, values: Sequence[Value], ours: OurHeaders, timestamp_ms: int
     ) -> Event:
-        # This method has a compiled twin, event_of in _event.h, which builds the events
-        # of ordinary rows. Change both together. Headers are added by add_headers in
-        # that file, and _rows.c builds its own copy of `ours` in our_headers.
+        # For ordinary rows, event_of in _event.h does the same as this method. Change
+        # both together. In C, add_headers in that file adds the headers, and
+        # our_headers in _rows.c builds the equivalent of `ours`.
         if self.plain is not None:
             event = self.plain.event(values, tuple(ours), timestamp_ms)
             if event is not None:
@@ -272,7 +272,7 @@ class RowMapper:
         return picked
 
     def _length(self, event_id: Value, key: Value, *others: Value) -> int:
-        """Return the total size of values of which at least one is NULL or unsent.
+        """Return the total size of a row's values when one is NULL or was not streamed.
 
         Raises MappingError if the missing value is required.
         """

@@ -35,7 +35,7 @@ _TIME_FORMATS: Final = {
 
 
 class Field(NamedTuple):
-    """A value taken from a row.
+    """Describes how to read one value from a row.
 
     Attributes:
         at: the column's index; -1 if none is mapped, which reads as NULL.
@@ -58,7 +58,7 @@ class Field(NamedTuple):
 
 
 class Fields(NamedTuple):
-    """The fields by role, in the order of ``enum role`` in _event.h."""
+    """How to read each part of an event, in the order of ``enum role`` in _event.h."""
 
     id: Field
     key: Field
@@ -172,7 +172,10 @@ class Binder:
         return HeaderTemplate(header, tuple(parts))
 
     def _of_table(self, template: Template) -> Template:
-        """Fill in the table's name, which also replaces a missing aggregate type."""
+        """Substitute the table's name into a template.
+
+        If there is no aggregate type column, the name also fills ``{aggregatetype}``.
+        """
         missing = set(self._mapping.optional_placeholders) - self._places.keys()
         parts = tuple(
             (literal, "table" if name in missing else name)

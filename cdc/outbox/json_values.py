@@ -22,7 +22,7 @@ _CHUNK_BYTES: Final = 3 << 14
 
 
 def dumps(document: object) -> bytes:
-    """Serialize a document; the result is the only copy of its large values."""
+    """Serialize a document as JSON, without temporary copies of its large values."""
     out = io.BytesIO()
     out.writelines(dump_chunks(document))
     return out.getvalue()

@@ -27,7 +27,7 @@ __all__ = [
 ]
 
 MAX_TABLES: Final = 1500
-"""Each table adds to every catalog check, and to every stored position."""
+"""Limited because each table enlarges every catalog check and stored position."""
 
 _PART = re.compile(r'\s*(?:"((?:[^"]|"")+)"|([^\s".,]+))\s*')
 

@@ -62,7 +62,7 @@ def any_name(name: str) -> str | None:
 
 
 def escaped(prefix: str) -> str:
-    """Percent-encode what would be mistaken for the end of a topic's prefix."""
+    """Percent-encode ``/`` and ``%`` in a topic's prefix, since ``/`` ends it."""
     return prefix.replace("%", "%25").replace(SEPARATOR, "%2F")
 
 

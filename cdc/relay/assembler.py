@@ -1,9 +1,9 @@
 """Turns replication messages into batches of events.
 
-Pure: it decodes messages, tracks transactions and maps rows, and counts what it skips
-for the caller to report. Rows are published before their commit is read, so a
-transaction can have any size. Only its newest event is held back, because the last
-event of a transaction carries a header that marks it.
+This module does no I/O: it decodes messages, tracks transactions and maps rows, and
+counts what it skips for the caller to report. Rows are published before their commit is
+read, so a transaction can have any size. Only its newest event is held back, because
+the last event of a transaction carries a header that marks it.
 """
 
 from __future__ import annotations
@@ -283,7 +283,11 @@ class Assembler:
             self._filter.begin(change)
 
     def _use_read_time(self) -> None:
-        """Use the current time, as the commit time is that of a replication origin."""
+        """Timestamp the open transaction's events with the current time.
+
+        The transaction was replicated from another server, so its commit time is that
+        of its replication origin.
+        """
         if self.transaction is not None:
             self.transaction = self.transaction._replace(read_at_us=self._now_us)
 

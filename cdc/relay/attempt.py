@@ -41,7 +41,7 @@ StartRecovery: TypeAlias = "Callable[[LeaderLease, Position, str], Awaitable[Non
 """Awaited before a session publishes rows from the table instead of its stream."""
 
 _STOP_WRITE_S: Final = 1.0
-"""Recording a stop must not delay it much when the store is unavailable."""
+"""The timeout for storing why a session ended; the store may be unavailable."""
 
 _log = structlog.get_logger("cdc.relay")
 
@@ -80,16 +80,22 @@ class Attempt(ABC):
     @property
     @abstractmethod
     def place(self) -> str:
-        """The current location in the source, for errors; empty before streaming."""
+        """The session's position in the source, in words, for error messages.
+
+        It is empty until the session streams.
+        """
 
     @property
     def trusted_position(self) -> Position | None:
-        """The position, once it is verified well enough to prune by; else None."""
+        """The stored position once it is safe to prune rows by it; None until then."""
         return None if self._relay is None else self._relay.position
 
     @property
     def term(self) -> int | None:
-        """The leader term (a fencing counter); None until it recovers or streams."""
+        """The session's leader term; None until it starts to recover or stream.
+
+        The term is the counter in the stored position that fences earlier leaders.
+        """
         return self._recovery_term if self._relay is None else self._relay.position.term
 
     @property
@@ -120,10 +126,11 @@ class Attempt(ABC):
     async def _start_recovery(
         self, lease: LeaderLease, position: Position, reason: str
     ) -> None:
-        """Report a recovery, and store a position so that a failure can be recorded.
+        """Store the position under this session's term, and enter the resnapshot state.
 
-        ``position`` has this session's term. A start that finds it after a crash must
-        repeat the whole recovery.
+        The write lets a failure of the recovery be recorded later, since a stop is only
+        recorded in a position of the same term. ``position`` must be such that a relay
+        that finds it after a crash repeats the whole recovery.
         """
         await lease.confirm()
         await claim_term(self._sink.positions, position)
@@ -177,10 +184,10 @@ class Attempt(ABC):
             await asyncio.gather(*monitors, return_exceptions=True)
 
     def _with_sink(self, position: Position) -> Position:
-        """Record which sink is open, and whether it deduplicates.
+        """Return the position with the sink's address hash and delivery guarantee.
 
-        This belongs in the session's first write, because `cdc audit` can read events
-        from the broker long before the next one.
+        These belong in the session's first position write, because `cdc audit` can read
+        events from the broker long before the next write.
         """
         destination = self._config.destination
         return replace(
@@ -198,7 +205,7 @@ class Attempt(ABC):
 
     @asynccontextmanager
     async def _recording_stop(self, checkpointer: Checkpointer) -> AsyncIterator[None]:
-        """Store why the block ends, for `cdc status`, unless a retry follows."""
+        """Store why the ``with`` block ends, for `cdc status`, unless it is retried."""
         try:
             yield
         except Exception as exc:

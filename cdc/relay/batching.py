@@ -115,8 +115,9 @@ class ReplicationSource:
             OperatorNeeded,
             RequirementMissing,
         ) as exc:
-            # Publish the complete transactions before the failing change. Drop the
-            # start of its own transaction, which every restart would duplicate.
+            # Publish the transactions that were complete before the error. Drop the
+            # events read so far from the failing transaction, because every restart
+            # would publish them again.
             self.assembler.drop_open()
             self._failure = exc
             if not self.assembler.has_output:
@@ -191,5 +192,5 @@ class ReplicationSource:
 
 
 def _consumed(frames: list[Frame]) -> Iterator[Frame]:
-    """Iterate over frames and release each one, since a frame may be large."""
+    """Iterate over frames, dropping the reference to each, since it may be large."""
     return map(list.pop, repeat(frames[::-1], len(frames)))

@@ -83,7 +83,7 @@ class Checkpointer:
 
     @property
     def position(self) -> Position:
-        """The stored position, plus the samples that await the next write."""
+        """The stored position, plus the server snapshots sampled since its write."""
         return self._stored
 
     @property
@@ -138,10 +138,12 @@ class Checkpointer:
         self._stored = with_attachments(self._stored, trees)
 
     def store_proof(self) -> None:
-        """Write at once, because the stream has verified a new server's WAL history.
+        """Store the position at once, to record that a new server has been verified.
 
-        If the slot is lost later, nothing else may prove that. Another write follows
-        when the newest sample gives the position a horizon on this server.
+        Call this when the stream has shown that the server continues the WAL history of
+        the stored position. If the slot is lost later, there may be no other proof of
+        that. Another write follows once the newest sampled snapshot is acknowledged,
+        which gives the position a horizon on this server.
         """
         samples = self._stored.coverage.samples
         self._sampled_at = samples[-1].lsn if samples else 0
@@ -215,8 +217,10 @@ class Checkpointer:
     def _completes_horizon(self) -> bool:
         """Return whether a write would move the horizon past the last event's xid.
 
-        On a quiet database that event would otherwise stay pending for `cdc audit`, and
-        could not be pruned. The audit also discounts transactions that are still open.
+        The horizon is the xid below which every transaction is published. Without this
+        write, the last event on a quiet database would stay pending for `cdc audit`,
+        and could not be pruned. The audit also ignores transactions that are still
+        open, so the horizon is checked both with and without them.
         """
         last, stored = self._last_transaction, self._stored
         if last is None:
@@ -237,7 +241,8 @@ class Checkpointer:
         return acknowledged(position, end_lsn)
 
     async def _write(self) -> None:
-        # A proof may come before the stream has acknowledged the stored LSN again.
+        # A write for store_proof() may come before the stream has reached the stored
+        # LSN again. Such a write must not confirm that LSN to the slot.
         is_only_proof = self._has_proof and self.is_up_to_date
         self._has_proof = False
         position = self._advanced(

@@ -37,13 +37,16 @@ class Destination(NamedTuple):
 
 
 class LeadersPosition(Enum):
-    """Where a standby's own position store finds the position that the leader wrote."""
+    """Where a standby, using its own settings, finds the leader's stored position.
+
+    This is evidence of whether the two relays publish to the same sink.
+    """
 
     NOWHERE = auto()
     IN_DATABASE = auto()
-    """Relays share this store whatever their sinks are, so it proves nothing."""
+    """In the source database, which relays share even if their sinks differ."""
     IN_SINK = auto()
-    """Both relays reach the same sink, so their addresses are aliases."""
+    """In the standby's sink: the two addresses lead to the same sink."""
 
 
 def standby_limit_s(

@@ -21,7 +21,7 @@ _CHECK_S: Final = 0.05
 
 
 class Draining(Attempt):
-    """A relay run that stops once :meth:`_is_done` is true, or the sink stalls."""
+    """A session that stops once :meth:`_is_done` is true, or the sink stalls."""
 
     @abstractmethod
     def _is_done(self, relay: Relay) -> bool:

@@ -23,7 +23,10 @@ UNREADY_AFTER_S: Final = 60.0
 """A relay is not ready once a batch has been unacknowledged for this long."""
 
 _FULL_S: Final = 1.0
-"""While a relay catches up its window fills repeatedly, but never for this long."""
+"""How long the in-flight window must stay full before /readyz mentions it.
+
+While a relay catches up, its window fills repeatedly, but only briefly.
+"""
 
 _CRITICAL: Final = frozenset({*OPERATOR, State.STUCK})
 _TRANSIENT: Final = frozenset({State.STARTING, State.DRAINING, State.RESNAPSHOT})
@@ -146,10 +149,11 @@ class Evidence:
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """The verdict on a relay.
+    """A relay's health: what keeps it from delivering, and what else is wrong.
 
     Attributes:
-        findings: events that are lost or parked, and alarms that add to the obstacles.
+        findings: lost or parked events, and the source's alarms that do not just repeat
+            one of the ``obstacles``.
 
     """
 

@@ -1,7 +1,8 @@
 """Records why a relay stopped, for ``cdc status`` to show after the process exits.
 
-A stop is recorded only in a position that has the relay's own term, so a relay stores
-one before it publishes anything.
+The reason is written into the stored position, but only if that position has the
+relay's own leader term. So a relay stores a position under its term before it publishes
+anything.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
 _TEXT_LIMIT: Final = 1500
 _SUMMARY_LIMIT: Final = 200
 _LATE_WRITE_S: Final = 2.0
-"""The store may be the server that is unavailable; the exit must not wait for it."""
+"""The write's timeout: an unavailable position store must not delay the exit."""
 
 _log = structlog.get_logger("cdc.relay")
 
@@ -91,15 +92,20 @@ async def claim_term(positions: PositionStore, position: Position) -> None:
 async def record_late_stop(
     positions: PositionStore, name: str, stop: LastStop, lost: Mapping[str, int]
 ) -> None:
-    """Record a stop while disconnected, unless another relay has led since.
+    """Store why the relay stopped, when it exits without holding the leader lock.
 
-    This needs no lock: only this process writes positions with the stop's term, and
-    readers prefer any later term. The position keeps its timestamp, which marks the
-    start of a possible outage. ``lost`` holds the sink's lost topics, which may be the
-    reason for the stop.
+    The reason is added to the stored position, unless that has another leader term than
+    ``stop``, which means that another relay has led since. No lock is needed: only this
+    process writes positions with its term, and readers prefer any later term.
 
-    All attempts at a polling relay's first snapshot share the term ``PREPARED``. There,
-    a late stop may land in the next attempt's record, but never in a real position.
+    The position keeps its timestamp, which marks the start of a possible outage.
+    ``lost`` holds the topics that the sink has found to be lost. They are stored too,
+    since they may be the reason for the stop.
+
+    There is one exception to unique terms. Until a polling relay has finished its first
+    snapshot, every attempt stores a placeholder with the term ``PREPARED``. The reason
+    may then be written into a later attempt's placeholder, but never into a real
+    position.
     """
     try:
         async with asyncio.timeout(_LATE_WRITE_S), positions:

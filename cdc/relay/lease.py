@@ -20,7 +20,7 @@ class LeaderLease(ABC):
     @property
     @abstractmethod
     def history(self) -> str:
-        """A token that changes whenever event positions may be reused."""
+        """Identifies the source's history; changes when event positions may recur."""
 
     @abstractmethod
     async def confirm(self) -> None:
@@ -37,10 +37,11 @@ class LeaderLease(ABC):
     def leading(
         self, sink: Sink, before_send: Callable[[], None] | None = None
     ) -> Sink:
-        """Return the sink, ready to be opened as this relay's only publisher.
+        """Configure the sink as this relay's only publisher, and return it unopened.
 
-        A sink outlives its sessions, so this replaces whatever an earlier one has set.
-        ``before_send`` raises if the lock may be lost; see :class:`cdc.sinks.Sink`.
+        The same sink object serves successive sessions, so this overwrites what an
+        earlier session has set. ``before_send`` raises if the lock may be lost; see
+        :class:`cdc.sinks.Sink`.
         """
         sink.is_leader = True
         sink.history = self.history

@@ -36,10 +36,11 @@ _PAUSE_S: Final = 0.2
 _ANSWER_LIMIT_S: Final = 10.0
 """This timeout plus the keepalive interval must stay below ``IDLE_LIMIT_S``."""
 
-# pg_locks shows the halves of the key as oids. A polling relay also locks the halves as
-# a pair (objsubid 2) once it publishes. Its locks alternate between two connections, so
-# pg_locks is read only once, for a consistent view. Any other pair that the leader
-# has locked is its destination, unless it marks a table.
+# Finds the holder of a relay's lock. pg_locks shows the 64-bit key as two oids, classid
+# and objid. Once a polling relay publishes, it also locks these two halves as a
+# two-integer key (objsubid 2). Its locks alternate between two connections, so pg_locks
+# is read only once, for a consistent view. Any other two-integer key that the leader
+# holds is its destination (see announce), unless it starts with -1 (see mark_tables).
 _HOLDER: Final = """
 WITH locks AS MATERIALIZED (
     SELECT pid, objsubid, classid::int8, objid::int8,
@@ -77,7 +78,7 @@ SELECT COALESCE(array_agg(l.objid::int8) FILTER (WHERE l.objsubid = 2
 """
 
 _MAX_MARKED_TABLES: Final = 16
-"""Each mark takes an entry of the server's shared lock table."""
+"""Each table's advisory lock takes an entry in the server's shared lock table."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +135,11 @@ async def announce(replication: Connection, destination: Destination | None) -> 
 
 
 async def mark_tables(replication: Connection, tables: Sequence[TableName]) -> None:
-    """Show other relays our tables, as one advisory lock on (-1, hash) per table."""
+    """Let other relays see which tables this one streams.
+
+    Each of the first ``_MAX_MARKED_TABLES`` tables is marked by a shared advisory lock
+    with the key (-1, hash of its name).
+    """
     lock = sql.SQL("pg_catalog.pg_try_advisory_lock_shared(-1, {})")
     locks = [lock.format(one) for one in _digests(tables[:_MAX_MARKED_TABLES])]
     statement = sql.SQL("SELECT {}").format(sql.SQL(", ").join(locks))
@@ -144,7 +149,10 @@ async def mark_tables(replication: Connection, tables: Sequence[TableName]) -> N
 async def streams_other_tables(
     connection: Connection, slot: str, tables: Sequence[TableName]
 ) -> bool:
-    """Return whether a relay streams from a slot, and shows none of these tables."""
+    """Return whether a slot is in use by a relay that reads only other tables.
+
+    That relay's tables are taken from its advisory locks; see :func:`mark_tables`.
+    """
     row = await connection.row(_STREAMED_TABLES, [slot], limit_s=_ANSWER_LIMIT_S)
     if row is None:
         return False

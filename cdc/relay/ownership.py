@@ -65,7 +65,7 @@ def refuse_foreign(config: RelayConfig, found: Comparison) -> None:
 async def require_own_tables(
     connection: Connection, config: RelayConfig, recorded: Sequence[TableIdentity]
 ) -> None:
-    """Raise NameTaken if these tables of this database are another relay's."""
+    """Raise NameTaken if the ``recorded`` tables are another relay's, not ours."""
     catalog = await read_catalog(connection, config.source, recorded)
     refuse_foreign(config, compare_tables(recorded, catalog))
 
@@ -96,10 +96,11 @@ async def require_own_position(
     is_drained: Callable[[Comparison], Awaitable[bool]],
     is_leader: bool,
 ) -> None:
-    """Raise NameTaken if the position belongs to other tables that still need it.
+    """Raise NameTaken if the stored position is still needed for other tables.
 
-    A stopped relay whose tables have no pending events may move to other tables.
-    ``is_drained`` returns False if events are pending, or if it cannot tell.
+    A relay may be moved to other tables only if it is stopped and its previous tables
+    have no pending events. ``is_drained`` returns False if events are pending, or if it
+    cannot tell.
     """
     found = await other_tables(connection, config, position)
     if found is None or position.identity.may_move:

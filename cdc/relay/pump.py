@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 LINGER_THRESHOLD: Final = 2
-"""Start lingering once this many batches are unacknowledged."""
+"""With this many batches unacknowledged, the next one lingers to gather events."""
 
 LINGER_S: Final = 0.005
 MAX_LINGER_S: Final = 0.25
@@ -168,7 +168,8 @@ class Pump:
 
     async def _publish_batch(self, batch: EventBatch) -> None:
         """Wait for room in the window, then publish a batch."""
-        # Do not wait after a stop has withdrawn a batch: its space is never freed.
+        # Do not wait once the sink has abandoned a batch at shutdown: that batch's
+        # space in the window is never freed.
         while self._window.is_full and not self._has_withdrawn:
             self._has_room.clear()
             await self._has_room.wait()
@@ -203,7 +204,10 @@ class Pump:
             queue.append((delivery, sent, first.event_id))
 
     def _shrink(self, sent: SentBatch, events: int, size_bytes: int) -> None:
-        """Release a batch's durable events from the window while its others wait."""
+        """Free the window space of the events of a batch that are already delivered.
+
+        The batch's other events are still waiting for the sink.
+        """
         done = self._window.shrink(sent, events, size_bytes + WAITING_BYTES)
         self._has_room.set()
         self._acknowledged(self._window.position, self._window.last, done)
@@ -225,7 +229,7 @@ class Pump:
         del self._queues[queue_of]
 
     async def _completes(self, delivery: Delivery) -> bool:
-        """Await a delivery; return False if the sink withdrew it at shutdown."""
+        """Await a delivery; return False if the sink abandoned it at shutdown."""
         try:
             await delivery
         except Withdrawn:

@@ -42,9 +42,9 @@ class SourceProbe(Protocol):
         """Return the stored position, or None if the relay has never run.
 
         The position includes a horizon: the xid below which every transaction is
-        published. On an idle server, the result may have a higher horizon than the
-        stored one, which lasts only until the server's next write. Pass ``stored_only``
-        to get a horizon that a later call never lowers.
+        published. On an idle server, the returned horizon may be higher than the stored
+        one, and fall back after the server's next write. Pass ``stored_only`` to get a
+        horizon that a later call never lowers.
 
         Raises OperatorNeeded if the stored xids may not be valid on this server, as
         after a restore.

@@ -44,4 +44,7 @@ class SourceSetup(Protocol):
         """
 
     async def init(self, positions: PositionStore, approved: Plan | None) -> list[str]:
-        """Execute the plan, unless it exceeds ``approved``; return what was done."""
+        """Plan again and execute the steps; return a line for each thing done.
+
+        Refuses to run if the new plan has a statement that ``approved`` lacks.
+        """

@@ -29,7 +29,11 @@ _LEADER_POLL_S: Final = 1.0
 """How often a standby checks who the leader is."""
 
 _COMPARE_AGAIN_S: Final = 30.0
-"""A new leader stores its position only after it has begun to stream."""
+"""How often a standby compares its destination with the leader's again.
+
+The result can change, because a new leader stores its position only after it has begun
+to stream.
+"""
 
 _RETURN_S: Final = 30.0
 """A leader that reconnects or restarts is expected back within this time."""
@@ -46,7 +50,11 @@ class OtherDestination(NameTaken):
 
 @dataclass(frozen=True, slots=True)
 class Handover:
-    """A takeover that may change where events go; allowed for ``limit_s``."""
+    """A pending takeover from a leader that may publish to another destination.
+
+    This relay may stand by for ``limit_s``. After that it fails with ``reason`` and
+    ``remedy``.
+    """
 
     limit_s: float
     reason: str
@@ -54,7 +62,7 @@ class Handover:
 
     @property
     def advice(self) -> str:
-        """The remedy while the limit has not passed."""
+        """The remedy to show while the relay may still stand by."""
         return (
             "none needed in a rolling update, or if both relays reach one sink;"
             f" otherwise {self.remedy}"
@@ -131,7 +139,8 @@ class Standby:
         Raises:
             OtherDestination: the leader publishes elsewhere, and was not stopped in
                 time.
-            SlotBusy: such a leader has gone, but may yet return.
+            SlotBusy: a leader that published elsewhere has released the lock, but may
+                only be restarting.
 
         """
         name, state = self._config.name, State.WAITING
@@ -164,7 +173,11 @@ class Standby:
             _log.warning("position_store_made", what=made)
 
     def _note(self, handover: Handover | None) -> None:
-        """Start or end the time limit; raise OtherDestination if it has passed."""
+        """Track how long this relay may stand by for a leader that publishes elsewhere.
+
+        ``handover`` is None if the destinations are not known to differ, which ends the
+        time limit. Raises OtherDestination once the limit has passed.
+        """
         now, is_new = time.monotonic(), self._handover is None
         self._handover = handover
         if handover is None:
@@ -184,7 +197,10 @@ class Standby:
             )
 
     def _leave_time_to_return(self) -> None:
-        """Raise SlotBusy, which frees the lock, while the leader may be restarting."""
+        """Give a leader that published elsewhere time to restart before taking over.
+
+        Until that time has passed, this raises SlotBusy, which frees the lock again.
+        """
         if self._handover is None or self._handover.limit_s == math.inf:
             return
         if self._free_since is None:

@@ -131,7 +131,7 @@ class Supervisor:
 
     @property
     def has_begun(self) -> bool:
-        """Whether startup has reached the slot, or an error that needs an operator."""
+        """Whether the relay has got past connecting, or has stopped for an operator."""
         return self._unconnected_since is None or self.state in OPERATOR
 
     @property
@@ -409,7 +409,11 @@ def is_transient(exc: Exception) -> bool:
 
 
 def is_same(one: Exception, other: Exception | None) -> bool:
-    """Return whether two errors have the same cause; their numbers may differ."""
+    """Return whether two errors have the same cause.
+
+    Two source mismatches are not compared by message, since the numbers in it may
+    differ.
+    """
     if isinstance(one, SourceMismatch) and isinstance(other, SourceMismatch):
         return (one.cause, one.reason) == (other.cause, other.reason)
     return str(one) == str(other)

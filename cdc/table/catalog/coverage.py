@@ -28,14 +28,18 @@ async def cover(
     *,
     is_quiet: bool = False,
 ) -> Position:
-    """Record in the position the transaction from which each table is published.
+    """Return the position with the xid from which each table's rows are published.
+
+    The older rows of a newly added table are recorded as not published, so that pruning
+    keeps them.
 
     Args:
         connection: a connection to the source database.
         position: the stored position.
         tables: the tables that the source already captures, with their oids.
         time_column: the column with a row's creation time.
-        is_quiet: the source captures the rows of every transaction that is still open.
+        is_quiet: open transactions need not be checked, because the source will capture
+            all their rows.
 
     """
     # This comes first: a table that is empty now may receive a loaded partition.

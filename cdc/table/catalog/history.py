@@ -175,7 +175,10 @@ SELECT xids, pg_catalog.pg_current_wal_insert_lsn()::text FROM found
 """
 _MAX_SAVEPOINTS: Final = 32
 _MAX_LOOKUPS: Final = 50_000
-"""Bounds the cost of one sample; the next one continues where it has stopped."""
+"""The most xids that one sample checks for open subtransactions.
+
+The next sample continues where this one stopped.
+"""
 
 
 async def read_server_state(
@@ -269,7 +272,9 @@ async def sample(
 ) -> TransactionSample | None:
     """Sample the current snapshot and WAL position; None on a standby.
 
-    A ``previous`` sample of the same server spares most lookups of savepoints.
+    A snapshot does not list open subtransactions (savepoints), so each xid has to be
+    looked up. Pass the ``previous`` sample of the same server to skip most of those
+    lookups.
     """
     ((xmin, xmax, lsn, at_ms, running),) = await connection.rows(_SAMPLE)
     if lsn is None:

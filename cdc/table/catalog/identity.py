@@ -1,4 +1,8 @@
-"""Reads the input of :func:`cdc.position.identity.compare`; needs no privilege."""
+"""Reads the oids and names that identify the database and its outbox tables.
+
+:func:`cdc.position.identity.compare` checks a stored position against them. The queries
+need no privilege.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,10 @@ async def read_catalog(
     config: SourceConfig,
     recorded: Iterable[TableIdentity] = (),
 ) -> Catalog:
-    """Identify the configured tables, and read the current names of ``recorded``."""
+    """Read the configured tables' oids, and the current names of ``recorded``.
+
+    ``recorded`` are the tables of a stored position, which may have been renamed.
+    """
     ((database_oid,),) = await connection.rows(_DATABASE)
     tables = config.tables
     found = await connection.rows(_CONFIGURED, names_of(tables))

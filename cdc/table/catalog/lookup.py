@@ -5,9 +5,9 @@ all tables have the same name. Given a plain join, the planner then compares eac
 with every other. ``OFFSET 0`` keeps it from turning a lookup into a join.
 
 A catalog that was analyzed while it was empty looks so small that the planner scans it
-for each lookup, or picks any of its indexes. So such queries run in
-:func:`index_lookups`, and compare other indexed columns through a cast to ``int8``,
-which leaves only the selective index.
+for each lookup, or picks any of its indexes. To prevent the scan, such queries run in
+:func:`index_lookups`. To force the selective index, they cast the other indexed columns
+to ``int8``, which makes those columns' indexes unusable.
 """
 
 from __future__ import annotations

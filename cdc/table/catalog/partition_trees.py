@@ -32,11 +32,13 @@ replay or a rolled-back change of these rows can make them equal.
 IS_OVERWRITTEN: Final = sql.SQL("NOT " + _LOOKS_CREATED).format(
     sql.SQL("AND own.xmax = '0' AND i.cmin::text::int8 > own.cmin::text::int8")
 )
-"""Whether that partition lacks the command ids that PARTITION OF leaves behind.
+"""Whether the command ids that reveal an ATTACH PARTITION may have been overwritten.
 
-A rolled-back change overwrites ``cmin``, and leaves its ``xmax`` until the row is
-frozen. A DETACH or DROP also overwrites the ``cmin`` of row ``i``, which PARTITION OF
-writes in a later command than the columns.
+This is true if the partition of ``pg_inherits`` row ``i`` lacks the command ids that
+CREATE TABLE ... PARTITION OF leaves behind. A rolled-back change overwrites a catalog
+row's ``cmin``, and leaves its ``xmax`` set until the row is frozen. A DETACH or DROP
+also overwrites the ``cmin`` of row ``i``, which PARTITION OF writes in a later command
+than the columns.
 """
 
 ADDED_BY: Final = full_xid(sql.SQL("i.xmin"))
@@ -97,7 +99,10 @@ SELECT pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::text::int8
 async def read_partition_trees(
     connection: Connection, tables: Iterable[int]
 ) -> PartitionTrees | None:
-    """Return the attachments of these tables; None if none of them is partitioned."""
+    """Return which transactions added the partitions of these tables.
+
+    Returns None if none of the tables is partitioned.
+    """
     rows = await connection.rows(_TREES, [list(tables)])
     if not rows:
         return None

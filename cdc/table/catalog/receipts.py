@@ -2,9 +2,10 @@
 
 Polling selects rows by ``txid``. If that is also the row's ``xmin``, the poll for that
 transaction has read the row. Otherwise the row was inserted in a savepoint, updated or
-rewritten, or it was copied in with a ``txid`` that polling had already passed. Nothing
-in the row tells a copy from the others, so the relay stores a *receipt* for every row
-that it reads: a hash of its ``txid``, ``seq`` and id.
+rewritten, or it was inserted with a copied ``txid`` that polling had already passed.
+Only in the last case was it missed, but nothing in the row tells the cases apart. So
+the relay stores a *receipt* for every row that it reads: a hash of its ``txid``,
+``seq`` and id.
 
 Receipts are kept in the poll table, so they need no further table or privilege, and a
 failover rolls them back together with their polls. One row there is a *block*, with the
@@ -41,8 +42,9 @@ _RECEIPT: Final = sql.SQL(
     """pg_catalog.concat(txid, ' ', {}) COLLATE pg_catalog."C", seq)"""
 )
 
-# A row above the horizon may still be waiting for its poll, unless its txid is from
-# another cluster. CASE keeps the planner from looking up rows that need no receipt.
+# A row whose txid is at or above the horizon may not have been polled yet, so it is not
+# reported, unless that txid is from another cluster. CASE keeps the planner from
+# looking up receipts for rows that need none.
 _IS_UNPOLLED: Final = sql.SQL("""(
 CASE WHEN xmin = txid::xid OR {txid} BETWEEN {horizon} AND {xid} OR {is_exempt}
      THEN false
@@ -67,7 +69,10 @@ def receipt(id_column: str | None) -> sql.Composed:
 
 
 def predates(receipts: Receipts) -> sql.Composed:
-    """Return the condition for a row version that the backfill gives a receipt."""
+    """Return the condition for a row written before the relay began keeping receipts.
+
+    A backfill gives these row versions their receipts later.
+    """
     return sql.SQL("({0} < {1} AND {0} <> ALL ({2}::int8[]))").format(
         ROW_XID, receipts.since, list(receipts.running)
     )

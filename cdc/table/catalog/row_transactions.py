@@ -89,7 +89,8 @@ def _limit(latest: Latest, zones: tuple[str, ...]) -> sql.Composable:
     time = sql.Literal(latest.time)
     if latest.column or not zones:
         return time
-    # After gaps were merged, the time may also be a row's own, and so already local.
+    # The time is normally a clock reading, to be converted to local time. In a merged
+    # gap it may come from a row, and so be local already. Allow for both.
     local = latest_local(sql.SQL("{}::timestamptz").format(time), zones)
     return sql.SQL("GREATEST({}::timestamp, {})").format(time, local)
 
@@ -97,7 +98,8 @@ def _limit(latest: Latest, zones: tuple[str, ...]) -> sql.Composable:
 def _is_in_by_txid(
     gap: Gap, time_column: str | None, zones: tuple[str, ...]
 ) -> sql.Composable:
-    # A txid may have been copied, so the row's time is still used where it is known.
+    # A row may have been inserted with the txid of an earlier transaction, so its time
+    # is checked too, where that is known.
     is_timed = gap.latest and time_column and gap.latest.applies_to(time_column)
     written = gap if is_timed else gap._replace(latest=UNCHANGED)
     return sql.SQL(_IS_IN_BY_TXID).format(

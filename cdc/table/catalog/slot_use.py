@@ -105,7 +105,11 @@ _POSITIONS: Final = sql.SQL(
 
 
 async def read_slot_place(connection: Connection, name: str) -> SlotPlace | None:
-    """Locate a slot; return None unless a relay of this database could read it."""
+    """Return a slot's cluster, database and confirmed LSN.
+
+    Returns None if the slot is missing or lost, or if a relay of this database could
+    not read it.
+    """
     slot = await get_slot(connection, name)
     if slot is None or slot.is_lost or slot.confirmed_flush_lsn is None:
         return None

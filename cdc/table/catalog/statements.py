@@ -142,8 +142,8 @@ def create_slot(slot: str, plugin: str, *, if_missing: bool = False) -> str:
 def copy_slot_back(slot: str) -> str:
     """Return the statements that recreate a slot without ``two_phase``.
 
-    A copied slot never has that option. Its position and prepared transactions are
-    preserved.
+    They copy the slot to a temporary name and back, because a copy of a slot never has
+    that option. The slot's position and prepared transactions are preserved.
     """
     copy = f"{slot[:_COPIED_CHARACTERS]}_copy"
     return " ".join(

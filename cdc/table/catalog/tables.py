@@ -303,7 +303,10 @@ async def read_tables(
 async def read_candidates(
     connection: Connection, tables: Iterable[Table]
 ) -> list[TableName]:
-    """Return all table names if a table is missing, to suggest one; else none."""
+    """Return the names from which to suggest a replacement for a missing table.
+
+    These are all the database's tables, or none if each of ``tables`` exists.
+    """
     if all(table.oid is not None for table in tables):
         return []
     return await read_table_names(connection)

@@ -1,4 +1,4 @@
-"""Compares a moment with a column that may have no time zone.
+"""Builds SQL that compares a point in time with a column that may have no time zone.
 
 ``timestamp`` and ``date`` hold the local time of whichever session wrote the row, and
 Postgres does not remember its zone. Unless the zone is known, a comparison allows for
@@ -94,12 +94,12 @@ async def read_zones(
 
 
 def earliest_local(moment: sql.Composable, zones: tuple[str, ...]) -> sql.Composable:
-    """Return the lowest value that a row written at a moment or later can have."""
+    """Return SQL for the earliest local time of a row written from ``moment`` on."""
     return _extreme(sql.SQL("LEAST"), moment, zones, "1 hour")
 
 
 def latest_local(moment: sql.Composable, zones: tuple[str, ...]) -> sql.Composable:
-    """Return the highest value that a row written at a moment or earlier can have."""
+    """Return SQL for the latest local time of a row written up to ``moment``."""
     return _extreme(sql.SQL("GREATEST"), moment, zones, "-1 hour")
 
 

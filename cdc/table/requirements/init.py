@@ -71,7 +71,11 @@ async def table_steps(
 def creation_step(
     catalog: Catalog, table: TableName, create: Callable[[TableName], str], printed: str
 ) -> Step:
-    """Return the step that creates a table; a DBA's script may add its schema."""
+    """Return the step that creates a table.
+
+    ``create`` builds the statement that is executed. ``printed`` is the SQL shown for a
+    DBA to run instead, which may also create the schema.
+    """
 
     async def run(connection: Connection) -> list[str]:
         denied = f"role {catalog.server.role} may not create table {table}"

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 _OUR_SHARE: Final = 0.75
 _NEW_TABLE_LOCKS: Final = 3
-"""A table that ``cdc init`` creates has two indexes."""
+"""The locks for a table that ``cdc init`` creates: one, plus two for its indexes."""
 
 # Not pg_partition_tree(), which locks what it lists.
 _LOCKS: Final = """

@@ -35,7 +35,10 @@ SELECT oid::int8, base::int8 FROM domain
 
 
 async def require_outbox(connection: Connection, config: SourceConfig) -> list[Table]:
-    """Return the tables if they and the server meet what every source requires."""
+    """Check the server and the outbox tables, and return the tables.
+
+    Raises RequirementMissing if they lack something that every source needs.
+    """
     refuse_failures(common_requirements(await read_server(connection)))
     tables = await read_tables(connection, config.tables, config.publication)
     existing = await read_candidates(connection, tables)

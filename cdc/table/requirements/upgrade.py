@@ -24,7 +24,10 @@ if TYPE_CHECKING:
 async def pending_upgrade(
     connection: Connection, config: SourceConfig, new: Collection[TableName] = ()
 ) -> list[str]:
-    """Return the statements that the outbox tables need once ``new`` are created."""
+    """Return the statements still needed to give the tables ``txid`` and ``seq``.
+
+    ``new`` lists the tables that do not exist yet, but will be created first.
+    """
     try:
         # The library bypasses our cursor, so only a transaction gives its queries the
         # timeouts of a pooled connection.
