@@ -1,6 +1,7 @@
-"""Connects parking to the pump, as a wrapper around both its source and its sink.
+"""Connects parking to the pump, the loop that moves batches from source to sink.
 
-An event is therefore parked durably and in stream order, before any later one is sent.
+Parking wraps both the source and the sink. An event is therefore parked durably and in
+stream order, before any later one is sent.
 
 A session is one attempt of the relay to connect and publish. A rejection ends the
 session, unless the sink hands the event to :mod:`cdc.parking.live`.
@@ -58,7 +59,10 @@ LIMIT_S: Final = 5.0
 """For this long, events larger than a rejected one are rejected without being sent."""
 
 REREAD_AFTER_S: Final = 600.0
-"""A relay that has not led for this long rereads the store: tombstones expire."""
+"""After this long without leading, a relay rereads the parking store from the start.
+
+Tombstones expire, so reading only the new records could miss a removal.
+"""
 
 _SHOWN: Final = 20
 
@@ -197,7 +201,10 @@ class Parking:
         return self._settings.policy != "stop" or bool(has_work)
 
     def reasons(self) -> list[Entry]:
-        """Return the oldest parked events that are not merely blocked by another."""
+        """Return the oldest parked events with their reasons, for display.
+
+        Events that only wait behind an earlier event of their key are left out.
+        """
         found = (
             entry._replace(reason=self._failed.reasons.get(position, entry.reason))
             for position, entry in self.log.entries.items()
@@ -245,10 +252,10 @@ class Parking:
         return f"to continue without this event: {first}cdc parked park {position}"
 
     def refusals(self, start: Lsn, position: Position) -> Refusals:
-        """Return the filter for a stream that begins at ``start``.
+        """Return the filter that marks which events from LSN ``start`` on to withhold.
 
-        Raises SinkDenied or ParkingLost if the stored position refers to events that
-        cannot be read.
+        Raises SinkDenied or ParkingLost if the stored position refers to parked or
+        skipped events that cannot be read.
         """
         self._is_stale = True
         self._store.verify(position)
@@ -291,7 +298,7 @@ class Parking:
         return self
 
     async def _listen(self, place: ParkingPlace) -> None:
-        """Poll the store for operators' requests; all other new records are ours."""
+        """Poll the store for operators' commands; all other records are our own."""
         heard_to, failure = self._store.read_to, ""
         for look in itertools.count(1):
             await asyncio.sleep(REQUEST_POLL_S)
@@ -313,7 +320,11 @@ class Parking:
                 self._source.interrupt()
 
     def _retry_if_requested(self, known: set[str]) -> bool:
-        """Retry everything after a new request: the cause may have been fixed."""
+        """Schedule a round of retries if there is a new request; return True if so.
+
+        Earlier failures and size limits are forgotten, since their cause may have been
+        fixed. ``known`` holds the names of the requests that were already seen.
+        """
         if self.log.requests.keys() <= known:
             return False
         self._failed.reasons.clear()

@@ -19,7 +19,10 @@ VERSION: Final = 1
 """The format version of every document in the parking store."""
 
 _MAX_XID_LEAD: Final = 1 << 28
-"""No event's xid is this far ahead of the latest snapshot in the stored position."""
+"""An upper bound on how far an event's xid is ahead of those in the stored position.
+
+It is used to widen 32-bit xids to 64 bits.
+"""
 
 
 class Outcome(enum.StrEnum):
@@ -40,8 +43,8 @@ class Entry(NamedTuple):
         event_id: empty if the row has no id.
         topic: None for a row that could not be mapped.
         at_ms: when it committed, or when it was discarded; Unix time.
-        xid: the lower 32 bits of its transaction id; 0 if the event was moved out of
-            the epoch in which that id was valid.
+        xid: the lower 32 bits of its transaction id; 0 if recovery has moved the event
+            to a position in another epoch, where that id is not valid.
         is_behind: it is only blocked by an earlier event with its key.
         table: known for a row that could not be mapped, otherwise empty.
         checksum: the payload's checksum; None for a row that could not be mapped.
@@ -63,7 +66,7 @@ class Entry(NamedTuple):
     is_recovered: bool = False
 
     def is_from(self, epoch: int) -> bool:
-        """Return whether the event was read in this epoch, with its xid and row."""
+        """Return whether the event was read in ``epoch``, so its xid is valid there."""
         return bool(self.xid) and epoch_of(self.position) == epoch
 
     def facts(self) -> dict[str, Any]:
@@ -144,7 +147,10 @@ class XidRange(NamedTuple):
     last: int
 
     def full(self, stored: Position) -> tuple[int, int]:
-        """Return 64-bit ids. The first is 0 if the ids may be another server's."""
+        """Return the first and last xid as 64-bit ids.
+
+        The first is 0 if the ids may come from another server, as after a restore.
+        """
         recent = max(
             [
                 stored.coverage.horizon or 0,

@@ -83,7 +83,10 @@ class LiveRejections:
                 del self._unstored[:count]
 
     async def before_round(self) -> None:
-        """Flush, and forget the blocked keys; the retry reads them from the store."""
+        """Prepare for a round of retries: store pending events, forget blocked keys.
+
+        The round finds the blocked keys in the parking store.
+        """
         await self.flush()
         self._blocked.clear()
 

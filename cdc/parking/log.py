@@ -50,13 +50,16 @@ BEGAN: Final = "!"
 """The name of the record that holds the start time of the current retry."""
 
 SETTLED: Final = "~"
-"""Precedes the position of a skipped, discarded or corrected event."""
+"""Precedes the position in the name of a record that holds an event's outcome.
+
+The event was skipped, discarded, or published from a corrected row.
+"""
 
 CORRECTION: Final = "+"
 """Precedes the position of a parked event whose corrected row is to be delivered."""
 
 REMOVED: Final = "="
-"""The name of a record written with the first removal.
+"""The name of a marker that is written when a record is first removed from the store.
 
 It distinguishes a store that was emptied on purpose from one that was lost.
 """
@@ -130,7 +133,10 @@ def refuse_row(
     timestamp_ms: int,
     reason: str,
 ) -> RefusedEvent:
-    """Return a placeholder, with our headers, for a row that cannot be mapped."""
+    """Return a placeholder for a row that cannot be mapped to an event.
+
+    ``ours`` holds the relay's own ``cdc.*`` headers.
+    """
     event_id, key = mapper.id_and_key(values)
     size_bytes = sum(len(value) for value in values if isinstance(value, bytes))
     refused = RefusedEvent(
@@ -156,7 +162,7 @@ class ParkedLog:
         requests: operator requests that the relay has not answered yet, by name.
         answers: operator requests that the relay has answered, by name.
         began_ms: when the current retry began, in Unix time; None if there is no retry.
-        unlisted: the xid range of the parked events that are not in ``entries``.
+        unlisted: the xid range of the parked events that did not fit in ``entries``.
         skipped: the skipped events, by position.
         settled: discarded events, and those published from a corrected row.
         held: the xid range of all parked and skipped events; None if there are none.
@@ -220,7 +226,10 @@ class ParkedLog:
                 self.take(key, document)
 
     def accounts_for(self, position: str) -> bool:
-        """Return whether an event is parked, skipped or possibly removed on purpose.
+        """Return whether the store explains what became of the event at ``position``.
+
+        It does if the event is parked or skipped, or may have been removed on purpose.
+        Otherwise the store has lost it.
 
         ``position`` is empty if version 0.1 wrote the checkpoint. That version neither
         named an event nor marked removals, so any parked event or tombstone counts too.
@@ -273,7 +282,7 @@ class ParkedLog:
         entry = parked_entry(members)
         scope = entry.topic and self.scope(entry.topic, headers_in(members))
         head = ParkedHead(scope, entry.key, entry.is_behind)
-        # Share equal heads, because one event may block a million others.
+        # Share one object among equal values: an event may block a million others.
         self.events[position] = self._heads.setdefault(head, head)
         self.ids[position] = entry.event_id
         self.held = including(self.held, entry)

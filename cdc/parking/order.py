@@ -16,7 +16,10 @@ def by_topic(topic: str, _headers: object) -> str:
 
 
 class Keys:
-    """A set of event keys, each within one scope or within any.
+    """A set of event keys, used to find the events that must stay in order.
+
+    Each key is stored with its scope, usually the topic. A key whose scope is unknown
+    matches every scope.
 
     Args:
         are_ordered: False if the events of a key are independent; the set stays empty.
@@ -49,8 +52,8 @@ class Keys:
 class RetrySchedule:
     """Hands out the events that are due for a retry, in order within each key.
 
-    The log may have them in another order: after a crash, an event can be parked that
-    precedes others which are already parked.
+    The parking store's log may have them in another order: after a crash, an event can
+    be parked later than events that follow it in the stream.
 
     Args:
         due: events by position. Each is removed when the log reaches it.
@@ -82,7 +85,10 @@ class RetrySchedule:
 
 
 class ParkedHead(NamedTuple):
-    """What the relay keeps in memory of a parked event; many share one instance.
+    """The facts about a parked event that decide which other events it blocks.
+
+    The relay keeps these in memory for every parked event. Equal ones share an
+    instance.
 
     Attributes:
         topic: the scope in which the sink orders the event; None for a row that could

@@ -58,8 +58,8 @@ class HeldRows(NamedTuple):
     Attributes:
         ids: their event ids; an empty string stands for rows without an id.
         since_xid: if there are too many ids, every row from this xid on is kept too.
-        null_ids: the rows without an id, by transaction, in case an operator gives them
-            one.
+        null_ids: the rows without an id, grouped by transaction, so that they can still
+            be found if an operator gives them an id.
 
     """
 
@@ -69,7 +69,9 @@ class HeldRows(NamedTuple):
 
 
 class Outcomes:
-    """A relay's outcomes at one moment.
+    """Looks up what became of a relay's events, such as published or parked.
+
+    It reflects the stored position and the parking store at one moment.
 
     Attributes:
         position: None for a relay that has never started.
@@ -131,9 +133,10 @@ class Outcomes:
         return next(iter(self._candidates(event_id, key)), None)
 
     def claim(self, event: Event, table: str, xid: int) -> Entry | None:
-        """Return the entry that is certainly this event's; each is returned once.
+        """Return the parked, skipped or discarded entry that is certainly this event's.
 
-        This is stricter than :meth:`entry_of`, because recovery omits such an event.
+        Each entry is returned only once. The match is stricter than that of
+        :meth:`entry_of`, because recovery may leave a matching row unpublished.
         """
         for entry in self._candidates(event.event_id, event.key):
             if is_unique(event.event_id) or self._is_same(entry, event, table, xid):
@@ -142,7 +145,7 @@ class Outcomes:
         return None
 
     def held_rows(self) -> HeldRows:
-        """Return the rows that the relay has passed without publishing them."""
+        """Return the rows of parked and skipped events, which must not be pruned."""
         ids = {one.event_id for one in self.entries if one.outcome in _HELD}
         return HeldRows(tuple(sorted(ids)), self._unlisted_since(), self._null_ids())
 

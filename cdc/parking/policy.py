@@ -168,7 +168,7 @@ class Refusals:
         return refused
 
     def _reason(self, event: Event, position: str) -> str | None:
-        """Return why an event is withheld; empty if it is already parked."""
+        """Return why to withhold an event: empty if already parked, None to send it."""
         reason = self._reasons.get(position)
         if reason == "" and not self._is_parked(event, position):
             reason = None

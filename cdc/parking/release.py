@@ -42,13 +42,15 @@ class Release:
     Args:
         store: the open parking store.
         settings: the relay's parking settings.
-        refusals: the stream's filter; it is told which keys are free again.
+        refusals: the filter that withholds streamed events; it is told which keys are
+            no longer blocked.
         failed: why retries have failed, by position. These events stay parked.
         reader: reads the sink back, to find what an interrupted retry has delivered.
 
     Attributes:
         in_flight: positions of retried events that are not acknowledged yet.
-        waits_for: another round is due when the stream has reached this position.
+        waits_for: another round of retries is due when the stream has reached this
+            ``cdc.position``.
 
     """
 
@@ -78,9 +80,10 @@ class Release:
     async def round(self, reached: str, epoch: int) -> AsyncGenerator[EventBatch, None]:
         """Go through the parked events once, and yield those to deliver now.
 
-        No streamed event is sent in between. Events after ``reached`` stay parked,
-        because the stream has yet to resend the events before them. That does not apply
-        to events of a later epoch than ``epoch``, which this stream never reaches.
+        No streamed event is sent in between. ``reached`` is the ``cdc.position`` up to
+        which the stream has been sent. Later events stay parked, because the stream has
+        yet to resend the events before them. That does not apply to events of a later
+        epoch than ``epoch``, which this stream never reaches.
         """
         async with self._lock:
             self._is_running = True
@@ -113,7 +116,8 @@ class Release:
     def track(self, batch: EventBatch) -> set[str]:
         """Return the positions to pass to :meth:`delivered` when a batch completes.
 
-        :meth:`keep_parked` removes positions from this very set.
+        The returned set is shared: :meth:`keep_parked` removes from it the events that
+        turn out not to be deliverable.
         """
         positions = {position_of(event.headers) for event in batch.events}
         self._batch_of |= dict.fromkeys(positions, positions)

@@ -36,10 +36,16 @@ MAX_PARKED: Final = 1_000_000
 """This many parked events take 250 MB of memory, and add half a minute to startup."""
 
 MAX_SKIPPED: Final = 10_000
-"""Further skips are recorded in the position, as a range of transactions."""
+"""How many skipped events are recorded individually.
+
+Further ones are recorded in the stored position, as a range of transaction ids.
+"""
 
 MAX_DISCARDED: Final = 10_000
-"""Of older discards, only the range of their transactions is kept."""
+"""How many discarded events are recorded individually.
+
+For older ones, only the range of their transaction ids is kept.
+"""
 
 _log = structlog.get_logger("cdc.relay")
 
@@ -220,7 +226,7 @@ class ParkingStore:
                 _report(event)
 
     async def release(self, positions: Collection[str]) -> None:
-        """Remove parked events."""
+        """Delete the parked events at these positions, and their corrections."""
         await self.write(self._removal(self._records_of(positions)))
 
     async def settle(self, entries: Sequence[Entry], outcome: Outcome) -> None:
@@ -234,9 +240,11 @@ class ParkingStore:
         await self.release(self.log.events.keys() & {one.position for one in entries})
 
     async def trim(self, passed: str) -> None:
-        """Replace the oldest final outcomes by an xid range, to bound their number.
+        """Delete the oldest records of finished events, to limit the store's size.
 
-        Only events before ``passed`` are trimmed, since the stream cannot resend those.
+        These are events that were discarded, or published after parking or skipping.
+        For the discarded ones, the range of their xids is kept. Only events before the
+        ``cdc.position`` ``passed`` are affected, since the stream cannot resend those.
         """
         log, span = self.log, self.log.forgotten
         passed_ones = (one for one in log.settled.values() if one.position < passed)

@@ -36,8 +36,10 @@ class PartitionEvidence(NamedTuple):
         at_ms: when the snapshot was taken, in Unix milliseconds.
         restarted_us: when the server last started or lost its statistics.
         attached_by: the transactions that have attached an existing table.
-        overwritten: those whose command ids were overwritten, and so prove nothing.
-        empty: those of them whose partitions are all known to be empty.
+        overwritten: the transactions whose catalog rows may have lost their original
+            command ids, which show whether a table was created or attached.
+        empty: the transactions in ``overwritten`` whose partitions are all known to be
+            empty.
 
     """
 
@@ -68,7 +70,8 @@ class Lineage(NamedTuple):
 
     Attributes:
         added_by: the transactions that added the partition and its ancestors.
-        is_changed: the statistics or the catalog show an UPDATE or a table rewrite.
+        is_changed: the statistics or the catalog show that the partition's rows were
+            updated or rewritten, which gives them new xids.
 
     """
 
@@ -81,9 +84,11 @@ UNPARTITIONED: Final = Lineage((), PartitionEvidence(0))
 
 
 def with_attachments(position: Position, trees: PartitionTrees | None) -> Position:
-    """Return a position that lists exactly the attachments that may have left a gap.
+    """Record in the position which transactions may have attached a partition.
 
-    ``trees`` is None if no outbox table is partitioned.
+    The rows that such a partition already had may never have been published. The new
+    list replaces the old one, so dropped partitions are forgotten. ``trees`` is None if
+    no outbox table is partitioned.
     """
     if trees is None:
         return position
@@ -117,11 +122,12 @@ def with_attachments(position: Position, trees: PartitionTrees | None) -> Positi
 
 
 def gap_of_addition(position: Position, xid: int, lineage: Lineage) -> Gap:
-    """Return the gap with the rows that a partition had when ``xid`` added it."""
+    """Return the xid range of the rows that a partition had when ``xid`` added it."""
     attachment = _attachment(position, xid, lineage.evidence)
     if attachment is None:
-        # Under an earlier release, an attached table may have come to look like a
-        # created one, so the transaction's own rows are always in doubt.
+        # The partition looks newly created. But it may have been attached while an
+        # earlier walferry release ran, and have lost the signs of that since. So the
+        # rows of the transaction itself always count as unproven.
         return Gap(0, xid + 1, UNCHANGED)
     if lineage.is_changed:
         return Gap(0, attachment.end)
@@ -140,8 +146,9 @@ def _attachment(
         return recorded
     is_attached = xid in evidence.attached_by
     if coverage.attachments is None and xid < (coverage.horizon or 0):
-        # An earlier release has passed it. Only its own xid separates the rows that it
-        # brought from all those that have been published since.
+        # A walferry release that recorded no attachments has passed this transaction.
+        # Its xid is the only known boundary between the rows that the table already had
+        # and all those that have been published since.
         return Attachment(xid, xid + 1) if is_attached else None
     check = coverage.partition_check
     is_unseen = check is not None and xid >= check.xmin and xid not in check.created

@@ -38,7 +38,7 @@ _MAX_TOTAL_GAPS: Final = 3000
 
 
 class LeftOut(NamedTuple):
-    """The rows of a table that may never have been published, at one moment.
+    """The limits of a table's existing rows that may never have been published.
 
     Attributes:
         end: an exclusive upper bound on the rows' xids; 0 if there are no such rows.
@@ -73,15 +73,17 @@ def gaps_of(
 
 
 def without_horizon(position: Position) -> Position:
-    """Return a position by which every row without a receipt is unproven.
+    """Return the position with an infinite horizon, so that no row seems pending.
 
-    The caller must itself exclude the rows that polling has yet to read.
+    Every row that needs a receipt (the proof that polling has read it) and has none
+    then counts as unproven, however recent it is. The caller must itself exclude the
+    rows that polling has yet to read.
     """
     return position.with_coverage(horizon=NO_END)
 
 
 def with_gaps(position: Position, gaps: Mapping[int, Iterable[Gap]]) -> Position:
-    """Return the position with further gaps, by table."""
+    """Return the position with these gaps added; ``gaps`` is keyed by table oid."""
     most = _max_gaps_per_table(position)
     return position.with_coverage(
         covered=tuple(
@@ -145,11 +147,13 @@ def with_gaps_published(
     Args:
         position: the stored position, which covers these tables.
         tables: the tables that were read.
-        written: the tables with open writes when the snapshot was taken. Those rows
-            are invisible to it, and missing from the stream too if they predate the
-            table's coverage, so they stay in their gap.
-        xmin: the oldest open transaction before the gaps were determined. Partitions
-            that it or a later one attaches may be missing from them.
+        written: the tables that open transactions were writing to when the snapshot was
+            taken. The snapshot cannot see those rows. The stream lacks them too if they
+            were written before the relay began to publish the table, so they stay in
+            their gap.
+        xmin: the oldest transaction that was open before the caller determined the
+            gaps. The gaps may lack the rows of partitions that this transaction or a
+            later one attaches.
         next_xid: the next unassigned xid when the snapshot was taken.
 
     """
@@ -185,8 +189,8 @@ def unproven_between(position: Position, first: int, last: int) -> Position:
     """Return the position with a gap for xids ``first`` to ``last`` in every table.
 
     Rows written in savepoints have higher xids than their transaction. The gap
-    therefore stays open until a snapshot has been sampled in which transaction ``last``
-    has ended.
+    therefore has no end until the relay has recorded a server snapshot in which
+    transaction ``last`` has ended.
     """
     ended = next((one for one in position.coverage.samples if one.xmin > last), None)
     end, latest = NO_END, None
@@ -256,7 +260,7 @@ def _joined(gaps: Iterable[Gap], most: int = MAX_GAPS) -> tuple[Gap, ...]:
 
 
 def _later(one: Latest | None, other: Latest | None) -> Latest | None:
-    """Return a time limit that holds for the rows of both gaps, if there is one."""
+    """Return the timestamp limit for two merged gaps; None if none holds for both."""
     if COPIED in (one, other):
         return COPIED
     if one is None or other is None:

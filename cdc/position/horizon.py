@@ -1,9 +1,9 @@
 """Computes the horizon: the xid below which every transaction is acknowledged.
 
-The relay periodically samples the server's snapshot together with its WAL position. A
-sample's ``xmin`` becomes the horizon once the sample's LSN is acknowledged, because
-every older transaction committed before that LSN. After a slot is lost, the horizon
-bounds the rows to examine; it does not say which of them are missing.
+The relay periodically takes a *sample*: the server's current snapshot together with its
+WAL position. A sample's ``xmin`` becomes the horizon once the sample's LSN is
+acknowledged, because every older transaction committed before that LSN. After a slot is
+lost, the horizon bounds the rows to examine; it does not say which of them are missing.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ if TYPE_CHECKING:
     from slots.lsn import Lsn
 
 MAX_SAMPLES: Final = 24
-"""Keeps the position small. Older samples are thinned out, recent ones kept."""
+"""How many snapshots a position keeps. Beyond that, the older half is thinned out."""
 
 _MAX_RUNNING: Final = 16
 
 
 def sampled(position: Position, sample: TransactionSample) -> Position:
-    """Add a snapshot sample to the position, unless its LSN is not the newest."""
+    """Add a server snapshot to the position, unless its LSN is not the newest."""
     if position.coverage.samples and sample.lsn <= position.coverage.samples[-1].lsn:
         return position
     samples = (*position.coverage.samples, sample)
@@ -63,9 +63,10 @@ class Passed(NamedTuple):
 
     Attributes:
         below: every transaction with a lower xid is passed.
-        listed_below: so is every one with a lower xid that is not in ``unfinished``.
-        unfinished: the transactions and subtransactions that were open when the relay
-            took its last acknowledged sample.
+        listed_below: a transaction below this xid is passed too, unless it is in
+            ``unfinished``.
+        unfinished: the transactions and subtransactions that were open in the newest
+            recorded snapshot whose LSN is acknowledged.
 
     """
 
@@ -83,9 +84,11 @@ class Passed(NamedTuple):
 def passed(position: Position, still_open: Collection[int]) -> Passed:
     """Return the transactions that the relay has moved past, given the open ones.
 
-    An open transaction holds the horizon back, but has no visible rows. Once it has
-    committed, any higher xid could be one of its savepoints. A polled row's ``txid``
-    tells whether it is; with a slot, the sample lists the savepoints.
+    One long transaction holds the horizon back, although the relay may have published
+    many later ones. While it is still open, it has no visible rows, so those later
+    transactions count as passed. Once it has committed, any higher xid could belong to
+    one of its savepoints. With polling, a row's ``txid`` names its top-level
+    transaction; with a slot, the position lists the savepoints' xids.
     """
     coverage = position.coverage
     horizon, running = coverage.horizon or 0, coverage.running
@@ -110,10 +113,10 @@ def passed_below(position: Position, still_open: Collection[int]) -> int:
 
 
 def horizon_at(position: Position, lsn: Lsn) -> int | None:
-    """Return an xid that no transaction committing at or after ``lsn`` is below.
+    """Return a lower bound on the xids that commit at or after ``lsn``.
 
-    Returns None if no sample is old enough. The stored horizon is used only if ``lsn``
-    is at or after the stored position.
+    Returns None if none of the position's recorded snapshots is old enough. The stored
+    horizon is used only if ``lsn`` is at or after the stored position.
     """
     known = [sample.xmin for sample in position.coverage.samples if sample.lsn <= lsn]
     if lsn >= position.end_lsn and position.coverage.horizon is not None:
@@ -122,9 +125,9 @@ def horizon_at(position: Position, lsn: Lsn) -> int | None:
 
 
 def rewound(position: Position, lsn: Lsn) -> Position:
-    """Return a position without what it has learned about xids after ``lsn``.
+    """Return the position with its horizon and recorded snapshots reset to ``lsn``.
 
-    A server whose WAL may have diverged after that LSN may assign those xids again.
+    A server whose WAL may have diverged after that LSN may assign the later xids again.
     """
     samples = tuple(one for one in position.coverage.samples if one.lsn <= lsn)
     return position.with_coverage(samples=samples, horizon=horizon_at(position, lsn))
@@ -133,7 +136,8 @@ def rewound(position: Position, lsn: Lsn) -> Position:
 def read_back_from_ms(position: Position, horizon: int) -> int:
     """Return a time before which no transaction at or above ``horizon`` had begun.
 
-    Milliseconds since 1970 by the server's clock; 0 when no sample is old enough.
+    In Unix milliseconds, by the server's clock. Returns 0 if none of the position's
+    recorded snapshots is old enough.
     """
     times = [
         sample.at_ms for sample in position.coverage.samples if sample.xmax <= horizon
@@ -144,7 +148,8 @@ def read_back_from_ms(position: Position, horizon: int) -> int:
 def ended_by_ms(position: Position, horizon: int) -> int:
     """Return a time by which every transaction below ``horizon`` had ended.
 
-    In Unix milliseconds, by the server's clock if a sample provides it.
+    In Unix milliseconds. It is the server's time of a recorded snapshot that shows
+    this, or else the time at which the position was stored.
     """
     times = [
         sample.at_ms for sample in position.coverage.samples if sample.xmin >= horizon

@@ -46,7 +46,7 @@ class Verdict(enum.Enum):
     REPLACED = enum.auto()
     """A name now refers to another table; the old one may have unpublished rows."""
     UNORDERED = enum.auto()
-    """``txid`` was dropped, so polling cannot select the rows written before."""
+    """The ``txid`` column was dropped, so polling cannot select earlier rows."""
     FOREIGN = enum.auto()
     """The position belongs to other tables of this database, which still exist.
 
@@ -59,7 +59,11 @@ class Verdict(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """A verdict, its reason, and the recorded tables that it concerns."""
+    """The result of comparing a stored position with the current database and tables.
+
+    ``reason`` describes the difference for an error message. ``tables`` holds the
+    position's tables that it affects, such as those that were replaced.
+    """
 
     verdict: Verdict
     reason: str = ""

@@ -39,7 +39,8 @@ def inherit_losses(
 ) -> Position:
     """Return a fresh position with the evidence of losses from the one it replaces.
 
-    That includes the record of parked events, by which a lost parking store is noticed.
+    The summary of parked events is carried over too, because the relay needs it to
+    notice that the parking store was lost.
     """
     outage = old.losses.outage
     if outage is not None and not is_same_history:

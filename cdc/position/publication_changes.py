@@ -50,9 +50,11 @@ class Publication:
     """The catalog state that determines which outbox rows are streamed.
 
     Attributes:
-        parts: the version of each existing part: the publication itself, its
-            entries for tables, and each table's storage.
-        tables: for each configured table, the parts that can include it.
+        parts: the current version of each catalog entry ("part"), by name: the
+            publication itself, its entries for tables, and each table's storage, row
+            filter or name.
+        tables: for each configured table, the names of the parts that can include it in
+            the publication.
         outside: the configured tables that are not being published.
 
     """
@@ -114,9 +116,10 @@ def renamed_tables(before: Mapping[str, str], now: Publication) -> list[str]:
 
 
 def changed_since(now: Publication, xid: int) -> list[str]:
-    """Return the catalog entries changed from ``xid`` on, which may have omitted rows.
+    """Return the catalog entries that transaction ``xid`` or a later one changed.
 
-    For use when no earlier fingerprint is known.
+    Such a change may have kept rows out of the stream. Use this when the entries'
+    earlier versions were not recorded.
     """
     before = {
         part: "" if _xmin_of(version) else version

@@ -52,8 +52,9 @@ def resumed(
 ) -> Position:
     """Adapt a stored position to this server, and increment its leader term.
 
-    After a promotion it is rewound to the timeline switch: later samples describe
-    transactions that the new primary never had.
+    If a standby was promoted, the position is rewound to the LSN at which the new
+    timeline began. The snapshots that the relay recorded after that LSN are dropped,
+    because they describe transactions that the new primary never had.
     """
     end_lsn = history_end(position, server)
     horizon, samples = position.coverage.horizon, position.coverage.samples
@@ -211,9 +212,12 @@ class ResumeFilter:
         )
 
     def commit(self, commit: Commit) -> None:
-        """Record the open transaction's commit; it may be the last acknowledged one.
+        """Handle a commit in the stream; check if it is the last acknowledged one.
 
-        It need not have outbox rows: its table may no longer be configured.
+        After a restart, the slot may resend transactions up to the last one that the
+        relay had published. Once that one has arrived, the duplicates are over. It is
+        recognized by its LSN, xid and commit time, not by its rows: it may arrive
+        without any, if its table is no longer configured.
         """
         last_transaction, begun = self._last_transaction, self._transaction
         if (
@@ -258,7 +262,7 @@ class ResumeFilter:
 
 
 class UntilFilter(ResumeFilter):
-    """Passes the transactions that commit before an LSN, and no later one.
+    """Lets through the transactions that commit before an LSN, and no later one.
 
     Filtering never ends (``is_open`` stays False). The slot therefore only advances to
     published transactions, and the next session continues with the others.

@@ -33,10 +33,11 @@ class SlotPlace:
     database_oid: int
 
     def can_resume(self, position: Position) -> bool:
-        """Return whether the relay that stored a position could resume at this slot.
+        """Return whether the relay that stored ``position`` could use this slot.
 
-        The database's name counts too: renaming it changes the default relay name, and
-        the position under the old name is then the same relay's.
+        The database's name must match as well as its oid. Renaming a database changes
+        the default relay name, and the position stored under the old name must not be
+        mistaken for that of another relay.
         """
         known = position.identity
         return (
@@ -48,7 +49,12 @@ class SlotPlace:
         )
 
     def is_ahead_of(self, position: Position) -> bool:
-        """Return whether the slot is past every LSN that a position's relay gave it."""
+        """Return whether the slot has moved further than this position can explain.
+
+        A relay never confirms its slot beyond its stored LSN, though an unfinished
+        resnapshot may have created the slot at a later one. If the slot is past both,
+        something else has moved it.
+        """
         unfinished = position.recovery.unfinished
         end = max(position.end_lsn, unfinished.slot_at if unfinished else 0)
         return self.confirmed > end
@@ -125,7 +131,8 @@ class SlotUse:
     def foreign_because(self, *, streams_other_tables: bool = False) -> str:
         """Return why the slot may be another consumer's; empty if nothing suggests it.
 
-        ``streams_other_tables`` says that a relay is reading it for none of our tables.
+        ``streams_other_tables`` means that a relay is streaming from the slot right
+        now, and reads none of our tables.
 
         If the slot has been read before, pending events from :meth:`unserved` tables
         are evidence too. They are not checked here, because that requires decoding the

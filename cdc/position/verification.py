@@ -76,7 +76,7 @@ class ServerState:
     slot_recreated: str = ""
 
     def compared_with(self, position: Position) -> Comparison:
-        """Return whether a position describes this database and these tables."""
+        """Compare this server's database and tables with those in a position."""
         return compare(
             position, self.catalog, system_id=self.system_id, database=self.database
         )
@@ -164,10 +164,10 @@ class SourceMismatch(OperatorNeeded):
         super().__init__(message, hint=self._hint())
 
     def at(self, position: Position) -> Self:
-        """Return the same error for a position that has since advanced.
+        """Return this error with a later position, for use in its suggested commands.
 
-        Events in flight were acknowledged after the error was raised, and the slot
-        followed. The suggested commands must name the final LSN.
+        Events in flight may be acknowledged after the error was raised, which advances
+        both the position and the slot. The commands must name the final LSN.
         """
         return type(self)(
             str(self),
@@ -320,11 +320,11 @@ def waits_for_promotion(position: Position, server: ServerState) -> str:
 
 
 def on_own_timeline(position: Position, server: ServerState) -> Position:
-    """Move a position to the server's timeline, if the same postmaster streamed it.
+    """Give a position the server's timeline, if the relay was streaming from it.
 
-    A standby may be promoted while a relay streams from its slot. Everything that the
-    standby has sent, before and after the promotion, is part of its WAL, so nothing has
-    diverged.
+    This applies only if the server has not restarted since. A standby may be promoted
+    while a relay streams from its slot. Everything that the standby has sent, before
+    and after the promotion, is part of its WAL, so nothing has diverged.
     """
     if (
         server.started_us == 0
@@ -337,8 +337,9 @@ def on_own_timeline(position: Position, server: ServerState) -> Position:
 def history_end(position: Position, server: ServerState) -> Lsn:
     """Return the LSN up to which this server has the WAL that the relay has read.
 
-    That is the stored position, or the timeline switch if that is earlier. WAL lost
-    after the switch held no events, or the last transaction would be missing too.
+    That is the stored position, or the timeline switch if a standby was promoted at an
+    earlier LSN. The WAL that was lost in between held no events: if it had, the last
+    published transaction would be missing too, which :func:`verify` detects.
     """
     return min(
         position.end_lsn,

@@ -1,4 +1,4 @@
-"""An outbox row on its way through a recovery."""
+"""An outbox row that a resnapshot or replay has read, and may publish."""
 
 from __future__ import annotations
 
@@ -16,9 +16,11 @@ class Candidate:
 
     Attributes:
         xid: the transaction that inserted it.
-        entry: its recorded outcome, if it has one.
+        entry: its record in the parking store, if it was parked, skipped or discarded
+            earlier.
         reason: why it is withheld from the sink; empty if it is not.
-        is_undecided: it may overwrite a newer value, and is skipped under every policy.
+        is_undecided: it might overwrite a newer value in a compacted topic, so it is
+            skipped whatever ``CDC_ON_REFUSED`` says.
 
     """
 

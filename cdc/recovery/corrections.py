@@ -71,7 +71,10 @@ def _is_erased(
     values: Sequence[bytes | None],
     payload: Sequence[str],
 ) -> bool:
-    """Return whether a payload was cleared: a cleanup must not publish tombstones."""
+    """Return whether the row's payload was set to NULL after its event was parked.
+
+    That is taken for a cleanup, not a correction: a retry would publish a tombstone.
+    """
     before = [value for name, _, value in members.get("row", ()) if name in payload]
     now = zip(mapper.columns, values, strict=True)
     return any(one is not None for one in (*before, members.get("value"))) and all(

@@ -1,4 +1,4 @@
-"""A multiset in bounded memory: SQLite spills it to a file that closing deletes."""
+"""A multiset in bounded memory, which SQLite spills to a temporary file."""
 
 from __future__ import annotations
 

@@ -53,7 +53,7 @@ class ParkedEvents:
         self._config = config
 
     async def find(self, names: Collection[str] = ()) -> list[dict[str, Any]]:
-        """Return parked events in order; with their contents only if they are named."""
+        """Return parked events in order, with payloads only if ``names`` is given."""
         found = {}
         async with self._opened() as outcomes:
             wanted = {one.position for one in _chosen(outcomes, names, Outcome.PARKED)}
@@ -69,7 +69,10 @@ class ParkedEvents:
         return [found[position] for position in sorted(found)]
 
     async def skipped(self, names: Collection[str], *, discards: bool) -> list[Entry]:
-        """Return skipped events. Discarding them allows their rows to be pruned."""
+        """Return skipped events; with ``discards``, also mark them as discarded.
+
+        Discarding an event allows its row to be pruned.
+        """
         async with self._opened() as outcomes:
             found = _chosen(outcomes, names, Outcome.SKIPPED)
             if discards:

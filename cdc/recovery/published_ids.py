@@ -32,19 +32,23 @@ _LONG_ID: Final = 26
 
 
 class PublishedIds:
-    """Distinguishes new events from published ones. Query each row once, in order.
+    """Tells whether the sink already has a row's event.
+
+    Ask about each row only once, in publishing order.
 
     Args:
         reader: an open reader of the sink.
-        known: scratch space.
-        newer: judges the rows for compacted topics.
+        known: a temporary set on disk, for what is read from the sink.
+        newer: decides whether a compacted topic has a newer value than a row.
         since_ms: older records are not read; Unix time.
-        epochs: the relay's epochs with this server's transaction ids; a switch adds
-            one. After the first epoch, even long ids may have been used before.
+        epochs: the relay's epochs whose transaction ids are this server's; ``cdc
+            switch`` adds one. After the relay's first epoch, even ids as long as a ULID
+            may have been used before.
         run_id: this run's id, which an earlier attempt may have used.
 
     Attributes:
-        boundary: earlier records need not be read, unless the topic is compacted.
+        boundary: records from before this moment need not be read, unless the topic is
+            compacted.
         on_read: called with the number of records in each chunk that is read back.
 
     """
@@ -73,7 +77,10 @@ class PublishedIds:
         self._ids = BloomFilter()
 
     def may_have(self, event: Event) -> bool:
-        """Return False only for a row to send; much cheaper than :meth:`judge`."""
+        """Return whether :meth:`judge` is needed; if not, the event is to be sent.
+
+        This check is much cheaper: it uses a Bloom filter instead of the disk.
+        """
         return self._is_compacted.get(event.topic, True) or event.event_id in self._ids
 
     async def judge(self, row: Candidate) -> Verdict:
@@ -88,7 +95,8 @@ class PublishedIds:
             except SinkDenied:
                 if is_unique(event.event_id):
                     raise
-                # Such ids never required read access, so they may be duplicated.
+                # Read access to the topic is optional for ids that are not unique
+                # UUIDs. Without it, such events may be published twice.
                 self._is_compacted[topic] = False
         is_there = any(map(known.count if len(marks) == 1 else known.take, marks))
         if self._is_compacted[topic]:
@@ -133,7 +141,11 @@ class PublishedIds:
         return bool(self._known.count(("replayed", *self._content(event.topic, event))))
 
     def _marks(self, event: Event, xid: int) -> list[Member]:
-        """Return the fingerprints of an event's record; none if its id is ambiguous."""
+        """Return the lookup keys under which an event's record would have been noted.
+
+        The list is empty if the sink reports only ids, and this id may be another
+        event's.
+        """
         is_long = len(event.event_id) >= _LONG_ID
         if not self._has_records:
             is_proof = is_unique(event.event_id) or (is_long and not self._epoch)

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 _PROBED_OFFSETS: Final = 100
 _OPEN_TRANSACTION_MS: Final = 10_000
-"""How far a row's timestamp may precede the snapshot that was sampled before it.
+"""How much older a row's timestamp may be than a snapshot taken before its insert.
 
 A row is stamped with the time at which its transaction began.
 """
@@ -52,7 +52,12 @@ class Boundary(NamedTuple):
 
 
 def boundary_of(position: Position, survey: Survey) -> Boundary | None:
-    """Return a boundary from the last snapshot sampled before these rows, if any."""
+    """Return a moment before which none of the selected rows was inserted.
+
+    It comes from the last snapshot that the relay recorded before the rows' first
+    transaction. Returns None if there is none, or if the rows' timestamps are much
+    older than that snapshot.
+    """
     samples = [one for one in position.coverage.samples if one.xmax <= survey.first_xid]
     # Rows that were copied from another table have new transactions, but old times.
     if not samples or survey.oldest_ms < samples[-1].at_ms - _OPEN_TRANSACTION_MS:

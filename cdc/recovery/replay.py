@@ -172,7 +172,8 @@ async def _bounds(run: RowPublisher, request: ReplayRequest) -> Bounds:
 def horizon_since(position: Position | None, lsn: Lsn, command: str) -> int:
     """Return the xid from which to read rows that committed at ``lsn`` or later.
 
-    Raises SettingsError if the stored position does not reach back that far.
+    Raises SettingsError if the snapshots recorded in the stored position do not reach
+    back that far.
     """
     horizon = None if position is None else horizon_at(position, lsn)
     if horizon is None:

@@ -2,14 +2,16 @@
 
 A row is omitted if the sink holds its event or the stream will deliver it. A row is
 withheld if it was parked, skipped or discarded earlier, or if it is rejected now and
-``CDC_ON_REFUSED`` says to continue. It is also skipped if its order in a compacted
-topic is unknown. A row from the table has no position in the stream, so it is parked or
-skipped under an unused position just before the point where the stream resumes.
+``CDC_ON_REFUSED`` says to continue. It is also skipped if a compacted topic may hold a
+newer value for its key. A row from the table has no position in the stream, so it is
+parked or skipped under an unused position just before the point where the stream
+resumes.
 
-Parked events are retried in the order of their positions. An event that the stream
-parked after the stored position, or before a restore, is therefore moved to such a
-position too, if it would otherwise be out of order with the rows of its key. The
-later parked events of that key follow it, even if they have no row.
+Parked events are retried in the order of their positions. So an event that is already
+parked may have to move to such an unused position too, to stay in order with the rows
+of its key. This concerns events that the stream parked after the stored position, or
+before a restore. The later parked events of that key move with it, even if their rows
+no longer exist.
 """
 
 from __future__ import annotations
@@ -57,11 +59,11 @@ _log = structlog.get_logger("cdc.recovery")
 
 
 class Handover(NamedTuple):
-    """The position of a relay whose lock we hold, and where its stream continues.
+    """The stored position of a relay whose lock we hold, and where streaming resumes.
 
-    If rows are selected from an xid on, ``gaps`` holds each partition's ranges of xids
-    that may be unpublished. The sink is read back from ``since_ms`` or from the oldest
-    row on, whichever is earlier.
+    When rows are selected from a given xid on, ``gaps`` holds the xid ranges that may
+    be unpublished, by partition oid. To find what is already published, the sink is
+    read from ``since_ms`` or from the oldest row's time, whichever is earlier.
     """
 
     position: Position
@@ -71,7 +73,7 @@ class Handover(NamedTuple):
 
     @property
     def passed(self) -> str:
-        """A ``cdc.position`` above that of every event before the stored position."""
+        """The ``cdc.position`` for the stored LSN; earlier events sort below it."""
         return self._first_at(self.position.end_lsn)
 
     @property
@@ -108,7 +110,9 @@ class Triage:
         published: the events that the sink holds, if they are to be omitted.
         present: counts the rows that were omitted for that reason.
         withheld: counts the other rows that were not published, by outcome.
-        recovered: entries whose events the sink holds once all is acknowledged.
+        recovered: the parking store's entries for events that this run sends, or finds
+            in the sink. They can be marked as published once everything is
+            acknowledged.
 
     """
 
@@ -140,12 +144,15 @@ class Triage:
         self.recovered: list[Entry] = []
 
     def block(self, parked: Iterable[Entry]) -> None:
-        """Block the keys of these parked events from the first row on."""
+        """Withhold every row that has the key of one of these parked events."""
         for entry in parked:
             self._blocked.add(self._store.log.events[entry.position])
 
     def note_unread(self, positions: Collection[str]) -> None:
-        """Name the parked events without a row, which move with their predecessors."""
+        """Record the positions of the parked events whose rows this run will not read.
+
+        Such an event gets a new position whenever the previous one of its key does.
+        """
         self._unread = UnreadEvents(self._store.log.events, positions)
 
     async def select(self, piece: Piece) -> list[Event]:
@@ -195,7 +202,7 @@ class Triage:
         return self._sendable() if self._rejections.learn(refusal) else None
 
     def _sendable(self) -> list[Event]:
-        """Return the current piece's events to send, and give the others a reason."""
+        """Return the current chunk's events to send; set ``reason`` on the others."""
         rows, rejections = self._rows, self._rejections
         if not (self._blocked or rejections.reasons or rejections.limits):
             events = [
@@ -218,7 +225,7 @@ class Triage:
         return events
 
     async def record(self) -> None:
-        """Park or skip the rows that were withheld from the current piece."""
+        """Park or skip the rows that were withheld from the current chunk."""
         rows = [row for row in self._rows if row.reason or row.entry]
         self._rows = []
         self.recovered += [row.entry for row in rows if row.entry and not row.reason]
@@ -274,7 +281,10 @@ class Triage:
     async def _moved(
         self, positions: Mapping[str, str], recovered: Event
     ) -> list[tuple[str, bytes]]:
-        """Return the new position and document of each event, given by its old one."""
+        """Return the new position and rewritten document of each parked event to move.
+
+        ``positions`` maps old positions to new ones.
+        """
         run_id = dict(recovered.headers).get("cdc.replay")
         found = {
             positions[old]: moved_document(document, positions[old], run_id)
@@ -287,15 +297,20 @@ class Triage:
     def _must_move(self, entry: Entry, head: ParkedHead) -> bool:
         """Return whether a parked event has to be parked again at an unused position.
 
-        Past the point where the stream resumes, it would follow the later rows of its
-        key. The stream no longer has it, or its row would have been omitted, so another
-        event may also get its position. Before that point, it would precede the earlier
-        rows of its key that were parked from the table. An interrupted attempt may have
-        left them in that order, so its events are moved as well.
+        Retries go by position, so the answer depends on where the event is now.
 
-        An event from before a restore or failover may follow rows that the stream never
-        handled. It moves only behind such a row, and only to a position after the
-        stored one, where the next attempt can finish what a crash has interrupted.
+        At or after the point where the stream resumes: it moves, or it would be retried
+        after later rows of its key. Another event might also get its position, because
+        the stream no longer has this one (otherwise its row would have been omitted).
+
+        Between the stored position and that point: it moves if this run has parked an
+        earlier row of its key, which it would otherwise overtake. It also moves if an
+        interrupted attempt parked it, since that may have left them in the wrong order.
+
+        Before the stored position: only an event from before a restore or failover
+        moves, because it may be newer than rows that the stream never handled. This run
+        must have parked such a row of its key. The new position must also lie after the
+        stored one, so that the next attempt can finish the move after a crash.
         """
         if entry.outcome is not Outcome.PARKED or self._handover is None:
             return False

@@ -51,8 +51,9 @@ async def publish_unproven(
     """
     # This comes first: a transaction that has yet to end may attach a partition.
     ((xmin,),) = await connection.rows(_OLDEST_OPEN)
-    # The gap for a lost parking store ends with this run: the store held no event of a
-    # transaction that is still open.
+    # If the parking store was lost, its events' rows are covered by an extra gap. That
+    # gap need not outlast this run, because the store held no event of a transaction
+    # that is still open.
     widened = position.with_coverage(covered=run.accounted(position).coverage.covered)
     gaps = await unpublished_in(connection, widened, tables)
     bounds = replace(

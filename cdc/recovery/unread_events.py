@@ -1,8 +1,9 @@
-"""Finds the parked events that have to move although recovery does not read their rows.
+"""Finds the parked events that need a new position although their rows are not read.
 
-Recovery moves a parked event to a later position when it reads the event's row. The
-later parked events of that key must move too, or they would be retried first. Those
-whose rows were deleted, or lost in a restore, move with their predecessor.
+Parked events are retried in the order of their positions, and recovery may move one to
+a later position when it reads the event's row. The later parked events of that key must
+then move too, or they would be retried first. If their rows were deleted or lost in a
+restore, recovery never reads them, so they move together with the previous event.
 """
 
 from __future__ import annotations
@@ -39,10 +40,14 @@ class UnreadEvents:
             last[head.key] = position
 
     def after(self, position: str, moving: Keys) -> Iterator[str]:
-        """Yield the unread events that must follow a moved one, each only once.
+        """Yield the positions of events that must move with the one at ``position``.
 
-        ``moving`` holds the keys that have an event at a new position, and is extended.
-        The search ends at the next such event whose row is read, which moves by itself.
+        These are the next parked events of its key whose rows are not read; each is
+        yielded only once. The search stops at an event whose row is read, because that
+        one is moved when recovery reaches its row.
+
+        ``moving`` holds the keys that already have an event at a new position. The
+        yielded events are added to it.
         """
         while position in self._next:
             position, head = self._next[position]

@@ -1,7 +1,8 @@
 """Keeps rows that were parked or skipped for a NULL id, and have been given one since.
 
-Their recorded id no longer finds them, so their whole transaction is kept. If the table
-has no ``txid`` column to identify that transaction, all later rows are kept too.
+Retention recognizes the row of a parked or skipped event by its id, which fails for
+such a row. So all rows of its transaction are kept. If the table has no ``txid`` column
+to identify that transaction, all later rows are kept too.
 """
 
 from __future__ import annotations
@@ -51,7 +52,10 @@ async def changed_in(
     held: Sequence[NullIds],
     position: Position,
 ) -> list[NullIds]:
-    """Return the transactions that now have fewer NULL-id rows than were recorded."""
+    """Return the transactions in ``held`` whose rows may have been given an id.
+
+    Those are the ones that now have fewer rows with a NULL id than were recorded.
+    """
     oids = [one.table for one in position.coverage.covered if one.table != table.oid]
     # Unless another table has the recorded name, it may be this table's former name.
     others = {str(TableName(*name)) for name in await connection.rows(_NAMES, [oids])}

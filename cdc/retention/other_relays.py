@@ -159,8 +159,8 @@ async def _streaming(
         may_read = published if slot in has_table else any(has_table.values())
         if plugin == PGOUTPUT and not (is_known or may_read):
             continue
-        # catalog_xmin lags on a quiet server, where the snapshots that we have sampled
-        # may give a higher xid.
+        # catalog_xmin lags on a quiet server. The snapshots recorded in our own
+        # position may then give a higher xid for the slot's LSN.
         at = Lsn.parse(confirmed or "0/0")
         sampled = horizon_at(position, at) if has_slot else None
         found.append(

@@ -34,7 +34,10 @@ parent and the partition in the opposite order.
 """
 
 _FINAL_CHECK_TIMEOUT_MS: Final = 2000
-"""Limits the final check, which repeats an earlier one and finds its pages cached."""
+"""The timeout for checking a locked partition's rows just before it is dropped.
+
+The same check has just run without the lock, so the pages should be cached.
+"""
 
 _ATTEMPTS: Final = 3
 _BETWEEN_ATTEMPTS_S: Final = 0.5

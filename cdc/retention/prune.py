@@ -200,7 +200,7 @@ class _TablePruner:
     async def run(
         self, retention: Retention, position: Position, *, dry_run: bool
     ) -> TablePruned:
-        """Drop partitions, and delete the rows of the others."""
+        """Drop whole partitions where possible, and delete old rows from the others."""
         began_at = time.monotonic()
         for rows in await self._rows(retention, position):
             if await self._drop(rows, dry_run=dry_run):
@@ -254,7 +254,8 @@ class _TablePruner:
         if zones.ambiguity:
             self._done.warn(f"rows are kept up to 26 hours longer: {zones.ambiguity}")
         id_column = next((c for c in retention.id_columns if c in table.columns), None)
-        # A row that changes after this has a transaction id above the horizon.
+        # A row that is given an id after this check gets an xid above the horizon, so
+        # it is not deleted in this round either.
         null_ids = self._held.null_ids
         changed = (
             await changed_in(self._connection, table, id_column, null_ids, position)
@@ -322,10 +323,11 @@ class _TablePruner:
         return bool(has_index)
 
     async def _try_by_index(self, rows: Rows) -> bool:
-        """Prune through the index; return False if a statement timed out.
+        """Prune using the index on the age column; return False on a statement timeout.
 
-        A batch passes over all older rows that must stay, however many there are. Only
-        a scan by blocks can divide those, since millions may have the same age.
+        Each batch has to skip all older rows that must stay, which can take too long.
+        The index cannot split that work, since millions of rows may have the same age.
+        The caller then scans the table by blocks instead.
         """
         try:
             await self._delete_by_index(rows)

@@ -27,7 +27,8 @@ class TablePruned:
             predate the relay, or were skipped.
         held: rows that are old enough, but kept for parked or skipped events.
         ageless: rows of unknown age, which are kept.
-        oldest: the time of the oldest remaining row, which limits a resnapshot.
+        oldest: the time of the oldest remaining row; a resnapshot can reach back no
+            further.
         warnings: one line each.
         worked_s: how long the server was kept busy.
 

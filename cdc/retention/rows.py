@@ -121,7 +121,8 @@ class Rows:
         horizon: every relay that reads the table has passed all older transactions.
         is_unproven: the condition for a row that the source may never have selected.
         held: rows of parked and skipped events.
-        was_without_id: the condition for such rows that may have been given an id.
+        was_without_id: the condition for a row that may have been parked or skipped
+            with a NULL id, and been given an id since.
         id_column: None if the table has none of the mapped names.
         row_filter: the publication's row filter, as SQL; None when it sends every row.
         limit: rows deleted in one transaction.
@@ -144,7 +145,7 @@ class Rows:
     def query(
         self, template: sql.SQL, *, skips_locked: bool = False, **bounds: Any
     ) -> sql.Composed:
-        """Fill in a statement."""
+        """Fill in one of this module's SQL templates for this partition."""
         column, time_type = self.time_column, sql.SQL(self.time_type)
         age = COMMIT_TIME if column is None else sql.Identifier(column)
         is_ours = self._is_ours()

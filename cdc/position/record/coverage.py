@@ -9,7 +9,10 @@ from slots.lsn import Lsn
 
 
 class Savepoints(NamedTuple):
-    """The subtransactions of open transactions, complete for all ids below a bound."""
+    """The xids of the subtransactions (savepoints) of open transactions.
+
+    The list is complete only for xids less than ``below``.
+    """
 
     below: int = 0
     xids: tuple[int, ...] = ()
@@ -33,7 +36,7 @@ class TransactionSample(NamedTuple):
 
 
 class Running(NamedTuple):
-    """The oldest transactions that were open at the sample with this LSN."""
+    """The oldest transactions that were open in the snapshot recorded at ``lsn``."""
 
     lsn: Lsn
     xids: tuple[int, ...]
@@ -56,10 +59,10 @@ class Latest(NamedTuple):
 
 
 UNCHANGED: Final = Latest("", "")
-"""Marks rows assumed never to have been updated, so that their xids suffice."""
+"""A ``Gap.latest`` for rows assumed never to be updated: their xids identify them."""
 
 COPIED: Final = Latest("txid", "")
-"""Marks a gap that has rows with a copied ``txid``, which may be of any age."""
+"""A ``Gap.latest`` for rows with a copied ``txid``, which may be of any age."""
 
 
 class Gap(NamedTuple):
@@ -76,7 +79,7 @@ class Gap(NamedTuple):
 
 
 class Covered(NamedTuple):
-    """A table whose rows the relay publishes.
+    """An outbox table that the relay publishes, and which rows it may have missed.
 
     Attributes:
         table: its oid.
@@ -109,10 +112,11 @@ class PartitionCheck(NamedTuple):
 
     Attributes:
         restarted_us: when the server had last started or lost its statistics.
-        restarted_before: transactions from this one on began after that; 0 if the relay
-            has seen no restart.
+        restarted_before: transactions with this xid or a higher one began after that
+            restart; 0 if the relay has seen no restart.
         xmin: the relay has seen the partitions of all older transactions.
-        created: the newer transactions whose partitions it saw to be created empty.
+        created: the transactions from ``xmin`` on that are known to have created new,
+            empty partitions rather than attached existing tables.
 
     """
 
@@ -123,17 +127,21 @@ class PartitionCheck(NamedTuple):
 
 
 class HistoryStart(NamedTuple):
-    """The epoch and event number before which events may be another server's."""
+    """The epoch and event number from which events are known to be this server's.
+
+    Earlier events may have been read from another server, before a restore or failover.
+    """
 
     epoch: int
     number: int
 
 
 class PastResnapshot(NamedTuple):
-    """A finished resnapshot, whose events are newer than all rows below ``follows``.
+    """A finished resnapshot, remembered so that a later replay does not undo it.
 
-    ``follows`` is a transaction id. A later replay of an older row must not overwrite
-    what the resnapshot published for the same key.
+    Its events are newer than every row whose transaction id is below ``follows``. A
+    replay of such a row must not overwrite what the resnapshot published for the same
+    key in a compacted topic.
     """
 
     run_id: str
@@ -150,17 +158,20 @@ class Coverage:
             transactions are acknowledged. None until a first value is known.
         covered: the tables whose rows are published, with their gaps. Nothing is proven
             about any other table.
-        attachments: those of the current partitions, from their table's ``since`` on;
-            None if the relay has never recorded them.
-        partition_check: when the relay last recorded them.
+        attachments: the transactions that may have attached the current partitions,
+            from each table's ``since`` on; None if the relay has never recorded them.
+        partition_check: the relay's latest check for such attachments.
         samples: recent snapshots of the server, newest last. Each one's xmin becomes
             the horizon once its LSN is acknowledged.
-        running: the transactions that were open at the newest acknowledged sample, if
-            there were any.
-        additions_at_ms: identifies the last record of added tables that was applied.
+        running: the transactions that were open in the newest snapshot whose LSN is
+            acknowledged, if there were any.
+        additions_at_ms: newly added tables are listed in a separate record until the
+            relay picks them up. This is the timestamp of the last such record that it
+            has applied.
         switch_epochs: the latest consecutive epochs between which only the source
             changed (``cdc switch``), so that they share their transaction ids.
-        history_at_switch: where the server's history began at the last of these.
+        history_at_switch: the value of ``Position.history_start`` just before the last
+            ``cdc switch``.
         resnapshots: the latest resnapshots that left unproven or skipped rows behind.
         restored_seq: rows up to this ``seq`` have the ``txid`` of another cluster,
             which this one may assign again; 0 if a recovery has found no such row.

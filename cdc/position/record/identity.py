@@ -33,7 +33,8 @@ class Identity:
             relay's, even if it shares none with ``tables``.
         slot: the slot's name.
         plugin: the slot's output plugin.
-        fingerprint: the catalog version of each part of the publication.
+        fingerprint: the version of each catalog entry that decides which rows are
+            streamed; see :mod:`cdc.position.publication_changes`.
         server_started_us: the start time of the postmaster whose WAL history has been
             verified, in microseconds since 1970; 0 if none has been.
 

@@ -11,9 +11,10 @@ _ACCEPT: Final = "stop the relay and clear this alarm with `cdc adopt --accept-l
 
 
 class DeletedRows(NamedTuple):
-    """Rows that were deleted before a poll saw them; milliseconds since 1970.
+    """Outbox rows that were deleted before a poll saw them, and so are lost.
 
-    ``rows`` is 0 if a table was dropped, which leaves no trace of what it held.
+    ``rows`` is 0 if a table was dropped, which leaves no trace of what it held. Times
+    are in Unix milliseconds.
     """
 
     rows: int

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ParkingState:
-    """A summary of the parked events, by which the loss of their store is detected.
+    """A summary of the parked events, used to detect that their store was lost.
 
     Attributes:
         has_parked: events were parked when the position was written.

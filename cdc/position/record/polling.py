@@ -11,7 +11,10 @@ The old primary may have used numbers that the promoted server does not know of.
 
 
 class PollId(NamedTuple):
-    """Identifies a stored poll. After a restore its number may recur, not its time."""
+    """Identifies a stored poll by its first event number and its time.
+
+    After a restore the number may be used again, but the time will differ.
+    """
 
     first: int
     at_us: int
@@ -35,17 +38,21 @@ class WriteCounters(NamedTuple):
 
 
 class Tally(NamedTuple):
-    """Compares polled rows with the inserts that the server has counted.
+    """Running totals that compare polled rows with the server's count of inserts.
+
+    If the server has counted more inserts than the relay has polled, rows were deleted
+    before a poll saw them.
 
     Attributes:
         counters: the server's statistics when they were last read.
         number: the next event number at that time.
-        credit: polled rows that the counters do not include yet, because sessions
-            report their statistics with a delay.
-        old_credit: credit from the previous period, which expires when the current
-            period ends.
+        credit: how many polled rows the counters do not include yet, because Postgres
+            sessions report their statistics with a delay.
+        old_credit: the same count for rows from the previous period. It is dropped when
+            the current period ends.
         period_ms: when this period began, in milliseconds since 1970.
-        copies: the rows with a copied ``txid`` that were added to the credit.
+        copies: how many rows with a copied ``txid`` were added to ``credit``. Polling
+            misses such rows, but they are not lost.
 
     """
 
@@ -60,14 +67,16 @@ class Tally(NamedTuple):
 class Receipts(NamedTuple):
     """Where the receipts of polled rows are, and which rows may still lack theirs.
 
-    See :mod:`cdc.table.catalog.receipts`.
+    A receipt is a hash of an outbox row, stored as proof that a poll has read it. See
+    :mod:`cdc.table.catalog.receipts`.
 
     Attributes:
         schema: the schema of the poll table.
-        since: row versions of older transactions are published unless they are in a
-            gap, although no poll may have written their receipts.
-        running: the exceptions, which were still open at that point.
-        is_backfilled: those row versions have their receipts now.
+        since: an xid. Rows last written by an older transaction count as published even
+            without a receipt, unless they are in a gap.
+        running: the transactions below ``since`` to which that does not apply, because
+            they were still open when it was recorded.
+        is_backfilled: receipts have since been written for those older rows.
 
     """
 
@@ -82,7 +91,8 @@ class PollingState:
     """A polling relay's progress. Every LSN in its position is an event number.
 
     Attributes:
-        poll: the poll that ``end_lsn`` lies in or ends; None with a slot.
+        poll: the poll that contains event number ``end_lsn``, or ends at it; None for a
+            relay that reads a slot.
         recounts: how often deleted rows have shifted the numbers within a poll.
         tally: the comparison of polled rows with the server's insert count; None until
             the relay has run.

@@ -56,8 +56,8 @@ class Position:
         term: incremented whenever a relay starts to lead; the highest term wins.
         epoch: the first part of ``cdc.position``; incremented when the WAL history
             changes, as after a restore.
-        epoch_starts: where the latest epochs begin in the WAL, if they begin at a
-            timeline switch that ``end_lsn`` has not reached.
+        epoch_starts: the LSNs of the timeline switches that ``end_lsn`` has not reached
+            yet. A new epoch begins at each, so earlier commits keep an older one.
         end_lsn: everything up to here is acknowledged. The slot is never confirmed
             beyond it.
         last_transaction: None before the first event.
@@ -118,9 +118,10 @@ class Position:
 
     @property
     def history_start(self) -> HistoryStart:
-        """The first event that is known to be this server's.
+        """The first event that is known to come from this server's history.
 
-        After a failover, polling keeps its epoch, but its event numbers jump.
+        Earlier events may predate a restore or failover. After a failover, a polling
+        relay keeps its epoch, but its event numbers jump.
         """
         poll, inherited = self.polling.poll, self.coverage.history_at_switch
         if poll is not None and poll.first >= TIMELINE_STEP:

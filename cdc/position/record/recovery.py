@@ -38,7 +38,8 @@ class Unfinished:
 
     Attributes:
         run_id: the value in the ``cdc.replay`` header of its events.
-        bounds: the operator's bounds, for resuming after a crash.
+        bounds: the options that select the rows, such as ``--since``; kept for resuming
+            after a crash.
         began_at_ms: this run published nothing before that time.
         slot_at: the start LSN of the slot that it created; 0 until then. A slot still
             at that LSN may be dropped and recreated without confirmation.
@@ -75,8 +76,8 @@ class RecoveryState:
         unfinished: a resnapshot that has not completed.
         overlap: transactions that the new slot streams although a resnapshot has
             published them.
-        given_up: undelivered events that commit below this LSN are skipped. The server
-            may forget that the slot was advanced there.
+        given_up: undelivered events that commit below this LSN are skipped. Advancing
+            the slot is not enough, because a server restart may move it back.
         doubt: why the server's WAL history may differ from the one that the relay has
             read; empty if nothing suggests that.
         recovered: causes of slot loss that were recovered from automatically.

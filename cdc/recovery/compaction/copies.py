@@ -1,7 +1,10 @@
 """Compares a row that may have a copied ``txid`` with the last record of its key.
 
-Recovery dates a row by its ``txid``, because an UPDATE changes its ``xmin``. That makes
-a copy look older than it is, and a compacted topic would seem to hold a newer value.
+Recovery takes a row's ``txid`` column for the transaction that inserted it, because an
+UPDATE changes its ``xmin``. But ``INSERT ... SELECT *`` gives a new row the ``txid`` of
+an old one. Such a *copied row* looks older than it is, so a compacted topic would
+wrongly seem to hold a newer value. Here, "row" means an outbox row, and "record" a
+message in the topic.
 """
 
 from __future__ import annotations
@@ -33,36 +36,46 @@ class Origin(Enum):
     """Why recovery has selected a row, which hints whether its ``txid`` was copied."""
 
     UNPOLLED = auto()
-    """It is in no gap and has no receipt, so it is probably a copy."""
+    """It is in no gap, yet no poll has read it, so its ``txid`` is probably copied."""
     GAP_OF_COPIES = auto()
-    """It is in a gap that ``cdc switch slot`` has recorded for copies."""
+    """It is in a gap that ``cdc switch slot`` recorded for copied ``txid`` values."""
     DATED_GAP = auto()
-    """It is no copy: a slot streams those, and polling replays them after the gaps."""
+    """Its ``txid`` is in a gap with a timestamp limit, and is taken to be its own.
+
+    A slot would have streamed a row with a copied ``txid``, and a polling relay replays
+    such rows after those in gaps.
+    """
     UNDATED_GAP = auto()
-    """Its ``txid`` is in a gap, and nothing suggests that it is a copy."""
+    """Its ``txid`` is in a gap without a timestamp limit; nothing suggests copying."""
     REWRITTEN = auto()
-    """It is selected for its ``xmin`` alone: it is published, or a copy."""
+    """It is selected only for its ``xmin``: it is published, or its txid is copied."""
     OTHER = auto()
     """Its ``txid`` is in no gap, but the relay has not passed it."""
 
 
 _PASSED: Final = Origin.UNPOLLED, Origin.GAP_OF_COPIES, Origin.REWRITTEN
-"""The relay has published the transaction that such a row's ``txid`` names."""
+"""The origins of rows whose ``txid`` names a transaction that is already published."""
 
 
 class Comparison(NamedTuple):
     """How a row whose ``txid`` may be copied relates to its key's last record.
 
     Attributes:
-        has_higher_seq: None if the record's row has been deleted, or has the same seq.
-        later_ms: by how much it is dated after the record; 0 if that is unknown.
-        began_earlier: its ``xmin`` precedes the record's transaction.
-        is_overlapped: the record's transaction may have outlasted its own.
-        looks_older: its seq and its time both place it before the record.
-        copied_by: its ``xmin``.
-        has_successor: a row of its key still has the record's ``txid``, though perhaps
-            with another id, and no lower seq.
-        has_twin: another row of its key has its ``txid`` and seq, so one is a copy.
+        has_higher_seq: the row's ``seq`` is higher than that of the record's row; None
+            if they are equal, or the record's row has been deleted.
+        later_ms: how much later the row's timestamp is than the record's; 0 if that is
+            unknown.
+        began_earlier: the row's ``xmin`` precedes the record's transaction.
+        is_overlapped: the record's transaction may have committed after the row's,
+            although the row has the higher ``seq``.
+        looks_older: the row's ``seq`` and timestamp both place it before the record.
+        copied_by: the row's ``xmin``, which is the inserting transaction if its
+            ``txid`` was copied.
+        has_successor: the table still has a row with this key and the record's
+            ``txid``, whose ``seq`` is at least this row's. Its id may differ from the
+            record's.
+        has_twin: another row has the same key, ``txid`` and ``seq``, so one of the two
+            was copied from the other.
 
     """
 
@@ -78,14 +91,18 @@ class Comparison(NamedTuple):
 
 
 class Copies:
-    """Collects the outbox rows first and the topic's records next, to compare them.
+    """Compares rows that may have a copied ``txid`` with a compacted topic's records.
+
+    Give it the outbox rows first (:meth:`note_row`), and then the records
+    (:meth:`note_last`).
 
     Args:
-        known: scratch space.
+        known: a temporary set on disk, for the rows and records.
         gaps: the xid ranges whose rows may be unpublished.
         horizon: the xid from which a resnapshot selects rows, if any.
         selects_gaps: whether rows are selected for being in a gap.
-        selects_unpolled: whether rows are selected for lacking a receipt.
+        selects_unpolled: whether rows are selected for lacking a receipt, the proof
+            that a poll has read them.
 
     """
 
@@ -131,7 +148,11 @@ class Copies:
             self._known.put(newest, [*map(max, before, sort_keys(row))])
 
     def may_misplace(self, table: str, event: Event) -> bool:
-        """Return whether a copy may have displaced a row among those of its key."""
+        """Return whether a copied ``txid`` may have put this row out of order.
+
+        The order in question is that between the row and the rows of its key that are
+        already published.
+        """
         if not self._has_rows:
             return False
         row = self._rows_by_table(event.event_id).get(table)
@@ -140,7 +161,8 @@ class Copies:
     def compare(self, table: str, event: Event, xid: int) -> Comparison | None:
         """Compare a row whose ``txid`` is ``xid`` with the last record of its key.
 
-        Returns None if the row cannot be a copy, or its key has no other last record.
+        Returns None if the ``txid`` cannot have been copied, if the key has no record,
+        or if its last record has this row's id.
         """
         known = self._known
         row = self._has_rows and self._row("copy", table, event.event_id, xid)

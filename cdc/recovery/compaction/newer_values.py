@@ -1,8 +1,9 @@
-"""Decides whether a row or the last record of its key has the newer value.
+"""Decides whether an outbox row is newer than its key's record in a compacted topic.
 
-Publishing an outdated row overwrites a newer value, and an omitted row is later pruned.
-So a row is omitted only if the record is provably newer. If a row's ``txid`` may have
-been copied and its other columns are inconclusive, an operator has to decide.
+Both mistakes are costly: publishing an outdated row overwrites a newer value, and an
+omitted row is later pruned. So a row is omitted only if the record is provably newer.
+If a row's ``txid`` may have been copied from an older row and its other columns are
+inconclusive, an operator has to decide.
 """
 
 from __future__ import annotations
@@ -38,10 +39,13 @@ class Verdict(Enum):
 
 
 class NewerValues:
-    """Reads a compacted topic, and then judges each of its rows once, in order.
+    """Decides which outbox rows may be sent to a compacted topic.
+
+    Give it the topic's records first (:meth:`note`). Then call :meth:`judge` once for
+    each row, in publishing order.
 
     Args:
-        known: scratch space.
+        known: a temporary set on disk, for what is known about each key.
         transactions: compares transaction ids.
         copies: compares the rows whose ``txid`` may have been copied.
         inserts: yields the rows that ``copies`` needs.
@@ -65,7 +69,11 @@ class NewerValues:
         self._reread = reread
 
     async def read_copies(self) -> None:
-        """Read the rows whose ``txid`` may be copied; call this before :meth:`note`."""
+        """Load the outbox rows whose ``txid`` may have been copied from an older row.
+
+        The other rows of their keys are loaded too. Call this before :meth:`note`,
+        which matches the topic's records with these rows. Further calls do nothing.
+        """
         read, self._inserts = self._inserts, None
         if read is not None:
             async with aclosing(read()) as rows:
@@ -73,7 +81,7 @@ class NewerValues:
                     self._copies.note_row(row)
 
     def note(self, topic: str, records: Iterable[Record]) -> None:
-        """Remember each key's latest record among the next records of a topic."""
+        """Read the next records of a topic, and remember the latest one of each key."""
         for record in records:
             xid = self._transactions.note(topic, record)
             self._copies.note_last(topic, record, xid)
@@ -84,11 +92,15 @@ class NewerValues:
         marks_of: Callable[[Event, int], list[Member]],
         looks_replayed: Callable[[Event], bool],
     ) -> None:
-        """Rank each key's rows, and find the last that has survived compaction.
+        """Rank each key's rows in order, and find the last one that the topic has.
 
-        ``marks_of`` returns the fingerprints under which a row's record is known.
-        ``looks_replayed`` tells whether a replayed record has a row's contents. That
-        does not prove the row published, but it supersedes the rows before it.
+        The rows before that one are outdated: compaction may have removed their
+        records, and they must not be sent again.
+
+        ``marks_of`` returns the lookup keys under which a row's record would have been
+        noted. ``looks_replayed`` tells whether a record from a replay has a row's
+        contents. That does not prove that the row was published, but it does make the
+        earlier rows outdated.
         """
         if self._reread is None:
             return
@@ -99,7 +111,11 @@ class NewerValues:
                         self._rank(event, marks_of(event, xid), looks_replayed)
 
     def judge(self, row: Candidate, mark: Member, *, is_there: bool) -> Verdict:
-        """Decide about a row; ``is_there`` tells whether the topic has its record."""
+        """Decide whether to send a row, omit it, or leave it to an operator.
+
+        ``is_there`` tells whether the topic already has the row's record, and ``mark``
+        is the row's lookup key from :meth:`rank_rows`.
+        """
         event, entry = row.event, row.entry
         if entry is not None and entry.reason == ORDER_UNKNOWN:
             is_settled = is_there or self._transactions.has_later_position(event, entry)
@@ -146,13 +162,15 @@ class NewerValues:
 def verdict_on_copy(copy: Comparison, by_txid: Verdict, by_xmin: Verdict) -> Verdict:
     """Decide about a row whose ``txid`` may have been copied from another row.
 
-    ``by_txid`` and ``by_xmin`` are the verdicts if that transaction has inserted it.
+    ``by_txid`` is the verdict if the transaction in its ``txid`` column inserted the
+    row, and ``by_xmin`` the verdict if the one in its ``xmin`` did.
     """
     if copy.looks_older and copy.origin is Origin.REWRITTEN:
         verdict = Verdict.OMIT
     else:
         verdict = _by_columns(copy, by_txid, by_xmin)
-    # The columns of a twin may describe the insert of its original.
+    # If two rows share a txid and seq, this one's columns may have been copied from the
+    # other, and then do not show when it was inserted.
     if verdict is Verdict.OMIT and copy.has_twin and not copy.began_earlier:
         return Verdict.UNDECIDED
     return verdict
@@ -180,17 +198,26 @@ def _by_columns(copy: Comparison, by_txid: Verdict, by_xmin: Verdict) -> Verdict
 
 
 def _if_earlier(origin: Origin, by_txid: Verdict) -> Verdict:
-    """Judge a row that precedes the record's row by seq, and does not look newer."""
+    """Judge a row that seems older than the last record of its key.
+
+    Its ``seq`` is lower than that of the record's row, and its timestamp and ``xmin``
+    do not suggest that it is newer.
+    """
     if origin in (Origin.GAP_OF_COPIES, Origin.REWRITTEN):
         return _if_agreed(Verdict.OMIT, by_txid)
     return Verdict.OMIT if origin is Origin.UNPOLLED else by_txid
 
 
 def _if_inconclusive(copy: Comparison, by_txid: Verdict, by_xmin: Verdict) -> Verdict:
-    """Judge a row with a lower seq but a later time, or with neither to go by.
+    """Judge a row whose columns do not show if it is newer than its key's last record.
 
-    A newer copy looks like that if its seq was copied too, if its transaction
-    overlapped the record's, or if the record was polled late.
+    Either the row has a lower ``seq`` than the record's row but a later timestamp, or
+    the ``seq`` values cannot be compared and the timestamp does not show it to be
+    newer.
+
+    The row may still be a newer one with a copied ``txid``: its ``seq`` may have been
+    copied too, its transaction may have overlapped the record's, or the record may have
+    been polled late. So the verdict depends on why recovery selected the row.
     """
     origin, has_lower_seq = copy.origin, copy.has_higher_seq is False
     if origin is Origin.UNDATED_GAP:

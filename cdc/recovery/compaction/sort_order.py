@@ -1,13 +1,15 @@
 """Tells whether a copied ``txid`` or ``seq`` may have put a key's rows out of order.
 
-Recovery sorts rows by the last ``seq`` of their ``txid``, and takes the last row of a
-key for its newest. A row that borrows a ``txid`` upsets that in two ways:
+Recovery sorts rows by the highest ``seq`` among the rows with their ``txid``, and takes
+the last row of a key for its newest. A row that was inserted with the ``txid`` of an
+older transaction upsets that in two ways:
 
 * With a new ``seq``, it moves all rows of that transaction behind later ones.
 * With an old ``seq``, it sorts before rows that were inserted earlier.
 
-A savepoint or an UPDATE can leave the same traces. So a transaction's last insert is
-only known to lie in a range. Two rows of a key are in doubt if their ranges overlap.
+A row from a savepoint, or an updated row, can look the same. So the ``seq`` of a
+transaction's last insert is only known to lie in a range. The order of two rows of a
+key is uncertain if their transactions' ranges overlap.
 """
 
 from __future__ import annotations
@@ -18,16 +20,16 @@ if TYPE_CHECKING:
     from cdc.table.snapshot.inserts import Insert
 
 SortKeys: TypeAlias = list[list[int]]
-"""Where a row is sorted, with and without the rows that may be copies."""
+"""A row's sort key with and without the rows whose ``txid`` may have been copied."""
 
 
 def sort_keys(row: Insert) -> SortKeys:
-    """Return a row's two sort keys."""
+    """Return a row's sort key with and without the rows whose txid may be copied."""
     return [[row.last_seq, row.seq], [row.last_own_seq, row.seq]]
 
 
 def is_order_uncertain(one: SortKeys, other: SortKeys) -> bool:
-    """Return whether the order of two rows depends on rows that may be copies."""
+    """Return whether two rows' order depends on rows whose txid may be copied."""
     (highest, lowest), (other_highest, other_lowest) = one, other
     if highest[0] == other_highest[0]:  # one transaction, which is ordered by seq
         return (highest < other_highest) != (lowest < other_lowest)
@@ -35,10 +37,11 @@ def is_order_uncertain(one: SortKeys, other: SortKeys) -> bool:
 
 
 def looks_older(row: Insert, other: Insert, timestamp_ms: int) -> bool:
-    """Return whether a row's seq and time both place it before another.
+    """Return whether a row's ``seq`` and timestamp both place it before ``other``.
 
-    The other's transaction may have begun first and then waited for the key's lock. So
-    its streamed record's ``timestamp_ms`` is a better limit than its creation time.
+    ``timestamp_ms`` is the timestamp of the record that was streamed for ``other``, or
+    0. It is a better limit than the creation time of ``other``, whose transaction may
+    have begun first and then waited for a lock on the key.
     """
     if row.seq >= other.seq or not row.created_ms:
         return False
@@ -47,10 +50,11 @@ def looks_older(row: Insert, other: Insert, timestamp_ms: int) -> bool:
 
 
 def may_precede(row: Insert, other: Insert, timestamp_ms: int) -> bool:
-    """Return whether a row may have committed before one with a lower seq.
+    """Return whether ``row`` may have committed first, although its ``seq`` is higher.
 
-    That takes a later insert by the other's transaction. ``timestamp_ms`` is that of
-    the other's streamed record, or 0.
+    That is possible only if the transaction of ``other`` inserted a further row later.
+    ``timestamp_ms`` is the timestamp of the record that was streamed for ``other``, or
+    0.
     """
     if (
         row.xid == other.xid
@@ -64,11 +68,13 @@ def may_precede(row: Insert, other: Insert, timestamp_ms: int) -> bool:
 def may_follow(
     row: Insert, other: Insert, *, is_passed: bool, committed_ms: int = 0
 ) -> bool:
-    """Return whether a row may be newer than one with a higher seq.
+    """Return whether ``row`` may be newer than ``other``, although its seq is lower.
 
-    A later time alone does not show that, because transactions overlap. The row must be
-    dated after the other's commit, or else be a possible copy that has a twin or whose
-    transaction the relay has published (``is_passed``).
+    A later timestamp is necessary but not enough, because transactions overlap. The row
+    must also be dated after ``other`` committed, or else show signs of a copied
+    ``txid``. The signs are an ``xmin`` that differs from the ``txid``, together with
+    either another row that has the same ``txid`` and ``seq``, or a ``txid`` whose
+    transaction the relay has already published (``is_passed``).
     """
     if row.seq >= other.seq or not 0 < other.created_ms < row.created_ms:
         return False

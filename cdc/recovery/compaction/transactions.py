@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from slots.postgres import Connection
 
 _UNKNOWN: Final = 1
-"""For a record without a comparable transaction id; no real one is below 3."""
+"""Stands in for a record's xid if it has no comparable one; real xids start at 3."""
 
 _FIRST_XID: Final = sql.SQL("SELECT pg_catalog.min({xid}) FROM {selected}")
 _FIRST_OVERLAPPING: Final = sql.SQL("""
@@ -39,10 +39,12 @@ _HAS_UPDATED: Final = sql.SQL(
 
 
 class Transactions:
-    """Reads the records of compacted topics, then reports which rows they follow.
+    """Uses transaction ids to tell if a compacted topic has a newer value than a row.
+
+    Give it the topic's records first (:meth:`note`), and then ask about each row.
 
     Args:
-        known: scratch space.
+        known: a temporary set on disk, for what is known about each key.
         position: the relay's stored position.
         gaps: the xid ranges whose rows may be unpublished, for all tables being read.
         horizon: the xid below which the relay has passed every transaction, and from
@@ -72,12 +74,13 @@ class Transactions:
             for one in position.coverage.resnapshots
             if one.epoch in position.own_epochs
         }
-        # An unconfirmed record is normally newer than every row in a gap. That does not
-        # hold for a skipped transaction, nor for a polled row that has lost its txid.
+        # A record past the stored position is normally newer than every row in a gap.
+        # That does not hold for the rows of a skipped transaction, nor for a polled row
+        # that has lost its txid.
         may_lie_ahead = position.recovery.skipped or self._is_polled
         self._pending_from = "" if may_lie_ahead else pending_from
-        # A transaction that the publication omitted is not pending either, because
-        # accepting that loss does not move the slot.
+        # Nor does it hold for a transaction that the publication omitted. That may lie
+        # past the stored position, because accepting its loss does not move the slot.
         self._passed_below = (
             (position.coverage.horizon or 0) if position.recovery.given_up else NO_END
         )
@@ -118,7 +121,11 @@ class Transactions:
         return self._precedes_record(topic, key, xid)
 
     def has_later_position(self, event: Event, entry: Entry) -> bool:
-        """Return whether a record of its key was streamed after a skipped event."""
+        """Return whether the topic has a record with this key from after ``entry``.
+
+        ``entry`` records the event as skipped. Their ``cdc.position`` values are
+        compared.
+        """
         return self._newest.get((event.topic, event.key), "") > entry.position
 
     def _precedes_record(self, topic: str, key: bytes | None, xid: int) -> bool:
@@ -157,10 +164,13 @@ async def followed_by(
     *,
     gaps: Mapping[int, tuple[Gap, ...]],
 ) -> int:
-    """Return an xid such that rows with a lower one precede all selected rows.
+    """Return an xid below which all rows are older than those a resnapshot publishes.
 
-    Returns 0 if a selected row may be an old row that an UPDATE has given a new
-    ``xmin``.
+    It is stored as ``PastResnapshot.follows``, so that a later replay of such an older
+    row does not overwrite the resnapshot's value in a compacted topic.
+
+    Returns 0, which proves nothing, if the resnapshot may include an old row that only
+    looks recent because an UPDATE has given it a new ``xmin``.
     """
     selection = census.selection
     is_exact = [table.traits.is_sequenced for table in selection.tables] == [True]
