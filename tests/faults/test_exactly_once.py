@@ -216,7 +216,7 @@ async def test_exactly_once_when_the_topic_is_recreated(
     await scene.ends_well()
 
 
-async def test_exactly_once_check_of_these_tests_detects_a_duplicate(
+async def test_duplicate_check_used_by_these_tests_detects_a_duplicate(
     scene: Scene,
 ) -> None:
     """Otherwise the tests above would prove nothing."""

@@ -85,7 +85,7 @@ async def test_paused_connection_is_not_considered_dead(
     ("seconds", "is_stopping", "ends"),
     [(4.0, True, False), (6.0, True, True), (20.0, False, False), (31.0, False, True)],
 )
-async def test_monitoring_timeout_ends_the_stream_only_under_backpressure(
+async def test_monitoring_timeout_ends_the_stream_only_while_reading_is_paused(
     source_of: Callable[..., Awaitable[Source]],
     monkeypatch: pytest.MonkeyPatch,
     seconds: float,

@@ -116,7 +116,7 @@ def test_mutated_headers_are_read_alike_by_all_three_parsers():
 
 
 @pytest.mark.parametrize("plugin", DECODERS)
-def test_streams_give_the_same_batches(plugin):
+def test_c_and_python_build_the_same_batches_from_random_streams(plugin):
     for seed in SEEDS[::5]:
         streams = Streams(seed)
         player = Player(DECODERS[plugin], streams.mapping(), streams.limit(40), 3000)

@@ -20,7 +20,10 @@ UNDATED = "without a record may be lost or merely old: the table has been update
         ([], {1, 2, 3}),
     ],
 )
-def test_only_their_own_blind_spot_accounts_for_undated_rows(reasons, expected):
+def test_lost_undated_rows_are_excused_only_if_the_audit_reports_as_many(
+    reasons, expected
+):
+    """A row is undated if the audit cannot tell when it was inserted."""
     report = {"blind_spots": [{"reason": one} for one in reasons]}
     undated = {"inconclusive"}
     excuses = {1: undated, 2: undated, 3: set(), 4: undated, 5: {"expired"}}

@@ -61,7 +61,8 @@ def test_one_duplicate_is_allowed_after_a_lost_http_response():
     assert violations([unanswered, 1, 1, 2], "sink=http") == [("duplicated", 1)]
 
 
-def test_only_an_erased_and_unconfirmed_record_may_be_resent():
+def test_one_resend_is_allowed_if_the_broker_lost_an_unconfirmed_record():
+    """Unconfirmed means that the stored position may not have passed it yet."""
     erased = record(1)._replace(is_erased=True)
 
     assert violations([erased, 1, 2], unreadable={1}) == []
@@ -80,7 +81,7 @@ def test_redis_may_repeat_an_event_only_if_positions_were_renumbered():
     )
 
 
-def test_interruption_excuses_no_copy_from_before_the_stored_position():
+def test_interruption_allows_no_duplicate_once_the_position_has_passed_the_event():
     restarted = {"settings": "sink=jsonl", "interrupted": {1, 2}}
 
     assert violations([1, 2, 2], checkpointed={1: 1}, **restarted) == []
@@ -107,7 +108,7 @@ def test_recovery_may_repeat_an_event_only_in_a_sink_that_it_cannot_read():
         (["first", None], {2}, False),
     ],
 )
-def test_numeric_id_excuses_only_a_copy_that_cannot_be_matched(
+def test_numeric_id_allows_a_duplicate_only_if_recovery_cannot_match_the_record(
     runs, unmatchable, is_exempt
 ):
     records = [1, *(record(2, run) for run in runs)]
@@ -119,9 +120,10 @@ def test_numeric_id_excuses_only_a_copy_that_cannot_be_matched(
 
 @pytest.mark.parametrize("has_sequence", [False, True])
 @pytest.mark.parametrize("opened_with", [None, 1])
-def test_only_a_slow_row_without_seq_may_overtake_a_streamed_event(
+def test_only_a_recovered_row_without_seq_may_overtake_a_streamed_event(
     has_sequence, opened_with
 ):
+    """Its transaction must also have stayed open while others committed."""
     facts = {"has_sequence": has_sequence, "opened_with": opened_with}
     events = {n: Event(n, "orders", "k", {"n": n}, id=str(n), **facts) for n in (2, 3)}
     history = History(Scenario.parse("sink=kafka").settings, events)
@@ -131,7 +133,7 @@ def test_only_a_slow_row_without_seq_may_overtake_a_streamed_event(
     assert bool(found.exemption) == (not has_sequence and opened_with == 1)
 
 
-def test_only_an_event_of_a_later_table_may_overtake_one_of_a_replaced_table():
+def test_event_of_a_replaced_table_may_be_overtaken_only_by_a_later_tables_event():
     assert violations([2, 1], replaced_tables=[({1}, {1})]) == []
     for rows in ({1, 2}, {1}):
         found = violations([2, 1], replaced_tables=[(rows, {1, 2})])
@@ -149,13 +151,13 @@ def test_compaction_has_to_leave_the_newest_value():
     assert ("stale", 1) in violations([1, 2, 1], compacted_topics={"orders"})
 
 
-def test_late_recovery_does_not_excuse_its_own_order_in_a_compacted_topic():
+def test_stale_value_is_a_violation_if_one_recovery_misorders_its_own_events():
     late = {"compacted_topics": {"orders"}, "late_recoveries": {"run"}}
 
     assert ("stale", 1) in violations([record(2, "run"), record(1, "run")], **late)
 
 
-def test_event_lost_in_a_failover_compacts_those_before_it():
+def test_event_lost_in_a_failover_still_explains_compaction_of_earlier_events():
     lost = {"lost_in_failover": {3}, "reported_lost": {3}, "rows": []}
     state = {"compacted_topics": {"orders"}, **lost}
 
@@ -164,7 +166,8 @@ def test_event_lost_in_a_failover_compacts_those_before_it():
     assert ("deleted unpublished", 2) in violations([1, 3], **lost)
 
 
-def test_every_exemption_is_a_row_of_the_guarantees():
+def test_every_exemption_of_the_oracle_is_documented_in_guarantees_md():
+    """An exemption is a case in which the oracle tolerates a broken guarantee."""
     page = (ROOT / "docs/guarantees.md").read_text("utf-8")
 
     assert set(Exemption) <= set(

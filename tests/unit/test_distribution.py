@@ -55,7 +55,7 @@ def test_compose_init_waits_for_both_servers():
             }
 
 
-def test_compose_relays_share_no_tag_and_can_write_to_tmp():
+def test_compose_relays_share_no_image_tag_and_can_write_to_tmp():
     services = yaml.safe_load((ROOT / "docker-compose.yml").read_bytes())["services"]
     built = [service for service in services.values() if "build" in service]
     tags = [service["image"] for service in built if "image" in service]

@@ -50,7 +50,7 @@ def current():
 @pytest.mark.parametrize(
     "file", sorted(RELEASED.glob("*/surface.txt")), ids=lambda file: file.parent.name
 )
-def test_released_surface_is_kept(current, file):
+def test_public_interface_of_each_earlier_release_is_still_supported(current, file):
     released = promises(file.read_text("utf-8"))
 
     broken = {

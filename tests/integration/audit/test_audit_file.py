@@ -125,9 +125,10 @@ async def test_rows_from_before_the_relay_and_skewed_clocks_raise_no_alarm(shop)
 
 
 @pytest.mark.parametrize("tracks_commits", ["off", "on"])
-async def test_old_row_in_a_table_without_timestamps_hides_no_later_loss(
+async def test_audit_finds_a_lost_event_beside_an_old_row_that_has_no_timestamp(
     private_postgres, source_of, tmp_path, tracks_commits
 ):
+    """The table has no time column, and its old row predates the relay."""
     settings = {"track_commit_timestamp": tracks_commits}
     server = await asyncio.to_thread(private_postgres, "18", settings=settings)
     shop = FileRelay(source=await source_of(server=server), path=tmp_path / "events")
@@ -174,7 +175,7 @@ async def test_audit_is_inconclusive_if_a_lost_row_has_neither_txid_nor_time(
     assert blind_spot["reason"].startswith("1 row ")
 
 
-async def test_later_id_accepts_rows_in_doubt_without_any_timestamp(
+async def test_since_an_event_id_clears_the_blind_spot_of_a_table_without_timestamps(
     source_of, tmp_path
 ):
     shop = FileRelay(source=await source_of("15"), path=tmp_path / "events")
@@ -203,7 +204,10 @@ async def test_later_id_accepts_rows_in_doubt_without_any_timestamp(
     ],
     ids=["east", "east, zone unknown", "west"],
 )
-async def test_updated_row_in_local_time_stays_in_its_gap(source_of, tmp_path, default):
+async def test_audit_does_not_call_an_updated_row_from_before_the_relay_missing(
+    source_of, tmp_path, default
+):
+    """Its time column holds local time. A later event that is lost is still found."""
     shop = FileRelay(source=await source_of("18"), path=tmp_path / "events")
     await shop.source.execute(OUTBOX)
     await shop.source.execute(
@@ -239,7 +243,7 @@ async def test_identical_rows_of_two_tables_are_not_counted_as_extra_copies(shop
     assert (counted(report), report["replayed_copies"]) == ({"verified": 2}, 0)
 
 
-async def test_record_much_older_than_its_row_is_not_missing(shop):
+async def test_event_is_verified_even_if_its_record_is_dated_hours_before_its_row(shop):
     await insert(shop.source, 2)
     await deliver(shop)
     first, second = shop.events()

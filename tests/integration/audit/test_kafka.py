@@ -183,9 +183,10 @@ async def test_updated_row_is_not_taken_for_the_newest_event_of_a_compacted_key(
     assert "compact" in event["reason"]
 
 
-async def test_lost_last_event_of_a_compacted_key_is_missing_though_it_was_updated(
+async def test_audit_reports_a_lost_event_as_missing_if_it_is_its_keys_newest(
     undated, topic, topics
 ):
+    """Compaction cannot explain the loss, even though the row was updated later."""
     await topics.create(f"{topic}.order", configs={"cleanup.policy": "compact"})
     await topics.create(f"{topic}.other")
     async with undated.process() as relay:
@@ -202,7 +203,9 @@ async def test_lost_last_event_of_a_compacted_key_is_missing_though_it_was_updat
     assert listed(report["findings"]) == {("missing", lost)}
 
 
-async def test_updated_row_expires_by_the_time_of_its_insert(undated, topic, topics):
+async def test_audit_judges_expiry_by_a_rows_insert_time_and_not_by_its_update(
+    undated, topic, topics
+):
     name = await topics.create(f"{topic}.order", configs={"retention.bytes": "1000000"})
     _, (record,) = await publish_then_update(undated, topics, count=1, removed=1)
     # The oldest remaining record, as old as the allowance for clock skew permits.

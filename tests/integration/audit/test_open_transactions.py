@@ -59,9 +59,10 @@ async def test_loss_is_found_while_an_older_transaction_is_open(
     assert listed(report["findings"]) == {("missing", lost)}
 
 
-async def test_snapshot_sample_lists_every_open_subtransaction_below_its_xid_limit(
+async def test_snapshot_sample_lists_the_subtransactions_of_an_open_transaction(
     source_of,
 ):
+    """The list is complete below the xid limit that is stored with it."""
     source = await source_of("15", "pgoutput")
     await source.execute("CREATE TABLE notes ()")
     note = "INSERT INTO notes DEFAULT VALUES RETURNING xmin::text::int8"

@@ -48,7 +48,9 @@ async def test_status_audit_and_trace_work_through_pgbouncer(source_of, tmp_path
     assert (stopped["state"], stopped["last_stop"]["kind"]) == ("stopped", "requested")
 
 
-async def test_gap_for_a_copied_row_does_not_excuse_a_later_loss(source_of, tmp_path):
+async def test_unproven_row_with_a_copied_txid_does_not_hide_a_later_lost_event(
+    source_of, tmp_path
+):
     shop = FileRelay(source=await source_of("15"), path=tmp_path / "events")
     await run_as_printed(shop, "cdc init --yes", CDC_SOURCE="polling")
     await shop.source.execute(

@@ -103,7 +103,7 @@ async def assert_finds_a_loss(shop):
 
 
 @only("slot")
-async def test_restore_that_lacks_no_event_keeps_the_audit_incremental(shop):
+async def test_audit_stays_incremental_after_a_restore_that_lost_no_event(shop):
     copy = await copied(shop)
     await audit_later_xids(shop, events=0)
 
@@ -139,7 +139,9 @@ async def test_restore_that_includes_the_relays_position_is_audited_in_full(shop
     assert report["rows"] == 5
 
 
-async def test_plain_restart_does_not_bring_back_an_accepted_loss(shop):
+async def test_server_restart_does_not_make_the_audit_report_an_accepted_loss_again(
+    shop,
+):
     (later,) = await publish(shop, 1)
     rewrite(shop, shop.events()[1:])
     await audit(shop, code=FINDINGS)
@@ -151,9 +153,10 @@ async def test_plain_restart_does_not_bring_back_an_accepted_loss(shop):
     assert counted(await audit(shop)) == {"verified": 2}
 
 
-async def test_anchor_needs_no_more_than_the_audit_itself(
+async def test_audit_stays_incremental_after_a_restart_with_minimal_privileges(
     private_postgres, source_of, tmp_path
 ):
+    """The outbox also has a row filter and a value with no UTF-8 equivalent."""
     source = await source_of("18", "pgoutput", server=private_postgres("18"))
     await source.execute(
         "CREATE DATABASE legacy ENCODING 'WIN1252' LOCALE 'C' TEMPLATE template0"

@@ -117,7 +117,7 @@ async def test_updated_row_whose_record_may_have_expired_is_inconclusive(
     assert "updated" in event["reason"]
 
 
-async def test_incremental_audit_repeats_a_doubt_until_it_is_accepted(
+async def test_incremental_audit_stays_inconclusive_until_since_skips_the_doubtful_row(
     shop, topics, tmp_path
 ):
     await publish(shop, 2, PRUNE_OTHERS, NO_TXID, UPDATE)
@@ -132,9 +132,10 @@ async def test_incremental_audit_repeats_a_doubt_until_it_is_accepted(
     assert (await ask(shop, *audit, **settings))["blind_spots"] == []
 
 
-async def test_another_rows_record_reveals_updates_that_the_statistics_have_lost(
+async def test_audit_infers_an_update_from_another_row_after_a_statistics_reset(
     shop, topics
 ):
+    """That row's record is much older than the row's last write."""
     await publish(shop, 2, NO_TXID, UPDATE, "SELECT pg_stat_reset()")
 
     report = await ask(shop, "audit", **await aged(shop, topics, kept=[1]))
@@ -142,9 +143,10 @@ async def test_another_rows_record_reveals_updates_that_the_statistics_have_lost
     assert_inconclusive(report, expired=1, verified=1)
 
 
-async def test_updated_row_that_an_earlier_record_may_precede_is_inconclusive(
+async def test_audit_is_inconclusive_if_an_updated_row_may_have_been_compacted(
     shop, topics
 ):
+    """It cannot tell whether the key's remaining record is older or newer."""
     await publish(shop, 2, NO_TXID, UPDATE)
     compacted = {"cleanup.policy": "compact,delete", "retention.ms": "-1"}
 
@@ -153,7 +155,9 @@ async def test_updated_row_that_an_earlier_record_may_precede_is_inconclusive(
     assert_inconclusive(report, compacted=1, verified=1)
 
 
-async def test_updated_row_is_verified_by_a_record_long_before_its_time(shop, topics):
+async def test_updated_row_is_verified_by_a_record_from_long_before_the_update(
+    shop, topics
+):
     await publish(shop, 2, NO_TXID, UPDATE)
 
     report = await ask(shop, "audit", **await aged(shop, topics, kept=[0, 1]))
@@ -170,7 +174,7 @@ async def test_updated_row_is_verified_by_a_record_long_before_its_time(shop, to
     ],
     ids=["no update", "own txid", "no retention"],
 )
-async def test_loss_is_missing_unless_an_update_and_retention_can_explain_it(
+async def test_absent_event_is_reported_missing_unless_it_may_be_updated_and_expired(
     shop, topics, changes, configs
 ):
     lost, _ = await publish(shop, 2, PRUNE_OTHERS, *changes)
@@ -182,7 +186,9 @@ async def test_loss_is_missing_unless_an_update_and_retention_can_explain_it(
     assert report["blind_spots"] == []
 
 
-async def test_printed_remedy_dates_new_rows_and_leaves_old_ones_in_doubt(shop, topics):
+async def test_printed_alter_table_makes_the_audit_conclusive_for_new_rows_only(
+    shop, topics
+):
     await publish(shop, 2, NO_TXID, UPDATE)
     settings = await aged(shop, topics, kept=[1])
     (blind_spot,) = (await ask(shop, "audit", **settings))["blind_spots"]

@@ -55,7 +55,9 @@ async def test_replay_runs_from_cron(shop: FileRelay) -> None:
 
 
 @pytest.mark.parametrize("by", ["a script", "a person"])
-async def test_moved_slot_remedy_works_as_printed(shop: FileRelay, by: str) -> None:
+async def test_printed_remedy_for_an_advanced_slot_works_in_a_script_and_a_terminal(
+    shop: FileRelay, by: str
+) -> None:
     await shop.source.insert_event()
     await shop.source.advance_slot()
     remedy = f"cdc adopt --accept-gap {accepted_gap(await shop.refuses())}"

@@ -223,7 +223,7 @@ async def test_a11_only_the_table_that_was_named_is_read(source: Source) -> None
     assert [event.key for event in sink.events] == [b"right", b"right again"]
 
 
-async def test_a11_a_wrong_case_is_refused_before_anything_is_read(
+async def test_a11_table_name_in_the_wrong_case_is_refused_before_anything_is_read(
     source: Source,
 ) -> None:
     await _odd_table(source)

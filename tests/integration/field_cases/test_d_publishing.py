@@ -239,7 +239,7 @@ async def test_d05_acknowledged_events_free_the_window_while_others_wait(
         assert await relay.stop() == 0
 
 
-async def test_d05_an_illegal_topic_is_refused_with_the_event(
+async def test_d05_illegal_topic_name_stops_the_relay_and_the_error_names_the_event(
     outbox: Source, kafka: Any, topics: Topics, topic: str
 ) -> None:
     await topics.create(f"{topic}.order")

@@ -105,7 +105,9 @@ def release(cluster, request):
     return Release(cluster, request.param)
 
 
-async def test_pods_are_admitted_and_only_relays_are_selected(release):
+async def test_pods_are_admitted_and_budgets_and_monitors_select_only_relay_pods(
+    release,
+):
     def budgeted_pods():
         return [one["status"]["expectedPods"] for one in release.get("pdb").values()]
 

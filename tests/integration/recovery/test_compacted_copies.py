@@ -59,7 +59,7 @@ async def assert_left_to_operator(shop, event_id):
 
 @pytest.mark.parametrize("evidence", ["seq", "time"])
 @pytest.mark.parametrize("history", ["plain", "switch", "in a gap", "after a gap"])
-async def test_replay_publishes_a_copied_row_only_if_it_is_the_newest(
+async def test_replay_publishes_a_row_with_a_copied_txid_only_if_it_is_its_keys_newest(
     shop, history, evidence
 ):
     missed = await shop.skip("missed") if "gap" in history else []
@@ -80,7 +80,9 @@ async def test_replay_publishes_a_copied_row_only_if_it_is_the_newest(
 
 
 @pytest.mark.parametrize("evidence", ["seq", "time"])
-async def test_resnapshot_publishes_a_copy_of_a_txid_older_than_its_key(shop, evidence):
+async def test_resnapshot_publishes_a_keys_newest_row_despite_an_old_copied_txid(
+    shop, evidence
+):
     original, older = await shop.stream("other", "k")
     await shop.source.drop_slot()
     newest = await copy_txid(shop, original, "k")
@@ -92,7 +94,9 @@ async def test_resnapshot_publishes_a_copy_of_a_txid_older_than_its_key(shop, ev
 
 
 @pytest.mark.parametrize("shop", [PARTITIONED], ids=["partitioned"], indirect=True)
-async def test_updated_row_in_a_gap_is_not_replayed_as_a_copied_row(shop):
+async def test_replay_does_not_mistake_an_updated_old_row_for_one_with_a_copied_txid(
+    shop,
+):
     await switch(shop, "polling")
     await shop.source.execute("CREATE TABLE loaded (LIKE outbox INCLUDING DEFAULTS)")
     missed = await shop.source.value(
@@ -120,7 +124,7 @@ async def test_updated_row_in_a_gap_is_not_replayed_as_a_copied_row(shop):
 @pytest.mark.parametrize(
     ("date", "is_pruned"), [("now", False), ("now", True), ("infinity", True)]
 )
-async def test_postdated_row_in_a_gap_does_not_pass_for_a_copied_row(
+async def test_replay_omits_an_outdated_row_whose_created_at_was_moved_forward(
     shop, date, is_pruned
 ):
     (missed,) = await shop.skip("k")
@@ -135,7 +139,9 @@ async def test_postdated_row_in_a_gap_does_not_pass_for_a_copied_row(
     assert await shop.values("k") == [newest]
 
 
-async def test_local_time_as_record_timestamp_does_not_make_a_row_newer(shop):
+async def test_replay_omits_an_outdated_row_if_record_timestamps_are_in_local_time(
+    shop,
+):
     await shop.source.execute(
         "TRUNCATE outbox; ALTER TABLE outbox ALTER created_at TYPE timestamp,"
         " ALTER created_at SET DEFAULT now() AT TIME ZONE 'America/New_York'"
@@ -164,7 +170,9 @@ async def test_restarted_sequence_does_not_make_an_updated_row_newer(shop):
 
 
 @pytest.mark.parametrize("is_pruned", [False, True])
-async def test_copy_of_a_gaps_txid_follows_an_event_that_was_queued(shop, is_pruned):
+async def test_row_with_a_txid_copied_from_a_gap_is_published_after_a_pending_event(
+    shop, is_pruned
+):
     (missed,) = await shop.skip("missed")
     await switch(shop, "polling")
     queued = await shop.insert("k")
@@ -180,7 +188,9 @@ async def test_copy_of_a_gaps_txid_follows_an_event_that_was_queued(shop, is_pru
     assert await shop.values("k") == [queued, newest]
 
 
-async def test_copied_row_does_not_overwrite_a_newer_row_of_the_same_resnapshot(shop):
+async def test_resnapshot_leaves_the_newer_row_last_if_an_older_one_has_a_copied_txid(
+    shop,
+):
     original, first = await shop.stream("other", "k")
     await shop.source.drop_slot()
     await copy_txid(shop, original, "k")
@@ -208,7 +218,9 @@ async def copy_in_an_earlier_transaction(shop):
     return older, newest
 
 
-async def test_copied_row_by_a_transaction_that_began_earlier_is_the_newest(shop):
+async def test_replay_orders_a_row_with_a_copied_txid_by_insert_not_transaction_start(
+    shop,
+):
     older, newest = await copy_in_an_earlier_transaction(shop)
 
     await shop.run("replay --unproven --yes")
@@ -217,7 +229,7 @@ async def test_copied_row_by_a_transaction_that_began_earlier_is_the_newest(shop
 
 
 @pytest.mark.parametrize("history", ["prune", "switch", "prune and switch"])
-async def test_copied_row_that_may_be_the_newest_is_kept_for_the_operator(
+async def test_row_with_a_copied_txid_is_left_to_the_operator_if_it_may_be_the_newest(
     shop, history
 ):
     del shop.overrides["CDC_ON_REFUSED"]
@@ -237,7 +249,7 @@ async def test_copied_row_that_may_be_the_newest_is_kept_for_the_operator(
 
 
 @pytest.mark.parametrize("resolution", ["discard", "later event"])
-async def test_updated_copied_row_does_not_overwrite_a_pruned_newer_value(
+async def test_updated_row_with_a_copied_txid_does_not_overwrite_a_pruned_newer_value(
     shop, resolution
 ):
     shop.overrides["CDC_ON_REFUSED"] = "park"
@@ -261,7 +273,9 @@ async def test_updated_copied_row_does_not_overwrite_a_pruned_newer_value(
 
 
 @pytest.mark.parametrize("source", ["polling", "slot"])
-async def test_later_of_two_copies_stays_last_whatever_their_txids(shop, source):
+async def test_later_of_two_rows_with_copied_txids_stays_last_whatever_the_txids(
+    shop, source
+):
     await switch(shop, "polling")
     one, other = await shop.stream("one", "other")
     await copy_txid(shop, one, "k")
@@ -275,7 +289,8 @@ async def test_later_of_two_copies_stays_last_whatever_their_txids(shop, source)
     assert (await shop.values("k"))[-1] == newest
 
 
-async def test_clone_of_a_keys_last_row_is_kept_for_the_operator(shop):
+async def test_clone_of_a_keys_last_row_is_left_to_the_operator(shop):
+    """The clone has the same ``txid``, ``seq`` and time, so their order is unknown."""
     await switch(shop, "polling")
     await shop.stream("k")
     columns = "aggregatetype, aggregateid, type, txid, seq, created_at"
@@ -287,7 +302,9 @@ async def test_clone_of_a_keys_last_row_is_kept_for_the_operator(shop):
     await assert_left_to_operator(shop, clone)
 
 
-async def test_replay_stops_if_it_cannot_record_an_undecided_row(shop):
+async def test_replay_stops_if_it_cannot_record_a_row_that_it_leaves_to_the_operator(
+    shop,
+):
     # Kafka refuses a topic whose name differs from another only in "." and "_".
     await shop.topics.create(f"{shop.topic}_parked", partitions=1)
     older, newest = await copy_in_an_earlier_transaction(shop)
@@ -301,7 +318,7 @@ async def test_replay_stops_if_it_cannot_record_an_undecided_row(shop):
 
 
 @pytest.mark.slow
-async def test_more_undecided_rows_than_the_store_holds_are_decided_in_rounds(
+async def test_rows_left_to_the_operator_take_several_replays_if_too_many_to_record(
     shop, tmp_path
 ):
     await switch(shop, "polling")
@@ -327,7 +344,9 @@ async def test_more_undecided_rows_than_the_store_holds_are_decided_in_rounds(
 
 
 @pytest.mark.parametrize("change", ["type = type", "txid = '0'"])
-async def test_updated_row_in_an_undated_gap_needs_no_operator(shop, change):
+async def test_replay_omits_an_updated_outdated_row_even_without_a_time_column(
+    shop, change
+):
     await shop.source.execute("ALTER TABLE outbox DROP created_at")
     (missed,) = await shop.skip("k")
     await switch(shop, "polling")
@@ -356,7 +375,9 @@ async def copy_during_an_outage(shop):
 
 
 @pytest.mark.parametrize("recovery", ["resnapshot", "accepted gap"])
-async def test_copied_row_that_looks_like_an_updated_old_row_is_kept(shop, recovery):
+async def test_row_with_a_copied_txid_is_kept_if_it_looks_like_an_updated_old_row(
+    shop, recovery
+):
     older, newest = await copy_during_an_outage(shop)
 
     if recovery == "resnapshot":
@@ -368,7 +389,9 @@ async def test_copied_row_that_looks_like_an_updated_old_row_is_kept(shop, recov
     assert await shop.values("k") == [older, newest]
 
 
-async def test_copied_row_in_a_gap_needs_no_operator_if_its_key_has_a_later_event(shop):
+async def test_replay_omits_a_missed_row_with_a_copied_txid_if_its_key_has_a_newer_one(
+    shop,
+):
     older, _ = await copy_during_an_outage(shop)
     await shop.accept_gap()
     (newest,) = await shop.stream("k")
@@ -380,7 +403,9 @@ async def test_copied_row_in_a_gap_needs_no_operator_if_its_key_has_a_later_even
     assert await shop.values("k") == [older, newest]
 
 
-async def test_row_from_before_a_gap_is_not_made_newer_by_an_update(shop):
+async def test_replay_does_not_resend_an_updated_row_that_was_published_before_the_gap(
+    shop,
+):
     old, newest = await shop.stream("k", "k")
     await shop.skip("missed")
     await shop.lose_record_of(old)
@@ -391,7 +416,10 @@ async def test_row_from_before_a_gap_is_not_made_newer_by_an_update(shop):
     assert await shop.values("k") == [old, newest]
 
 
-async def test_resnapshot_keeps_a_copied_row_with_an_old_seq_and_a_new_time(shop):
+async def test_resnapshot_leaves_a_row_to_the_operator_if_its_seq_and_time_disagree(
+    shop,
+):
+    """The row has a copied ``txid``, an old ``seq`` and a new ``created_at``."""
     original, _ = await shop.stream("other", "k")
     await shop.source.drop_slot()
     copy = await copy_txid(shop, original, "k")
@@ -402,7 +430,9 @@ async def test_resnapshot_keeps_a_copied_row_with_an_old_seq_and_a_new_time(shop
     await assert_left_to_operator(shop, copy)
 
 
-async def test_new_id_column_during_an_outage_needs_no_operator(shop):
+async def test_resnapshot_neither_resends_nor_skips_rows_if_the_id_column_is_replaced(
+    shop,
+):
     values = await shop.stream("k", "k")
     await shop.source.drop_slot()
     await shop.source.execute("ALTER TABLE outbox DROP id, ADD id bigserial")
@@ -429,7 +459,9 @@ async def test_updated_row_does_not_overwrite_a_transaction_that_began_earlier(s
 
 
 @pytest.mark.parametrize("history", ["resnapshot", "accepted gap", "polling"])
-async def test_older_event_that_is_emitted_again_is_kept(shop, history):
+async def test_clone_of_an_older_row_is_left_to_the_operator_who_can_publish_it(
+    shop, history
+):
     values = await shop.stream("k", "k")
     await (switch(shop, history) if history == "polling" else shop.source.drop_slot())
     columns = "aggregatetype, aggregateid, type, txid, seq, created_at"

@@ -171,7 +171,7 @@ async def test_overlapping_writers_need_no_operator_if_their_order_is_certain(
 
 
 @pytest.mark.parametrize("history", ["savepoint", "rewrite"])
-async def test_operator_decides_if_the_order_depends_on_a_row_that_may_be_a_copy(
+async def test_operator_decides_if_the_order_depends_on_a_txid_that_may_be_copied(
     shop, history
 ):
     await shop.source.drop_slot()

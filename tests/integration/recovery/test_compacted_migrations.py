@@ -32,7 +32,7 @@ SWAP = "ALTER TABLE outbox RENAME TO retired; ALTER TABLE rebuilt RENAME TO outb
         pytest.param(CREATE + COPY + SWAP, id="seq restarts"),
     ],
 )
-async def test_value_in_a_rebuilt_table_follows_that_of_the_old_one(
+async def test_row_in_a_rebuilt_table_is_published_after_its_keys_row_in_the_old_one(
     shop, script, older_is
 ):
     older = await shop.insert("k")
@@ -50,7 +50,7 @@ async def test_value_in_a_rebuilt_table_follows_that_of_the_old_one(
 
 
 @pytest.mark.parametrize("change", [UPDATE_LATER_SEQ, REWRITE])
-async def test_changed_row_does_not_overwrite_a_transaction_that_outlasted_it(
+async def test_changed_row_does_not_overwrite_an_overlapping_one_that_committed_later(
     shop, change
 ):
     older, newest = await overlap(shop, "plain", newest_first=True)
@@ -65,7 +65,7 @@ async def test_changed_row_does_not_overwrite_a_transaction_that_outlasted_it(
 
 
 @pytest.mark.parametrize("recovery", ["resnapshot", "replay --unproven"])
-async def test_updated_row_is_older_than_that_of_a_writer_that_waited_for_its_lock(
+async def test_updated_row_does_not_overwrite_a_newer_row_of_an_older_transaction(
     shop, recovery
 ):
     """The newer row has the lower txid and the earlier time."""

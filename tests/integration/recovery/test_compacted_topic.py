@@ -119,7 +119,8 @@ async def test_replay_of_missed_rows_does_not_overwrite_a_later_resnapshot(
     assert await shop.values("older") == [before, newer]
 
 
-async def test_unconfirmed_record_does_not_hide_newer_rows_that_lost_their_txid(shop):
+async def test_replay_publishes_a_newer_row_after_the_txid_column_was_dropped(shop):
+    """The key's older record is in the topic, but is ahead of the stored position."""
     await shop.run("switch polling --yes")
     shop.overrides |= {"CDC_SOURCE": "polling", "CDC_KAFKA__CREATE_TOPICS": "false"}
     async with shop.process() as relay:
@@ -151,7 +152,8 @@ async def test_updated_row_without_txid_does_not_hide_a_newer_one(shop):
     assert await shop.values("k") == [old, newest]
 
 
-async def test_replay_of_rows_before_since_overwrites_only_earlier_commits(shop):
+async def test_replay_orders_rows_that_resnapshot_since_omitted_by_their_commit(shop):
+    """A row is published only if it committed after its key's last record."""
     await shop.source.drop_slot()
     await shop.insert("k")
     insert = "INSERT INTO outbox VALUES (DEFAULT, %s, %s, 't') RETURNING id::text"
@@ -250,7 +252,10 @@ async def test_replay_keeps_the_newest_value_of_a_key_if_the_parking_store_is_lo
     assert await shop.values("k") == [old, newest]
 
 
-async def test_unconfirmed_event_does_not_hide_a_row_outside_the_publication(shop):
+async def test_replay_publishes_a_newer_row_that_was_written_outside_the_publication(
+    shop,
+):
+    """The key's older record is in the topic, but is ahead of the stored position."""
     shop.overrides["CDC_KAFKA__CREATE_TOPICS"] = "false"
     async with shop.process() as relay:
         await relay.streaming()
@@ -289,7 +294,9 @@ async def test_resnapshot_publishes_a_row_with_a_copied_txid(shop):
     assert await shop.values("k") == [old, newest]
 
 
-async def test_record_after_a_gap_does_not_hide_a_newer_copied_row(shop):
+async def test_replay_publishes_a_newer_row_that_copies_the_txid_of_its_keys_record(
+    shop,
+):
     await shop.skip("missed")
     await shop.run("switch polling --yes")
     shop.overrides |= {"CDC_SOURCE": "polling"}
@@ -306,7 +313,9 @@ async def test_record_after_a_gap_does_not_hide_a_newer_copied_row(shop):
     assert len(await shop.values("missed")) == 1
 
 
-async def test_updated_row_from_before_polling_does_not_overwrite_its_key(shop):
+async def test_replay_of_an_updated_row_from_before_polling_overwrites_no_newer_value(
+    shop,
+):
     await shop.source.execute("ALTER TABLE outbox DROP txid, DROP seq")
     (oldest,) = await shop.stream("k")
     await shop.lose_record_of(oldest)

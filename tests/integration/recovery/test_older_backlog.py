@@ -8,7 +8,9 @@ from tests.relays.to_file import FileRelay, accepted_gap
 pytestmark = pytest.mark.postgres
 
 
-async def test_gap_keeps_its_place_in_the_backlog(source_of, tmp_path):
+async def test_replay_publishes_a_missed_row_between_older_and_newer_pending_events(
+    source_of, tmp_path
+):
     source = await source_of("18")
     await source.create_outbox(TABLE.format(RANDOM))
     shop = FileRelay(source=source, path=tmp_path / "events")

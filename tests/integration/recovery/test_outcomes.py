@@ -139,7 +139,9 @@ async def test_lost_parking_store_stops_everything_until_the_remedy_is_run(shop)
     assert {event["value"] for event in shop.events()} == {"null"}
 
 
-async def test_open_transaction_leaves_no_gap_when_parked_events_are_recovered(shop):
+async def test_recovery_of_parked_events_leaves_no_unproven_row_of_an_open_transaction(
+    shop,
+):
     (bad,) = await stream(shop, (BAD, "k"), **PARK)
     shop.path.with_name("events.parked").unlink()
     async with await connect(shop.source.dsn) as slow, slow.transaction():

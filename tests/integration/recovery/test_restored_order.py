@@ -32,7 +32,7 @@ async def insert_in_transaction(connection, txid):
 @pytest.mark.parametrize(
     ("updated", "tracks_commits"), [("type = 'second'", "off"), ("true", "on")]
 )
-async def test_updated_row_of_a_dump_keeps_its_place(
+async def test_resnapshot_keeps_restored_rows_in_order_after_they_are_updated(
     private_postgres, source_of, tmp_path, updated, tracks_commits
 ):
     server = private_postgres("18", settings={"track_commit_timestamp": tracks_commits})

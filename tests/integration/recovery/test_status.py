@@ -207,7 +207,7 @@ async def test_failed_backfill_stores_only_its_leader_term_and_why_it_stopped(
 
 
 @pytest.mark.parametrize("kind", ["polling", "slot"])
-async def test_stopped_first_snapshot_of_polling_can_be_given_up(
+async def test_polling_relay_can_start_without_its_first_snapshot_after_that_failed(
     source, restored, tmp_path, kind
 ):
     """The record of the stop is no position: the relay still counts as new."""
@@ -228,7 +228,7 @@ async def test_stopped_first_snapshot_of_polling_can_be_given_up(
 
 
 @pytest.mark.kafka
-async def test_relay_that_waited_for_adopt_shows_the_missing_topic_instead(
+async def test_status_shows_the_missing_topic_and_stops_asking_for_adopt_once_it_ran(
     source, restored, to_kafka, topics, topic
 ):
     relay = Relay(source=source, overrides=to_kafka | RECOVERIES["restored_dump"])

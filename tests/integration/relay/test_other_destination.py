@@ -111,7 +111,7 @@ async def test_rolling_change_of_sink_and_position_store_needs_no_setting(first)
 
 
 @pytest.mark.rabbitmq
-async def test_standby_with_its_own_address_for_one_broker_takes_over_at_once(
+async def test_standby_with_another_address_for_the_same_broker_takes_over_at_once(
     first, rabbitmq, topic
 ):
     first.overrides |= {
@@ -153,9 +153,10 @@ async def test_check_warns_if_it_cannot_see_the_leader(
 
 
 @pytest.mark.parametrize("change", [{"CDC_SINK": "other:Sink"}, OTHER_TOPICS], ids=str)
-async def test_relay_that_shares_the_position_stands_by_for_a_limited_time(
+async def test_relay_with_the_same_position_but_another_destination_stands_by_briefly(
     first, change
 ):
+    """It gives up after ``CDC_HANDOVER_S``, unless the leader stops first."""
     first.overrides |= IN_TABLE
     await first.succeeds("init")
 
@@ -282,7 +283,7 @@ async def test_leader_that_only_reconnects_is_not_replaced(first):
             await leader.streaming(8)
 
 
-async def test_reconnecting_does_not_extend_the_limit(first):
+async def test_reconnecting_does_not_extend_a_standbys_handover_time_limit(first):
     first.overrides |= IN_TABLE
     await first.succeeds("init")
     dsn = make_conninfo(first.source.dsn, application_name="second")
@@ -305,7 +306,9 @@ async def test_reconnecting_does_not_extend_the_limit(first):
 
 
 @only_polling
-async def test_destinations_are_compared_by_name_behind_pgbouncer(first):
+async def test_standby_behind_pgbouncer_is_compared_only_with_the_leader_of_its_name(
+    first,
+):
     await first.succeeds("init")
     neighbour = replace(first, name="neighbour", path=first.path.with_name("neighbour"))
     async with pgbouncer(first.source.dsn) as dsn:
@@ -322,7 +325,7 @@ async def test_destinations_are_compared_by_name_behind_pgbouncer(first):
     assert WARNING not in events_of(standby)
 
 
-async def test_refusal_outlasts_a_restart_of_postgres(
+async def test_refused_second_relay_stays_refused_after_a_postgres_restart(
     first, private_postgres, source_of
 ):
     server = private_postgres("15")

@@ -117,7 +117,9 @@ async def test_rows_attached_by_a_transaction_older_than_the_relay_are_kept(new_
         ("ALTER TABLE y2000 ALTER type SET STATISTICS 5", False),
     ],
 )
-async def test_rows_are_kept_after_a_rolled_back_change(relay, change, was_seen):
+async def test_attached_rows_are_kept_after_a_rolled_back_catalog_change(
+    relay, change, was_seen
+):
     """Like WAL replay, it erases the command ids that tell ATTACH from PARTITION OF."""
     await relay.run_once(1)
     row = await create_load_and_attach(relay.source, 2000)
@@ -129,7 +131,9 @@ async def test_rows_are_kept_after_a_rolled_back_change(relay, change, was_seen)
 
 
 @pytest.mark.parametrize("new_relay", ["slot"], indirect=True)
-async def test_rows_are_kept_after_a_rolled_back_change_and_a_freeze(relay):
+async def test_attached_rows_are_kept_after_a_rolled_back_alter_and_a_vacuum_freeze(
+    relay,
+):
     """The slot's ``catalog_xmin`` keeps VACUUM from clearing the change's ``xmax``."""
     source = relay.source
     await relay.run_once(1)

@@ -48,7 +48,9 @@ def relay_on(request, source_of, tmp_path):
     return start
 
 
-async def test_rows_are_kept_before_their_update_is_counted(relay_on):
+async def test_attached_rows_are_kept_while_the_statistics_do_not_show_their_update(
+    relay_on,
+):
     relay = await relay_on(PARTITIONED)
     row = await load(await relay.source.open(), 2000)
     await relay.source.execute(attach(2000))
@@ -59,7 +61,9 @@ async def test_rows_are_kept_before_their_update_is_counted(relay_on):
 
 
 @pytest.mark.parametrize("zone", ["Asia/Tokyo", "America/Los_Angeles"])
-async def test_updated_rows_in_local_time_are_kept(relay_on, zone):
+async def test_updated_attached_rows_are_kept_if_the_time_column_is_in_local_time(
+    relay_on, zone
+):
     relay = await relay_on(IN_LOCAL_TIME.format(zone))
     source = relay.source
     await source.execute("CREATE TABLE invoices (LIKE outbox INCLUDING DEFAULTS)")

@@ -114,9 +114,10 @@ async def test_existing_rows_of_an_attached_partition_are_kept(
 
 
 @pytest.mark.parametrize("with_txid", [False, True])
-async def test_rows_of_an_attached_partition_are_kept_after_an_update(
+async def test_pruning_keeps_the_rows_that_a_partition_brought_even_if_updated(
     partitioned, with_txid
 ):
+    """They predate the ATTACH and were never published, but now have a new xid."""
     if with_txid:
         await partitioned.execute(
             "ALTER TABLE outbox ADD txid xid8 DEFAULT pg_current_xact_id()"

@@ -186,7 +186,7 @@ async def test_upgrade_adds_the_columns_without_a_rewrite_or_a_broker(project):
 
 
 @pytest.mark.usefixtures("plain_role")
-async def test_upgrade_by_another_role_is_left_to_the_owner(project):
+async def test_upgrade_without_ownership_prints_sql_for_the_owner_to_run(project):
     await project.sql(OUTBOX)
 
     (command,) = re.findall(
@@ -211,7 +211,7 @@ async def test_existing_table_is_set_up_by_a_dba_running_the_printed_sql(project
         await relay.shows(PUBLISHED, 1)
 
 
-async def test_sample_is_unsorted_if_sorting_is_slow(project):
+async def test_check_samples_rows_unsorted_if_sorting_them_is_too_slow(project):
     await project.sql(OUTBOX)
     await project.sql(
         "INSERT INTO outbox (aggregatetype, aggregateid, type)"

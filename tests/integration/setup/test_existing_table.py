@@ -203,7 +203,7 @@ async def test_plain_init_points_to_the_existing_outbox(project, table, code):
         await relay.shows("walferry_events_published_total", 1)
 
 
-async def test_slots_uses_the_settings_file_unless_libpq_variables_differ(
+async def test_slots_command_uses_cdc_toml_unless_libpq_variables_differ(
     project, tmp_path
 ):
     dsn, slot = project.settings.pop("CDC_POSTGRES__DSN"), project.source.slot

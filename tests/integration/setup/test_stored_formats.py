@@ -119,7 +119,7 @@ async def test_parked_events_and_requests_are_intact(sink, settings, stored, pro
 
 
 @pytest.mark.parametrize("release", STORED)
-async def test_relay_appends_to_a_released_outbox_table_and_json_lines_file(
+async def test_relay_works_with_an_earlier_releases_outbox_and_json_lines_file(
     stored, project, tmp_path
 ):
     await project.cdc("init")
@@ -164,7 +164,7 @@ async def test_task_row_of_an_earlier_release_is_still_a_valid_message(settings)
 
 
 @pytest.mark.parametrize("release", COMPLETE)
-async def test_stream_numbering_is_unchanged(release):
+async def test_rabbitmq_stream_numbering_matches_that_of_earlier_releases(release):
     assert await stream_numbering() == STORED[release]["stream"]
 
 
@@ -203,7 +203,9 @@ async def test_skip_and_discard_records_are_intact(polled, project):
 
 
 @pytest.mark.parametrize("release", WITH_POLLING)
-async def test_audit_state_still_bounds_an_incremental_audit(polled, project, tmp_path):
+async def test_audit_state_of_an_earlier_release_still_bounds_an_incremental_audit(
+    polled, project, tmp_path
+):
     files = polled["files"]
     stored = json.loads(files["polled.jsonl.position"])["polled"]["position"]
     position = parse(json.dumps(stored).encode())
@@ -217,7 +219,10 @@ async def test_audit_state_still_bounds_an_incremental_audit(polled, project, tm
 
 @pytest.mark.usefixtures("polled")
 @pytest.mark.parametrize("release", WITH_POLLING)
-async def test_relay_reuses_a_released_poll_table_and_order_columns(project, tmp_path):
+async def test_polling_relay_works_with_the_tables_that_an_earlier_release_created(
+    project, tmp_path
+):
+    """It reuses ``walferry_poll`` and the outbox's ``txid`` and ``seq`` columns."""
     project.settings |= {"CDC_NAME": "next", "CDC_JSONL__PATH": "next.jsonl"}
     query = "SELECT * FROM walferry_poll WHERE name = 'polled'"
     with psycopg.connect(project.source.dsn) as connection:

@@ -148,7 +148,7 @@ async def test_open_store_refuses_writes_after_a_server_restart(
         assert await all_of(place) == [("a", b"{}"), ("c", b"{}")]
 
 
-async def test_missing_table_parks_nothing_and_keeps_no_connection(
+async def test_missing_table_reads_as_empty_refuses_appends_and_keeps_no_connection(
     database: Source,
 ) -> None:
     async def is_disconnected() -> bool:

@@ -47,9 +47,10 @@ async def sessions(source: Source) -> int:
     )
 
 
-async def test_lock_wait_yields_to_migration_before_its_deadlock_check(
+async def test_query_waiting_for_a_lock_gives_up_before_the_deadlock_timeout(
     locked: Source,
 ) -> None:
+    """In a deadlock with a migration, Postgres must not cancel the migration."""
     async with await connect(target_of(locked)) as connection:
         with (
             Stopwatch() as waited,

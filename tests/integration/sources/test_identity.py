@@ -120,7 +120,9 @@ async def test_no_event_is_lost_when_the_outbox_table_is_replaced(relay_of):
     assert sorted(relay.ids()) == sorted(ids)
 
 
-async def test_polling_stops_until_rows_of_a_replaced_table_are_copied(relay_of):
+async def test_polling_stops_until_unpublished_rows_are_copied_into_the_new_table(
+    relay_of,
+):
     relay = await relay_of(polling_relay)
     ids = [*await relay.run_once(1), await insert(relay)]
     await relay.source.execute(REPLACE)
@@ -164,7 +166,9 @@ async def test_harmless_migrations_stop_nothing(relay_of, kind):
     assert relay.ids() == ids
 
 
-async def test_restored_column_is_recovered_by_the_printed_resnapshot(relay_of):
+async def test_printed_resnapshot_recovers_a_row_written_while_a_column_was_missing(
+    relay_of,
+):
     relay = await relay_of(FileRelay)
     await relay.source.execute("ALTER TABLE outbox DROP type")
     missed = await relay.source.value(

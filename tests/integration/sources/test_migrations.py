@@ -57,7 +57,9 @@ async def test_switch_is_refused_while_the_application_deletes_its_rows(relay_of
     assert await relay.source.slot_row() is None
 
 
-async def test_running_wal2json_relay_does_not_republish_copied_rows(relay_of):
+async def test_wal2json_relay_does_not_resend_rows_copied_into_a_rebuilt_table(
+    relay_of,
+):
     relay = await relay_of(FileRelay, "wal2json")
     async with relay.process(with_http=False) as running:
         ids = [await insert(relay)]
@@ -88,7 +90,7 @@ async def test_wal2json_stream_outlives_the_connection_that_checks_its_tables(re
 
 
 @pytest.mark.parametrize("before", [None, PARTITIONED], ids=["plain", "partitioned"])
-async def test_wal2json_publishes_waiting_events_once_if_they_are_copied(
+async def test_wal2json_publishes_pending_rows_once_if_copied_into_a_rebuilt_table(
     relay_of, before
 ):
     relay = await relay_of(FileRelay, "wal2json", before)

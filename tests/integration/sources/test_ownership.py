@@ -70,7 +70,9 @@ async def test_relay_that_lost_its_stored_position_resumes_from_its_slot(relay_o
     assert waiting in relay.ids()
 
 
-async def test_unread_slot_is_used_despite_a_similar_table(source_of, tmp_path):
+async def test_relay_uses_an_unread_slot_although_another_table_looks_like_an_outbox(
+    source_of, tmp_path
+):
     source = await source_of("15", "wal2json")
     await source.execute(f"{OUTBOX}; {CREATE_BILLING}")
     await source.create_slot()

@@ -144,7 +144,7 @@ async def test_recording_a_failure_before_the_rollback_raises(
             await result(BILLING.failed(connection, event("a"), "no"))
 
 
-async def test_duplicate_after_a_parked_message_is_not_parked(
+async def test_duplicate_of_an_applied_message_is_not_parked_behind_a_later_one(
     consumer: Consumer,
 ) -> None:
     assert await consumer.take(event("a"))
@@ -298,7 +298,9 @@ def test_acknowledged_events_survive_a_postgres_crash(
     assert crash_after(lambda one: not inbox.take(one, event("c"))) == (1, 2)
 
 
-async def test_event_that_fails_once_after_a_parked_one_is_parked(consumer) -> None:
+async def test_event_is_parked_at_its_first_failure_if_its_key_has_a_parked_event(
+    consumer,
+) -> None:
     await consumer.fail(event("a"), Inbox("billing", attempts=1))
     assert not await consumer.fail(event("b"))
 

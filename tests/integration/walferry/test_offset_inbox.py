@@ -143,7 +143,7 @@ async def test_recreated_topic_raises_and_skips_nothing(
     assert await reader.take(found)
 
 
-async def test_record_from_before_a_rebalance_only_needs_a_restart(
+async def test_record_from_before_a_rebalance_raises_and_is_applied_after_a_restart(
     database: Source,
 ) -> None:
     """It looks like a record from a recreated topic."""

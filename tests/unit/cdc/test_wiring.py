@@ -287,7 +287,7 @@ def test_destination_ignores_credentials_and_spelling(load, sink):
         ("http", "http://a/shop", "http://b:8080/shop", "http://a/billing"),
     ],
 )
-def test_hosts_are_part_of_the_address_but_not_of_the_route(
+def test_changing_the_host_changes_a_destinations_address_but_not_its_route(
     load, sink, node, other_node, other_target
 ):
     one, moved, other = (

@@ -46,7 +46,9 @@ async def gateway(kafka, topics, topic):
 
 
 @pytest.mark.parametrize("forbidden", [str(16 << 20).encode(), b"segment."])
-async def test_stores_are_created_under_a_topic_policy(gateway, topic, forbidden):
+async def test_state_and_parked_topics_are_created_despite_a_restrictive_topic_policy(
+    gateway, topic, forbidden
+):
     async def respond(request):
         if request.api != CREATE_TOPICS or forbidden not in request.body:
             return await request.forward()

@@ -40,7 +40,7 @@ SELECT max(rows / calls) FROM pg_stat_statements WHERE query LIKE 'COPY%%'
 
 
 @pytest.mark.parametrize("version", ["15", "18"])
-async def test_pages_yield_the_frames_of_one_query(
+async def test_reading_a_poll_in_pages_gives_the_same_frames_as_a_single_query(
     source_of, tmp_path, monkeypatch, version
 ):
     monkeypatch.setattr("cdc.sources.polling.survey.STEP_ROWS", 3)
@@ -181,14 +181,19 @@ async def sliced(relay):
             yield after
 
 
-async def test_deleting_a_published_row_does_not_shift_later_slices(relay, sliced):
+async def test_deleting_a_published_row_skips_no_later_row_of_a_large_transaction(
+    relay, sliced
+):
     assert await sliced(0) == [10, 20]
     await relay.source.execute("DELETE FROM outbox WHERE seq = 10")
 
     assert [await sliced(2), await sliced(4)] == [[30, 40], [50, 60]]
 
 
-async def test_copied_row_does_not_displace_a_transactions_last_row(relay, sliced):
+async def test_row_with_a_copied_txid_in_a_half_read_transaction_raises_a_mismatch(
+    relay, sliced
+):
+    """Otherwise it would take the place of the transaction's last row."""
     assert await sliced(0) == [10, 20]
     await relay.source.execute(
         "INSERT INTO outbox (aggregatetype, aggregateid, type, txid, seq)"

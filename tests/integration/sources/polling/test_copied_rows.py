@@ -63,7 +63,9 @@ async def assert_kept_until_a_replay(relay, copy):
 
 @pytest.mark.parametrize("polls_in_between", [False, True])
 @pytest.mark.parametrize("kind", CHANGES)
-async def test_copied_row_is_kept_after_a_migration(relay, kind, polls_in_between):
+async def test_row_with_a_copied_txid_is_not_pruned_after_a_migration(
+    relay, kind, polls_in_between
+):
     source = relay.source
     await relay.run_once(1)
     await load(source)
@@ -81,7 +83,7 @@ async def test_copied_row_is_kept_after_a_migration(relay, kind, polls_in_betwee
 
 @pytest.mark.parametrize("kind", CHANGES)
 @pytest.mark.parametrize("deleter", ["prune", "application"])
-async def test_copied_row_is_kept_after_a_deletion_and_a_migration(
+async def test_row_with_a_copied_txid_is_not_pruned_after_a_deletion_and_a_migration(
     relay, deleter, kind
 ):
     source = relay.source
@@ -97,7 +99,9 @@ async def test_copied_row_is_kept_after_a_deletion_and_a_migration(
     await assert_kept_until_a_replay(relay, copy)
 
 
-async def test_copied_row_that_differs_from_a_deleted_row_only_in_its_id_is_kept(relay):
+async def test_row_with_a_copied_txid_is_kept_if_a_deleted_row_differs_only_in_its_id(
+    relay,
+):
     await relay.run_once(1)
     copy = await relay.source.value(
         "WITH gone AS (DELETE FROM outbox RETURNING *)"
@@ -113,7 +117,7 @@ async def test_copied_row_that_differs_from_a_deleted_row_only_in_its_id_is_kept
 
 
 @pytest.mark.parametrize("command", ["replay --unproven --yes", "switch slot --yes"])
-async def test_copied_row_from_a_busier_cluster_is_published_by_the_remedy(
+async def test_printed_remedy_publishes_a_row_with_a_txid_from_a_busier_cluster(
     relay, command
 ):
     source = relay.source
@@ -130,7 +134,9 @@ async def test_copied_row_from_a_busier_cluster_is_published_by_the_remedy(
     assert relay.ids().count(copy) == 1
 
 
-async def test_running_relay_detects_a_copied_row_updated_right_after_its_insert(relay):
+async def test_running_relay_detects_a_copied_txid_in_a_row_that_is_updated_at_once(
+    relay,
+):
     source = relay.source
     async with relay.process() as process:
         await process.streaming()
@@ -146,7 +152,10 @@ async def test_running_relay_detects_a_copied_row_updated_right_after_its_insert
     assert relay.ids().count(copy) == 1
 
 
-async def test_copied_row_is_kept_while_a_late_savepoint_row_is_pruned(relay):
+async def test_pruning_tells_a_row_with_a_copied_txid_from_one_written_in_a_savepoint(
+    relay,
+):
+    """In both, ``xmin`` differs from ``txid``; only the first is kept."""
     source = relay.source
     async with await connect(source.dsn) as one, one.transaction():
         await insert(one)
@@ -164,7 +173,9 @@ async def test_copied_row_is_kept_while_a_late_savepoint_row_is_pruned(relay):
     await assert_kept_until_a_replay(relay, copy)
 
 
-async def test_replay_publishes_a_copied_row_that_the_relay_has_not_seen(relay):
+async def test_replay_publishes_a_row_with_a_copied_txid_that_the_relay_has_not_seen(
+    relay,
+):
     await load(relay.source)
     await relay.run_once(1)
     await relay.source.execute("DELETE FROM outbox")
@@ -178,7 +189,10 @@ async def test_replay_publishes_a_copied_row_that_the_relay_has_not_seen(relay):
     assert await relay.source.value(ROWS) == []
 
 
-async def test_replay_does_not_select_rows_of_an_unreported_update(relay):
+async def test_published_rows_do_not_become_unproven_by_an_update_that_is_not_counted(
+    relay,
+):
+    """The statistics miss the UPDATE, yet ``replay --unproven`` resends nothing."""
     await relay.run_once(3)
     await relay.source.execute(f"SET LOCAL track_counts = off; {CHANGES['all rows']}")
     relay.path.write_text("")  # or the replay would omit what the sink holds
@@ -188,7 +202,9 @@ async def test_replay_does_not_select_rows_of_an_unreported_update(relay):
     assert relay.ids() == []
 
 
-async def test_updated_copy_of_a_restored_row_is_kept(source_of, tmp_path):
+async def test_imported_row_that_resembles_a_restored_one_is_kept_after_an_update(
+    source_of, tmp_path
+):
     """Such a row has a txid of 0 and a seq from before the relay began."""
     source = await source_of("18")
     relay = await initialized(source, tmp_path, CDC_NAME="earlier")
@@ -207,7 +223,9 @@ async def test_updated_copy_of_a_restored_row_is_kept(source_of, tmp_path):
     await assert_kept_until_a_replay(relay, copy)
 
 
-async def test_copied_row_is_kept_after_a_switch_to_a_slot_and_an_update(relay):
+async def test_row_with_a_copied_txid_is_kept_after_a_switch_to_a_slot_and_an_update(
+    relay,
+):
     source = relay.source
     await load(source)
     await relay.run_once(1)
@@ -222,7 +240,9 @@ async def test_copied_row_is_kept_after_a_switch_to_a_slot_and_an_update(relay):
     assert copy in await source.value(ROWS)
 
 
-async def test_copied_row_by_an_older_transaction_is_kept_after_a_switch(relay):
+async def test_row_with_a_copied_txid_from_a_slow_transaction_is_replayed_after_switch(
+    relay,
+):
     source = relay.source
     async with await connect(source.dsn) as one, one.transaction():
         await one.execute("SELECT pg_current_xact_id()")
@@ -240,7 +260,10 @@ async def test_copied_row_by_an_older_transaction_is_kept_after_a_switch(relay):
     assert relay.ids().count(copy) == 1
 
 
-async def test_replay_proves_a_copied_row_but_not_one_in_an_older_open_savepoint(relay):
+async def test_replay_leaves_a_row_with_a_copied_txid_unproven_if_it_is_uncommitted(
+    relay,
+):
+    """That row is in an open savepoint; a later, committed one is published."""
     source = relay.source
     await relay.run_once(1)
     async with await connect(source.dsn) as one, one.transaction():
@@ -257,7 +280,9 @@ async def test_replay_proves_a_copied_row_but_not_one_in_an_older_open_savepoint
 
 
 @pytest.mark.parametrize("when", ["running", "stopped", "before a replay"])
-async def test_copied_rows_beside_deleted_rows_are_not_reported_as_a_loss(relay, when):
+async def test_deleting_published_rows_while_importing_others_raises_no_loss_alarm(
+    relay, when
+):
     source = relay.source
     await source.execute("CREATE TABLE imported (LIKE outbox INCLUDING ALL)")
     emit = "INSERT INTO {} (aggregatetype, aggregateid, type) SELECT 'a', '1', 't'"
@@ -289,7 +314,7 @@ async def test_copied_rows_beside_deleted_rows_are_not_reported_as_a_loss(relay,
     assert relay.position().losses.deleted_rows is None
 
 
-async def test_rows_of_an_added_table_are_not_taken_for_copied_rows(
+async def test_rows_of_an_added_table_are_not_mistaken_for_rows_with_a_copied_txid(
     source_of, tmp_path
 ):
     source = await source_of("18")
@@ -312,9 +337,10 @@ async def test_rows_of_an_added_table_are_not_taken_for_copied_rows(
     assert await source.value("SELECT count(*) FROM other") == 0
 
 
-async def test_replay_on_a_lost_primary_proves_no_copied_row_on_the_promoted_standby(
+async def test_replay_on_the_old_primary_does_not_make_a_row_of_the_new_one_prunable(
     private_postgres, source_of, tmp_path
 ):
+    """The row has a copied ``txid`` and is inserted after the failover."""
     primary = private_postgres("15")
     relay = await initialized(await source_of("15", server=primary), tmp_path)
     await relay.run_once(1)

@@ -45,7 +45,7 @@ async def leave_a_poll_unfinished(relay):
     return stuck
 
 
-async def test_rows_that_fall_within_an_unfinished_poll_are_left_to_a_replay(relay):
+async def test_rows_attached_while_a_poll_is_unfinished_are_kept_for_a_replay(relay):
     source = relay.source
     async with await connect(source.dsn) as migration:
         counted, later = await load(migration, 2000), await load(migration, 2001)
@@ -64,7 +64,10 @@ async def test_rows_that_fall_within_an_unfinished_poll_are_left_to_a_replay(rel
     assert relay.position().epoch == 0
 
 
-async def test_partition_of_a_savepoint_that_was_open_during_the_poll_is_omitted(relay):
+async def test_resumed_poll_omits_a_partition_whose_attach_was_uncommitted_at_the_time(
+    relay,
+):
+    """The ATTACH ran in a savepoint that was open when the poll was recorded."""
     source = relay.source
     async with await connect(source.dsn) as migration:
         await load(migration, 2000)
@@ -78,7 +81,9 @@ async def test_partition_of_a_savepoint_that_was_open_during_the_poll_is_omitted
     assert relay.ids() == [stuck, *later]
 
 
-async def test_partition_that_is_attached_again_keeps_its_place_in_the_poll(relay):
+async def test_resumed_poll_includes_a_partition_that_was_detached_and_reattached(
+    relay,
+):
     source = relay.source
     counted = await load(await source.open(), 2000)
     await source.execute(attach(2000))
@@ -118,7 +123,7 @@ async def test_partition_key_may_have_a_type_that_the_role_cannot_name(
     assert relay.ids() == [stuck, *later]
 
 
-async def test_copied_row_still_stops_the_relay(relay):
+async def test_row_with_a_copied_txid_stops_an_unfinished_poll_despite_an_attach(relay):
     source = relay.source
     attached = await load(await source.open(), 2000)
     stuck = await leave_a_poll_unfinished(relay)
@@ -132,7 +137,7 @@ async def test_copied_row_still_stops_the_relay(relay):
     assert relay.ids() == [attached, stuck, copied, *later]
 
 
-async def test_replay_does_not_leave_omitted_rows_to_the_relay(relay):
+async def test_replay_publishes_the_attached_rows_that_an_unfinished_poll_omits(relay):
     """One transaction wrote to the new partition alone, another also to the outbox."""
     source = relay.source
     async with await connect(source.dsn) as migration, migration.transaction():
@@ -180,7 +185,9 @@ async def test_partition_that_is_attached_while_a_poll_is_planned_is_counted(
     assert (await appending).events == 2
 
 
-async def test_slices_of_a_transaction_never_include_a_later_partition(source, polls):
+async def test_attach_that_adds_rows_to_a_half_read_transaction_raises_a_mismatch(
+    source, polls
+):
     table, last, outbox = polls
     async with await connect(source.dsn) as writer, writer.transaction():
         await insert(writer, 2)

@@ -42,7 +42,9 @@ async def unproven(relay):
 
 
 @pytest.mark.parametrize("rows", [3, 65_000])
-async def test_upgrade_backfills_published_rows_but_not_a_later_copied_row(relay, rows):
+async def test_upgrade_adds_receipts_for_published_rows_but_not_for_a_copied_txid(
+    relay, rows
+):
     await publish(relay, rows)
     await forget_receipts(relay)
     await relay.source.execute(COPY)
@@ -58,7 +60,10 @@ async def test_upgrade_backfills_published_rows_but_not_a_later_copied_row(relay
 
 
 @pytest.mark.parametrize("publisher", ["replay", "slot"])
-async def test_row_that_no_poll_has_read_stays_proven_after_an_update(relay, publisher):
+async def test_row_published_by_a_slot_or_a_replay_is_still_pruned_after_an_update(
+    relay, publisher
+):
+    """The row has a copied ``txid``, so polling itself never reads it."""
     source = relay.source
     await relay.run_once(1)
     if publisher == "slot":
@@ -76,7 +81,9 @@ async def test_row_that_no_poll_has_read_stays_proven_after_an_update(relay, pub
     assert await source.value(ROWS) == []
 
 
-async def test_receipts_are_deleted_with_their_rows_even_after_older_rows_stay(relay):
+async def test_receipts_of_deleted_rows_are_removed_even_if_many_older_rows_remain(
+    relay,
+):
     source, kept = relay.source, 64 * 600 - 1  # more blocks than one step sweeps
     await publish(relay, kept)
     await publish(relay, 1000)

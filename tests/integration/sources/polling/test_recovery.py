@@ -120,7 +120,7 @@ async def test_audit_does_not_compare_a_row_with_an_event_that_a_failover_lost(
         assert report["counts"]["verified"] == report["rows"] == 3
 
 
-async def test_pooler_does_not_hide_a_new_server_from_the_position_table(
+async def test_position_write_detects_a_server_restart_behind_a_pooler(
     private_postgres, source_of
 ):
     server = private_postgres("18")
@@ -465,7 +465,7 @@ async def test_emptied_poll_table_is_noticed_and_its_rows_can_be_replayed(relay)
 
 
 @pytest.mark.kafka
-async def test_deleting_a_stuck_row_duplicates_no_later_poll(
+async def test_deleting_an_undeliverable_row_does_not_duplicate_later_events(
     source_of, kafka, topics, topic, tmp_path
 ):
     source = await source_of("18")

@@ -38,7 +38,9 @@ async def test_round_trip_during_writes_publishes_each_event_once(source, tmp_pa
     assert relay.positions_increase()
 
 
-async def test_copied_row_is_published_and_pruned_after_a_switch_to_a_slot(relay):
+async def test_row_with_a_copied_txid_is_published_and_pruned_after_a_switch_to_a_slot(
+    relay,
+):
     await relay.run_once(1)
     await relay.succeeds("switch", "slot", "--yes")
     slot = {"CDC_SOURCE": "slot"}

@@ -33,7 +33,9 @@ async def run_and_close(source, *statements):
             await connection.execute(statement)
 
 
-async def test_prune_keeps_copied_row_but_not_updated_or_savepoint_rows(relay):
+async def test_prune_keeps_a_row_with_a_copied_txid_but_not_updated_or_savepoint_rows(
+    relay,
+):
     source = relay.source
     async with relay.process() as process:
         await process.streaming()
@@ -103,7 +105,7 @@ async def test_updated_row_is_pruned_although_the_statistics_were_reset(relay):
     assert await source.value(ROWS) == []
 
 
-async def test_replay_publishes_a_copied_row_after_older_queued_events(
+async def test_replay_publishes_a_row_with_a_copied_txid_after_older_queued_events(
     source_of, tmp_path
 ):
     source = await source_of("18")
@@ -145,7 +147,8 @@ async def test_deleted_rows_raise_an_alarm_but_rollbacks_and_retention_do_not(re
     assert not relay.position().losses.listed
 
 
-async def test_rows_from_before_txid_may_reach_the_statistics_late(relay):
+async def test_rows_older_than_the_txid_column_are_allowed_for_in_the_loss_count(relay):
+    """The statistics may count their inserts late, which must not look like a loss."""
     await relay.source.execute(
         "INSERT INTO outbox (aggregatetype, aggregateid, type, txid)"
         " SELECT 'a', '1', 't', '0' FROM generate_series(1, 3)"
@@ -187,7 +190,9 @@ async def assert_prune_keeps_only(relay, copy):
 
 
 @pytest.mark.parametrize("setup", ["updated table", "no position"])
-async def test_row_copied_before_the_first_start_is_kept(source_of, tmp_path, setup):
+async def test_row_inserted_with_a_copied_txid_before_the_first_start_is_kept(
+    source_of, tmp_path, setup
+):
     source = await source_of("18")
     await source.execute(OUTBOX)
     if setup == "updated table":
@@ -203,7 +208,7 @@ async def test_row_copied_before_the_first_start_is_kept(source_of, tmp_path, se
     await assert_prune_keeps_only(relay, copy)
 
 
-async def test_rows_that_a_slot_has_published_are_not_taken_for_copied_rows(relay):
+async def test_rows_that_a_slot_has_published_are_not_suspected_of_a_copied_txid(relay):
     source = relay.source
     unused = await source.value("SELECT pg_current_xact_id()::text")
     await relay.run_once(1)
@@ -246,7 +251,7 @@ async def test_switch_on_a_restored_dump_asks_for_adopt_and_keeps_waiting_events
     assert moved.ids() == ids
 
 
-async def test_pg_upgrade_is_not_taken_for_a_restore_because_of_a_copied_row(
+async def test_pg_upgrade_is_not_mistaken_for_a_restore_because_of_a_copied_txid(
     private_postgres, source_of, tmp_path
 ):
     old, new = private_postgres("15"), private_postgres("15")

@@ -145,7 +145,7 @@ async def test_restored_volume_with_few_writes_publishes_nothing(
         assert f"before {stored} (the relay's position): it was restored" in stderr
 
 
-async def test_restored_copy_with_extra_events_before_the_position_is_refused(
+async def test_restored_volume_with_extra_events_before_the_position_is_refused(
     shop: FileRelay,
 ) -> None:
     """The last event is the same, but only the copy has events after it."""

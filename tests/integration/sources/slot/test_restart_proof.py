@@ -49,7 +49,7 @@ async def shop(private_postgres, source_of, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("slot", ["current", "behind"])
 @pytest.mark.parametrize("is_stalled", [False, True], ids=["idle", "stalled"])
-async def test_slot_lost_after_a_verified_restart_is_recovered_from_the_horizon(
+async def test_resnapshot_sends_only_recent_rows_if_the_restart_before_it_was_verified(
     shop, is_stalled, slot
 ):
     source = shop.source

@@ -106,7 +106,9 @@ async def test_slot_created_behind_the_position_stops_the_relay(shop, evidence):
 
 
 @pytest.mark.parametrize("obstacle", ["no usable time", "no privilege"])
-async def test_relay_warns_if_it_cannot_look_for_evidence(shop, obstacle):
+async def test_relay_warns_if_it_cannot_check_the_outbox_for_signs_of_a_restore(
+    shop, obstacle
+):
     copy = await copied(shop)
     await pass_other_wal(shop)
     shop.source.server.stop()

@@ -141,7 +141,9 @@ async def checks_twice(relay):
     await eventually(has_checked, 60)
 
 
-async def test_position_table_is_evidence_for_any_sink_if_it_is_readable(first):
+async def test_slot_owner_in_the_position_table_is_respected_by_any_sink_if_readable(
+    first,
+):
     await first.succeeds("init", **IN_TABLE)
     second, role = elsewhere(first), f"{first.source.slot}_role"
 
@@ -179,7 +181,7 @@ async def test_new_name_may_take_a_slot_that_has_moved_on(first):
     await replace(first, name="again").publishes(1)
 
 
-async def test_adopted_slot_is_refused_again_once_its_relay_has_resumed(first):
+async def test_adopted_slot_is_refused_again_once_its_original_relay_has_resumed(first):
     await first.succeeds("init")
     await first.publishes(1)
     second = replace(first, name="second")
@@ -256,7 +258,9 @@ async def test_destroying_a_replaced_relay_keeps_the_adopted_slot(first):
     await second.publishes(2)
 
 
-async def test_destroy_keeps_a_slot_that_an_unseen_replacement_has_read(first):
+async def test_destroy_keeps_a_slot_that_a_relay_with_another_position_store_has_read(
+    first,
+):
     await first.succeeds("init", **IN_TABLE)
     await first.publishes(1, **IN_TABLE)
     second = elsewhere(first)
@@ -302,7 +306,7 @@ async def test_positions_keep_increasing_after_a_replacement(first):
     assert second.positions_increase(), second.headers("cdc.position")
 
 
-async def test_third_relay_is_not_given_the_second_ones_names(first):
+async def test_init_suggests_different_names_to_a_second_and_a_third_relay(first):
     await first.succeeds("init", **IN_TABLE)
     relays = [replace(elsewhere(first), path=first.path.with_name(n)) for n in "bc"]
     for relay in relays:
@@ -318,7 +322,9 @@ async def test_third_relay_is_not_given_the_second_ones_names(first):
             assert await running.stop() == 0
 
 
-async def test_switch_leaves_a_slot_that_an_unseen_relay_has_read(first):
+async def test_switch_leaves_a_slot_that_a_relay_with_another_position_store_has_read(
+    first,
+):
     second = replace(elsewhere(first), overrides=POLLING)
     await second.succeeds("init")
     await second.publishes(1)
@@ -332,7 +338,8 @@ async def test_switch_leaves_a_slot_that_an_unseen_relay_has_read(first):
     await first.publishes(2)
 
 
-async def test_new_polling_relay_beside_a_slot_gets_its_own_names(first):
+async def test_init_refuses_a_polling_relay_whose_slot_name_another_relay_uses(first):
+    """The refusal suggests settings with which both relays work."""
     await first.succeeds("init")
     second = replace(elsewhere(first), overrides=POLLING)
 
@@ -344,7 +351,9 @@ async def test_new_polling_relay_beside_a_slot_gets_its_own_names(first):
     await first.publishes(2)
 
 
-async def test_polling_relay_can_stop_warning_of_another_relays_slot(first):
+async def test_printed_settings_end_a_polling_relays_warning_about_a_foreign_slot(
+    first,
+):
     second = replace(elsewhere(first), overrides=POLLING)
     await second.succeeds("init")
     await second.publishes(1)
@@ -369,7 +378,7 @@ async def beside_a_look_alike(source_of, tmp_path):
     return first
 
 
-async def test_standby_without_a_position_is_told_from_a_second_service_by_its_tables(
+async def test_relay_without_a_position_stands_by_only_if_it_has_the_leaders_tables(
     source_of, tmp_path
 ):
     first = await beside_a_look_alike(source_of, tmp_path)
@@ -401,7 +410,9 @@ async def test_leader_of_an_earlier_release_is_recognized_by_its_wal2json_option
             await standby.standing_by()
 
 
-async def test_printed_names_last_for_a_relay_without_a_position(source_of, tmp_path):
+async def test_suggested_names_keep_working_for_a_relay_that_stores_no_position(
+    source_of, tmp_path
+):
     """Its outbox is unused, so each start looks like that of a second service."""
     first = await beside_a_look_alike(source_of, tmp_path)
     await first.source.execute(f"DROP TABLE {first.table}")

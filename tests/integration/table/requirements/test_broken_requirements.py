@@ -180,7 +180,9 @@ async def test_unlogged_partition_is_reported(stage: Stage) -> None:
     assert await stage.unmet() == []
 
 
-async def test_partition_is_rejected_in_place_of_its_parent(stage: Stage) -> None:
+async def test_partition_configured_as_the_outbox_is_rejected_and_its_parent_is_named(
+    stage: Stage,
+) -> None:
     await stage.run(f"DROP TABLE outbox; {PARTITIONED}; {REMAKE_PUBLICATION}")
 
     found = await stage.finding("outbox.root", stage.wanted("public.outbox_a"))

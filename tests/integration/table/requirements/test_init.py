@@ -60,7 +60,7 @@ async def test_printed_statements_suffice(
     )
 
 
-async def test_existing_table_is_unchanged(stage: Stage) -> None:
+async def test_init_leaves_an_existing_table_unchanged(stage: Stage) -> None:
     await stage.source.drop_slot()
     await stage.run("DROP PUBLICATION walferry; ALTER TABLE outbox ADD mine int")
     await stage.source.insert_event()
@@ -98,7 +98,7 @@ async def test_init_does_not_alter_an_unsuitable_publication(
     assert not await stage.source.value("SELECT pubinsert FROM pg_publication")
 
 
-async def test_table_published_by_partitions_is_not_added_again(
+async def test_init_refuses_a_table_that_is_published_under_its_partitions_names(
     stage: Stage,
 ) -> None:
     await stage.run(

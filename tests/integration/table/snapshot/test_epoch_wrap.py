@@ -41,7 +41,7 @@ def set_next_transaction(server: LocalPostgres) -> None:
     server.start()
 
 
-async def test_rows_of_next_epoch_come_after_previous_epoch(
+async def test_rows_stay_in_order_across_xid_wraparound(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:

@@ -58,7 +58,7 @@ async def test_replay_sorts_by_commit_time_then_by_statement_order(
     ("is_restored", "order"),
     [(False, "b1 a1"), (True, "a1 b1")],
 )
-async def test_commit_timestamp_of_a_txid_counts_only_in_its_own_table(
+async def test_commit_timestamp_of_a_txid_is_not_used_for_rows_copied_to_a_new_table(
     tracking: Source, *, is_restored: bool, order: str
 ) -> None:
     await tracking.execute(

@@ -71,7 +71,7 @@ def test_empty_payload_is_a_tombstone_only_if_configured():
     assert value(members, row, value_format="json", tombstone_on_empty=True) is None
 
 
-def test_schema_is_derived_or_named_after_the_route():
+def test_schema_is_derived_from_the_columns_or_named_by_a_template():
     derived = json.loads(value({"n": "{n}"}, value_format="json_schema"))["schema"]
     schema = struct_schema({}, "shop.{aggregatetype}.Value")
     named = value({"n": "{n}"}, value_format="json_schema", value_schema=schema)

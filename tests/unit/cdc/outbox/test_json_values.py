@@ -14,7 +14,7 @@ TEXT = '€"\0😀ab'.encode() * 50_000
 @pytest.mark.parametrize(
     "value", [None, 7, b"\0", b"\xff", TEXT, TEXT + b"\xe2\x82"], ids=range(6)
 )
-def test_values_of_any_size_are_serialized_alike(value):
+def test_large_values_are_serialized_like_small_ones(value):
     document = dumps(["\0", value, {"again": value}])
 
     assert document == orjson.dumps(["\0", as_json(value), {"again": as_json(value)}])

@@ -275,7 +275,7 @@ def test_topic_cache_is_bounded() -> None:
     assert len(binding._topic.topics) <= 4096
 
 
-def test_two_column_topic_is_cached_by_both() -> None:
+def test_topic_built_from_two_columns_is_cached_by_both_values() -> None:
     """A single column's value must not hit the cache, even the row's last one."""
     relation, _ = columns(
         id=b"1", aggregateid=b"k", type=b"x", payload=b"{}", region=b"eu"

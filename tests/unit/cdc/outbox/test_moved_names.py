@@ -4,6 +4,6 @@ from cdc import outbox
 from cdc.parking import policy
 
 
-def test_moved_name_resolves_and_unknown_name_does_not():
+def test_name_moved_to_another_module_still_resolves_and_an_unknown_one_does_not():
     assert outbox.Refusals is policy.Refusals
     assert not hasattr(outbox, "Nothing")

@@ -171,7 +171,7 @@ def test_unusual_begin_falls_back_to_python(found: bytes, instead: bytes) -> Non
 
 
 @compiled
-def test_plain_transactions_bypass_decoder() -> None:
+def test_fast_path_maps_ordinary_transactions_without_the_python_decoder() -> None:
     begin, commit = boundaries("wal2json", 2**40, 4_294_967_295)
     row = json_row('"{}"')
 

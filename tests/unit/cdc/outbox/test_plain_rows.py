@@ -59,7 +59,7 @@ def test_c_extension_is_built_if_a_compiler_exists() -> None:
 
 
 @compiled
-def test_plain_transactions_bypass_decoder() -> None:
+def test_fast_path_maps_ordinary_transactions_without_the_python_decoder() -> None:
     """Otherwise, the equivalence tests would compare Python with itself."""
     frames = [row(), *whole(2000)[-1:], *whole(3000), *whole(LATE_LSN), whole(5000)[0]]
     frames[1] = messages.commit(commit_lsn=1000, end_lsn=1050)
@@ -139,7 +139,9 @@ def test_mismatched_commit_falls_back_to_python(frame: bytes) -> None:
         messages.begin(commit_lsn=1, committed_at=0, xid=8)[:-1],
     ],
 )
-def test_fast_path_handles_only_begin_outside_a_transaction(frame: bytes) -> None:
+def test_outside_a_transaction_the_fast_path_handles_no_frame_but_begin(
+    frame: bytes,
+) -> None:
     run = take(plain_of(), iter([frame]), None, 0, ROOM)
 
     assert (run.frame, run.transaction, run.events) == (frame, None, [])

@@ -109,7 +109,7 @@ def test_schema_envelopes_match_debezium():
     )
 
 
-def test_configured_schema_is_compacted():
+def test_whitespace_is_removed_from_a_configured_schema():
     mapping = encoding(key_format="json_schema", key_schema='{ "type": "x" }')
 
     assert event_of(mapping).key == b'{"schema":{"type":"x"},"payload":"aggregateid"}'

@@ -232,7 +232,7 @@ def test_retry_request_includes_all_parked_events_of_the_key() -> None:
     assert due([], {"a": "tk", "b": "tk+"}) == ""
 
 
-def test_event_with_unknown_topic_is_ordered_with_every_topic() -> None:
+def test_event_with_an_unknown_topic_is_retried_in_key_order_with_all_topics() -> None:
     parked = {"a": "?k", "b": "tk+", "c": "uk+", "d": "tx"}
 
     assert due(["a"], parked) == "abc"

@@ -95,7 +95,7 @@ async def test_parked_row_is_not_matched_by_id_after_the_wal_history_changes():
     )
 
 
-async def test_parked_row_without_an_id_protects_its_transaction_until_discarded():
+async def test_parked_row_without_an_id_blocks_pruning_of_its_xid_until_discarded():
     shop, row = Shop(), insert(None, "order", "k", "t", "{}")
     async with shop.session() as stream:
         stream.play(*transaction(1000, relation(), row, row))
@@ -110,7 +110,7 @@ async def test_parked_row_without_an_id_protects_its_transaction_until_discarded
     assert Outcomes(stored_position(), store.log).held_rows() == HeldRows()
 
 
-async def test_parked_events_over_the_detail_limit_protect_rows_by_transaction():
+async def test_parked_events_too_many_to_list_are_kept_from_pruning_by_transaction():
     async with ParkingStore(MemorySink(), NAME, detailed=1) as store:
         await store.keep([rejected(1), rejected(3), rejected(2)])
         assert Outcomes(stored_position(), store.log).held_rows() == HeldRows(("1",), 2)
@@ -158,7 +158,7 @@ async def test_skip_that_cannot_be_recorded_is_stored_as_an_undelivered_xid_rang
     assert gaps_of(store.annotate(later), 1) == (ended,)
 
 
-async def test_oldest_discard_records_are_dropped_once_they_cannot_be_resent(
+async def test_oldest_discard_records_are_dropped_once_their_events_cannot_be_resent(
     monkeypatch,
 ):
     monkeypatch.setattr("cdc.parking.store.MAX_DISCARDED", 1)

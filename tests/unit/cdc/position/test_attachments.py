@@ -71,7 +71,7 @@ def test_all_rows_of_a_partition_that_the_relay_has_not_seen_are_in_the_gap():
     assert ends(BEGUN, 850) == ends(known, 850) == [9000]
 
 
-def test_record_applies_after_the_partition_has_come_to_look_like_a_created_one():
+def test_attached_partition_keeps_its_gap_when_the_catalog_shows_it_as_created():
     known = checked(seen(BEGUN, 850, xmax=860), [850, 870], evidence(900))
 
     assert gap(known, 850, evidence(950)) == Gap(0, 860, NOON)
@@ -85,7 +85,8 @@ def test_partition_that_is_first_seen_after_a_restart_counts_as_attached():
     assert recorded(checked(known, [850], restarted)) == {850: 900}
 
 
-def test_restart_casts_doubt_on_a_prepared_transaction_but_not_on_a_later_one():
+def test_restart_makes_only_partitions_with_an_earlier_xid_count_as_attached():
+    """Here the xid is that of a prepared transaction, which survives the restart."""
     known = checked(seen(BEGUN, xmax=810), [], evidence(900, restarted_us=1), xmin=850)
 
     later = checked(known, [850, 900], evidence(950, restarted_us=1))
@@ -99,7 +100,7 @@ def test_unseen_partition_with_overwritten_command_ids_counts_as_attached():
     assert recorded(known) == {850: 900}
 
 
-def test_partition_that_was_seen_to_be_created_empty_stays_so():
+def test_partition_seen_to_be_created_empty_never_counts_as_attached_later():
     known = checked(seen(BEGUN, xmax=810), [820, 850], evidence(900), xmin=830)
     erased = evidence(950, restarted_us=1, overwritten=[820, 850])
 
@@ -123,7 +124,7 @@ def test_partition_that_was_empty_when_first_seen_has_no_gap():
     assert gaps_of(known, OUTBOX, updated) == ()
 
 
-def test_record_is_removed_once_its_partition_is_dropped_or_replayed():
+def test_attachment_is_forgotten_once_its_partition_is_dropped_or_replayed():
     known = seen(BEGUN, 700, 820, 850, 870, xmax=900)
     replayed = with_gaps_published(known, [OUTBOX], written=[], xmin=860, next_xid=900)
 
@@ -149,10 +150,10 @@ def test_upgrade_does_not_widen_the_gaps_that_an_earlier_release_has_passed():
     assert gap(older, 870, evidence(2100, overwritten=[870])).end == 871
 
 
-def test_unpartitioned_outbox_has_no_record():
+def test_position_records_no_attachments_for_an_unpartitioned_outbox():
     assert with_attachments(BEGUN, None) == BEGUN
 
 
-def test_records_survive_storage():
+def test_recorded_attachments_round_trip_through_the_stored_position():
     for known in (BEGUN, seen(BEGUN, xmax=810), seen(BEGUN, 850, xmax=860)):
         assert parse(known.document()).coverage == known.coverage

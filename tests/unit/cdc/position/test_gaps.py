@@ -220,7 +220,7 @@ def test_added_gaps_are_merged_and_apply_only_to_their_table():
     assert gaps_of(widened, 2) == ()
 
 
-def test_position_without_a_horizon_has_passed_every_transaction():
+def test_without_horizon_makes_every_transaction_count_as_passed():
     assert without_horizon(position()).coverage.horizon == NO_END
 
 

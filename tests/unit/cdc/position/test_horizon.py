@@ -142,7 +142,7 @@ def test_xid_horizon_at_an_lsn_is_the_xmin_sampled_before_it() -> None:
     assert horizon_at(stored_position(0, horizon=7), Lsn(1)) == 7
 
 
-def test_topic_is_read_from_the_last_time_known_to_precede_a_transaction() -> None:
+def test_read_back_starts_at_the_last_sample_before_the_transaction_began() -> None:
     position = stored_position(
         0,
         samples=(
@@ -195,7 +195,7 @@ def test_open_transaction_does_not_keep_later_ones_from_counting_as_published():
     assert 50 < passed_below(acknowledged(crowded, Lsn(11)), range(50, 90)) < 90
 
 
-def test_commit_of_an_open_transaction_leaves_only_its_own_rows_pending():
+def test_only_an_open_transaction_and_its_savepoints_count_as_pending():
     sample = TransactionSample(50, 55, Lsn(10), 1, (50,), Savepoints(54, (52,)))
     position = acknowledged(sampled(stored_position(0), sample), Lsn(10))
 

@@ -49,7 +49,7 @@ def test_fresh_position_stores_every_loss_of_the_old_one(poll):
     assert len(stored.losses.listed) == 3
 
 
-def test_outage_from_another_cluster_names_no_lsn_ahead_of_the_slot():
+def test_outage_inherited_from_another_cluster_names_no_lsn_ahead_of_the_slot():
     old = position(outage=OUTAGE)
 
     on_slot = inherit_losses(position(100), old).losses.outage

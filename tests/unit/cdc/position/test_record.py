@@ -258,7 +258,7 @@ def test_any_field_value_is_parsed_exactly_or_rejected(
     since_xmin=st.integers(0, 1 << 20),
     data=st.data(),
 )
-def test_overlap_with_the_resnapshot_follows_snapshot_visibility(
+def test_resnapshot_overlap_contains_exactly_the_xids_visible_in_its_snapshot(
     xmax: int, since_xmin: int, data: st.DataObject
 ) -> None:
     """Using the 32-bit xids of the stream."""
@@ -302,7 +302,8 @@ def test_xids_of_earlier_epochs_stay_valid_only_across_a_source_switch() -> None
     assert position(8, epoch=3, switch_epochs=(1, 2)).own_epochs == (3,)
 
 
-def test_polling_history_starts_where_its_event_numbers_last_jumped() -> None:
+def test_polling_history_starts_at_the_last_failover() -> None:
+    """A failover keeps the epoch, but makes the event numbers jump."""
     switched = position(8, epoch=2, switch_epochs=(1, 2))
     polled = switched.with_polling(poll=PollId(7, 0))
     promoted = switched.with_polling(poll=PollId(3 * TIMELINE_STEP + 7, 0))
@@ -311,7 +312,7 @@ def test_polling_history_starts_where_its_event_numbers_last_jumped() -> None:
     assert promoted.history_start == (2, 3 * TIMELINE_STEP)
 
 
-def test_history_start_survives_a_switch_but_not_a_new_history() -> None:
+def test_history_start_survives_a_source_switch_but_not_any_other_new_epoch() -> None:
     polled = position(8, epoch=1).with_polling(poll=PollId(3 * TIMELINE_STEP + 7, 0))
     kept = {"switch_epochs": (1, 2), "history_at_switch": polled.history_start}
     switched = position(8, epoch=2, **kept)
@@ -320,7 +321,8 @@ def test_history_start_survives_a_switch_but_not_a_new_history() -> None:
     assert position(8, epoch=3, **kept).history_start == (3, 0)
 
 
-def test_resumed_resnapshot_remembers_that_its_bounds_have_changed():
+def test_resnapshot_resumed_with_other_bounds_stays_marked_on_later_attempts():
+    """Bounds such as ``--all`` select the rows; the mark is ``had_other_bounds``."""
     first = Unfinished(run_id="run", bounds={"all": ""}, began_at_ms=1)
     second = parse(
         position(8, unfinished=first.resumed({})).document()

@@ -56,7 +56,7 @@ def test_ownership_of_a_slot_without_a_publication_is_inferred_from_the_tables(
     assert bool(SlotUse(slot=slot, tables=tables).foreign_because()) is is_foreign
 
 
-def test_slot_is_foreign_while_a_relay_reads_it_for_an_unserved_table():
+def test_slot_is_another_relays_while_it_is_streamed_for_other_tables():
     use = SlotUse(slot=READ, tables=[OURS, THEIRS])
 
     assert use.foreign_because(streams_other_tables=True)
@@ -129,7 +129,7 @@ def test_polling_position_claims_no_slot():
     assert not PLACE.can_resume(KNOWN.with_polling(poll=PollId(1, 1)))
 
 
-def test_old_publication_of_our_table_does_not_imply_another_slot_owner():
+def test_second_publication_of_our_table_does_not_make_the_slot_another_relays():
     both = [publication("main", OURS), publication("ours", OURS)]
     use = SlotUse(slot=READ, publication="ours", publications=both, tables=[OURS])
 

@@ -36,7 +36,7 @@ def copies():
         ((2, 4), (1, 3), True),
     ],
 )
-def test_row_is_in_doubt_if_its_transaction_may_overlap_another(
+def test_order_of_a_row_is_in_doubt_if_its_transaction_may_overlap_another(
     copies, published, judged, is_in_doubt
 ):
     copies.note_row(row("a", *published))
@@ -47,7 +47,9 @@ def test_row_is_in_doubt_if_its_transaction_may_overlap_another(
 
 
 @pytest.mark.parametrize("displaced_in", "ab")
-def test_rows_with_the_same_ids_in_another_table_are_judged_apart(copies, displaced_in):
+def test_rows_with_the_same_ids_in_different_tables_are_compared_separately(
+    copies, displaced_in
+):
     for table in "ab":
         copies.note_row(row(table, 1, last_seq=3 if table == displaced_in else 1))
         copies.note_row(row(table, 2, last_seq=2))
@@ -70,9 +72,10 @@ def test_rows_with_the_same_ids_in_another_table_are_judged_apart(copies, displa
         (0, 1, 1002, False),
     ],
 )
-def test_row_looks_older_if_dated_before_a_later_row_or_its_streamed_commit(
+def test_row_looks_older_than_its_keys_last_record_only_if_seq_and_time_agree(
     copies, created_ms, last_seq, xid, looks_older
 ):
+    """The time limit is the record's commit if streamed, or else its row's creation."""
     copies.note_row(row("a", 1, last_seq)._replace(created_ms=created_ms))
     copies.note_row(row("a", 2, 2)._replace(created_ms=100))
     copies.note_last("orders", event("2")._replace(timestamp_ms=200), xid)

@@ -102,7 +102,9 @@ async def test_numeric_id_matches_across_a_source_switch(known):
     assert await omits(published, event("1"), 7)
 
 
-async def test_record_from_the_same_resnapshot_matches_only_one_row(known):
+async def test_record_of_an_interrupted_resnapshot_counts_for_only_one_row_with_its_id(
+    known,
+):
     topic = Topic("1", headers=[("cdc.replay", b"run")])
     published = published_ids(topic, known, since_ms=17, run_id="run")
 
@@ -178,7 +180,7 @@ def test_xids_are_compared_across_epochs_only_after_a_source_switch(
 
 
 @pytest.mark.parametrize(("lsn", "omitted"), [(8, [15]), (9, [])])
-def test_unconfirmed_record_supersedes_only_rows_that_the_stream_has_passed(
+def test_record_beyond_the_position_supersedes_only_rows_that_the_stream_passed(
     known, lsn, omitted
 ):
     pending_from = str(EventPosition(0, lsn, 0))

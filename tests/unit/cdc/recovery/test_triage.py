@@ -52,14 +52,16 @@ async def recover(sink, names, *, stream_at, rejected="", stored=STORED, unread=
 
 @pytest.mark.parametrize("stream_at", [100, 200])
 @pytest.mark.parametrize("parked_at", [96, 100, 120])
-async def test_row_is_parked_after_its_predecessor(parked_at, stream_at):
+async def test_recovered_row_is_parked_after_an_earlier_parked_event_of_its_key(
+    parked_at, stream_at
+):
     sink = MemorySink()
     await park_from_stream(sink, "a", parked_at)
 
     assert await recover(sink, "ab", stream_at=stream_at) == ["a", "b"]
 
 
-async def test_repeated_resnapshot_parks_a_row_before_its_successor():
+async def test_repeated_resnapshot_parks_a_row_before_later_parked_events_of_its_key():
     sink = MemorySink()
     await park_from_stream(sink, "b", 120)
     await recover(sink, "a", stream_at=200, rejected="a")
@@ -84,7 +86,9 @@ async def test_crash_while_an_event_is_moved_does_not_park_it_twice():
 
 
 @pytest.mark.parametrize("first_attempt", ["", "a", "ab", "abcd"])
-async def test_row_is_parked_before_its_successors_of_an_earlier_epoch(first_attempt):
+async def test_recovered_row_is_parked_before_later_events_parked_before_a_restore(
+    first_attempt,
+):
     sink = MemorySink()
     await park_from_stream(sink, "b", 120)
     await park_from_stream(sink, "c", 128)
@@ -95,7 +99,7 @@ async def test_row_is_parked_before_its_successors_of_an_earlier_epoch(first_att
     assert parked == ["a", "b", "c", "d"]
 
 
-async def test_event_stays_before_a_successor_that_the_backup_lacks():
+async def test_parked_events_keep_their_order_if_the_backup_lacks_the_later_ones_row():
     sink = MemorySink()
     await park_from_stream(sink, "a", 120)
     await park_from_stream(sink, "b", 128)
@@ -108,7 +112,7 @@ async def test_event_stays_before_a_successor_that_the_backup_lacks():
 )
 @pytest.mark.parametrize("unread", ["c", "d", "e", "cd", "ce", "cde"])
 @pytest.mark.parametrize("rows_before_crash", range(4))
-async def test_event_without_a_row_moves_with_its_predecessor(
+async def test_parked_event_whose_row_recovery_does_not_read_keeps_its_place_in_order(
     stored, stream_at, unread, rows_before_crash
 ):
     sink, rows = MemorySink(), [name for name in "abcdef" if name not in unread]
@@ -122,7 +126,7 @@ async def test_event_without_a_row_moves_with_its_predecessor(
     assert parked == [*"abcdef"]
 
 
-def test_event_without_a_row_follows_only_events_of_its_topic():
+def test_parked_event_without_a_row_is_moved_only_with_events_of_its_topic():
     ours, other = (ParkedHead(topic, b"k", is_behind=False) for topic in "tu")
     unread = UnreadEvents({"1": ours, "2": other, "3": ours}, unread=["2", "3"])
     moving = Keys()

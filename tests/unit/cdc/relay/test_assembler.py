@@ -108,7 +108,7 @@ async def test_duplicates_are_dropped_and_counted_until_the_stored_position() ->
     assert played.skipped(SkipKind.REPEAT) == 3
 
 
-async def test_verification_is_reported_once_it_has_happened():
+async def test_callback_runs_once_the_wal_history_is_verified():
     played, calls = Played(filter_at(2500, start=500, last_transaction=2000)), []
     played.subject.when_verified(lambda: calls.append("waited"))
 
@@ -405,7 +405,7 @@ async def test_open_transaction_can_be_dropped() -> None:
     assert played.subject.transaction is not None
 
 
-async def test_position_is_reported_once() -> None:
+async def test_newest_position_is_returned_by_one_flush_only() -> None:
     played = Played()
     assert not played.subject.has_output
     assert played.subject.flush().position == ZERO

@@ -377,7 +377,7 @@ async def test_large_position_of_many_tables_is_written_less_often() -> None:
     assert there.stored == [200, 400]
 
 
-async def test_proof_of_a_new_server_is_stored_at_once_but_confirms_nothing():
+async def test_verifying_a_new_server_writes_the_position_at_once_but_confirms_no_lsn():
     never = WriteInterval(events_s=LONG_S, idle_s=LONG_S, idle_bytes=1 << 30)
     sample = TransactionSample(7, 7, Lsn(105), 0)
     seen = Watched(MemoryPositions(never), samples=(sample,))

@@ -24,7 +24,9 @@ OTHER_ROUTE = Destination.of("host a", "billing")
         (OTHER_ADDRESS, LeadersPosition.IN_SINK, None),
     ],
 )
-def test_default_standby_limit(ours, position, limit_s):
+def test_default_standby_time_limit_depends_on_destination_and_position(
+    ours, position, limit_s
+):
     assert standby_limit_s(ours, LEADERS, position, None) == limit_s
 
 
@@ -32,6 +34,8 @@ def test_default_standby_limit(ours, position, limit_s):
 @pytest.mark.parametrize(
     "position", [LeadersPosition.NOWHERE, LeadersPosition.IN_DATABASE]
 )
-def test_setting_applies_only_to_another_destination(setting, limit_s, position):
+def test_handover_setting_limits_only_a_standby_with_another_destination(
+    setting, limit_s, position
+):
     assert standby_limit_s(OTHER_ADDRESS, LEADERS, position, setting) == limit_s
     assert standby_limit_s(LEADERS, LEADERS, position, setting) is None

@@ -40,7 +40,7 @@ def test_only_a_ready_process_is_healthy_and_only_a_pause_raises_an_alarm(state)
         {"standby_wait": Problem("slot b is behind", "start b")},
     ],
 )
-def test_blocked_delivery_has_the_same_reason_everywhere(facts):
+def test_readiness_and_health_give_the_same_reason_for_a_blocked_delivery(facts):
     activity = Activity(state=STREAMING, **facts)
 
     found, health = readiness(activity), health_of(activity)
@@ -50,7 +50,7 @@ def test_blocked_delivery_has_the_same_reason_everywhere(facts):
     assert health.level is Level.WARNING
 
 
-def test_waiting_recovery_shows_what_it_waits_for_instead_of_its_cause():
+def test_blocked_recovery_shows_what_it_waits_for_instead_of_why_it_started():
     activity = Activity(
         state=State.RESNAPSHOT,
         reason="the slot is lost",

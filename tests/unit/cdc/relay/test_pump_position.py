@@ -240,7 +240,7 @@ async def test_final_write_times_out() -> None:
     assert stream.confirmations == []
 
 
-async def test_stop_gives_a_slow_store_its_time_despite_a_short_grace() -> None:
+async def test_stop_waits_for_a_slow_position_write_beyond_the_grace_period() -> None:
     class Slow(MemoryPositions):
         async def write(self, kept: StoredPosition) -> None:
             await asyncio.sleep(2)

@@ -304,7 +304,7 @@ async def test_streaming_resumes_after_an_automatic_recovery(
     assert await running.stopped() is ExitCode.CLEAN
 
 
-async def test_recovery_shows_its_cause() -> None:
+async def test_reason_for_an_automatic_recovery_is_shown_while_it_runs() -> None:
     running = Running((True, gone()), recovery=Recovery(None, waits=True))
 
     await running.comes_to(State.RESNAPSHOT)

@@ -151,7 +151,9 @@ def test_disconnected_custom_sink_reports_no_problems(made_of):
     assert made_of(Own()).troubles == ()
 
 
-async def test_reader_and_store_of_an_earlier_release_get_defaults(made_of):
+async def test_custom_reader_and_store_for_an_earlier_release_get_default_methods(
+    made_of,
+):
     class Part(Smallest):
         async def ids(self, topic, *, since_ms):
             yield [f"{topic}{since_ms}"]

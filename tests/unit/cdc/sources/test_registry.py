@@ -37,7 +37,7 @@ def test_listed_name_selects_the_source_in_its_folder(name):
     assert type(source).__module__ == f"cdc.sources.{name}.kind"
 
 
-def test_other_modules_reach_a_source_only_through_its_kind():
+def test_modules_outside_a_source_do_not_import_from_its_folder():
     offenders = []
     for path in ROOT.rglob("*.py"):
         module = path.relative_to(ROOT).as_posix()

@@ -51,7 +51,7 @@ def test_five_hundred_commits_per_second_are_read_at_once():
     assert [after_reads(pacing, 1, now, frames=3) for now in times] == times
 
 
-def test_long_pause_lasts_only_while_there_is_a_backlog():
+def test_reads_are_spaced_further_apart_only_while_there_is_a_backlog():
     pacing = ReadPacing(lambda: 1 << 20)
     assert after_reads(pacing, 1, frames=3000) == 0
 

@@ -119,7 +119,7 @@ def test_lag_and_retained_wal_use_their_thresholds() -> None:
     assert findings[Kind.RETAINED].level is Level.WARNING
 
 
-def test_previous_level_clears_with_hysteresis() -> None:
+def test_raised_lag_alarm_stays_while_the_lag_is_just_below_its_threshold() -> None:
     one = slot(
         confirmed_flush_lsn=Lsn(BEGIN - round(0.95 * GB)),
         restart_lsn=Lsn(BEGIN - round(0.95 * GB)),

@@ -19,7 +19,7 @@ def verdicts(first, second=None, written=WRITTEN, **server):
     return {one.kind.value: one.level for one in found.findings}
 
 
-def test_age_of_unconfirmed_wal_counts_as_no_progress():
+def test_consumer_with_old_unconfirmed_wal_is_reported_as_making_no_progress():
     assert verdicts(behind(300 * MB)) == {
         "no_progress": Level.WARNING,
         "time_to_loss": Level.CRITICAL,

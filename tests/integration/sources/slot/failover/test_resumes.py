@@ -48,7 +48,7 @@ async def test_relay_resumes_on_the_promoted_standby(
     assert shop.ids() == before + after + more
 
 
-async def test_duplicates_from_a_lagging_slot_copy_are_dropped(
+async def test_duplicates_from_a_lagging_copy_of_the_slot_are_dropped(
     pair_of: Callable[..., Awaitable[StandbyPair]],
 ) -> None:
     """Only unacknowledged events are published again."""

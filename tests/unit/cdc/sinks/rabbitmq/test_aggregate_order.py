@@ -172,7 +172,7 @@ PIECES = st.sampled_from(["{aggregatetype}", "{type}", "{status}", ".", "a."])
     TEXT,
     st.lists(st.tuples(TEXT, TEXT), min_size=2),
 )
-def test_events_of_one_aggregate_are_ordered_together_under_any_template(
+def test_events_of_one_aggregate_share_an_ordering_scope_under_any_template(
     pieces, aggregate_type, events
 ):
     scopes = {
@@ -202,7 +202,7 @@ def test_different_aggregate_types_are_ordered_independently(
     )
 
 
-def test_exchange_separates_aggregates_unless_it_is_the_event_type():
+def test_exchange_is_part_of_the_ordering_scope_unless_named_by_the_event_type():
     rows = [{"tenant": name, "type": name} for name in "ab"]
 
     assert len({scope("{type}", "shop.{tenant}", **row) for row in rows}) == 2

@@ -35,7 +35,7 @@ def test_route_encodes_exchange_and_routing_key(
     assert described(text).endswith(words)
 
 
-def test_default_exchange_is_never_the_configured_one() -> None:
+def test_empty_exchange_name_means_the_default_not_the_configured_one() -> None:
     assert destination("", "celery", "") == "/celery"
 
 

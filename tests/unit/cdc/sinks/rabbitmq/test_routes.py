@@ -58,7 +58,7 @@ def test_one_confirm_can_cover_many_messages() -> None:
     assert list(routes.sent) == [sent[3].tag]
 
 
-def test_message_is_delivered_after_its_predecessors() -> None:
+def test_message_counts_as_delivered_only_once_earlier_ones_are_confirmed() -> None:
     routes = added("a1", "a2", routes=proven("a0"))
     first, second = routes.take(0.0)
 
@@ -282,7 +282,7 @@ def test_non_mandatory_message_to_missing_exchange_is_dropped() -> None:
     assert not routes.missing
 
 
-def test_exchange_can_be_found_before_the_first_send() -> None:
+def test_message_is_sent_if_its_exchange_is_found_before_the_first_attempt() -> None:
     routes = Routes()
     for mark in "12":
         routes.add([Message("x/a", mark, b"", None)])
@@ -291,7 +291,7 @@ def test_exchange_can_be_found_before_the_first_send() -> None:
     assert marks(routes.take(0.0)) == ["1"]
 
 
-def test_missing_queue_is_reported_as_a_queue() -> None:
+def test_message_returned_by_the_default_exchange_reports_a_missing_queue() -> None:
     routes = Routes()
     routes.add([Message("/celery", "m", b"", None)])
     routes.found("")

@@ -81,7 +81,9 @@ def test_policy_that_cannot_evict_streams_is_accepted(most, policy):
         ({"valkey_version": "9.1.0"}, "", True, "delay"),
     ],
 )
-def test_fsync_is_claimed_only_if_confirmed(fields, appendfsync, has_waitaof, disk):
+def test_fsync_is_reported_only_if_the_server_can_confirm_it(
+    fields, appendfsync, has_waitaof, disk
+):
     found = server(**{"aof_enabled": 1, **fields})
 
     assert found.disk(appendfsync=appendfsync, has_waitaof=has_waitaof) == disk

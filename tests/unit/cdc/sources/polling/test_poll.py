@@ -82,13 +82,13 @@ def test_open_transaction_holds_back_the_xid_horizon_until_the_next_poll():
     assert replace(POLL, events=0).is_settled
 
 
-def test_table_is_recognised_by_name_or_oid():
+def test_poll_recognises_its_table_by_name_or_oid():
     assert POLL.covers("public.renamed", 1)
     assert POLL.covers("public.outbox", 2)
     assert not POLL.covers("public.other", 2)
 
 
-def test_polling_position_has_a_version_of_its_own():
+def test_polling_position_is_stored_in_format_version_2():
     position = stored_position(103, poll=POLL.id)
 
     assert json.loads(position.document())["version"] == 2
@@ -182,7 +182,7 @@ def test_row_beyond_the_end_of_its_transaction_stops_the_poll():
         framer.frames(rows_of([3], limit=1))
 
 
-def test_cutoff_gives_each_transaction_to_exactly_one_source():
+def test_cutoff_of_a_source_switch_gives_each_transaction_to_exactly_one_source():
     cut = Overlap("10:13:10,11", Lsn(500))
     cutoff = CutoffFilter(
         stored_position(100), cut, start=Lsn(100), has_new_tables=False

@@ -51,7 +51,7 @@ def test_counts_of_deleted_rows_accumulate():
     assert "cdc switch slot" in loss.remedy
 
 
-def test_each_copied_row_is_credited_once():
+def test_row_with_a_copied_txid_is_excluded_from_the_loss_count_only_once():
     first = with_copies(START, 3)
     later, _ = tallied(first, START.counters, polled=0, number=1, now_ms=0)
 

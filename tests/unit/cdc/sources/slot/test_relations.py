@@ -182,7 +182,7 @@ async def test_name_reused_by_an_outbox_table_is_looked_up_again() -> None:
     assert subject.mappers[old] is binding
 
 
-async def test_name_evicted_by_the_decoder_is_not_looked_up_again() -> None:
+async def test_table_dropped_from_the_decoders_cache_is_not_looked_up_again() -> None:
     """wal2json names a partition, which may have been dropped since."""
     subject = routes()
     leaf = described(None, "outbox_2026_12")

@@ -171,7 +171,7 @@ def test_topics_are_grouped_by_equality_not_identity() -> None:
     assert [len(group) for group in groups.values()] == [2]
 
 
-def test_column_time_is_kept_whatever_its_age():
+def test_timestamp_from_a_column_is_kept_whatever_its_age():
     (batch,) = packing([event(b"a", b"1", ms=ColumnTime(ms)) for ms in (5, 0)])
 
     assert [ms for _, ms in taken(batch)] == [5, 0]
