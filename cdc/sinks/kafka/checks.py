@@ -106,8 +106,8 @@ async def check_exactly_once(
 ) -> CheckResult:
     """Check that the cluster rejects writes from a fenced producer.
 
-    Uses the state topic and a separate transactional id, because a relay may be
-    running.
+    The test writes to the state topic under a transactional id of its own, so that it
+    does not fence a relay that is running.
     """
     name = "kafka.exactly_once"
     topic = settings.state_topic
@@ -138,9 +138,9 @@ async def _rejects_fenced_producer(
 ) -> bool:
     """Return whether a partition rejects a producer that another one has fenced.
 
-    The check never sends a batch with a higher epoch than the partition has seen. After
-    a transaction, such a batch fails an assertion in Redpanda, and behind a gateway we
-    may not recognize Redpanda.
+    The check never sends a batch with a higher epoch than the partition has seen. In
+    Redpanda, such a batch fails an assertion if it follows a transaction. The check
+    cannot rely on detecting Redpanda, because a gateway may hide it.
     """
     place = TopicPartition(topic, 0)
     older = Fence(producer, f"{transactional_id}~check")

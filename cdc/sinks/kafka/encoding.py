@@ -1,6 +1,7 @@
 """Kafka's partitioner and record batch format: compiled if available, else in Python.
 
-Both produce the same bytes. Source: "Message Format" in the Kafka documentation.
+The C and Python versions produce the same bytes. Source: "Message Format" in the Kafka
+documentation.
 """
 
 from __future__ import annotations
@@ -37,7 +38,12 @@ _LONGEST_CACHED_KEY: Final = 128
 
 
 class Clock(NamedTuple):
-    """The time of publishing, which replaces any timestamp outside these bounds."""
+    """The current time, and the range of event timestamps that records may keep.
+
+    An event whose timestamp is outside the range gets ``now_ms`` instead. The lower
+    bound is ``oldest_ms`` for a commit time, and ``oldest_column_ms`` for a time that
+    comes from a column of the row.
+    """
 
     now_ms: int
     oldest_ms: int
@@ -85,7 +91,10 @@ _size_of_record: Final = _builder(0, 0).size_in_bytes
 
 
 def size_alone(event: Event) -> int:
-    """Return the uncompressed size of a batch of one event, without copying it."""
+    """Return the uncompressed size of a batch that holds only this event.
+
+    The event's payload is not copied.
+    """
     size: int = _size_of_record(0, 0, event.key, event.value, event.headers)
     return _HEADER_BYTES + size
 
@@ -158,7 +167,7 @@ else:
     murmur2, fill = _records.murmur2, _records.fill
 
     class Records(_records.Records):
-        """Like :class:`LibraryRecords`, and :func:`fill` appends to it in C."""
+        """The C version of :class:`LibraryRecords`; :func:`fill` appends to it."""
 
         def __init__(self, limit_bytes: int, compression: int) -> None:
             self.limit_bytes = limit_bytes

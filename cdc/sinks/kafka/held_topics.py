@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from cdc.sinks.kafka.client.batches import KafkaDelivery
 
 _LISTED: Final = 20
-"""The most topics to list as waiting. The list is built for every batch, so its length
-must not depend on the backlog.
+"""The most topics that the relay's status lists as waiting. The list is built for every
+batch, so its length must not depend on the backlog.
 """
 
 _FIRST_PAUSE_S: Final = 0.2
@@ -32,8 +32,9 @@ class Held:
     """The events of one batch that wait for one topic to become usable.
 
     Attributes:
-        released: resolves once they are submitted and the delivery tracks their record
-            batches.
+        released: a future that completes when the wait is over and the events have been
+            handed to the producer. By then, ``delivery`` has the futures for any
+            acknowledgements that are still to come.
 
     """
 
@@ -43,7 +44,7 @@ class Held:
 
 
 class HeldTopics:
-    """One queue per waiting topic.
+    """The events whose topic cannot be used yet, in one queue per topic.
 
     The relay's limit on unacknowledged events bounds the total size of the queues.
 
@@ -83,7 +84,8 @@ class HeldTopics:
     def first(self, topic: str) -> Held | None:
         """Return the head of a topic's queue; remove the queue if it is empty.
 
-        Both happen in one step, so that no new event can overtake a queued one.
+        New events bypass the queue once it is removed. Checking and removing it in one
+        step ensures that no new event overtakes a queued one.
         """
         queue = self._queues.get(topic)
         if queue:
@@ -92,7 +94,7 @@ class HeldTopics:
         return None
 
     def release(self, topic: str, held: Held) -> None:
-        """Remove the head of the queue once it is submitted."""
+        """Remove ``held`` from the head of its queue, after its events were sent."""
         if not held.released.done():
             held.released.set_result(None)
             self._queues[topic].popleft()
@@ -130,7 +132,7 @@ class HeldTopics:
 
 
 def fail(future: asyncio.Future[None], error: CdcError) -> None:
-    """Fail a future without a warning if nobody awaits it any more."""
+    """Fail a future, and suppress asyncio's warning in case nobody awaits it."""
     if not future.done():
         future.set_exception(error)
         future.exception()

@@ -35,11 +35,13 @@ _log = structlog.get_logger("cdc.sinks.kafka")
 
 
 class InFlight:
-    """The unacknowledged batches of one producer, which stops at the first failure.
+    """The unacknowledged record batches of one producer.
+
+    The first failure stops the producer.
 
     Args:
-        offsets: is given the end offset of each acknowledged batch; None under
-            at-least-once delivery.
+        offsets: records where each acknowledged batch ends, for the next run's
+            read-back. None under at-least-once delivery.
 
     Attributes:
         error: the first failure. Nothing may be submitted once it is set.
@@ -77,7 +79,7 @@ class InFlight:
             self._schedule_check(batch.deadline)
 
     def fail(self, error: CdcError) -> CdcError:
-        """Record a failure, and return the first one.
+        """Record a failure, and return the earliest error recorded so far.
 
         Batches that were already sent still get their own outcomes.
         """

@@ -135,7 +135,8 @@ class KafkaReader(RecordReader):
     async def _first_ms(self, topic: str, partition: int, offset: int) -> int | None:
         """Return the timestamp of the first event from an offset on.
 
-        Other producers' timestamps say nothing about the events before them.
+        Records that no relay wrote are skipped, because their timestamps say nothing
+        about the age of the events before them.
         """
         async with aclosing(self._client.tail(topic, partition, offset)) as chunks:
             async for chunk in chunks:
@@ -191,7 +192,11 @@ class KafkaReader(RecordReader):
 
 
 def _expiry_limit_ms(configs: Mapping[str, str]) -> float:
-    """Return the newest timestamp that a topic's retention settings can remove."""
+    """Return the timestamp up to which retention may have deleted a topic's records.
+
+    The result is minus infinity if records never expire. It is infinity if any record
+    may be gone, because the topic has a size limit or its retention is unknown.
+    """
     if "delete" not in configs.get(CLEANUP, "delete"):
         return -math.inf
     if RETENTION not in configs or int(configs.get(_RETENTION_BYTES, 0)) >= 0:

@@ -1,4 +1,4 @@
-"""Classifies failed batches, and remembers the limits that they reveal."""
+"""Turns failed record batches into errors, and learns broker limits from them."""
 
 from __future__ import annotations
 
@@ -39,11 +39,12 @@ _NEAR_NOW_MS: Final = 1000
 
 @dataclass(slots=True)
 class LearnedLimits:
-    """Limits learned from failed batches. They last across sessions.
+    """What failed record batches have revealed about topics. Kept across reconnects.
 
     Attributes:
-        batch_limits: by topic, the size limit of a batch with several records. It only
-            decreases, so retries end with one record per batch.
+        batch_limits: by topic, the size limit of a batch with several records. It is
+            halved whenever the broker finds such a batch too large, so in the worst
+            case each record is sent alone.
         clock_limits: by topic, how many milliseconds a timestamp may differ from now
             before it is replaced with the time of publishing.
         denied: topics whose writes were denied. Their next events are tried with a
@@ -53,9 +54,10 @@ class LearnedLimits:
             main producer fail after every reconnect.
         unexplained: partitions that returned only UNKNOWN_SERVER_ERROR until the
             timeout. If that happens again, the batch is treated as rejected.
-        unproven: partitions whose last batch failed with AppendUnproven. That happens
-            once when a topic is recreated; twice in a row means that producer fencing
-            does not work on this cluster.
+        unproven: partitions whose last batch failed with AppendUnproven, which means
+            that the broker may not have appended it. That happens once when a topic is
+            recreated; twice in a row means that producer fencing does not work on this
+            cluster.
         fence_faults: the error messages which showed that fencing does not work.
 
     """
@@ -86,7 +88,11 @@ class LearnedLimits:
         self.stalled.pop(topic, None)
 
     def stall(self, batch: RecordBatch, message: BaseException | None) -> None:
-        """Record a batch that timed out while others were acknowledged."""
+        """Mark a topic as stalled: its batch timed out while others succeeded.
+
+        ``message`` is the broker's last error. UNKNOWN_SERVER_ERROR does not count,
+        because :meth:`silence` handles it.
+        """
         if not isinstance(message, kafka_errors.UnknownError):
             last = "no answer" if message is None else one_line(message)
             self.stalled[batch.topic] = (
@@ -150,16 +156,18 @@ class LearnedLimits:
             )
         known = batch.max_message_bytes
         limit_text = f"max.message.bytes is {known}" if known else "the broker's limit"
-        # A value's compressed size is unknown in advance, so there is no usable limit.
+        # The broker's limit applies to the compressed size, which is not known in
+        # advance. With compression, the error therefore reports no limit (0).
         limit_bytes = 0 if batch.is_compressed else known or batch.size_bytes
         position = getattr(exc, "event_position", "")
         return too_large(batch, limit_text, limit_bytes, position)
 
     def _bad_timestamp(self, batch: RecordBatch, now_ms: int) -> CdcError:
-        # The response names neither the record nor the broker's limit. Take the batch's
-        # timestamp that is nearest to now, first or last, and allow half of that clock
-        # difference, which should replace all of the batch's timestamps. If the batch
-        # is rejected again, the limit is halved again.
+        # The response names neither the record at fault nor the broker's limit, so
+        # guess a limit. Of the batch's first and last timestamps, take the one nearer
+        # to now, and allow half of its distance from now. On the retry, that should
+        # replace all of the batch's timestamps with the time of publishing. If the
+        # batch is rejected again, the limit is halved again.
         distance = min(
             abs(now_ms - time_ms) for time_ms in (batch.first_ms, batch.last_ms)
         )

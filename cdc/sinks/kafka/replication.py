@@ -1,4 +1,4 @@
-"""Warns about existing topics that have fewer replicas than the cluster allows."""
+"""Warns about topics with fewer than three replicas, if more brokers are available."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ _LISTED: Final = 5
 async def check_replicas(
     client: KafkaClient, topics: Collection[str]
 ) -> list[CheckResult]:
-    """Return at most one warning. Topics that do not exist are ignored."""
+    """Return a single warning about all the topics with too few replicas, if any.
+
+    Topics that do not exist are ignored.
+    """
     await client.track(topics)
     brokers = await client.known_brokers(topics)
     wanted = client.wanted_replicas(brokers)

@@ -65,7 +65,11 @@ class Sender:
     async def send(
         self, topic: Topic, events: Sequence[Event], delivery: KafkaDelivery
     ) -> None:
-        """Submit each record batch as soon as it is full."""
+        """Pack a topic's events into record batches, and submit each when it is full.
+
+        The last batches are submitted even if they are not full. Events that an earlier
+        run has already delivered are skipped.
+        """
         producer, in_flight, state = self.producer, self.in_flight, self.state
         settings, learned = state.settings, state.learned
         if self.once is not None:
@@ -98,7 +102,8 @@ class Sender:
             exc.hint = larger_records(exc, settings, topic.limit_bytes)
             raise
         except PartitionMissing as exc:
-            # Cached metadata may be minutes old, which is no reason to reject an event.
+            # The cached partition count may be minutes old, so refresh it before
+            # rejecting the event.
             if await self._has_same_partitions(topic.name):
                 raise
             raise SinkUncertain(

@@ -31,8 +31,9 @@ if TYPE_CHECKING:
 
 COORDINATOR_TIMEOUT_S: Final = 40.0
 """Fall back to at-least-once if the transaction coordinator is unavailable for this
-long. Kafka replaces a frozen one within 30 s. With one more attempt, this must stay
-below ``CDC_STARTUP_TIMEOUT_S``, or the relay would exit first."""
+long. Kafka replaces a frozen one within 30 s. This time plus one more attempt must stay
+below ``CDC_STARTUP_TIMEOUT_S``, or the relay would exit before it falls back.
+"""
 
 _INLINE_FENCE_LIMIT_S: Final = 1.0
 """Fencing a new topic delays all other topics, so after this long it continues in the
@@ -65,7 +66,7 @@ class Session:
     ) -> Session:
         """Connect, and fence the relay's earlier runs if ``positions`` is given.
 
-        Only the active instance of a relay passes ``positions``.
+        Only the leader passes ``positions``, so that no other process fences it.
         """
         producer = Producer(state.settings, state.client_id)
         producer.before_send = state.before_send
@@ -101,7 +102,7 @@ class Session:
         return self.sender.once is not None and not self.sender.once.unreadable
 
     def troubles(self) -> list[str]:
-        """Return a line for each waiting topic, and one for a silent cluster."""
+        """Describe the delays: waiting topics, and missing acknowledgements."""
         lines, silence = self._waiting.troubles(), self.sender.in_flight.silence()
         return [*lines, silence] if silence else lines
 

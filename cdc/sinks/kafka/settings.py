@@ -50,7 +50,7 @@ def oauth_extensions(text: str) -> dict[str, str]:
 
 
 def _extensions_text(value: object) -> object:
-    """Check the pairs; a TOML table may hold them, too."""
+    """Validate the OAuth extensions, converting a TOML table to ``name=value,...``."""
     if isinstance(value, dict):
         value = ",".join(f"{name}={text}" for name, text in value.items())
     if isinstance(value, str):

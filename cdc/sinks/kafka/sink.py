@@ -135,13 +135,16 @@ class KafkaSink(Sink):
 
     @property
     def appends_once(self) -> bool:
-        """Whether resent events are deduplicated; between sessions, the last value."""
+        """Whether resent events are deduplicated.
+
+        While the sink is disconnected, this is the value from its last session.
+        """
         session = self._session
         return self._appended_once if session is None else session.appends_once
 
     @property
     def troubles(self) -> Sequence[str]:
-        """A line for each waiting topic, and one for a silent cluster."""
+        """A line for each delay: a waiting topic, or missing acknowledgements."""
         return [] if self._session is None else self._session.troubles()
 
     def has(self, event: Event) -> bool:

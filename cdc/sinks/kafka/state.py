@@ -21,14 +21,17 @@ class SinkState:
     Attributes:
         client_id: shown in the broker's logs and quotas; also the transactional id.
         before_send: raises if another relay may have taken over.
-        learned: limits learned from rejections, so that a retry gets further.
-        taken: acknowledged events by topic.
+        learned: limits learned from the broker's rejections, so that a retry does not
+            fail in the same way.
+        taken: by topic, how many events were acknowledged, and when the last one was.
         lost_topics: when each topic was found to be deleted or truncated, in Unix
             milliseconds.
-        max_message_bytes: by topic; 0 if the topic's settings cannot be read.
+        max_message_bytes: each topic's ``max.message.bytes``; 0 if the topic's settings
+            cannot be read.
         is_silent: ``broker_silent`` was logged, and no batch has been acknowledged
             since then.
-        unfenced_since: loop time of the first failed attempt to fence, if any.
+        unfenced_since: the event loop time at which the relay began trying to fence its
+            earlier runs; None once that has succeeded.
 
     """
 

@@ -23,7 +23,9 @@ if TYPE_CHECKING:
 POLL_S: Final = 10.0
 
 _POLL_PER_TOPIC_S: Final = 0.02
-"""Keeps polling at a constant share of the CPU, however many topics there are."""
+"""With many topics, the poll interval is this much per topic, so that polling takes a
+constant share of the CPU.
+"""
 
 _SAME_LOSS_MS: Final = 1000
 
@@ -60,7 +62,7 @@ class TopicWatch:
     async def run(self, client: KafkaClient) -> NoReturn:
         """Poll, so that a loss is also found while nothing is published."""
         while True:
-            # An outage is reported by the producer.
+            # Ignore errors: the producer already reports an outage.
             with contextlib.suppress(CdcError):
                 await self._poll(client)
             await asyncio.sleep(max(POLL_S, len(self._ids) * _POLL_PER_TOPIC_S))
@@ -76,7 +78,8 @@ class TopicWatch:
                 self._compare(name, id_of(topic))
             elif code == UnknownTopicOrPartitionError.errno and response.brokers:
                 absent.add(name)
-        # Twice in a row, because a broker's metadata can lag behind.
+        # A topic counts as deleted only if two polls in a row miss it, because a
+        # broker's metadata can lag behind.
         for name in absent & self._absent:
             self._report(name, "was deleted")
             self._obsolete_ids.add(self._ids.pop(name))

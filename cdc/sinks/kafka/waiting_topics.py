@@ -32,15 +32,20 @@ FENCE_LIMIT_S: Final = 10.0
 """Time limit of one attempt to fence and read back topics."""
 
 TRIAL_LIMIT_S: Final = 3600.0
-"""Delivery timeout of a trial. It is long because the broker deduplicates retries
-within one trial, but not across trials.
+"""Delivery timeout of a trial, which sends a failing topic's events with a separate
+producer. It is long because the broker deduplicates retries within one trial, but not
+across trials.
 """
 
 _TRIAL_WAIT_S: Final = 1.0
-"""A topic that has recovered usually acknowledges within this time."""
+"""How long to wait for a new trial before turning to the other topics. A topic that has
+recovered usually acknowledges within this time.
+"""
 
 _PAUSE_PER_TOPIC_S: Final = 0.001
-"""Keeps polling at a constant share of the CPU, however many topics are missing."""
+"""The shortest pause between polls is this much per waiting topic, so that polling
+takes a constant share of the CPU.
+"""
 
 _log = structlog.get_logger("cdc.sinks.kafka")
 

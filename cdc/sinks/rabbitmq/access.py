@@ -47,11 +47,13 @@ NO_TOPIC: Final = "access to topic"
 """Appears in the broker's error when a topic permission denies a routing key."""
 
 _EXCHANGE: Final = re.compile(r"exchange '(.*?)(?:' in vhost|\.\.\.$)", re.DOTALL)
-"""The broker cuts a reply text at 255 bytes."""
+"""Finds the exchange's name in an error text. The name may end in "...", because the
+broker truncates the text at 255 bytes.
+"""
 
 
 class Broker:
-    """The configured RabbitMQ.
+    """Connects to the configured RabbitMQ, and checks exchanges and permissions.
 
     Attributes:
         where: the broker's node addresses, for error messages.
@@ -69,7 +71,8 @@ class Broker:
         ports = STREAM_PORTS if settings.stream else PORTS
         self._address = parse_url(settings.url.get_secret_value(), ports)
         self.exchange = settings.own_exchange
-        # After one row's exchange is denied, each exchange is tested in a transaction.
+        # Set once the broker denies access to an exchange that a row names. From then
+        # on, each such exchange is tested first, with a publish that is rolled back.
         self._refuses_exchanges = False
         self.refuses_routes = False
         self.virtual_host = self._address.vhost
@@ -80,7 +83,7 @@ class Broker:
     async def connect(self) -> Connection:
         """Connect and log in, trying the node of the previous connection first.
 
-        A node that is frozen then delays only one attempt.
+        That way, a frozen node delays one connection attempt instead of every one.
         """
         connection = await connect(*await self.login())
         hosts = sorted(
@@ -113,7 +116,8 @@ class Broker:
         """Raise RequirementMissing unless the exchange exists.
 
         Publishing to a missing one would close the channel with all messages in flight.
-        Exchanges that rows name may be created later; see :meth:`obstacle`.
+        If each row names its own exchange, nothing is checked here, because those
+        exchanges may be created later; see :meth:`obstacle`.
         """
         if not self.exchange:
             return
@@ -225,7 +229,7 @@ class Broker:
     async def request_on_own_channel(
         self, connection: Connection, command: Any
     ) -> None:
-        """Send a request on a channel of its own, because a refusal closes it."""
+        """Send a request on a new channel, which the broker closes if it refuses."""
         channel = await connection.open_channel()
         await connection.ask(channel, command)
         await connection.close_channel(channel)
@@ -266,7 +270,10 @@ class Broker:
         return shlex.join([*words, self._address.user, exchange, ".*", "^$"])
 
     def grant(self, queue: str = "", *, is_for_any: bool = False) -> str:
-        """Return the command that grants a dedicated user all it needs.
+        """Return the command that grants the relay's user the permissions it needs.
+
+        The command replaces the user's permissions, so it assumes that no other
+        application shares that user.
 
         Args:
             queue: a queue that the user must also be able to create and bind.

@@ -1,9 +1,9 @@
 """Orders the messages that cannot be sent yet. Does no I/O.
 
-Each message waits in two lines: one for its *route* (exchange and routing key) and one
-for its *aggregate* (the entity that the event is about, such as one order). A message
-is due when it is first in both lines. Lines are ordered by arrival, so the oldest
-message is always due.
+Each message waits in two *lines* (in-memory queues): one for its *route* (exchange and
+routing key) and one for its *aggregate* (the entity that the event is about, such as
+one order). A message is *due* when it is first in both lines. Lines are ordered by
+arrival, so the oldest message is always due.
 
 A route is *held* (paused) while the broker does not accept its messages, and an
 aggregate is *stalled* when its first message is for a held route. The later messages of
@@ -22,7 +22,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container, Sequence
 
 Aggregate: TypeAlias = tuple[str, bytes]
-"""Order scope and key; see :mod:`cdc.sinks.rabbitmq.scope`."""
+"""Identifies an aggregate, such as ``("order", b"1")``: the part of the routing key
+that its events share, and their key. See :mod:`cdc.sinks.rabbitmq.scope`.
+"""
 
 
 @dataclass(slots=True, eq=False)
@@ -31,9 +33,10 @@ class Message:
 
     Attributes:
         route: its routing key; see :mod:`cdc.sinks.rabbitmq.destination`.
-        mark: its ``message_id``, which identifies it when it is returned.
+        mark: its ``message_id``, which identifies it if the broker returns it as
+            unroutable.
         frames: the encoded AMQP frames.
-        delivery: the delivery of its batch.
+        delivery: the ``BatchDelivery`` that tracks its batch.
         aggregate: None if it is only ordered within its route.
         headers: the event's headers, to identify the event if the broker rejects it.
         is_mandatory: the AMQP ``mandatory`` flag. If set, an unroutable message waits
@@ -99,7 +102,9 @@ class Backlog:
     def next(self, is_open: Callable[[str], bool]) -> Message | None:
         """Return the oldest due message whose route ``is_open`` accepts, if any.
 
-        The rest of its aggregate keeps waiting until :meth:`remove`.
+        A message is due when no earlier one waits for its route or its aggregate. The
+        later messages of its aggregate keep waiting until it is passed to
+        :meth:`remove`.
         """
         while self._candidates:
             number, route = heappop(self._candidates)

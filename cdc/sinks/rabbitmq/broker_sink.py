@@ -63,7 +63,11 @@ class BrokerSink(Sink):
             self._receipts.losses = self._broker.losses.found
 
     async def until_lost(self) -> None:
-        """Raise the error that ends the connection; store new losses meanwhile."""
+        """Wait until the connection ends, and raise the error that ended it.
+
+        Meanwhile, if a queue or stream turns out to have been deleted, store that fact
+        with the position.
+        """
         ended = asyncio.create_task(self._connection.until_lost(), name="rabbitmq-end")
         try:
             while not ended.done():
@@ -75,7 +79,11 @@ class BrokerSink(Sink):
             await asyncio.gather(ended, return_exceptions=True)
 
     def _restore_receipt(self) -> None:
-        """If this is the leader, load what RabbitMQ confirmed to earlier leaders."""
+        """If this is the leader, load what RabbitMQ confirmed to earlier leaders.
+
+        That is needed to notice a queue or stream that has been deleted since; see
+        :mod:`cdc.sinks.rabbitmq.losses`.
+        """
         if self._receipts is not None and self.is_leader:
             self._broker.losses.restore(self._receipts.receipt)
             self._receipts.next_receipt = self._broker.losses.receipt
@@ -107,8 +115,9 @@ def without_headers(
 ) -> _Encoded:
     """Encode a rejected event without the headers from an auto-detected column.
 
-    Raises ``rejection`` if there are no such headers, or if they hold a prebuilt
-    message, which no worker would receive without them.
+    The user did not configure those headers, so they must not cause a rejection. Raises
+    ``rejection`` if there are no such headers. Also raises it for a prebuilt message,
+    such as a Celery task, which would reach no worker without its headers.
     """
     plain = without_detected_headers(event)
     if plain is None or PREBUILT_HEADER in dict(event.headers):

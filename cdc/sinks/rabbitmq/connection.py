@@ -67,7 +67,7 @@ class ProtocolViolation(SinkUnavailable):
 
 
 def request(kind: Any, **arguments: Any) -> Any:
-    """Create a pamqp command, skipping name validation that RabbitMQ does not need.
+    """Create a pamqp command without pamqp's validation of names.
 
     pamqp rejects some names that RabbitMQ allows.
     """
@@ -128,7 +128,7 @@ class Connection(Link):
         self.keep_alive(beat_s)
 
     def send(self, channel: int, command: Any) -> None:
-        """Send a command that has no answer."""
+        """Send a command without waiting for a response."""
         self.write(frame.marshal(command, channel))
 
     async def ask(self, channel: int, command: Any) -> Any:

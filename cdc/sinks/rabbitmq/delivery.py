@@ -41,14 +41,17 @@ class BatchDelivery:
             self.done.set_result(None)
 
     def fail(self, error: CdcError) -> None:
-        """Fail the delivery, without a warning if nobody awaits it any more."""
+        """Fail the delivery, and suppress asyncio's warning if nobody awaits it."""
         if not self.done.done():
             self.done.set_exception(error)
             self.done.exception()
 
 
 def count(taken: dict[str, Taken], arrived: Mapping[str, int]) -> None:
-    """Add delivered events by routing key, evicting the least recently used keys."""
+    """Add the counts in ``arrived`` to ``taken``, the totals by routing key.
+
+    Above ``MAX_COUNTED_KEYS``, the least recently used keys are evicted.
+    """
     now_s = time.time()
     for route, events in arrived.items():
         before = taken.pop(route, None)

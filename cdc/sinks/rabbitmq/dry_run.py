@@ -1,9 +1,10 @@
 """Finds the message for which the broker closed a channel or a connection.
 
 RabbitMQ does not say which one it was, and its rules vary with versions and plugins.
-However, it also validates messages that are published in a transaction, so the suspects
-are bisected in transactions that are rolled back. No queue is involved, so a failing
-queue is never blamed on a message.
+However, it also validates messages that are published in a transaction. This module
+therefore bisects the messages that were in flight, by publishing them in transactions
+that it rolls back. No message reaches a queue, so a queue's failure is never blamed on
+a message.
 """
 
 from __future__ import annotations
@@ -56,7 +57,10 @@ async def _rejection(broker: Broker, messages: Sequence[Message]) -> str:
 
 
 async def _accepts_empty_message(broker: Broker, message: Message) -> bool:
-    """Distinguish a bad message from an exchange that rejects every message."""
+    """Return whether the exchange of a rejected message accepts an empty message.
+
+    If it does not, the exchange is at fault, not the rejected message.
+    """
     exchange, _ = parts_of(message.route, broker.exchange)
     connection = await broker.connect()
     try:

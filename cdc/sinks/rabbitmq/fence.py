@@ -33,7 +33,9 @@ NODE_LIMIT_S: Final = 5.0
 """A queue's node counts as down if the queue does not respond within this time."""
 
 _SPARE_QUEUES: Final = 3
-"""One for each node that a cluster of seven can lose."""
+"""The number of spare names for the exclusive queue. Each node that is down can block
+one name, and a cluster of seven nodes survives the loss of three.
+"""
 
 _PAUSE_S: Final = 0.1
 
@@ -54,7 +56,7 @@ def queues_of(relay: str) -> list[str]:
 
 
 class Fence:
-    """The exclusive queues of one relay."""
+    """A lock, made of exclusive queues, that lets one connection per relay publish."""
 
     def __init__(self, broker: Broker, relay: str) -> None:
         self._broker = broker
@@ -73,8 +75,8 @@ class Fence:
                 is_declared = await self._declare(connection, name)
             except ChannelClosed as exc:
                 if exc.code == DENIED and is_held:
-                    # Our earlier connections were denied this name too, so none of them
-                    # holds it.
+                    # The user may not declare this spare name. Neither could the
+                    # relay's earlier connections, so none of them holds it.
                     continue
                 raise self._broker.refusal(exc) from exc
             if not is_declared:
@@ -126,10 +128,11 @@ class Fence:
             await asyncio.sleep(_PAUSE_S)
 
     async def _responds(self, name: str) -> bool:
-        """Return False if a locked queue exists, but its process cannot be reached.
+        """Return whether the node of a locked queue is up; True if the queue is gone.
 
-        A passive declare asks that process before it checks the lock. With the node
-        down, the broker retries for a minute, so this uses a connection of its own.
+        On a passive declare, the broker contacts the queue's Erlang process before it
+        checks the lock. If that node is down, the broker retries for a minute, so this
+        uses a connection of its own.
         """
         declare = request(commands.Queue.Declare, queue=name, passive=True)
         connection = await self._broker.connect()

@@ -24,7 +24,11 @@ _SENTENCES: Final = {
 
 
 def naming_of(settings: RabbitmqSettings) -> Naming:
-    """Return the routing key template, plus the exchange's if rows name exchanges."""
+    """Return the template from which an event's topic is built.
+
+    It is the routing key template. If rows name their exchanges, the exchange template
+    is its prefix.
+    """
     if settings.own_exchange:
         return Naming(settings.routing_key, check_routing_key)
     return Naming(settings.routing_key, check_destination, prefix=settings.exchange)

@@ -1,4 +1,4 @@
-"""The socket under both RabbitMQ protocols, with timeouts and heartbeats."""
+"""The socket, timeouts and heartbeats that AMQP and stream connections share."""
 
 from __future__ import annotations
 
@@ -18,8 +18,9 @@ LIMIT_S: Final = 10.0
 """The timeout for connecting to a node, and for each response."""
 
 HEARTBEAT_S: Final = 10
-"""The broker drops a connection after two to three missed heartbeats. Only then can
-another relay publish."""
+"""The heartbeat interval. If a relay dies, another one can publish only after the
+broker has dropped the dead connection, which takes two to three missed heartbeats.
+"""
 
 CONNECTION_GONE: Final = "check CDC_RABBITMQ__URL and that the broker is running"
 _NO_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
@@ -110,7 +111,11 @@ class Link:
         )
 
     async def expect(self, number: int, names: Sequence[str] = ()) -> Any:
-        """Wait for the next response with a channel or correlation number."""
+        """Wait for the response to a request.
+
+        ``number`` is the request's channel (AMQP) or correlation id (streams).
+        ``names`` lists the AMQP methods that count as its response.
+        """
         if self.lost is not None:
             raise self.lost
         answer = asyncio.get_running_loop().create_future()

@@ -1,9 +1,10 @@
 """Records the queues and streams that disappear after events were published to them.
 
-A publisher cannot see the queues behind an exchange. Its only evidence is that the
-broker returns a message on a route that used to lead to a queue. A stream reports each
-publisher's last publishing id, which it forgets when it is recreated. Both facts are
-stored with the position as a receipt, so that they outlast the process.
+A publisher cannot see the queues behind an exchange. Its only evidence of a deleted
+queue is that the broker returns a message on a route that used to lead to one. For a
+stream, the evidence is that the broker has forgotten a publisher's last publishing id,
+as it does when the stream is recreated. The working routes and the last publishing id
+are stored with the position, in a :class:`Receipt`, so that they survive a restart.
 """
 
 from __future__ import annotations
@@ -25,7 +26,9 @@ if TYPE_CHECKING:
 _MAX_ROUTES: Final = 10_000
 _MAX_STORED_ROUTES: Final = 100
 _MAX_LOSSES: Final = 20
-"""Losses are stored with the position, and one queue may have had many routes."""
+"""The most losses to keep. They are stored with the position, and one deleted queue can
+cause a loss for each of its many routes.
+"""
 
 _log = structlog.get_logger("cdc.sinks.rabbitmq")
 
@@ -53,7 +56,7 @@ class RabbitmqPositions(ReceiptPositions[Receipt]):
 
 
 class Losses:
-    """The queues and streams that have disappeared. Kept across reconnects.
+    """Detects and records deleted queues and streams. Kept across reconnects.
 
     Attributes:
         found: when each loss was noticed, in Unix milliseconds, by its description.
@@ -87,7 +90,7 @@ class Losses:
         self._routed.update(dict.fromkeys(routes))
 
     def returned(self, route: str) -> None:
-        """Report an unroutable message, if its route had a queue before."""
+        """Handle an unroutable message: report a loss if its route had a queue."""
         if route in self._routed:
             del self._routed[route]
             is_queue = named_exchange(route) == ""

@@ -68,12 +68,14 @@ class MessageEncoder:
 
     Args:
         exchange: empty if each row names its own.
-        content_type: of every message; empty for none.
+        content_type: the content type of every message; empty for none.
         frame_max: the broker's frame size limit.
         max_message_bytes: a larger body is rejected here. The broker would close the
             channel, and all events in flight would be redelivered.
-        scope_of: returns the order scope for a topic and headers.
-        virtual_host: of the connection.
+        scope_of: given an event's topic and headers, returns the part of the routing
+            key that all events of its aggregate share.
+        virtual_host: the connection's virtual host. A prebuilt message for another one
+            is rejected.
 
     """
 
@@ -163,7 +165,7 @@ class MessageEncoder:
         return _kept(self._methods, topic, (destination(exchange, key, own), method))
 
     def _prebuilt(self, event: Event, delivery: object) -> Message:
-        """Return the row's prebuilt message."""
+        """Encode an event that holds a prebuilt AMQP message, such as a Celery task."""
         position = reference_of(event.headers)
         try:
             found = prebuilt_message(event)
@@ -202,7 +204,7 @@ class MessageEncoder:
         )
 
     def _properties(self, event: Event) -> bytes:
-        """Return flags and properties, in the order of the flags."""
+        """Encode an event's AMQP property flags, then the properties in flag order."""
         flags = _HEADERS | _DELIVERY_MODE | _TIMESTAMP
         if self._content_type:
             flags |= _CONTENT_TYPE
@@ -235,7 +237,7 @@ class MessageEncoder:
         )
 
     def _table(self, event: Event) -> bytes:
-        """Return the headers, in their order."""
+        """Encode an event's headers as an AMQP field table, keeping their order."""
         names, length = self._names, _LENGTH.pack
         parts: list[bytes] = []
         for name, value in event.headers:

@@ -78,7 +78,11 @@ def prebuilt_message(event: Event) -> PrebuiltMessage:
 
 
 def _restore(headers: Any, typed: Any) -> None:
-    """Replace the header values that jsonb could only approximate by encoded ones."""
+    """Restore the header values that JSON cannot represent exactly.
+
+    These are bytes, timestamps and decimals. ``typed`` has a ``[path, type, value]``
+    for each, and the AMQP encoding of that value is put at that path in ``headers``.
+    """
     try:
         for (*parents, last), kind, exact in typed:
             reduce(getitem, parents, headers)[last] = _TYPED[kind](exact)
@@ -108,7 +112,7 @@ def _body(payload: bytes | None, form: Any) -> bytes:
 
 
 def _name(message: dict[str, Any], name: str) -> str:
-    """Return the name of an exchange or a queue; both may be empty."""
+    """Return the message's ``exchange`` or ``routing_key`` field; it may be empty."""
     found: str = _of_type(message.get(name), str, name, "a string")
     _short(found, name)
     return found

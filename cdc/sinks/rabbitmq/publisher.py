@@ -37,7 +37,9 @@ if TYPE_CHECKING:
     from cdc.sinks.rabbitmq.connection import Connection
 
 MAX_LISTED_KEYS: Final = 20
-"""Limits the routing keys listed as troubles; there may be one per customer."""
+"""The most delayed routing keys to list in the relay's status and log; there may be one
+per customer.
+"""
 
 TICK_S: Final = 0.1
 """Interval for retrying paused routing keys and checking the confirm timeout."""
@@ -63,7 +65,8 @@ class Publisher:
         taken: counts delivered events by routing key.
 
     Attributes:
-        suspects: the messages in flight when the broker rejected one without naming it.
+        suspects: the messages that were in flight when the broker rejected one of them
+            without saying which. The next session finds out which it was.
 
     """
 
@@ -125,8 +128,8 @@ class Publisher:
     async def room(self) -> None:
         """Wait until the send queue has room; raise if the publisher has failed.
 
-        The queue is kept short because an encoded message takes twice the memory that
-        the relay's limit on unacknowledged events assumes.
+        The queue is kept short because encoding copies the payload. A queued event thus
+        takes twice the memory that the relay's limit on unacknowledged events assumes.
         """
         while self.broken is None and self._routes.is_busy:
             self._progress.clear()
@@ -164,7 +167,9 @@ class Publisher:
         else:
             delivery.done.set_result(None)
         self._send()
-        # Scanning a large backlog is slow, so do it only if something can be dropped.
+        # Non-mandatory messages for a missing exchange are dropped, and count as
+        # delivered. Scanning a large backlog is slow, so do it only if this batch may
+        # have some.
         if self._routes.missing and not all(map(_IS_MANDATORY, messages)):
             self._delivered(self._routes.drop())
         return delivery, refused
@@ -183,7 +188,7 @@ class Publisher:
         return lines
 
     def fail(self, error: CdcError) -> None:
-        """Fail every pending delivery with the first error."""
+        """Fail every pending delivery. If an earlier error is known, it is used."""
         if self.broken is None:
             self.broken = error
         for delivery in self._deliveries:
@@ -269,7 +274,8 @@ class Publisher:
 
     def _delivered(self, messages: Sequence[Message]) -> None:
         self._arrived.update(map(ROUTE_OF, messages))
-        # The broker confirms an optional message even if no queue has accepted it.
+        # Only a mandatory message proves that its route leads to a queue. The broker
+        # confirms any other message even if no queue has accepted it.
         self._losses.routed(map(ROUTE_OF, filter(_IS_MANDATORY, messages)))
         for delivery, group in groupby(messages, _DELIVERY_OF):
             sizes = [*map(len, map(_FRAMES_OF, group))]

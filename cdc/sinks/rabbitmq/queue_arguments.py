@@ -36,9 +36,10 @@ class QueueSettings:
     arguments: dict[str, Any] = field(default_factory=dict)
 
     def corrected(self, refusal: str) -> QueueSettings | None:
-        """Return these settings with the queue's actual value from a declare error.
+        """Return these settings with one option corrected to the queue's real value.
 
-        Returns None if the error names no option that differs.
+        ``refusal`` is the broker's error for a declaration with these settings, which
+        names an option that differs and its real value. Returns None if it names none.
         """
         found = _DIFFERS.search(refusal)
         if found is None:

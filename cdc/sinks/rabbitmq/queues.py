@@ -101,7 +101,10 @@ def _require_valid(name: str) -> None:
 async def _require_one_binding(
     broker: Broker, connection: Connection, name: str
 ) -> None:
-    """Raise RequirementMissing unless one binding can match every routing key."""
+    """Raise RequirementMissing if the exchange is of type ``direct``.
+
+    There, no single binding can match every routing key.
+    """
     declare = request(
         commands.Exchange.Declare,
         exchange=broker.exchange,

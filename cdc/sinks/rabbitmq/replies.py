@@ -26,7 +26,7 @@ _OCTETS: Final = (1 << 12, 1 << 11)
 
 
 def decode(data: bytes, *, is_returned: bool) -> Any:
-    """Decode one frame. From a returned message's properties, read only the id."""
+    """Decode one frame. For a returned message, decode no property but its id."""
     if data[0] == _HEADER and is_returned:
         size, flags = _CONTENT.unpack_from(data, _PAYLOAD)
         mark = _message_id(data, flags) if flags & _MESSAGE_ID else None

@@ -11,8 +11,9 @@ that may fail:
 - If a message is returned or nacked, its route is *held* (paused) and probed with
   backoff. The message is resent, along with the later in-flight messages of its route
   and of their aggregates.
-- After a nack every message is a probe for a while: a nearly full queue would accept
-  some of many, and those would overtake the others.
+- For a while after a nack, the route sends one message at a time. If many were sent
+  together, a nearly full queue could reject some and accept later ones, which would
+  then be out of order.
 - An exchange that a row names is looked up first, because a message for a missing one
   closes the channel. After a permission error for a routing key, every route is looked
   up first.
@@ -34,8 +35,9 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 MAX_UNCONFIRMED: Final = 2000
-"""Limit of unconfirmed messages. More add no throughput, only duplicates after a
-crash."""
+"""The most messages that may await a confirm. A higher limit adds no throughput, and
+means more duplicates after a crash.
+"""
 
 MAX_ROUTES: Final = 10_000
 """Above this, idle routes are forgotten; there may be one per customer."""
@@ -44,12 +46,15 @@ SERIAL_AFTER_NACK_S: Final = 30.0
 """For this long after a nack, a route sends one message at a time."""
 
 IDLE_S: Final = 1.0
-"""A route that was unused for this long may have lost its binding meanwhile."""
+"""A route that was unused for this long may have lost its binding meanwhile, so its
+next message is sent alone, as a probe.
+"""
 
 BEHIND: Final = 500
 BEHIND_IDLE_S: Final = 60.0
-"""Replaces ``IDLE_S`` while more than ``BEHIND`` messages are pending. Waiting for a
-probe can drain the pipeline, so rare event types would slow down a catch-up.
+"""Replaces ``IDLE_S`` while more than ``BEHIND`` messages are pending. The pipeline can
+run empty while a probe awaits its confirm, so probing for every rare event type would
+slow down a relay that is catching up.
 """
 
 FIRST_PAUSE_S: Final = 0.2
@@ -79,7 +84,8 @@ class Routes:
     """The unconfirmed and waiting messages of one connection.
 
     Args:
-        ask_for_each: look up each route, instead of only each exchange that rows name.
+        ask_for_each: have every route checked with the broker before its first message
+            is sent. Otherwise only the exchanges that rows name are checked.
 
     Attributes:
         sent: unconfirmed messages by delivery tag, oldest first.
@@ -134,7 +140,7 @@ class Routes:
             others.append(key)
 
     def found(self, exchange: str) -> None:
-        """Release the messages that wait for an exchange."""
+        """Record that an exchange is usable, so that its messages can be sent."""
         self._found.add(exchange)
         self.missing.discard(exchange)
         for key in self.unknown.pop(exchange):
@@ -160,8 +166,8 @@ class Routes:
         """Return the messages to send now, in order."""
         taken: list[Message] = []
         if len(self.sent) > MAX_UNCONFIRMED - MAX_UNCONFIRMED // 4:
-            # Refill a full window in bulk: single messages cost the broker several
-            # times as much.
+            # Wait until a quarter of the limit is free, and then send in bulk. Messages
+            # that are sent one by one cost the broker several times as much.
             return taken
         queue, routes, sent = self._queue, self._routes, self.sent
         backlog, stale_before = self._backlog, self._stale_before
@@ -222,7 +228,11 @@ class Routes:
     def refused(self, tag: int, now: float, *, multiple: bool) -> list[Message]:
         """Handle a ``nack``, which means that a queue is full or has failed.
 
-        Returns the confirmed messages that were only waiting for this response.
+        The nacked message is queued to be resent, and its route is paused.
+
+        Returns the messages that now count as delivered. A confirmed message counts
+        only once all earlier messages of its route have a response, and the nack may be
+        the last such response.
         """
         delivered: list[Message] = []
         for message in self._pop_confirmed(tag, multiple=multiple):
@@ -234,8 +244,10 @@ class Routes:
     def returned(self, key: str, mark: str) -> bool:
         """Handle an unroutable message; return whether it matches one in flight.
 
-        If two have the same id, the first is assumed, which can duplicate a message but
-        not lose one. Its ``ack`` follows later.
+        ``key`` is the message's route, and ``mark`` its ``message_id``. If two messages
+        in flight have that id, the earlier one is taken to be the returned one, which
+        can duplicate a message but not lose one. The broker still sends an ``ack`` for
+        the returned message afterwards.
         """
         route = self._routes.get(key)
         if route is None:
@@ -335,8 +347,8 @@ class Routes:
             for key, route in self._routes.items()
             if route.sent or self.waiting(key) or key in self.held or key in queued
         }
-        # Raise the threshold, or mostly busy routes would be rescanned for each new
-        # one.
+        # Raise the threshold. Otherwise, if most routes are busy, every new route would
+        # trigger another scan.
         self._max_routes = max(MAX_ROUTES, 2 * len(self._routes))
         self._found.clear()
 

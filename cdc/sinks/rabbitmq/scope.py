@@ -3,9 +3,9 @@
 ``order.placed`` and ``order.paid`` with the key 1 are about one order, and must stay in
 order. ``customer.created`` with that key is about something else, and must not wait for
 them. An event's *scope* is the part of its routing key that all events of its aggregate
-share, here ``order``. An event does not carry its aggregate type, so it is recovered
-from the routing key. Where that is ambiguous the scope is wider, which delays more
-events but never reorders any.
+share, here ``order``. An event does not carry its aggregate type, so the scope is
+worked out from the routing key. Where that is ambiguous the scope is wider, which
+delays more events but never reorders any.
 """
 
 from __future__ import annotations
@@ -79,7 +79,12 @@ class OrderScopes:
 
 
 def _shared_prefix(text: str, between: list[str], is_shared: list[bool]) -> str:
-    """Return a prefix that cannot reach into the first field that is not shared."""
+    """Return the start of a topic, up to the first field that varies by event.
+
+    ``between`` has the template's literal text between its fields. ``is_shared`` says
+    for each field whether all events of an aggregate have the same value in it. If a
+    value contains the literal that follows it, the result is too short, never too long.
+    """
     end = start = 0
     for literal in between[: is_shared.index(False)]:
         end = text.find(literal, start)

@@ -31,7 +31,8 @@ def _amqp_url(url: SecretStr) -> None:
 
 def _url_secrets(url: str) -> list[str]:
     broker = parse_url(url)
-    # By default both are "guest", and a mask would hide the user name as well.
+    # Do not mask a password that equals the user name (both default to "guest"), or the
+    # user name would be masked too.
     return [] if broker.password == broker.user else forms_of([broker.password])
 
 
@@ -51,7 +52,8 @@ def _template(rule: NameRule) -> AfterValidator:
         template = Template.parse(text)
         if wrong := rule(template.literals + ("" if template.is_constant else "x")):
             raise ValueError(wrong)
-        # Legal in a row's value, but in a setting it is a typo that no binding matches.
+        # Whitespace is legal in a value from a row. In the setting itself it is most
+        # likely a typo, and no binding would match the result.
         if any(map(str.isspace, template.literals)):
             raise ValueError("must be a name of 1 to 255 bytes without spaces")
         return text

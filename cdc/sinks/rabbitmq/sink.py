@@ -39,7 +39,9 @@ if TYPE_CHECKING:
 _MAX_STRIPPED: Final = 100_000
 
 RESPONSE_GRACE_S: Final = 2.0
-"""After a rejection, wait this long for earlier events, so that they are not resent."""
+"""After an event is rejected, wait this long for the confirms of earlier events, so
+that they are not resent.
+"""
 
 
 def from_settings(
@@ -104,7 +106,8 @@ class RabbitmqSink(BrokerSink):
         self._is_entered = False
         self._fence = Fence(self._broker, relay)
         self._suspects: list[Message] = []
-        # The broker's reason for rejecting an event, by event reference; used once.
+        # The broker's reason for rejecting an event, by the event's position or id. An
+        # entry is removed when its event is next encoded.
         self._rejected: dict[str, str] = {}
         # Events sent without their headers, which a later session may have to resend.
         self._stripped: dict[str, None] = {}

@@ -1,4 +1,4 @@
-"""Packs events into record batches, and combines their outcomes into one delivery."""
+"""Packs events into record batches, and tracks when they are all acknowledged."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from cdc.sinks.kafka.client.topics import Topic
 
 ANY_TIME: Final = 1 << 62
-"""A clock limit that accepts every timestamp."""
+"""A value for ``clock_limit_ms`` in :func:`pack` that accepts every timestamp."""
 
 _log = structlog.get_logger("cdc.sinks.kafka")
 
@@ -48,8 +48,9 @@ class RecordBatch(Records):
         size_bytes: the uncompressed size; set by :meth:`close`.
         max_message_bytes: the topic's size limit, 0 if unknown.
         data: the batch in wire format; set by :meth:`close`.
-        tries: how many times the broker has returned an error for it.
-        outcome: completes when the broker responds, and fails as soon as the sink does.
+        tries: how many attempts to send it have failed and been retried.
+        outcome: a future that completes when the broker responds. It fails without a
+            response if the sink fails first.
         deadline: the loop time after which the outcome counts as unknown.
 
     """
@@ -104,9 +105,10 @@ class RecordBatch(Records):
         return None if event_id is None else event_id.decode(errors="replace")
 
     def position(self, index: int | None) -> str:
-        """Return a record's :func:`reference_of`; empty if unknown.
+        """Return a record's event reference (position or id); empty if unknown.
 
-        ``index`` may be None if the batch has only one record.
+        See :func:`reference_of` for the format. ``index`` may be None if the batch has
+        only one record.
         """
         if index is None and self.count > 1:
             return ""
@@ -114,7 +116,7 @@ class RecordBatch(Records):
         return reference_of(headers) if headers else ""
 
     def positions(self, indexes: Collection[int]) -> list[str]:
-        """Return the :func:`reference_of` of the records at these indexes."""
+        """Return the event reference (position or id) of each of these records."""
         records = enumerate(MemoryRecords(bytes(self.data)).next_batch() or ())
         return [
             reference_of(record.headers)
@@ -137,8 +139,8 @@ class KafkaDelivery:
     awaited, and waiting for a topic is reported as a delay, not as a failure.
 
     Attributes:
-        held: one future for each group of events that waits for its topic; completed
-            when the group is sent.
+        held: one future for each group of events that waits for its topic to become
+            usable. It completes when the group is handed to the producer.
         sent: the outcomes of the record batches, including those of events that first
             had to wait for their topic.
 

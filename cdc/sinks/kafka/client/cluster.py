@@ -1,4 +1,4 @@
-"""A client for metadata, topic creation and bounded reads.
+"""A Kafka client that fetches metadata, creates topics and reads ranges of offsets.
 
 aiokafka's consumer prefetches in the background and retries silently. Here every
 request is awaited, retries have a time limit, and errors state their cause. This client
@@ -118,7 +118,8 @@ class KafkaClient:
         try:
             self._prepare()
         except SettingsError as exc:
-            # The settings were valid at startup, so a file is being replaced.
+            # The settings were valid at startup, so a file that they name, such as a
+            # certificate, is probably being replaced.
             raise SinkDenied(str(exc), hint=exc.hint) from exc
         try:
             async with asyncio.timeout(self.start_limit_s):
@@ -199,8 +200,9 @@ class KafkaClient:
     async def known_brokers(self, topics: Collection[str] = ()) -> list[int]:
         """Return the ids of the live brokers, and of any known to be down.
 
-        Metadata mentions a broker that is down only in replica lists, so this reads
-        those of the given topics, the state topic and Kafka's internal topics.
+        A broker that is down appears in the metadata only as a replica of some
+        partition. This therefore reads the replica lists of the given topics, the state
+        topic and Kafka's internal topics.
         """
         names = [*_INTERNAL_TOPICS, self.settings.state_topic, *topics]
         answer = await self.ask(
@@ -264,7 +266,7 @@ class KafkaClient:
             async with asyncio.timeout(_CREATE_LIMIT_S):
                 controller = await self._controller()
                 # Use a separate connection. A broker handles one connection's requests
-                # in order, so a fetch would delay events.
+                # in order, so a slow topic creation would delay the events behind it.
                 answer = await self.connections.send(
                     controller, request, group=ConnectionGroup.COORDINATION
                 )
@@ -401,9 +403,10 @@ class KafkaClient:
     ) -> AsyncGenerator[list[Any], None]:
         """Yield the committed records from ``start`` up to but excluding ``end``.
 
-        Each list is one fetch response: a mebibyte, or one record batch. Progress is
-        tracked by the next offset, so markers, aborted records and compacted gaps
-        before the end do not stall the read.
+        Each list comes from one fetch response, which holds up to a mebibyte or one
+        larger record batch. The read advances by each response's next offset, so it
+        reaches ``end`` even if the last offsets hold transaction markers or aborted
+        records, or were removed by compaction.
         """
         while start < end:
             fetch = partial(self._fetch, topic, partition, start, READ_COMMITTED)
@@ -566,7 +569,7 @@ def _raise_for(code: int, topic: str) -> None:
 
 
 def _raise_if_denied(topic: str, exc: Exception) -> None:
-    """Raise errors that a retry cannot fix."""
+    """Raise if ``exc`` is an error that no retry can fix, such as a missing ACL."""
     if isinstance(exc, TopicAuthorizationFailedError):
         raise SinkDenied(
             f"topic {topic}: this user may not read it, or it does not exist",

@@ -56,7 +56,7 @@ _HEDGE_S: Final = 0.25
 _LOGIN_PAUSES_S: Final = (0.25, 0.5, 0.75, 1.0, 2.0, 4.0)
 
 _library_log = logging.getLogger("aiokafka")
-"""Filtered by ``library_log``, which drops repetitions."""
+"""aiokafka's logger. The ``library_log`` module drops its repeated messages."""
 
 
 class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
@@ -114,7 +114,10 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
     async def _get_conn(
         self, node_id: int, *, group: int = ConnectionGroup.DEFAULT, **_: object
     ) -> Any:
-        """Replace the library's method, which has a global lock and no backoff."""
+        """Return a connection to a broker, opening one if needed; None on failure.
+
+        This overrides aiokafka's method, which takes a global lock and has no backoff.
+        """
         key = node_id, group
         if key in self._conns and self._conns[key].connected():
             return self._conns[key]
@@ -162,7 +165,8 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
         if metadata.brokers:
             return (host, port), metadata
         if self._sasl_oauth_token_provider:
-            # A rejection has no error code (RFC 7628, 3.2.2), so the library misses it.
+            # The broker rejects an OAuth token without an error code (RFC 7628, 3.2.2),
+            # so aiokafka does not notice that the login has failed.
             raise named(AuthenticationFailedError("the token is refused"), where)
         raise SinkUnavailable(f"{where}: its metadata lists no broker")
 

@@ -34,16 +34,16 @@ class Batch(NamedTuple):
 
     @property
     def is_control(self) -> bool:
-        """Whether it is a transaction marker."""
+        """Whether the batch is a transaction marker."""
         return bool(self.attributes & _CONTROL)
 
     @property
     def is_plain(self) -> bool:
-        """Whether it is outside any transaction, like all of the relay's events."""
+        """Whether the batch is non-transactional, as all of the relay's events are."""
         return not self.attributes & (_TRANSACTIONAL | _CONTROL)
 
     def records(self) -> Iterable[Any]:
-        """Decode its records."""
+        """Decode the batch's records."""
         return MemoryRecords(self.data).next_batch() or ()
 
 

@@ -83,7 +83,11 @@ _PENDING: Final = {_NEWEST: _Pending(Response)} | {
 def encode(
     topics: Topics, version: int, correlation_id: int, client_id: str, timeout_ms: int
 ) -> list[bytes | bytearray]:
-    """Return a size-prefixed request, as buffers that share large batches' memory."""
+    """Encode a Produce request, with its size prefix, as a list of buffers.
+
+    A small request is joined into one buffer. In a large one, the record batches are
+    not copied.
+    """
     parts: list[bytes | bytearray] = [
         struct.pack("!hhi", _API_KEY, version, correlation_id),
         _string(client_id),

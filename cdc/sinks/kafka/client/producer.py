@@ -42,7 +42,7 @@ _CORRUPT_TRIES: Final = 5
 permanent rejections, such as a record without a key in a compacted topic."""
 
 _PAUSE_S: Final = 0.1
-"""Between retries of a batch, and between polls for a partition's leader."""
+"""The pause between retries of a batch, and between polls for a partition's leader."""
 
 _THROTTLED_PAUSES_S: Final = (0.1, 0.2, 0.5, 1.0, 2.0, 4.0)
 _FRAMING_BYTES: Final = 64
@@ -69,7 +69,8 @@ class Producer(KafkaClient):
             request's batches fail unsent.
         error_messages: by partition, why its batch is being retried.
         log_ends: the last known log end offset of each partition where earlier
-            producers were fenced. A new append cannot have a lower offset.
+            producers were fenced. If the broker acknowledges a batch at a lower offset,
+            it may have dropped the batch as a duplicate.
 
     """
 
@@ -140,7 +141,7 @@ class Producer(KafkaClient):
         )
 
     async def submit(self, batch: RecordBatch, answered: Answered) -> None:
-        """Queue a batch; ``answered`` receives its base offset or its error.
+        """Queue a batch; ``answered`` is later called with its base offset or error.
 
         Each partition has room for one batch besides the one in flight. Raises
         SinkUncertain if there is no room within ``delivery_timeout_s``, or after
@@ -236,7 +237,8 @@ class Producer(KafkaClient):
     def _fail(self, batches: Iterable[RecordBatch], error: Exception) -> None:
         for batch in batches:
             if answered := self._answers.pop(batch, None):
-                # Deferred to avoid reentry: the callback fails further batches.
+                # Call it later, because the callback may fail further batches and so
+                # reenter this method.
                 asyncio.get_running_loop().call_soon(answered, batch, error)
 
     def _dispatch_soon(self) -> None:
@@ -340,7 +342,7 @@ class Producer(KafkaClient):
     def _on_response(
         self, leader: int, batches: list[RecordBatch], response: asyncio.Future[Any]
     ) -> None:
-        """Give each batch of a request its outcome."""
+        """Handle a produce response: acknowledge, retry or fail each of its batches."""
         self._tasks.discard(response)
         if response.cancelled():
             return  # halt() has failed the batches

@@ -1,4 +1,4 @@
-"""Looks up and creates topics, with their limits and our ACLs on them."""
+"""Looks up and creates topics, and finds out their limits and whether we may write."""
 
 from __future__ import annotations
 
@@ -60,10 +60,11 @@ class Topic:
     Attributes:
         partitions: the number of partitions, including those without a leader.
         limit_bytes: ``max.message.bytes``.
-        age_limit_ms: the oldest that a record's timestamp may be: half of the topic's
-            retention or of the broker's producer id expiration, whichever is shorter.
-            Both periods count from the record's timestamp, and a broker cannot
-            deduplicate the retries of an expired producer.
+        age_limit_ms: the maximum age of a record's timestamp. It is half of the topic's
+            retention or half of the broker's producer id expiration, whichever is
+            shorter. Both periods count from the record's timestamp, so an older record
+            could be deleted early, or make the broker forget the producer and stop
+            deduplicating its retries.
         topic_id: changes when the topic is recreated; empty before Kafka 2.8.
         min_in_sync: ``min.insync.replicas``.
         compression: ``compression.type``.
@@ -143,8 +144,8 @@ class TopicDirectory:
         deadline = clock() + _REQUIRE_LIMIT_S
         missing = list(names)
         while missing:
-            # Only a response proves that a topic is missing, so a lookup is never
-            # cancelled at the deadline.
+            # Never cancel a lookup at the deadline: only a broker's response can prove
+            # that a topic is missing.
             is_last = clock() > deadline
             await self.look_up(missing)
             missing = [name for name in names if self.known(name) is None]
@@ -175,8 +176,9 @@ class TopicDirectory:
     async def find(self, names: Collection[str]) -> None:
         """Look up topics, treating them as missing while no broker answers.
 
-        Raises IllegalTopic. Raises SinkUnavailable only after ``delivery_timeout_s``:
-        the brokers may have moved, and a new session starts from the bootstrap servers.
+        Raises IllegalTopic for an invalid name. Raises SinkUnavailable once no broker
+        has answered for ``delivery_timeout_s``. The brokers may have moved, and the
+        error makes the relay reconnect through the bootstrap servers.
         """
         if not names:
             return
@@ -189,7 +191,8 @@ class TopicDirectory:
                 raise
             self.reasons |= dict.fromkeys(names, f"cannot be looked up ({exc})")
         except SinkDenied as exc:
-            # A new session would be denied too, and would resend other topics' events.
+            # Do not raise. The relay would reconnect only to be denied again, and would
+            # resend the events of other topics.
             self.reasons |= dict.fromkeys(names, f"cannot be created ({exc})")
         else:
             self._unreachable_since = None

@@ -37,7 +37,9 @@ _TRANSACTION_LIMIT_MS: Final = 60_000
 one, the next start aborts it at once."""
 
 _PAUSE_S: Final = 0.02
-"""A coordinator is busy for some milliseconds after each transaction."""
+"""The pause between retries. A transaction coordinator is busy for some milliseconds
+after each transaction.
+"""
 
 _ABORT: Final = 0
 _DENIED: Final = kafka_errors.TopicAuthorizationFailedError.errno
@@ -53,13 +55,14 @@ _RETRIABLE_ERRORS: Final = (
 
 
 class Fence:
-    """Acquires a transactional id, and writes markers with its new epoch.
+    """Fences earlier producers by writing transaction markers with a newer epoch.
 
     The methods have no time limit; callers must set one.
 
     Attributes:
         transactional_id: unique to the relay, and the same at each start.
-        producer_id: stays the same as long as the cluster remembers that id.
+        producer_id: stays the same as long as the cluster remembers the transactional
+            id.
         epoch: increases with each start.
 
     """
@@ -103,7 +106,7 @@ class Fence:
             )
 
     async def mark(self, partitions: Collection[TopicPartition]) -> set[str]:
-        """Ask the coordinator to write a marker to each partition.
+        """Ask the coordinator to write a transaction marker to each partition.
 
         Markers are written asynchronously, and a partition without a leader may be
         skipped, so a partition is only known to be fenced once its marker has been read

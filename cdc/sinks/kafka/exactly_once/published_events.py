@@ -23,25 +23,28 @@ if TYPE_CHECKING:
 _UUID_LENGTH: Final = 36
 
 MAX_TRANSACTIONS: Final = 250_000
-"""About 50 MB of memory. A read-back finds more only if events waited a long time for a
-topic and kept the position from advancing.
+"""The most transactions to remember, which takes about 50 MB of memory. A read-back
+finds more only if some events waited a long time for their topic, and so kept the
+stored position from advancing.
 """
 
 
 class PublishedEvents:
-    """The events that are already in the log, by transaction and index.
+    """The events that are already in Kafka, by Postgres transaction and index in it.
 
-    Each event costs a four-byte checksum, so a million events take 4 MB. The commit
-    time distinguishes transactions that have the same position before and after a
-    restore. The checksum covers the event id, which detects indexes that shifted
-    because the set of published tables changed. Unless the id is a UUID, the checksum
-    also covers key and value, since each table may have a row with id 1.
+    A transaction is identified by its position and its commit time, because a restore
+    can give another transaction the same position.
+
+    Each event is stored as a four-byte checksum, so a million events take 4 MB. The
+    checksum covers the event id, because an index can refer to another event after the
+    set of published tables has changed. Unless the id is a UUID, the checksum also
+    covers key and value, since each table may have a row with id 1.
 
     Attributes:
         last: the latest transaction found, as a prefix of ``cdc.position``.
-        forgotten: the first transaction that exceeded the limit; empty if none did. All
-            later ones are treated as unpublished too, so that resent events stay in
-            order.
+        forgotten: the earliest transaction that was not remembered because ``limit``
+            was reached; empty if there is none. It and all later ones are treated as
+            unpublished, so that resent events stay in order.
         incomplete: topics that lost records before they were read back.
         compacted: the incomplete topics that lost records to compaction.
 
@@ -62,7 +65,7 @@ class PublishedEvents:
         return bool(self._transactions)
 
     def add(self, record: Published, topic: str = "", partition: int = 0) -> None:
-        """Remember a record, unless it was replayed and so has no position."""
+        """Remember a record found in Kafka; ignore a replayed one (no position)."""
         transaction, number, mark = _place(record)
         if transaction:
             if len(self._transactions) >= self._limit:
@@ -95,9 +98,11 @@ class PublishedEvents:
     def must_send(self, event: Event, partitions: int = 1) -> bool:
         """Return whether to send an event. Call it once per event, in order.
 
-        A key must not end up with a stale value. An event that compaction has replaced
-        is therefore not resent, and if an event that may have expired is resent, the
-        later events of its key are resent too.
+        Normally an event is sent unless it was found in Kafka. A topic that has lost
+        records needs two more rules, so that no key ends up with a stale value. An
+        event is not resent if compaction has replaced it with a later one. And once an
+        event that retention may have deleted is resent, the later events of its key are
+        resent too.
         """
         if (
             event.topic not in self.incomplete
@@ -119,7 +124,8 @@ class PublishedEvents:
     def _is_replaced(self, stream: bytes, event: Event) -> bool:
         headers = dict(event.headers)
         position, committed = headers.get("cdc.position"), headers.get("cdc.committed")
-        # After a restore, a new event can have a lower position, but not an older time.
+        # Compare commit times too. After a database restore, a new event can have a
+        # lower position than the records in Kafka, but not an earlier commit time.
         return (
             position is not None
             and position < self._newest.get(stream, b"")

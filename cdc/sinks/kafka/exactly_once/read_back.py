@@ -52,8 +52,10 @@ class ReadBack:
         denied: topics that we may not read.
         compressed: topics that the broker compresses with a codec that is not
             installed.
-        deleted: partitions that lost records before they could be read.
-        truncated: topics with a partition that ends before its starting offset.
+        deleted: partitions that lost records to retention or compaction before they
+            could be read.
+        truncated: topics with a partition that ends before the offset at which the read
+            was to start.
         ends: the offset after the marker, for each partition that was read.
         unread_ends: high watermarks of the partitions that cannot be read.
 
@@ -174,7 +176,7 @@ class ReadBack:
     def _scan(
         self, place: TopicPartition, data: bytes, unread: dict[TopicPartition, int]
     ) -> None:
-        """Collect this relay's records, and stop at the marker."""
+        """Collect this relay's records from fetched data, up to the fencing marker."""
         fence = self._fence
         for batch in batches_in(data):
             if batch.next_offset - batch.record_count > unread[place]:

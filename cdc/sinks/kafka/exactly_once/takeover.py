@@ -1,8 +1,8 @@
 """Appends each event once across crashes, without sending events in transactions.
 
-A topic is *covered* before its first event is sent: earlier producers of this relay are
-fenced, and the events that they wrote are read back so that they can be skipped. After
-that, there is no cost per event.
+Before the first event is sent to a topic, earlier producers of this relay are fenced,
+and the events that they wrote are read back so that they can be skipped. This module
+calls such a topic *covered*. After that, there is no cost per event.
 """
 
 from __future__ import annotations
@@ -42,11 +42,13 @@ if TYPE_CHECKING:
     from cdc.sinks.kafka.stores.positions import KafkaPositions
 
 TAKE_OVER_LIMIT_S: Final = 15.0
-"""Allows for a transaction coordinator that is moving to another broker."""
+"""Time limit for acquiring the transactional id, and for renewing the producer. It
+allows for a transaction coordinator that is moving to another broker.
+"""
 
 _TOUCHES: Final = 2
-"""How many markers to write within half of a broker's producer id expiration. With two,
-the producer id survives if one is missed.
+"""How many transaction markers to write per ``Topic.age_limit_ms``, to keep brokers
+from forgetting the producer id. With two, the id survives even if one marker is missed.
 """
 
 _OPEN_TRANSACTION_RETRY_S: Final = 10.0
@@ -69,8 +71,10 @@ class ExactlyOnce:
     """Prevents duplicates for the lifetime of one producer.
 
     Args:
-        producer: connected; it will publish under the fence's producer id.
-        positions: has read the relay's position, and stores the offsets with it.
+        producer: a connected producer. It will publish under the producer id that
+            belongs to ``transactional_id``.
+        positions: the position store, which must already have read the relay's
+            position. It also stores the offsets at which a read-back starts.
 
     Attributes:
         offsets: where the relay's next run will start reading back.
@@ -145,7 +149,11 @@ class ExactlyOnce:
         return self._covered.get(topic.name, 0) >= topic.partitions
 
     async def cover(self, topics: Collection[Topic], *, limit_s: float) -> None:
-        """Fence and read back topics. ``reasons`` explains those left unfinished."""
+        """Fence the topics' earlier producers, and read back what they wrote.
+
+        If a topic cannot be finished, for example within ``limit_s``, ``reasons`` says
+        why.
+        """
         wanted = {
             topic.name: topic.partitions
             for topic in topics
@@ -216,7 +224,7 @@ class ExactlyOnce:
         return True
 
     def _obstacle(self, place: TopicPartition) -> str:
-        """Return why a partition cannot accept a marker now; empty if it can.
+        """Return why a partition cannot take a transaction marker; empty if it can.
 
         A transaction stuck on that partition would block the fencing of every other
         topic, and every later run of this relay.
@@ -273,9 +281,10 @@ class ExactlyOnce:
     async def _read_back(
         self, starts: dict[TopicPartition, int], compressed: set[str], limit_s: float
     ) -> set[str]:
-        """Read partitions up to their markers; unfinished ones stay in ``starts``.
+        """Read back each partition up to the marker that fenced earlier producers.
 
-        Returns the topics that must wait because we may not read them.
+        Finished partitions are removed from ``starts``. Returns the topics that must
+        wait because we may not read them.
         """
         reading = ReadBack(
             self._producer, self._fence, self.offsets.producer_ids, self._published
@@ -296,8 +305,8 @@ class ExactlyOnce:
         for place, end in reading.ends.items():
             # If this topic is retried, read only the fence's transaction marker again.
             self._unread[place] = end - 1
-            # Skip this range next time: others may write a lot to a topic we rarely
-            # use.
+            # Let the next run start reading after the marker. Other producers may write
+            # a lot to a topic that this relay rarely uses.
             self.offsets.acknowledged(place.topic, place.partition, end)
         settings = self._producer.settings
         for place in reading.deleted:
@@ -331,7 +340,10 @@ class ExactlyOnce:
         return set()
 
     def accept(self, batch: EventBatch) -> None:
-        """Record a batch before any of its events is sent or queued."""
+        """Note a batch's last transaction, and whether its events had been parked.
+
+        Call it before any of the batch's events is sent or queued.
+        """
         self.offsets.send(batch.events[-1].headers)
         if batch.is_late:
             self._published.add_late(batch.events)
@@ -340,7 +352,8 @@ class ExactlyOnce:
         """Return the events that no earlier run of the relay has delivered."""
         published = self._published
         if published and self.offsets.position > published.last:
-            # The position is past every event that the read-back found.
+            # The stored position is past every event that the read-back found, so none
+            # of them will come again.
             published.clear()
         if not published:
             return events
@@ -351,7 +364,7 @@ class ExactlyOnce:
         return self._published.has(event)
 
     async def touch(self) -> NoReturn:
-        """Write markers periodically, so that no broker forgets this producer.
+        """Keep writing transaction markers, so that no broker forgets this producer.
 
         A rebuilt replica knows only the producers that still appear in its log.
         """

@@ -1,4 +1,5 @@
 """The relay's own state in Kafka topics: positions, offsets and parked events.
 
-Start with ``positions``. ``compacted_topic`` is the storage under both stores.
+Start with ``positions``. ``compacted_topic`` has the base class of the position store
+and the parking store.
 """

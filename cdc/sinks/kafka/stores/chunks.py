@@ -1,7 +1,8 @@
 """Splits a document that is too large for one record into several records.
 
-The chunks are written first, under the keys ``{key}NUL{token}-{index}``. A manifest
-under the document's own key then commits them. Each write uses a new token, so an
+A *document* is the stored form of a parked event. Its chunks are written first, under
+the keys ``{key}NUL{token}-{index}``. They take effect when a manifest that names them
+is written under the document's own key. Each write uses a new random token, so an
 interrupted write cannot damage an earlier version.
 """
 
@@ -39,7 +40,10 @@ class Manifest(NamedTuple):
 
 
 def split(key: bytes, document: bytes, size: int) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the records of a document, copying one chunk at a time."""
+    """Yield the key and value of each chunk of a document, then of its manifest.
+
+    Only one chunk is copied at a time.
+    """
     starts = range(0, len(document), size)
     manifest = Manifest(secrets.token_hex(8), len(starts), zlib.crc32(document))
     for chunk_key, start in zip(manifest.keys_for(key), starts, strict=True):

@@ -45,7 +45,9 @@ _ATTEMPTS: Final = (
     {CLEANUP: "compact", "segment.bytes": str(50 << 20), "segment.ms": "14400000"},
     {CLEANUP: "compact"},
 )
-"""Managed services restrict topic configs. Only compaction is essential."""
+"""The topic configs to try, in order, because managed services reject some settings.
+Only compaction is essential.
+"""
 
 _RESTRICTED: Final = (
     PolicyViolationError,
@@ -58,10 +60,12 @@ PROBE: Final = (b"#check", None)
 
 
 class CompactedTopic:
-    """One topic, and a producer that is replaced after a failure.
+    """Base class of the stores that keep the relay's state in a compacted topic.
+
+    It owns a producer for the topic, and replaces that producer after a failure.
 
     Attributes:
-        check_name: the name of the result of :meth:`check`.
+        check_name: the name under which ``cdc check`` reports on the topic.
         setting: the setting that names the topic.
         contents: what the topic stores, for messages.
 

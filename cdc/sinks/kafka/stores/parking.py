@@ -31,8 +31,8 @@ _LEGACY_LIMIT: Final = "100000000"
 """``max.message.bytes`` of a topic created by a release that could not read chunks."""
 
 _LEGACY_BYTES: Final = 16 << 20
-"""In such a topic, a document that fits a segment is not split, so that the older
-release can still read it.
+"""The record size limit in a topic with ``_LEGACY_LIMIT``. A document that fits in one
+log segment is not split there, so that the older release can still read it.
 """
 
 _RECORD_BYTES: Final = 900_000
@@ -90,9 +90,10 @@ class KafkaParking(CompactedTopic):
         return []
 
     async def read(self, start: int = 0) -> AsyncIterator[ParkedRecords]:
-        """Yield the records in chunks, or nothing if the topic does not exist.
+        """Yield the records from offset ``start`` on, one fetch at a time.
 
-        Raises SinkDenied, with the command that grants all required ACLs as its hint.
+        Yields nothing if the topic does not exist. Raises SinkDenied, with the command
+        that grants all required ACLs as its hint.
         """
         try:
             async for piece in self._read(start):
@@ -210,7 +211,11 @@ class KafkaParking(CompactedTopic):
     async def _append_some(
         self, producer: Producer, records: list[tuple[bytes, bytes | None]]
     ) -> int:
-        """Append a batch of small documents, or one large one; return the count."""
+        """Append the first records, and return how many were appended.
+
+        That is as many small documents as fit in one record batch, or else one large
+        document, which is split into chunks.
+        """
         topic, limit = self._topic, self._record_bytes
         key, document = records[0]
         current: dict[bytes, int] = {}

@@ -41,13 +41,17 @@ if TYPE_CHECKING:
 _TERM_DIGITS: Final = 10
 _SEPARATOR: Final = b"#"
 _OFFSETS: Final = b"\0"
-"""Follows the name in the key of the offsets. No relay's name can end in a NUL."""
+"""Appended to the relay's name in the key of its offsets record. No relay's name can
+end in a NUL, so the key never collides with that of a position.
+"""
 
 _SLOW_S: Final = 2.0
 """If a write takes longer than this, check whether the topic was deleted."""
 
 _OFFSETS_BYTES_S: Final = 20_000
-"""Limits the write rate of offsets, which are large with thousands of partitions."""
+"""The most bytes per second to spend on the offsets record, which is large if there are
+thousands of partitions.
+"""
 
 _log = structlog.get_logger("cdc.sinks.kafka")
 
@@ -64,7 +68,9 @@ class KafkaPositions(CompactedTopic):
             events after the stored position are resent after a crash, and a 500-byte
             record is cheap. While only other tables generate WAL, a write merely lets
             Postgres free disk space, so it happens once a second.
-        offsets: loaded by :meth:`read`, and written along with later positions.
+        offsets: where in each partition the relay's next run starts to look for events
+            that were already sent. Loaded by :meth:`read`, and written along with later
+            positions.
 
     """
 
@@ -109,10 +115,11 @@ class KafkaPositions(CompactedTopic):
         ]
 
     async def newest_published(self) -> str:
-        """Return the greatest ``cdc.position`` past the stored offsets; empty for none.
+        """Return the highest ``cdc.position`` that this relay has written to Kafka.
 
-        Call it after :meth:`read`. Parked events are included, and topics that we may
-        not read are skipped.
+        Only the records from the stored offsets on are searched. The result is empty if
+        there are none. Call this after :meth:`read`. Parked events are included, and
+        topics that we may not read are skipped.
         """
         parking = KafkaParking(self._settings, self._client_id, self)
         newest = await newest_parked(parking, self._latest[0])
@@ -172,8 +179,9 @@ class KafkaPositions(CompactedTopic):
             return []
         self.offsets.stored(transaction_of(*end_of(kept.document)).encode())
         now = time.monotonic()
-        # Stale offsets are harmless. A stale topic id would hide the loss of a topic,
-        # or report it twice.
+        # Stale offsets are harmless, so their writes are rate-limited. A changed topic
+        # id is written at once: a stale one would hide the loss of a topic, or report
+        # it twice.
         topic_ids = self.offsets.topic_ids
         is_same = (kept.term, topic_ids) == (self._offsets_term, self._stored_topic_ids)
         if is_same and now < self._offsets_due_at:
@@ -197,7 +205,7 @@ class KafkaPositions(CompactedTopic):
     ) -> int:
         """Append records, recreating the topic if it was deleted meanwhile.
 
-        The producer keeps retrying them until the topic is back.
+        The producer keeps retrying the records until the topic exists again.
         """
         appending = asyncio.ensure_future(producer.append(self._topic, records))
         try:
@@ -210,7 +218,8 @@ class KafkaPositions(CompactedTopic):
             await asyncio.wait([appending])
 
     async def _recreate_if_deleted(self, producer: Producer) -> None:
-        # The producer reports an unresponsive broker.
+        # Ignore errors: if the broker does not respond, the pending append reports
+        # that.
         with contextlib.suppress(CdcError):
             if not await producer.partitions(self._topic):
                 for made in await self.make():
@@ -231,7 +240,11 @@ class KafkaPositions(CompactedTopic):
     async def _scan(
         self, producer: Producer, only: Sequence[bytes] = ()
     ) -> dict[bytes, dict[int, bytes]]:
-        """Return the values by key prefix and term, for all prefixes or ``only``."""
+        """Read the whole topic; return the latest values by key prefix and term.
+
+        A prefix is the part of a key before ``#{term}``. If ``only`` is given, all
+        other prefixes are skipped.
+        """
         await self._find_topic(producer)
         start = await producer.offset(self._topic, PARTITION, BEGINNING)
         # Read up to the high watermark. Stopping at the last stable offset could return

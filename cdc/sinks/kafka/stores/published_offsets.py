@@ -42,12 +42,13 @@ class TopicOffsets:
 class PublishedOffsets:
     """What a relay stores about the partitions that it has published to.
 
-    Transactions and positions are prefixes of ``cdc.position``, which sort in commit
-    order.
+    ``sent`` and ``position`` each hold the prefix of ``cdc.position`` that identifies a
+    Postgres transaction. These prefixes sort in commit order.
 
     Attributes:
         topics: the stored offsets, by topic.
-        producer_ids: the ids that have published, oldest first.
+        producer_ids: the latest Kafka producer ids that the relay has used, oldest
+            first.
         topic_ids: the Kafka topic id of each topic that was published to, under
             exactly-once or at-least-once delivery.
         sent: the latest transaction with an event that was sent or read back.
@@ -94,7 +95,7 @@ class PublishedOffsets:
         self._sample.pop(topic, None)
 
     def send(self, headers: Iterable[tuple[str, bytes | None]]) -> None:
-        """Record the latest event before it is sent."""
+        """Advance ``sent`` to the transaction of an event that is about to be sent."""
         self.sent = max(self.sent, transaction_of(headers))
 
     def acknowledged(self, topic: str, partition: int, next_offset: int) -> None:
@@ -104,10 +105,14 @@ class PublishedOffsets:
     def stored(self, position: bytes) -> None:
         """Advance the read-back offsets, now that ``position`` is being stored.
 
-        The acknowledged offsets are sampled, and a sample is used only once the
-        position has passed every event that had been sent or read back when the sample
-        was taken. The delay is needed because, after partitions are added, an event
-        that may still be redelivered can lie before acknowledged ones.
+        They cannot simply jump to the latest acknowledged offsets. After partitions are
+        added, an event that may still be redelivered can lie before acknowledged ones,
+        and the next run must find it.
+
+        So this takes a snapshot of the acknowledged offsets (``_sample``), and notes
+        the latest transaction sent or read back by then (``_sample_sent``). The
+        snapshot becomes the read-back offsets only once ``position`` is past that
+        transaction.
         """
         self.position = position
         if position > self.sent:
@@ -120,14 +125,15 @@ class PublishedOffsets:
         self._sample_sent = self.sent
 
     def document(self) -> bytes:
-        """Return the record as JSON."""
+        """Return the offsets, producer ids and topic ids as JSON, for storage."""
         topics = {name: [it.topic_id, it.offsets] for name, it in self.topics.items()}
         members: dict[str, Any] = {
             "version": VERSION,
             "producer_ids": self.producer_ids,
             "topics": topics,
         }
-        # Only what ``topics`` does not imply; null stands for a deleted topic.
+        # Store a topic id separately only if ``topics`` does not already have it. A
+        # null id stands for a deleted topic.
         implied = {name: it.topic_id for name, it in self.topics.items()}
         if others := {
             name: self.topic_ids.get(name)
@@ -139,12 +145,15 @@ class PublishedOffsets:
 
 
 def transaction_of(headers: Iterable[tuple[str, bytes | None]]) -> bytes:
-    """Return an event's transaction; empty for an event read from the table."""
+    """Return the prefix of an event's ``cdc.position`` that names its transaction.
+
+    It is empty for an event without a position, such as a replayed one.
+    """
     return (dict(headers).get("cdc.position") or b"")[:TRANSACTION]
 
 
 def parse(document: bytes | None) -> PublishedOffsets:
-    """Parse a stored record. An unreadable one counts as empty.
+    """Parse the stored JSON of the offsets. An unreadable document counts as empty.
 
     Raises OperatorNeeded for another format version. Early releases wrote no version
     field.

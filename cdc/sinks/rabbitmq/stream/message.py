@@ -33,14 +33,17 @@ _POSITION: Final = len("EEEE-LLLLLLLLLLLLLLLL-SSSSSSSS")
 
 
 class PublishingId(NamedTuple):
-    """An event's place in the sequence of one named publisher.
+    """The number by which a stream deduplicates an event, and its publisher.
 
     The broker drops a message whose number is not above its publisher's last one.
 
     Attributes:
-        part: the epoch and a range of the WAL. Each part has its own publisher.
-        number: increases within a part. Commits are at least 40 bytes of WAL apart,
-            which leaves distinct numbers for 160 million events per transaction.
+        part: the position's epoch and the high bits of its LSN, which do not fit in
+            ``number``. Each part has its own named publisher.
+        number: made of the low bits of the LSN and the event's index in its
+            transaction, so it increases within a part. Commits are at least 40 bytes of
+            WAL apart, which leaves distinct numbers for 160 million events per
+            transaction.
 
     """
 

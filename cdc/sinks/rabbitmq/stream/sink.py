@@ -127,7 +127,8 @@ class StreamSink(BrokerSink):
         if self._broken is not None:
             raise self._broken
         delivery, refused = BatchDelivery(), None
-        # One write for each run with the same publisher; usually the whole batch.
+        # Consecutive messages with the same publisher form a run, and share frames.
+        # Usually the whole batch is one run.
         runs: list[tuple[int, list[tuple[int, bytes]]]] = []
         for event in batch.events:
             try:
@@ -189,7 +190,8 @@ class StreamSink(BrokerSink):
     async def _exists(self, connection: StreamConnection) -> bool:
         """Return whether the stream exists.
 
-        Simply creating it would fail if it exists with other arguments.
+        This is checked first, because a request to create the stream fails if it
+        already exists with other arguments.
         """
         try:
             await self._declare(connection, 0, "")
@@ -390,7 +392,7 @@ class StreamSink(BrokerSink):
         self._connection.abort(error)
 
     def _fail(self, error: CdcError) -> None:
-        """Fail every pending delivery with the first error."""
+        """Fail every pending delivery. If an earlier error is known, it is used."""
         if self._broken is None:
             self._broken = error
         for delivery, _, _ in self._sent.values():
