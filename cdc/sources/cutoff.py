@@ -1,6 +1,7 @@
-"""Ends a replication stream at an LSN, and finds the snapshot to poll from.
+"""Ends a replication stream at an LSN, the cutoff, for ``cdc switch polling``.
 
-That LSN is the cutoff. This module does no I/O.
+It also works out the Postgres snapshot from which polling continues. This module does
+no I/O.
 """
 
 from __future__ import annotations
@@ -18,10 +19,12 @@ if TYPE_CHECKING:
 
 
 class CutoffFilter(UntilFilter):
-    """Ends the stream at a snapshot's LSN, and tracks what was published until then.
+    """Ends the stream at the cutoff, and tracks what was published until then.
 
-    A snapshot and the LSN read after it do not cover the same transactions, so those
-    that commit in between are added to the snapshot.
+    ``cut`` holds a Postgres snapshot, and the cutoff LSN that was read just after it. A
+    transaction that commits between those two moments is streamed, although the
+    snapshot does not show it. It is added to the snapshot, so that polling does not
+    publish it again.
     """
 
     def __init__(

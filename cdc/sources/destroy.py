@@ -52,7 +52,8 @@ class Destroy:
     def __init__(self, settings: Settings) -> None:
         self._configured = settings.source
         sources = {name: source_named(name, settings) for name in SourceName}
-        # The default source comes last, and so sees what the others have found.
+        # The slot source comes last. Without a stored position, it removes the slot
+        # only if no other source has found anything to remove.
         self._sources = list(reversed(sources.values()))
         self._slot = sources[SourceName.SLOT].config
         self._polling = sources[SourceName.POLLING].config
@@ -162,7 +163,11 @@ class Destroy:
     async def _describes_this_database(
         self, connection: PooledConnection, position: Position, teardown: Teardown
     ) -> bool:
-        """Return whether a position is for this database; raise if another relay's."""
+        """Return whether the stored position was written for this database.
+
+        Raises NameTaken if the position belongs to another relay, or if a relay on
+        another server or database is still writing it.
+        """
         server = await identify(connection)
         tables = recorded_tables(position)
         catalog = await read_catalog(connection, self._slot.source, tables)

@@ -27,7 +27,11 @@ if TYPE_CHECKING:
 
 
 class AutomaticRecovery(Recovery, Protocol):
-    """A recovery that runs between two sessions, and leads with its own term."""
+    """A recovery that the relay runs by itself between two sessions.
+
+    An example is the resnapshot after a slot is lost. The recovery takes the relay's
+    lock, and stores positions under a leader term of its own.
+    """
 
     @property
     def term(self) -> int | None:
@@ -80,7 +84,7 @@ class SourceKind(ABC):
 
     @abstractmethod
     async def replay_unproven(self, run: RowPublisher) -> Progress:
-        """Publish the rows that are not proven to be published."""
+        """Run ``cdc replay --unproven``: publish rows that may have been missed."""
 
     @abstractmethod
     async def plan_removal(self, relay: StoppedRelay, teardown: Teardown) -> None:

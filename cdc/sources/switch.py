@@ -156,12 +156,17 @@ async def _to_slot(slot: RelayConfig, polling: RelayConfig, sink: Sink) -> list[
 async def _require_leftover_slot(
     connection: Connection, slot: RelayConfig, sink: Sink, stored: Position | None
 ) -> None:
-    """Raise NameTaken for a slot that no interrupted switch of ours may have left."""
+    """Raise NameTaken if the configured slot may be another relay's or program's.
+
+    A polling relay has a slot only if an interrupted ``cdc switch`` has left one
+    behind. A switch must not use or drop any other slot.
+    """
     await require_unclaimed_slot(connection, slot, sink.positions)
     if stored is not None and stored.epoch == 0:  # every switch raises the epoch
         use = await read_slot_use(connection, slot.source)
         now = await get_slot(connection, slot.source.slot)
-        # A slot that a killed switch is still creating is active, which counts as read.
+        # ``was_read`` is true of any active slot, so it is also true of one that the
+        # server is still creating for a killed switch.
         if use and use.slot.was_read and now and not now.is_being_created:
             raise NameTaken(
                 f"relay {slot.name} has always polled, so another relay or program has"
@@ -221,7 +226,8 @@ def _successor_position(old: Position, new: Position) -> Position:
         epoch=old.epoch + 1,
         coverage=replace(
             old.coverage,
-            # Samples hold LSNs of the old source.
+            # The sampled snapshots are paired with LSNs or event numbers of the old
+            # source, which mean nothing to the new one.
             samples=(),
             switch_epochs=(*old.own_epochs, old.epoch + 1),
             history_at_switch=old.history_start,

@@ -52,9 +52,10 @@ _UNPROVEN: Final = (
     "to publish older rows that the sink lacks: cdc replay --unproven --yes"
 )
 
-# A row written since the restore has a higher seq, and its xmin is not that of a
-# restoring transaction. A published row is only rewritten if this cluster's xid counter
-# has yet to pass its txid.
+# After a dump is restored, txid becomes 0 in the published rows and 1 in all others. A
+# row written since the restore does not count as published: it has a higher seq, and
+# its xmin is not that of a restoring transaction. A published row is updated only if
+# this cluster's xid counter has yet to pass its txid.
 _REQUEUE: Final = """
 UPDATE {table} SET txid = CASE WHEN {is_published} THEN '0' ELSE '1' END::xid8
  WHERE txid > '0' AND (NOT ({is_published}) OR txid = '1' OR txid >= {xmin})
@@ -64,11 +65,13 @@ seq <= {max_seq} AND pg_visible_in_snapshot(txid, {published})
 AND xmin::text IN (SELECT DISTINCT xmin::text FROM {table} WHERE xmin <> txid::xid)
 AND xmin::text NOT IN ({savepoints})
 """
-# A savepoint also gives its rows an xmin other than their txid, so only their seq shows
-# them to be new. That fails if the sequence was restarted and issues old numbers again.
-# They are then recognized by sharing one txid that this cluster assigned between the
-# creation of the table and their xmin. A sequence that the role may not read counts as
-# restarted, because a duplicate is better than a loss.
+# Finds the xmins of rows that were inserted in a savepoint after the restore. Like
+# restored rows, they have an xmin other than their txid, so normally only their higher
+# seq shows that they are new. That fails if the sequence was restarted and issues old
+# numbers again. The rows of a savepoint are then recognized by their common txid, which
+# this cluster assigned between the creation of the table and their xmin. A sequence
+# that the role may not read counts as restarted, because a duplicate is better than a
+# loss.
 _SAVEPOINTS: Final = """
 SELECT xmin::text FROM {table} GROUP BY xmin::text
 HAVING min(txid::text) = max(txid::text)
@@ -136,7 +139,11 @@ async def adopt(
 async def _accept_outage(
     config: RelayConfig, positions: PositionStore, lsn: Lsn
 ) -> list[str]:
-    """Clear the alarm for a period without a slot, from before a switch to polling."""
+    """Run ``cdc adopt --accept-gap``, which here can only clear an outage alarm.
+
+    An outage is a period in which the relay's slot was lost. A polling relay can still
+    have that alarm from before its switch to polling.
+    """
     async with locked(config, positions) as (connection, lock):
         state = await load_state(connection, config, positions)
         stored, server = state.stored, state.server
@@ -157,7 +164,10 @@ async def _accept_outage(
 async def _confirm_move(
     connection: PooledConnection, config: RelayConfig, positions: PositionStore
 ) -> list[str]:
-    """Let the relay move to other tables; return an empty list if it is not moving."""
+    """Record the operator's consent that this relay now reads other outbox tables.
+
+    Returns the lines to print, or an empty list if there is no such change to confirm.
+    """
     try:
         stored = await stored_position(positions, config.name)
     except UnreadablePosition:
@@ -232,10 +242,12 @@ async def _continue_in_place(lease: PollLease) -> list[str]:
 async def _lower_counts(
     state: PollState, shrunk: list[Poll], *, is_replayed: bool
 ) -> None:
-    """Store the new counts of polls that have lost rows.
+    """Store the new event counts of polls from which rows were deleted.
 
-    That renumbers their other events, so the sink no longer recognizes them. If a
-    replay has to follow anyway, all polled events are left to it: it compares ids.
+    That renumbers the remaining events, so the sink no longer recognizes those that it
+    already has. ``is_replayed`` means that a replay has to follow anyway. The polls are
+    then deleted instead, and the replay publishes their events: it detects duplicates
+    by id, not by number.
     """
     if is_replayed and shrunk:
         await state.polls.clear()
@@ -250,7 +262,10 @@ def _unused_number(state: PollState, above: int) -> int:
 
 
 async def _rebuild(state: PollState) -> tuple[Position, list[str]]:
-    """Replace the relay's polls, in the caller's transaction."""
+    """Replace the relay's polls with renumbered ones that start a new epoch.
+
+    Runs in the caller's transaction. Returns the new position and the lines to print.
+    """
     ends = await state.ends()
     present = await state.present()
     if ends is None:
@@ -292,7 +307,8 @@ async def _replace_polls(
             replace(poll, first=number, timeline=state.server.timeline)
         )
         number = newest.end
-    # The stored limits of the receipts may be transaction ids of another cluster.
+    # The position's transaction ids for the backfill of receipts may come from another
+    # cluster, so discard them.
     return state.position_at(start, newest).with_polling(receipts=None)
 
 

@@ -41,8 +41,8 @@ class Backlog(NamedTuple):
 async def measure(state: PollState) -> Backlog:
     """Measure the backlog, whether or not the relay runs.
 
-    An event that no poll has recorded is dated by its time column, but no earlier than
-    the last poll, because it had not committed by then.
+    An event that is not in a poll yet is dated by its row's time column. It counts as
+    no older than the last poll, because it had not committed by then.
     """
     ends = await state.polls.ends()
     if ends is None:
@@ -60,7 +60,7 @@ async def measure(state: PollState) -> Backlog:
 
 
 async def _first_written(state: PollState, newest: Poll) -> float:
-    """Return the time of the oldest row after a poll; 0 without a time column."""
+    """Return the Unix time of the oldest unpolled row; 0 without a time column."""
     column = state.config.source.time_column
     new = committed_between(newest.now, CURRENT_SNAPSHOT)
     written = [

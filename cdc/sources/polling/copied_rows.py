@@ -1,4 +1,8 @@
-"""Scans the outbox for rows with a copied ``txid``, which polling never reads."""
+"""Scans the outbox for rows with a copied ``txid``, which polling never reads.
+
+Such a row was inserted with the ``txid`` of an earlier transaction, for example by
+``INSERT ... SELECT *``.
+"""
 
 from __future__ import annotations
 
@@ -24,10 +28,12 @@ _COPIES: Final = sql.SQL("""
 SELECT {xid} AS xid, {txid} AS txid, seq FROM {table}
  WHERE {is_unpolled} AND (pg_visible_in_snapshot(txid, {polled}) OR {txid} > {xid})
 """)
-# Rows that predate the column seq lack a receipt, but are no new inserts.
+# Rows that predate the column seq have no receipt either, but are not counted because
+# they were not inserted recently.
 _COUNT: Final = sql.SQL("SELECT count(*) FROM ({}) AS copies WHERE seq <> 0")
-# A gap holds a row by its txid, or by its xmin while the txid is implausible. An UPDATE
-# can make a txid plausible, by raising xmin above it.
+# Builds the gaps (xid ranges) that contain these rows. A row is matched to a gap by its
+# txid, or by its xmin if the txid is below 2 or above xmin. In that case both ids are
+# included, because an UPDATE can raise xmin above the txid.
 _RANGES: Final = sql.SQL("""
 SELECT min(id)::int8, max(id)::int8 + 1
   FROM (SELECT id, ntile({most}) OVER (ORDER BY id) AS part
@@ -39,9 +45,10 @@ SELECT min(id)::int8, max(id)::int8 + 1
 
 
 async def count_copies(state: PollState, position: Position, polled: Visibility) -> int:
-    """Count the copied rows.
+    """Count the outbox rows that polling has missed because of a copied ``txid``.
 
-    The relay must have read all polls up to the snapshot ``polled``.
+    They are recognized by their missing receipts, so the relay must have read all polls
+    up to the snapshot ``polled``.
     """
     copies = union_all([_copies(one, position, polled) for one in state.outbox.tables])
     query = _COUNT.format(copies)
@@ -52,7 +59,11 @@ async def count_copies(state: PollState, position: Position, polled: Visibility)
 async def with_copies_in_gaps(
     state: PollState, position: Position, polled: Visibility
 ) -> Position:
-    """Record the rows with a copied ``txid`` as gaps, which outlast the receipts."""
+    """Return the position with gaps that contain the rows with a copied ``txid``.
+
+    ``cdc switch slot`` deletes the receipts by which those rows are recognized. A gap,
+    which is a range of transaction ids, keeps them marked as possibly unpublished.
+    """
     gaps = {}
     async with statement_limit(state.connection, SCAN_LIMIT_S):
         for table in state.outbox.tables:

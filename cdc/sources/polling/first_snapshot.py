@@ -26,9 +26,10 @@ if TYPE_CHECKING:
 async def publish_existing_rows(
     lease: PollLease, sink: Sink, on_start: StartRecovery
 ) -> PollLease:
-    """On a first start, publish one snapshot and start polling exactly after it.
+    """On a first start, publish the rows that are already in the outbox.
 
-    Returns the lease, updated with the newly stored position.
+    They are read in one snapshot, and polling starts from that same snapshot. Returns
+    the lease, updated with the newly stored position.
     """
     state = lease.state
     if state.stored is not None or await state.polls.ends() is not None:

@@ -68,7 +68,10 @@ class PollLease(LeaderLease):
         return await store_position(self.positions, position)
 
     async def verify(self) -> tuple[Poll, Poll]:
-        """Return the oldest and the newest poll, or raise PollMismatch."""
+        """Check the poll table against the stored position and the sink.
+
+        Returns the oldest and the newest poll, or raises PollMismatch.
+        """
         stored, server = self.state.stored, self.state.server
         oldest, newest = await self.state.verify(is_leader=True)
         # A relay that crashed together with its primary may have published events

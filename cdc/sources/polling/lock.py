@@ -81,9 +81,13 @@ class TransactionLock:
         return True
 
     async def announce(self, destination: Destination | None) -> None:
-        """Show standbys and `cdc status` that the holder now publishes, and where."""
+        """Show standbys and `cdc status` that this relay is publishing, and where to.
+
+        Both facts are signalled by holding additional advisory locks.
+        """
         halves = struct.unpack("!ii", struct.pack("!q", self._key))
-        # The destination comes first, so that it is there once the holder streams.
+        # Take the destination's lock first, so that whoever sees this relay publishing
+        # also sees its destination.
         pairs = [destination, halves] if destination else [halves]
         self._share = _SHARE % self._key + b"".join(_ANNOUNCE % one for one in pairs)
         await self.confirm()

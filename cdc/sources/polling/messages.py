@@ -22,10 +22,11 @@ if TYPE_CHECKING:
     from cdc.sources.polling.poll import Poll
 
 ROW_HEAD: Final = struct.Struct("!6xqqqI")
-"""What precedes the Insert message in a row of binary COPY.
+"""The header that precedes the Insert message in each row of the binary COPY.
 
-It holds the number of events that the query selects, the number up to the end of the
-row's transaction, the number in that transaction, and the transaction's id.
+Its fields are: the number of events that the whole query selects; the running total of
+events at the end of this row's transaction; the number of events in that transaction;
+and the transaction's id.
 """
 
 _BEGIN: Final = struct.Struct("!cQqI")
@@ -87,12 +88,12 @@ class Span(NamedTuple):
 
     @property
     def end(self) -> int:
-        """How many events of the poll there are up to the last of these."""
+        """The number of the poll's events up to and including this span."""
         return self.start + self.events
 
 
 class Rows(NamedTuple):
-    """Consecutive rows of the COPY: their concatenated heads, and their messages."""
+    """Consecutive rows of the COPY, split into ``ROW_HEAD`` headers and messages."""
 
     heads: bytearray
     inserts: list[bytes]

@@ -1,4 +1,8 @@
-"""Watches for the rows that no poll selects: deleted ones and copied ones."""
+"""Watches for outbox rows that polling cannot see.
+
+Those are rows that were deleted before the next poll, and rows that were inserted with
+a copied ``txid``.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,11 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class MissedRows:
-    """Statistics reveal deleted rows, and receipts reveal copied ones."""
+    """Keeps track of the rows that polling misses during one session.
+
+    The server's statistics reveal rows that were deleted before a poll saw them. A
+    missing receipt reveals a row with a copied ``txid``.
+    """
 
     statistics: StatisticsReader
     deleted: DeletionWatch
@@ -40,27 +48,29 @@ class MissedRows:
         return cls(statistics, deleted, receipts, state, position, reading.updated)
 
     async def compare(self, reading: WriteCounters, newest: Poll) -> bool:
-        """Look for deleted rows; return True if there is a finding to store.
+        """Compare the statistics with the polled rows; return True if rows were lost.
 
         The rows of all polls must have been read, so that they have their receipts.
         """
-        # The scan is not repeated for every further loss of a deleting application.
+        # Scan for rows with a copied txid only until the first loss is recorded. An
+        # application that keeps deleting rows would otherwise cause a scan each time.
         if not self.deleted.rows and self.deleted.suspects_loss(reading, newest):
             await self._account_for_copies(newest)
         return self.deleted.compare(reading, newest)
 
     async def maintain(self, reading: WriteCounters) -> bool:
-        """Do some work on the receipts; return True if the position should be stored.
+        """Sweep and backfill some receipts; return True to have the position stored.
 
-        That includes an update of the outbox, since the horizon has to pass it before
-        retention deletes its rows.
+        That is needed when the backfill has finished, and after outbox rows were
+        updated. Retention deletes an updated row only once the stored horizon has
+        passed the updating transaction.
         """
         before, self._updated = self._updated, reading.updated
         await self.receipts.sweep(reading)
         return await self.receipts.backfill() or self._updated > before
 
     def annotate(self, position: Position) -> Position:
-        """Return the position with the current findings."""
+        """Return the position with the state of loss detection and of the receipts."""
         return self.receipts.annotate(self.deleted.annotate(position))
 
     async def _account_for_copies(self, newest: Poll) -> None:

@@ -34,7 +34,10 @@ T = TypeVar("T")
 _FETCHED: Final = 5000
 
 _PENDING_STEPS: Final = 2
-"""A full step of the survey, and the short one that completes its last transaction."""
+"""How many results of :func:`survey` may be waiting to be inserted into SQLite.
+
+Two allow for a full step, and the short one that completes its last transaction.
+"""
 
 _PARTS_PER_INSERT: Final = 200
 """Many rows per statement are much faster; SQLite may allow only 999 values."""
@@ -118,7 +121,10 @@ class Order:
 
 
 class _Sorter:
-    """Sorts transactions on disk, in a thread so that the lock is renewed meanwhile."""
+    """Sorts transactions on disk.
+
+    It works in a thread, so that the event loop can renew the leader lock meanwhile.
+    """
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, "poll-order")
@@ -130,7 +136,7 @@ class _Sorter:
         self._inserting: deque[Future[None]] = deque()
 
     async def add(self, parts: Sequence[Part]) -> None:
-        """Begin to insert parts, so that the caller can query the next meanwhile."""
+        """Start inserting ``parts`` in the background, while the caller reads more."""
         self._inserting.append(self._thread.submit(self._insert, parts))
         if len(self._inserting) > _PENDING_STEPS:
             await _result(self._inserting.popleft())

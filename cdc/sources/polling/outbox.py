@@ -108,7 +108,7 @@ class PolledTable(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Outbox:
-    """All tables of a relay.
+    """The outbox tables that one relay polls.
 
     Attributes:
         layout: a digest that changes with their columns and sequences.

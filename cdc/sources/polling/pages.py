@@ -57,7 +57,10 @@ class Page(NamedTuple):
 
 
 class _Slice(NamedTuple):
-    """A transaction's rows from seq ``low`` to ``high``, after ``before`` others."""
+    """The rows of a large transaction whose ``seq`` is from ``low`` to ``high``.
+
+    There are ``events`` such rows, and ``before`` rows of the transaction precede them.
+    """
 
     before: int
     events: int
@@ -74,8 +77,9 @@ class Pages:
     Pass the ``order`` that has counted the poll, if any, to save a scan.
 
     Attributes:
-        steps: the size of the next page, if the poll is divided.
-        with_receipts: the page whose receipts were written ahead of time.
+        steps: holds the size of the next page, if the poll needs more than one.
+        with_receipts: the span of the upcoming page, if its receipts are already
+            written.
 
     """
 
@@ -97,8 +101,9 @@ class Pages:
         self._next: deque[Transaction] = deque()
         # How many events precede the first transaction of _next.
         self._start = 0
-        # That transaction's current slice. Its bounds stay fixed, so that a deleted or
-        # copied row changes its count instead of displacing another row.
+        # That transaction's current slice. Its range of seq stays fixed, so that a row
+        # that is deleted or added later changes its count instead of displacing another
+        # row.
         self._sliced = _NO_SLICE
         # How many events there are up to the end of _next.
         self._fetched = 0
@@ -110,7 +115,11 @@ class Pages:
         self.steps.shrink(min(slow.span.events, self.steps.size))
 
     async def after(self, done: int) -> Page:
-        """Return the page with the next event; raise PollMismatch if rows are gone."""
+        """Return the page to read once ``done`` events of the poll have been read.
+
+        Raises PollMismatch if the poll no longer has the number of rows that it
+        counted.
+        """
         poll = self._poll
         if not self._is_divided:
             rows = partial(rows_between, prev=poll.prev, now=snapshot(poll.now))
@@ -133,7 +142,7 @@ class Pages:
         return await self.after(done)
 
     def following(self, page: Page) -> Page | None:
-        """Return the page expected after the current one, unless it takes a query."""
+        """Predict the page after ``page``; None if that is unknown without a query."""
         return None if page.span.after else self._whole_transactions(page.span.end)
 
     def close(self) -> None:
@@ -154,7 +163,11 @@ class Pages:
             self._fetched += sum(transaction.events for transaction in more)
 
     def _whole_transactions(self, start: int) -> Page | None:
-        """Return the page that begins after ``start`` events, if a transaction fits."""
+        """Return a page of whole transactions that begins after ``start`` events.
+
+        Returns None if no further transaction is known, or if the next one is too large
+        for a page.
+        """
         end, limit, by_oids = self._start, start + self.steps.size, defaultdict(list)
         for txid, events, _, oids in self._next:
             if end + events > limit:
@@ -179,7 +192,7 @@ class Pages:
         )
 
     async def _slice(self, transaction: Transaction, done: int) -> Page:
-        """Return the slice of a large transaction that follows its first rows."""
+        """Return the next page of a large transaction after ``done`` of its rows."""
         oids, txid = set(map(int, transaction.oids.split(","))), str(transaction.txid)
         written = [table for table in self._tables if table.oid in oids]
         before, events, low, high = self._sliced

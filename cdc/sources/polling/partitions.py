@@ -1,11 +1,13 @@
 """Keeps ATTACH PARTITION from changing which rows a recorded poll consists of.
 
-A partition can arrive with rows whose ``txid`` falls within an earlier poll. That poll
-did not count them, so it is read without that partition. The rows stay unproven, like
-any others that a partition brings along.
+A newly attached partition can contain rows whose ``txid`` falls within an earlier poll.
+That poll did not count them, so it is read without that partition. The rows stay
+unproven (possibly unpublished), like all rows that a partition had before it was
+attached.
 
-Polls do not store their partitions. The catalog suggests which ones came later, and the
-poll's count confirms it.
+A poll does not record which partitions it saw. The catalog suggests which ones were
+attached later, and a guess is accepted if it gives the row count that the poll
+recorded.
 """
 
 from __future__ import annotations
@@ -29,8 +31,10 @@ if TYPE_CHECKING:
 _TREES: Final = "unnest({roots}::oid[]) AS root, pg_partition_tree(root) AS tree"
 _DIGEST: Final = f"(SELECT sum(relid::oid::int8)::int8 FROM {_TREES})"  # noqa: S608
 
-# A partition's constraint lets the planner skip it. Its oids are used instead if it has
-# none, or if that may name a type in a schema that the role cannot use.
+# Returns an SQL condition for the rows of each recently attached partition. That is
+# preferably the partition's constraint, which lets the planner skip it. A test of
+# tableoid is used instead if there is no constraint, or if the constraint may name a
+# type in a schema that the role cannot use.
 _ATTACHED_SINCE: Final = f"""
 SELECT root::int8,
        CASE WHEN strpos(bounds, '.') = 0 THEN bounds
@@ -53,9 +57,11 @@ def partitions_digest(tables: Iterable[PolledTable]) -> sql.Composable:
 async def selections(
     connection: Connection, tables: Sequence[PolledTable], poll: Poll
 ) -> AsyncGenerator[Sequence[PolledTable], None]:
-    """Yield the whole tables, and then each other selection that a poll may have seen.
+    """Yield each guess at the tables and partitions that a poll has counted.
 
-    The catalog is read again for each one, as more partitions may have been attached.
+    The first guess is ``tables`` with all their partitions. Later ones omit partitions
+    that may have been attached after the poll. The catalog is read again for each
+    guess, as more partitions may have been attached meanwhile.
     """
     tried: list[Sequence[PolledTable]] = []
     untried = [tables]
@@ -69,9 +75,11 @@ async def selections(
 async def as_counted(
     connection: Connection, tables: Sequence[PolledTable], poll: Poll
 ) -> tuple[Sequence[PolledTable], int]:
-    """Return the selection that has as many rows as a poll counted, and that number.
+    """Return the tables as a poll saw them, and the poll's number of rows in them.
 
-    If there is none, return the whole tables and the number that they have now.
+    That is the first of the :func:`selections` that has as many rows as the poll
+    recorded. If none has, return the tables with all partitions, and their current
+    count.
     """
     counts = []
     async with aclosing(selections(connection, tables, poll)) as candidates:
@@ -86,7 +94,11 @@ async def as_counted(
 async def _without_later_partitions(
     connection: Connection, tables: Sequence[PolledTable], poll: Poll
 ) -> list[Sequence[PolledTable]]:
-    """Omit the partitions that were attached after a poll; then those that may be."""
+    """Return two variants of ``tables`` without partitions attached after a poll.
+
+    The first omits the partitions that were certainly attached later. The second also
+    omits those that may have been.
+    """
     if not (roots := _roots(tables)):
         return []
     now = poll.now

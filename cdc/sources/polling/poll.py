@@ -52,7 +52,7 @@ REQUEUED_TXID: Final = 1
 """An unused txid, which ``cdc adopt`` gives to the unacknowledged rows of a dump."""
 
 REQUEUED: Final = Visibility(REQUEUED_TXID + 1, REQUEUED_TXID + 1)
-"""The snapshot of the poll that queues those rows again."""
+"""The ``now`` snapshot of the poll that selects the rows with ``REQUEUED_TXID``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,8 +68,8 @@ class Poll:
         at_us: when it was recorded, in microseconds since 1970.
         confirmed: events below this number are acknowledged; 0 if no event of this poll
             is.
-        is_restored: the row was copied, by a dump or by logical replication, so its
-            transaction ids may be another cluster's.
+        is_restored: this row of the poll table came from a dump or through logical
+            replication, so its transaction ids may be another cluster's.
 
     """
 
@@ -96,16 +96,21 @@ class Poll:
 
     @property
     def sample(self) -> TransactionSample:
-        """The poll's snapshot, with the event number at which it is all published."""
+        """The poll's snapshot and end, in the form that the stored position keeps.
+
+        Once all events below :attr:`end` are acknowledged, every transaction that the
+        snapshot shows is published.
+        """
         return TransactionSample(
             self.now.xmin, self.now.xmax, self.end, self.at_us // 1000, self.now.running
         )
 
     @property
     def is_settled(self) -> bool:
-        """Whether all events so far are below this poll's xmin.
+        """Whether every event polled so far has a txid below this snapshot's xmin.
 
-        If not, pruning cannot count them as published until there is another poll.
+        If not, pruning cannot count all of them as published until there is another
+        poll.
         """
         return not self.events or not self.now.running
 

@@ -193,7 +193,11 @@ class PollTable:
             first = polls[-1].first + 1
 
     async def waiting(self, confirmed: int) -> tuple[int, float]:
-        """Return how many polled events are unacknowledged, and their oldest time."""
+        """Count the polled events from event number ``confirmed`` on.
+
+        Also returns the Unix time of their oldest poll, or 0 if there are no such
+        events.
+        """
         query = self._query(
             "SELECT sum(least(events, first + events - {at}))::int8,"
             " extract(epoch FROM min(at))::float8 FROM {table}"

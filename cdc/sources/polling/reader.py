@@ -28,11 +28,17 @@ _STALLED: Final = {"tcp_user_timeout": f"{SHORT_S:g}s"}
 """Ends a COPY whose rows nobody reads; no other timeout interrupts a blocked write."""
 
 _SERIAL: Final = {"max_parallel_workers_per_gather": "0"}
-"""The planner overestimates a page, for which workers cost more than they save."""
+"""Disables parallel workers, which cost more than they save on a page.
+
+The planner would use them because it overestimates the page's size.
+"""
 
 _MANY_ROWS: Final = 5000
 _GROW_BUFFER: Final = b"SELECT repeat(' ', %d);" % (PIECE_BYTES // 2)
-"""Precedes many rows: libpq reads 16 kB at a time, until a message needs more."""
+"""A query with one large result, sent before a large page to grow libpq's buffer.
+
+libpq reads only 16 kB at a time, until a single message needs more.
+"""
 
 # Transactions are ordered by their last insert. Only their summaries are sorted, and
 # OFFSET 0 keeps the planner from joining in a way that would sort the payloads. The
@@ -86,7 +92,10 @@ _FUNCTION_CASTS: Final = """
 SELECT castsource::int8 FROM pg_cast
  WHERE casttarget = 'text'::regtype AND castfunc <> 0
 """
-"""Finds the types for which a user's CREATE CAST may give another text."""
+"""Finds the types whose cast to text is a function, as after a CREATE CAST.
+
+Such a cast may give a different text than the type's output function.
+"""
 
 
 class PollReader:
@@ -104,7 +113,7 @@ class PollReader:
     ) -> AsyncGenerator[Rows, None]:
         """Yield a page's rows in chunks, resuming after ``done`` events of its poll.
 
-        Their receipts are committed first.
+        The receipts for the page are committed before its rows are read.
 
         Only whole transactions are skipped, and never the last one, so the caller must
         drop the remaining duplicates. The server holds a snapshot and table locks until

@@ -1,4 +1,7 @@
-"""Writes and deletes a relay's receipts (see :mod:`cdc.table.catalog.receipts`)."""
+"""Writes and deletes receipts: the hashes that prove that polling has read a row.
+
+:mod:`cdc.table.catalog.receipts` describes how they are stored, in blocks.
+"""
 
 from __future__ import annotations
 
@@ -30,10 +33,17 @@ _SWEEP_BLOCKS: Final = 500
 _LOWEST_BLOCK: Final = -(1 << 62)
 
 _FROM_ZERO: Final = Visibility(0, 0)
-"""Includes the rows whose ``txid`` was reset to 0 after a restore."""
+"""A snapshot that shows nothing, so that a scan from it includes ``txid`` 0.
+
+``cdc adopt`` gives that ``txid`` to published rows after a restore.
+"""
 
 _SWEEP_SETTINGS: Final = {"enable_bitmapscan": "off", "synchronous_commit": "off"}
-"""A lookup stops at its first row, and a deletion that a crash undoes is repeated."""
+"""Settings for deleting the receipts of deleted rows.
+
+Without bitmap scans, each lookup can stop at its first row. The commit need not be
+durable, because a later sweep repeats a deletion that a crash has undone.
+"""
 
 _BLOCKS: Final = sql.SQL("""
 SELECT {block} AS block, count(*) AS events, seq = 0 AS predates_seq,
@@ -86,7 +96,7 @@ SELECT upto, ARRAY(SELECT id FROM generate_series(oldest, upto - 1) AS id
        least(pg_snapshot_xmax(now)::text::int8, oldest + 1000000) AS upto
 """
 _MAX_RUNNING: Final = 200
-"""Keeps the position small."""
+"""Limits the open transactions that the stored position lists, to keep it small."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +126,10 @@ class ReceiptStore:
         return await connection.row(query) == (True,)
 
     async def add_selected(self, connection: Connection, selection: Selection) -> None:
-        """Give receipts to a replay's rows whose ``xmin`` is not their ``txid``."""
+        """Write receipts for the rows that a replay has selected.
+
+        Only rows whose ``xmin`` differs from their ``txid`` need one.
+        """
         query = sql.SQL(
             "WITH step AS (SELECT txid, seq, xmin, {} AS receipt FROM {}) {}"
         )
@@ -126,7 +139,10 @@ class ReceiptStore:
             await connection.run(query.format(receipt(table.id_column), rows, insert))
 
     async def covering_ended(self, connection: Connection) -> Receipts:
-        """Return the limits for a backfill of the transactions that have ended."""
+        """Return the bounds for a backfill: the transactions that have ended by now.
+
+        The backfill will write receipts for the rows of those transactions.
+        """
         ((since, running),) = await connection.rows(_ENDED, [_MAX_RUNNING])
         if len(running) == _MAX_RUNNING:
             since = running.pop()
@@ -139,7 +155,11 @@ class ReceiptStore:
         receipts: Receipts,
         polled: Visibility,
     ) -> AsyncIterator[int]:
-        """Give receipts to the rows that predate them; yield each step's row count."""
+        """Write receipts for existing rows, in steps; yield each step's row count.
+
+        ``receipts`` says which transactions' rows get one. The scan covers the rows
+        that the snapshot ``polled`` shows.
+        """
         tables = [_with_receipt(table) for table in tables]
         insert = self._insert(predates(receipts))
         async for parts in survey(
@@ -150,7 +170,7 @@ class ReceiptStore:
     async def sweep(
         self, connection: Connection, tables: Sequence[PolledTable]
     ) -> AsyncIterator[None]:
-        """Delete the blocks whose transactions have no rows left, step by step."""
+        """Delete, in steps, the blocks of receipts whose transactions have no rows."""
         in_range = "txid BETWEEN ranges.low AND ranges.high"
         rows = rows_where((table, in_range) for table in tables)
 
@@ -169,7 +189,7 @@ class ReceiptStore:
             yield
 
     def _insert(self, condition: sql.Composable) -> sql.Composed:
-        """Return the statement that stores receipts for some rows of ``step``."""
+        """Return the INSERT of receipts for the matching rows of the CTE ``step``."""
         return self._query(_ADD, blocks=self._query(_BLOCKS, condition=condition))
 
     def _query(self, template: sql.SQL, **values: object) -> sql.Composed:

@@ -1,8 +1,8 @@
-"""Schedules the work on receipts that grows with the outbox, in steps between polls.
+"""Maintains the receipts in small steps between polls, since the outbox may be large.
 
-The *backfill* writes receipts for the rows that no poll of this release has read: those
-from before an upgrade or a switch, and those of a replay. The *sweep* deletes the
-receipts of deleted rows.
+A receipt is a hash that proves that the relay has read a row. The *backfill* writes
+receipts for rows that were published without one: before an upgrade or a switch to
+polling, or by a replay. The *sweep* deletes the receipts of deleted rows.
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ if TYPE_CHECKING:
     from cdc.sources.polling.state import PollState
 
 ROWS_AT_START: Final = 50_000
-"""An outbox of this size is backfilled at once, rather than between polls."""
+"""How many rows get their receipts at startup; the rest get them between polls."""
 
 _ROWS_PER_TURN: Final = 10_000
 _QUERY_COST_ROWS: Final = 100
 """A query takes about as long as backfilling this many rows."""
 
 _SWEEP_INTERVAL_S: Final = 3600.0
-"""For deletions that the statistics do not show, such as a TRUNCATE."""
+"""Sweep at least this often, as the statistics miss deletions such as a TRUNCATE."""
 
 
 class ReceiptUpkeep:
-    """The backfill and the sweeps of one session."""
+    """Writes missing receipts and deletes obsolete ones during one session."""
 
     def __init__(self, state: PollState, position: Position, newest: Poll) -> None:
         self._state = state
@@ -53,7 +53,7 @@ class ReceiptUpkeep:
         return position.with_polling(receipts=self._receipts)
 
     async def backfill(self, rows: float = _ROWS_PER_TURN) -> bool:
-        """Backfill about this many rows; return True if they were the last ones."""
+        """Write receipts for about ``rows`` rows; return True if that ends the job."""
         state, receipts = self._state, self._receipts
         if receipts is None or receipts.is_backfilled:
             return False
@@ -95,7 +95,10 @@ class ReceiptUpkeep:
 async def backfilled(
     state: PollState, position: Position, newest: Poll, rows: float = math.inf
 ) -> Position:
-    """Backfill up to ``rows`` rows for a command; the relay does whatever is left."""
+    """Write missing receipts for a CLI command; return the updated position.
+
+    This stops after about ``rows`` rows, and the relay does the rest when it runs.
+    """
     upkeep = ReceiptUpkeep(state, position, newest)
     await upkeep.backfill(rows)
     return upkeep.annotate(position)

@@ -48,11 +48,11 @@ SELECT DISTINCT txid::text::int8
 
 
 class _Plan(NamedTuple):
-    """How a replay orders rows with a copied ``txid`` after older events.
+    """Whether a replay must delay rows with a copied ``txid`` to keep events in order.
 
     Attributes:
         has_two_passes: those rows are published after all other unproven rows.
-        drains: the events that still wait for a poll are published before them, too.
+        drains: the relay's own backlog is also published before those rows.
 
     """
 
@@ -63,10 +63,14 @@ class _Plan(NamedTuple):
 async def replay_unproven(run: RowPublisher) -> Progress:
     """Publish the rows that polling may have missed, and record them as published.
 
-    The rows in gaps are older than the queued events, but a copied row may be newer. In
-    that case the queued events are published after the former and before the latter.
-    A separate pass also keeps a compacted topic's records from superseding a copy just
-    because they are later than the gaps.
+    There are two kinds. Rows in gaps (xid ranges that the relay may never have seen)
+    are older than the events in the relay's backlog, but a row with a copied ``txid``
+    may be newer. In that case the order is: the rows in gaps, the backlog, and then the
+    rows with a copied ``txid``.
+
+    Compacted topics are another reason for two passes. In a single pass, a record that
+    is newer than the gaps would also count as superseding a row with a copied ``txid``,
+    which may be newer still.
     """
     async with lead(run.config, run.sink.positions) as lease:
         position, newest = await lease.next_position()
@@ -106,7 +110,8 @@ async def _publish(
         position = await _with_copies_credited(state, position, newest)
         if credited := position.polling.tally:
             position = position.with_polling(tally=credited._replace(copies=0))
-        # This precedes the replay's snapshot, which thus sees all rows that it covers.
+        # Rows of the transactions that have ended by now will get receipts. The replay
+        # takes its snapshot after this, so it sees all of those rows.
         receipts = await state.receipts.covering_ended(state.connection)
     async with replace(run, leading=lease.leading) as leader:
         proven, progress = await publish_unproven(
@@ -130,7 +135,11 @@ async def _publish(
 async def _with_copies_credited(
     state: PollState, position: Position, newest: Poll
 ) -> Position:
-    """Account for rows with a copied ``txid``, which would otherwise seem deleted."""
+    """Add the rows with a copied ``txid`` to the position's tally of polled rows.
+
+    The server has counted their inserts, but no poll has read them. They would
+    otherwise be reported as deleted before they were polled.
+    """
     if position.polling.tally is None:
         return position
     passed = (await _passed(state, position.end_lsn, newest)).polled or ""
@@ -144,9 +153,11 @@ async def _with_copies_credited(
 async def _with_gaps_receipted(
     state: PollState, position: Position, newest: Poll
 ) -> Position:
-    """Keep the rows in gaps from being replayed again as copies once the gaps close.
+    """Write receipts for the rows in gaps, before the first pass publishes them.
 
-    Until then they stay unproven, in spite of their receipts.
+    That pass closes the gaps. Without receipts, the second pass could then mistake
+    these rows for ones with a copied ``txid``, and replay them again. While the gaps
+    are open, the rows still count as possibly unpublished.
     """
     position = await _with_copies_credited(state, position, newest)
     connection, config = state.connection, state.config
@@ -184,10 +195,12 @@ async def _plan(state: PollState, position: Position, newest: Poll) -> _Plan:
 async def _passed(
     state: PollState, number: int, newest: Poll, *, with_copies: bool = True
 ) -> Bounds:
-    """Return the bounds for the transactions before an event number.
+    """Return bounds that select the transactions before event number ``number``.
 
-    They include those with rows in a partition that their poll omits. These are listed
-    as queued too, because the relay has yet to publish their other rows.
+    The bounds also select a later transaction if it has rows in a partition that was
+    attached after its poll, because the relay will never publish those rows. Such a
+    transaction is listed in ``queued`` too, as the relay has yet to publish its other
+    rows.
     """
     queued, omitted = set(newest.now.running), set[int]()
     async with statement_limit(state.connection, SCAN_LIMIT_S):
@@ -203,7 +216,11 @@ async def _passed(
 async def _left_to_relay(
     state: PollState, poll: Poll, done: int
 ) -> tuple[set[int], set[int]]:
-    """Return the transactions after ``done`` events, and those with omitted rows."""
+    """Return two sets of a poll's transaction ids.
+
+    The first has the transactions that are not fully published after ``done`` events.
+    The second has those with rows in a partition that was attached after the poll.
+    """
     connection, whole = state.connection, state.outbox.of(poll)
     if not whole:
         return set(), set()

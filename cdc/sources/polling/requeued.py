@@ -1,8 +1,10 @@
-"""Publishes the rows that ``cdc adopt`` has queued again after a restored dump.
+"""Publishes the rows that were unacknowledged in a restored dump.
 
-The sink or the parking store may already hold their events, under event numbers of the
-previous epoch. The stream recognizes an event only by its number, and would send or
-park it again. Recovery compares ids, so it publishes these rows instead of the stream.
+``cdc adopt`` *requeues* those rows: it puts them into a new poll, with new event
+numbers. The sink or the parking store may already hold their events under the old
+numbers. Normal polling recognizes an event only by its number, and would send or park
+it again. These rows are therefore published by the recovery code, which compares event
+ids.
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ async def recover_requeued(
     position: Position,
     on_start: StartRecovery,
 ) -> Position:
-    """Publish the requeued rows; return where the stream begins."""
+    """Publish the requeued rows; store and return the position to continue from."""
     run = RowPublisher(
         config=lease.state.config,
         sink=sink,
@@ -70,7 +72,9 @@ async def recover_requeued(
 async def share_run_id(lease: PollLease, run: RowPublisher, position: Position) -> None:
     """Give every attempt to publish the same requeued rows the same run id.
 
-    A record with a short id matches its row only if it has the id of the current run.
+    A short event id, such as a serial number, may not be unique. A record in the sink
+    with such an id is matched to its row only if it carries the current run id. With a
+    new run id, a retry would publish those rows again.
     """
     if (poll := await _pending_poll(lease, position)) is not None:
         seconds, microseconds = divmod(poll.at_us, 1_000_000)
@@ -83,8 +87,8 @@ async def publish_requeued(
 ) -> tuple[Position, Progress]:
     """Publish the requeued rows with an open publisher; return the position after them.
 
-    If there is nothing to compare their ids with, the rows are left to the stream,
-    which can resume halfway after a crash.
+    If neither the sink nor the parking store has event ids to compare them with, the
+    rows are left to normal polling, which can resume halfway after a crash.
     """
     poll = await _pending_poll(lease, position)
     if poll is None:
@@ -99,7 +103,7 @@ async def publish_requeued(
 
 
 async def _has_outcomes(run: RowPublisher, snapshot: Snapshot) -> bool:
-    """Return whether the parking store has an event with the id of a queued row."""
+    """Return whether a requeued row's event is already parked, skipped or discarded."""
     ids = {entry.event_id for entry in Outcomes(None, run.store.log).entries}
     source, mapping = run.config.source, run.config.mapping
     return bool(ids and await snapshot.count(source, mapping, replace(_ROWS, ids=ids)))

@@ -20,7 +20,8 @@ if TYPE_CHECKING:
 _IN_FUTURE: Final = sql.SQL("txid >= (SELECT pg_snapshot_xmax(pg_current_snapshot()))")
 
 
-# pg_upgrade creates a table's catalog rows after its data; a restore, before.
+# pg_upgrade keeps the rows, so they are older than the table's catalog entries. After a
+# restore, they are not.
 _RESTORED: Final = sql.SQL("""
 SELECT FROM {table}
  WHERE txid >= {since} AND {txid} > {xid} AND age(xmin) <= (
@@ -33,7 +34,11 @@ SELECT FROM {table}
 async def has_restored_rows(
     connection: Connection, table: PolledTable, since: int
 ) -> bool:
-    """Return whether a restore wrote a row with a future txid, from ``since`` on."""
+    """Return whether a table has a row that was restored from another cluster.
+
+    The sign is a ``txid`` above the id of the transaction that wrote the row. Only rows
+    with a ``txid`` of at least ``since`` are examined.
+    """
     query = _RESTORED.format(
         table=table.source, oid=table.oid, since=str(since), txid=TXID, xid=ROW_XID
     )

@@ -28,7 +28,10 @@ SELECT min(seq) FILTER (WHERE txid >= {change}) <= {max_seq}
 
 
 async def split_at_new_sequence(state: PollState, last: Poll) -> Poll:
-    """Record the rows that precede a change of the sequence; return the newest poll."""
+    """Record a separate poll for the rows from before a change of the sequence.
+
+    Returns the newest poll, which is ``last`` if no split was needed.
+    """
     connection, tables = state.connection, state.outbox.tables
     oids = [table.oid for table in tables]
     changes = await read_changes(connection, oids, state.outbox.sequences)

@@ -34,7 +34,8 @@ if TYPE_CHECKING:
 _SAMPLE_MS: Final = 2000
 """The minimum time between the snapshots that are saved in the position.
 
-A position keeps only a few, and they have to reach back as far as the sink lags.
+A position keeps only a few snapshots. They have to span the sink's lag, because the
+horizon advances to a snapshot only when its events are acknowledged.
 """
 
 
@@ -126,7 +127,11 @@ class PollSession(Attempt):
 
 
 class _Relations:
-    """Every polled relation is an outbox table, with one layout per session."""
+    """Provides the row mapper for each polled table.
+
+    Unlike with a slot, every relation is an outbox table, and its columns stay the same
+    throughout a session.
+    """
 
     def __init__(self, mapping: EventMapping) -> None:
         self._mapping = mapping
@@ -162,7 +167,7 @@ class _Checkpointer(Checkpointer):
 
     @property
     def position(self) -> Position:
-        """The stored position, with the sample of its poll, which the audit needs."""
+        """The stored position, plus the snapshot of its poll, which the audit needs."""
         return sampled(self._stored, self._sample) if self._sample else self._stored
 
     def _pace(self) -> WriteInterval:
@@ -170,7 +175,8 @@ class _Checkpointer(Checkpointer):
         return replace(super()._pace(), idle_bytes=0)
 
     def _wait_s(self) -> float | None:
-        # Deleted rows are reported even while an undelivered event holds the position.
+        # Store a newly detected loss of rows even while the position cannot advance
+        # because an event is undelivered.
         if self._stream.missed.deleted.rows != self._stored.losses.deleted_rows:
             return self._written_at + self._pace().events_s - time.monotonic()
         return super()._wait_s()

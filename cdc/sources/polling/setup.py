@@ -143,7 +143,10 @@ class PollingSetup:
 
 
 async def _has_polls(connection: PooledConnection, config: RelayConfig) -> bool:
-    """Return whether the relay has polled; ``cdc adopt`` then fixes restored rows."""
+    """Return whether the poll table has polls of this relay.
+
+    If it has, rows restored from a dump are left for ``cdc adopt`` to repair.
+    """
     table = await poll_table.find(connection, config) or poll_table.default_name(config)
     return await poll_table.PollTable(connection, table, config.name).ends() is not None
 

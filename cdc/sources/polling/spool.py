@@ -1,4 +1,4 @@
-"""Holds the rest of a poll in a temporary file, so that its query can end."""
+"""Buffers a poll's rows on disk, so that a slow sink does not keep the query open."""
 
 from __future__ import annotations
 

@@ -73,7 +73,8 @@ _OWN_NAME: Final = (
     "if this is another relay (a copy for staging, another shard), set CDC_NAME and run"
     " `cdc init`; otherwise, "
 )
-# A new table has a new sequence, which must continue after the copied rows.
+# The remedy for unpublished rows in a replaced table: insert them into the new table,
+# and advance its sequence past their seq.
 _COPY: Final = (
     "INSERT INTO {table} OVERRIDING SYSTEM VALUE SELECT old.* {left};"
     " SELECT setval(s, greatest(nextval(s), (SELECT max(seq) FROM {table})))"
@@ -83,7 +84,10 @@ _COPY: Final = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PollState:
-    """What a polling relay finds when it connects; ``stored`` is None at first."""
+    """What a polling relay finds in the database and position store when it connects.
+
+    ``stored`` is the stored position, or None if there is none or it was not read.
+    """
 
     config: RelayConfig
     connection: PooledConnection
@@ -111,11 +115,14 @@ class PollState:
         )
 
     async def ends(self) -> tuple[Poll, Poll] | None:
-        """Return the oldest and the newest poll; the newest says if they are restored.
+        """Return the oldest and the newest poll; None if there is none.
 
-        A restore looks like ``pg_upgrade`` if its transaction happens to have the id
-        that wrote the poll. Polling can then continue, unless the new cluster may
-        assign a waiting row's txid again.
+        The newest poll's ``is_restored`` says whether the database was restored from a
+        dump. The poll's own row normally shows that, by an ``xmin`` other than its
+        ``txid``. If the restoring transaction happens to have the same id, the restore
+        looks like a ``pg_upgrade``. Polling can then continue, unless the new cluster
+        may assign the ``txid`` of a waiting row again, so the outbox is checked for
+        such rows.
         """
         ends = await self.polls.ends()
         if ends and self.comparison.verdict is Verdict.OTHER_CLUSTER:
@@ -238,7 +245,11 @@ class PollState:
                 raise rows_changed(poll, found.events)
 
     async def unacknowledged(self, oldest: Poll) -> list[Poll]:
-        """Return the polls that neither table nor position shows as published."""
+        """Return the polls whose events may not all be published.
+
+        A poll is omitted if the poll table or the stored position shows it as
+        acknowledged.
+        """
         polls = [poll async for poll in self.polls.after(oldest.confirmed)]
         stored = self.stored
         if stored is None or stored.polling.poll is None:
@@ -247,9 +258,12 @@ class PollState:
         return [poll for poll in polls if poll.end > end or poll.at_us > at_us]
 
     async def acknowledged_in(self, poll: Poll, oldest: Poll) -> Visibility:
-        """Return a snapshot of what is published, given the first unacknowledged poll.
+        """Return a snapshot that shows only the transactions known to be published.
 
-        Its acknowledged transactions are included, unless its rows have changed.
+        ``poll`` is the first poll that is not fully acknowledged. The snapshot shows
+        all transactions of earlier polls, and the acknowledged ones of ``poll``. If the
+        number of rows in ``poll`` has changed, event numbers no longer identify its
+        transactions, so none of them is included.
         """
         number, stored = oldest.confirmed, self.stored
         if stored and stored.polling.poll and poll.at_us <= stored.polling.poll.at_us:

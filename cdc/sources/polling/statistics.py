@@ -24,7 +24,11 @@ _PAUSE_FACTOR: Final = 50
 """With many tables, wait this many times the query's duration before repeating it."""
 
 _FIRST_CREDIT: Final = 100_000
-"""At most this many existing rows are assumed not to be in the statistics yet."""
+"""When loss detection starts, up to this many existing rows count as polled.
+
+The server's statistics may report their inserts late, and those would otherwise look
+like lost rows.
+"""
 
 _READ: Final = """
 SELECT md5(concat_ws(' ', string_agg(oid::text, ',' ORDER BY oid),
@@ -60,12 +64,12 @@ class StatisticsReader:
         self._due = 0.0
 
     async def read(self) -> WriteCounters:
-        """Take a reading."""
+        """Return the current write counters, summed over the outbox tables."""
         ((scope, *counts),) = await self._connection.script(self._query)
         return WriteCounters(scope[:_DIGEST_LENGTH], *counts)
 
     async def read_if_due(self) -> WriteCounters | None:
-        """Take a reading, unless this method has done so recently."""
+        """Return the write counters; None if this method has read them recently."""
         began = time.monotonic()
         if began < self._due:
             return None
@@ -92,7 +96,7 @@ class DeletionWatch:
     async def resume(
         cls, state: PollState, position: Position, newest: Poll, reading: WriteCounters
     ) -> Self:
-        """Continue from a stored position, or start from this reading."""
+        """Continue from the position's tally, or start one at the counters given."""
         tally = position.polling.tally
         if tally is None or not 0 <= newest.end - tally.number < TIMELINE_STEP // 2:
             credit = await _count_rows(state)
@@ -104,7 +108,7 @@ class DeletionWatch:
         self._polled += poll.events
 
     def note_copies(self, rows: int) -> None:
-        """Account for the copied rows that the outbox has now."""
+        """Note how many rows have a copied ``txid``, so that they do not seem lost."""
         self._tally = with_copies(self._tally, rows)
 
     def suspects_loss(self, reading: WriteCounters, newest: Poll) -> bool:
@@ -112,9 +116,9 @@ class DeletionWatch:
         return self._tallied(reading, newest)[1] > 0
 
     def compare(self, reading: WriteCounters, newest: Poll) -> bool:
-        """Apply statistics that were read before the latest poll.
+        """Compare the counted inserts with the polled rows; return True on a new loss.
 
-        Returns True if they revealed a loss.
+        ``reading`` must have been taken before the latest poll.
         """
         self._tally, lost = self._tallied(reading, newest)
         self._polled = 0

@@ -65,12 +65,13 @@ class PollStream:
         lease: the leader's lease.
         start: events below this number are acknowledged and stored.
         newest: the last poll in the table.
-        missed: notified of every poll.
+        missed: detects rows that polling misses; it is notified of every poll.
         interval_s: the time between polls; None reads only the recorded polls.
 
     Attributes:
-        on_finding: called when ``missed`` has a finding that should be stored.
-        on_partitions: called with each reading of the partitioned tables.
+        on_finding: called when ``missed`` needs the position to be stored, for example
+            after it has detected a loss.
+        on_partitions: called with the outbox's partitions each time they are read.
 
     """
 
@@ -133,7 +134,10 @@ class PollStream:
         self._lease.lock.check()
 
     async def finish(self, *, limit_s: float) -> None:
-        """Record the last position; if that fails, the next start does it."""
+        """Record the confirmed event number in the poll table, within ``limit_s``.
+
+        If that fails, the next start records it.
+        """
         with suppress(SlotError, TimeoutError):
             async with asyncio.timeout(limit_s):
                 await self._record_confirmed()
@@ -256,7 +260,11 @@ class PollStream:
         return poll
 
     async def _probed(self) -> tuple[bool, bool]:
-        """Return whether there may be new rows, and whether open writers have ended."""
+        """Run the read-only check of an idle relay, and return two flags.
+
+        They say whether there may be new rows, and whether all transactions that were
+        open at the last poll have ended.
+        """
         try:
             ((has_rows, have_ended),) = await self._state.connection.script(self._probe)
         except SlotError as exc:

@@ -48,7 +48,10 @@ class Table(Protocol):
 
 
 class Part(NamedTuple):
-    """Rows that one transaction wrote to one table; there may be several such parts."""
+    """A summary of the rows that one transaction wrote to one table.
+
+    If the rows were read by several queries, each query returns a part of its own.
+    """
 
     txid: int
     events: int

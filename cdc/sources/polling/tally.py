@@ -3,6 +3,9 @@
 Such a row leaves no trace in the table, but the server's statistics count its insert.
 Committed inserts in excess of the polled rows are therefore lost events. The result is
 a lower bound: whatever the statistics leave uncertain counts as polled.
+
+The statistics lag behind, so a row is often polled before its insert is counted. The
+*tally* keeps the number of such rows as *credit*, and offsets later inserts against it.
 """
 
 from __future__ import annotations
@@ -17,18 +20,19 @@ if TYPE_CHECKING:
 CREDIT_PERIOD_MS: Final = 600_000
 """How long a polled row may be missing from the server's insert count.
 
-Such rows are called credit. A backend normally reports its statistics within a minute,
-so credit that is left after one or two periods was for inserts that a reset of the
-counters has hidden.
+Credit for such rows expires after one or two of these periods. A backend normally
+reports its statistics within a minute, so any credit left by then was for inserts that
+a reset of the counters has hidden.
 """
 
 
 def committed_inserts(before: WriteCounters, after: WriteCounters) -> int:
     """Return a lower bound of the inserts that committed between two readings.
 
-    Only ``committed`` excludes rollbacks, and it includes updates and deletes. All
-    attempted updates and deletes are subtracted. Both that and a reset by ANALYZE can
-    only lower the result.
+    Only the counter ``committed`` excludes rollbacks, but it also counts updates and
+    deletes. So all attempted updates and deletes are subtracted from it, even those
+    that rolled back. This can only make the result too low, and so can ANALYZE, which
+    resets that counter.
     """
     updated, deleted = after.updated - before.updated, after.deleted - before.deleted
     if after.scope != before.scope or min(updated, deleted) < 0:
@@ -60,7 +64,12 @@ def tallied(
 
 
 def with_copies(tally: Tally, copies: int) -> Tally:
-    """Credit each of the outbox's copied rows once: it is not polled, but not lost."""
+    """Return a tally that counts rows with a copied ``txid`` as if they were polled.
+
+    The server counts their inserts but no poll selects them, so they would look lost.
+    ``copies`` is how many the outbox has now. Only the increase since the last call is
+    added, so that no row counts twice.
+    """
     return tally._replace(
         credit=tally.credit + max(0, copies - tally.copies), copies=copies
     )

@@ -1,4 +1,4 @@
-"""Alarms, metrics and a page section for the backlog, in place of the slot's lag."""
+"""Monitors a polling relay's backlog, for alarms, metrics and the status page."""
 
 from __future__ import annotations
 
@@ -64,7 +64,10 @@ class BacklogWatch:
         self.latest: View | None = None
 
     async def poll(self) -> None:
-        """Take a sample and send the alarms that changed; a failure is an alarm too."""
+        """Measure the backlog, and send the alarms that have changed.
+
+        A failure to measure it raises an alarm too.
+        """
         try:
             found = await self._sample()
         except (CdcError, SlotError) as exc:
@@ -113,7 +116,7 @@ class BacklogWatch:
         self._metrics.show_backlog(0, 0)
 
     async def close(self) -> None:
-        """Close the connection; the next sample opens another."""
+        """Close the connection; the next measurement opens another."""
         self._state = None
         await self._stack.aclose()
 
@@ -125,7 +128,9 @@ class BacklogWatch:
             self._state = await read_state(connection, self._config, None)
             await connection.configure(SHORT_TRANSACTIONS)
         backlog, now = await measure(self._state), time.monotonic()
-        # A long transaction commits old rows; they were not waiting at the last sample.
+        # The rows of a long transaction have old timestamps, but were not waiting
+        # before its commit. So never date the backlog earlier than the last measurement
+        # did.
         self._published_until = max(self._published_until, now - backlog.age_s)
         self._backlog = backlog._replace(age_s=now - self._published_until)
         levels = {alarm.kind: alarm.level for alarm in self._alarms.up}

@@ -1,8 +1,9 @@
 """Records the tables that ``cdc init`` adds to a relay which has already run.
 
-A running relay ignores their rows until it is restarted with the new setting. Only the
-leader may write the position, so the point from which those rows must be published is
-stored under a second key, as a position that lists just these tables.
+A running relay ignores the rows of those tables until it is restarted with the new
+setting. It must then publish the rows written since ``cdc init``, so that starting
+point has to be stored. Only the leader may write the relay's position. ``cdc init``
+therefore stores a second position, under another key, that lists just the added tables.
 """
 
 from __future__ import annotations

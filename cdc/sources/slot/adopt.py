@@ -94,7 +94,10 @@ async def adopt(
 
 
 async def _claim(lease: Lease) -> tuple[Position, list[str]]:
-    """Claim a position or a slot that was refused as possibly another relay's."""
+    """Take over a position or slot that was refused because it may be another's.
+
+    Returns the position to store, and the lines to print.
+    """
     known = begun_position(lease.stored)
     if isinstance(lease.refusal, SlotTaken) and (lease.refusal.is_running or known):
         raise lease.refusal
@@ -103,10 +106,12 @@ async def _claim(lease: Lease) -> tuple[Position, list[str]]:
         raise slot_in_use(slot)
     if known is not None:
         return confirmed_move(known)
-    # Consumers compare positions, so those of a replacement must keep increasing.
+    # Keep the epoch of the relay that this one replaces: consumers compare event
+    # positions, so those must keep increasing.
     epoch = await epoch_of_slot(lease.connection, lease.config, lease.positions)
     first = replace(lease.first_position(), term=PREPARED, epoch=epoch)
-    # Without a fingerprint, the first start still looks for rows that the slot lacks.
+    # Clear the publication's fingerprint, so that the first start still checks for rows
+    # that are missing from the slot.
     first = first.with_identity(fingerprint={})
     return first, [f"slot {first.identity.slot} now belongs to relay {first.name}"]
 
@@ -272,7 +277,7 @@ def _identified_commit(position: Position, lsn: Lsn) -> Lsn | None:
 
 
 def _past_failed_commit(failed: FailedTransaction | None, lsn: Lsn) -> Lsn:
-    """Return the LSN just past the failed commit if ``lsn`` names it, else ``lsn``."""
+    """Return ``lsn + 1`` if the failed transaction commits at ``lsn``, else ``lsn``."""
     is_its_place = failed is not None and lsn == failed.commit_lsn
     return Lsn(lsn + 1) if is_its_place else lsn
 

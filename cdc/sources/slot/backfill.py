@@ -37,10 +37,10 @@ _log = structlog.get_logger("cdc.recovery")
 
 
 class Backfill:
-    """Runs before streaming starts, so that each key stays in order.
+    """Publishes the rows that newly added tables received before the relay's restart.
 
-    If the backfill is not possible, the rows stay marked as possibly unpublished, and a
-    warning is logged.
+    It runs before streaming starts, so that each key stays in order. If the backfill is
+    not possible, the rows stay marked as possibly unpublished, and a warning is logged.
     """
 
     def __init__(
@@ -98,8 +98,10 @@ class Backfill:
         with suggesting_park("cdc replay --unproven --yes"):
             async with run, open_snapshot(connection, None) as snapshot:
                 run.store.verify(position)
-                # Not before the checks: this ends a pause for an operator. Only the
-                # term changes, so after a crash the tables are still new to the relay.
+                # Report the start only after the checks, because a relay that is paused
+                # for an operator would otherwise seem to have resumed. Only the term of
+                # the stored position changes, so after a crash the tables are still new
+                # to the relay.
                 await self._on_start(
                     lease,
                     replace(known, term=position.term),

@@ -58,17 +58,21 @@ class Doubt(NamedTuple):
 
 
 def first_concurrent_xid(position: Position) -> int:
-    """Return an id below which transactions ended before any unpublished one began."""
+    """Return the lowest xid that may have run concurrently with an unpublished one.
+
+    Every transaction with a lower id had ended before any unpublished one began.
+    Returns 0 if that is not known of any transaction.
+    """
     horizon = position.coverage.horizon or 0
     ended = (one.xmin for one in position.coverage.samples if one.xmax <= horizon)
     return max(ended, default=0)
 
 
 async def tables_in_doubt(connection: Connection, census: Census) -> list[Doubt]:
-    """Return the tables that may have lost rows, as of the resnapshot's snapshot.
+    """Return the tables whose ``seq`` values do not rule out deleted rows.
 
-    The row counts in ``census`` must treat the rows from :func:`first_concurrent_xid`
-    on as recent.
+    Call this in the resnapshot's snapshot. ``census`` must have been taken with
+    :func:`first_concurrent_xid` as its ``recent_xid``.
     """
     return [
         Doubt(oid, sum(group.rows for group in summary.groups))

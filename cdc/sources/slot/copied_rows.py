@@ -1,9 +1,11 @@
 """Keeps wal2json from publishing the rows that were copied into a rebuilt outbox.
 
-pgoutput does not send them, because the new table is not in the publication yet.
-wal2json selects tables by name, so it does send them. Skipping a copying transaction
-loses nothing: its rows stay marked as possibly unpublished, and ``cdc replay
---unproven`` publishes those that the sink lacks.
+A migration may replace the outbox with a new table of the same name, and copy the old
+rows into it. pgoutput does not send those inserts, because the new table is not in the
+publication yet. wal2json selects tables by name, so it does send them.
+
+Skipping a transaction that copied rows loses nothing: its rows stay marked as possibly
+unpublished, and ``cdc replay --unproven`` publishes those that the sink lacks.
 """
 
 from __future__ import annotations
@@ -48,7 +50,10 @@ _IS_IN_OLD_TABLE: Final = sql.SQL("new.{id} IN (SELECT old.{id} FROM {old} AS ol
 async def skip_copies(
     lease: Lease, known: Position, position: Position
 ) -> tuple[Position, list[str]]:
-    """Return the position that skips the copying transactions, and what to report."""
+    """Mark the transactions that copied rows into a rebuilt outbox as skipped.
+
+    Returns the updated position, and the lines to print.
+    """
     config, connection = lease.config, lease.connection
     found = lease.server.compared_with(known)
     if (
@@ -88,7 +93,10 @@ async def skip_copies(
 async def _copied(
     lease: Lease, new: TableName, oid: int, old: TableName | None
 ) -> Counter[int]:
-    """Count the rows of each transaction that has copied some into the new table."""
+    """Find the transactions that copied rows into the rebuilt table ``new``.
+
+    Returns, by xid, how many rows each of them wrote to that table in all.
+    """
     signs: list[sql.Composable] = [_NAMED_THE_TABLE.format(oid), _HAS_OLD_TXID]
     if old is not None:
         signs += [

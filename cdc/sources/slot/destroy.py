@@ -76,7 +76,7 @@ async def plan_removal(
 async def _kept_because(
     connection: Connection, config: RelayConfig, relay: StoppedRelay
 ) -> str:
-    """Return why this relay's slot has passed to another; empty if it has not."""
+    """Return why the slot must be kept for another consumer; empty if it need not."""
     if others := await other_owners(connection, config, relay.positions):
         return f"relay {others[0]} can resume from it"
     # A successor's position may be in a store that we cannot see.

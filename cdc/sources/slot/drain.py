@@ -38,7 +38,7 @@ class SlotDrain(Draining, Session):
         self.cutoff = self._cutoff = cutoff
 
     async def drain(self) -> None:
-        """Return once those events are acknowledged, parked or skipped."""
+        """Return once all events before the cutoff are published, parked or skipped."""
         while True:
             self._lock_deadline = time.monotonic() + LOCK_WAIT_S
             with suppress(EventRefused):  # the next round parks or skips that event

@@ -1,4 +1,8 @@
-"""Handles streamed rows of tables that the relay read before its current ones."""
+"""Handles rows in the stream from tables that used to be this relay's outbox.
+
+Such a *former* table was either replaced by a new one of the same name, or removed from
+the settings.
+"""
 
 from __future__ import annotations
 
@@ -42,9 +46,9 @@ class FormerTables:
     """The former tables that still exist, by the names that their rows have in the WAL.
 
     Attributes:
-        replaced: maps each partition of a replaced table to its successor. Their
-            pending rows must still be published, and wal2json does not name their
-            parent.
+        replaced: maps each partition of a replaced table to the table that replaced it.
+            The pending rows of those partitions must still be published, and wal2json
+            does not name a partition's parent.
         left: the tables that are no longer configured. If one still gets an event, this
             relay may be a second service with the same name, and must not confirm the
             slot past that event.
@@ -101,8 +105,9 @@ async def require_same_tables(
 ) -> None:
     """Raise StreamLost if a table was replaced; reconnecting reports the remedy.
 
-    A commit is streamed just before it becomes visible. So this waits while a table's
-    catalog row is being changed by a transaction that is among wal2json's ``frames``.
+    A commit is streamed just before it becomes visible to queries. So if one of the
+    transactions in wal2json's ``frames`` is changing a table's catalog row, this waits
+    for that change to become visible.
 
     A failed query is ignored, because a server that shuts down closes ordinary
     connections first, and still streams its last events.

@@ -35,7 +35,10 @@ least 8 KiB per call.
 """
 
 _TRICKLE_BYTES: Final = 8 << 10
-"""Fewer bytes are left for the next read, because reading each would be a busy loop."""
+"""With fewer bytes than this waiting, the socket counts as drained.
+
+They are left for the next read, because chasing a trickle would be a busy loop.
+"""
 
 _SKIMMED_RECORDS: Final = 16
 
@@ -80,7 +83,7 @@ class FrameBuffer:
         return taken
 
     def mark_gap(self) -> None:
-        """Discard the frames that arrive from now on: rows before them are missing."""
+        """Discard all frames from now on, because the server has skipped rows."""
         if self._gap_at is None:
             self._gap_at = len(self.frames)
 

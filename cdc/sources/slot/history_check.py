@@ -1,8 +1,8 @@
-"""Detects a restored or unrelated server when there is no stream to verify.
+"""Checks by queries, without streaming, for a restored or unrelated server.
 
-A restored volume that has since been written to passes every LSN comparison. Its new
-rows may have xids below the stored horizon (the xid below which everything counts as
-published), where no recovery would look for them.
+A server that was restored from a backup, and has been written to since, passes every
+LSN comparison. Its new rows may have xids below the stored horizon (the xid below which
+everything counts as published), where no recovery would look for them.
 """
 
 from __future__ import annotations
@@ -140,10 +140,11 @@ async def check_horizon(
 ) -> tuple[Position, str]:
     """Check that the xid horizon of a resumed position is valid on this server.
 
-    Any of these is proof: the server has not restarted since the position was last
-    confirmed; the last event's row exists, which proves the horizon as of that event;
-    or no transaction below the horizon is open, and all their rows are dated before the
-    time by which they had ended.
+    Any one of these proves it. First, the server has not restarted since the position
+    was last confirmed. Second, the row of the last published event exists; this proves
+    the horizon only as it was at that event. Third, no transaction below the horizon is
+    open, and none of their rows has a timestamp later than the time by which they had
+    all ended.
 
     Returns the same pair as :func:`check_history`.
     """

@@ -104,7 +104,8 @@ async def init(
             refuse_failures(slot_requirements(slot, server, config))
         await refuse_unsuitable_tables(catalog, config)
         if catalog.existing:
-            # The server's own refusal to publish such a table would have no remedy.
+            # Check the tables first. The server would refuse to publish an unsuitable
+            # one too, but its error suggests no remedy.
             found = coverage(catalog.existing, config, server.version)
             refuse_failures(one for one in found if one.name.startswith("outbox."))
         steps = await plan(catalog, config, slot_timeout_s=slot_timeout_s)

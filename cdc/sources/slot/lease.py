@@ -124,9 +124,10 @@ class RelayState:
         return position and on_own_timeline(position, self.server)
 
     def first_position(self) -> Position:
-        """Return the position for a first start, which is the slot's own.
+        """Return the position for a first start, which begins at the slot's LSN.
 
-        It has the epoch that `cdc adopt` took over with the slot, if any.
+        If `cdc adopt` has taken the slot over from another relay, the position keeps
+        that relay's epoch.
         """
         source = self.config.source
         first = first_position(
@@ -162,9 +163,9 @@ class RelayState:
     async def left_out(self, tables: Mapping[TableName, int]) -> str:
         """Describe the rows that a first start may miss; empty if there are none.
 
-        A slot sends a row only if it was in the publication when it was written. Unless
-        `cdc init` created both, nothing has monitored the publication since the slot
-        was created.
+        A slot sends a row only if its table was in the publication when the row was
+        written. Unless `cdc init` created both the slot and the publication, nothing
+        has monitored the publication since the slot was created.
         """
         first, slot = self.first_position(), self.config.source.slot
         if self._prepared(first) is not first:
@@ -194,7 +195,11 @@ class RelayState:
         )
 
     def _prepared(self, first: Position) -> Position:
-        """Reuse the table state that :func:`prepare` stored, if nothing has changed."""
+        """Add the tables that :func:`prepare` recorded to the first position.
+
+        Returns ``first`` itself if nothing was recorded, or if the server, the slot or
+        the publication has changed since.
+        """
         if self.stored is None:
             return first
         prepared = parse_stored(self.stored)
@@ -241,9 +246,10 @@ class Lease(RelayState, LeaderLease):
         return self.replication
 
     def next_position(self) -> Position | None:
-        """Return the starting position; None without a position or a usable slot.
+        """Return the position to start from.
 
-        It is not stored yet: see :meth:`begin`.
+        Returns None if there is neither a stored position nor a usable slot. The result
+        is not stored yet: see :meth:`begin`.
 
         Raises:
             SourceMismatch: the server disagrees with the stored position.
@@ -257,8 +263,9 @@ class Lease(RelayState, LeaderLease):
             self._verify(known)
             position = self.resumed(known)
             if self.is_server_new:
-                # The stream can tell a restart from a restored volume only up to the
-                # last event, or the slot's own LSN.
+                # The server may have been restored from a backup, not just restarted.
+                # The stream can verify its WAL only up to the last published event or
+                # the slot's LSN, so forget what was learned about later transactions.
                 last = position.last_transaction
                 proven = max(self.start, last.end_lsn if last else ZERO)
                 position = rewound(position, proven)
@@ -288,7 +295,8 @@ class Lease(RelayState, LeaderLease):
     def unverified(self, position: Position) -> Position:
         """Return a position to store before the stream has verified the WAL history.
 
-        It keeps the stored start time of the server; the new one would count as proof.
+        The position keeps the server start time that was stored before. Storing the
+        current one would mark this server's WAL history as verified.
         """
         proven_us = (self.position() or position).identity.server_started_us
         return position.with_identity(server_started_us=proven_us)
@@ -308,7 +316,10 @@ class Lease(RelayState, LeaderLease):
         return None if resume_filter.is_open else resume_filter
 
     def has_new_tables(self, first: Position, tables: Collection[int]) -> bool:
-        """Return whether the stored position, or else ``first``, lacks a table."""
+        """Return whether any of ``tables`` is not yet listed in the stored position.
+
+        If no position is stored, ``first`` is used instead.
+        """
         covered = (self.position() or first).coverage.covered
         return not {one.table for one in covered}.issuperset(tables)
 

@@ -94,7 +94,9 @@ async def create_new_slot(
 async def overlap_of(connection: Connection) -> Overlap:
     """Return the transactions that the open snapshot shows and the slot will stream.
 
-    The stream repeats those transactions, and the relay drops them.
+    This applies if the slot could not export its snapshot, so that a later one is used.
+    The resnapshot publishes those transactions, and the relay drops them when the
+    stream repeats them.
     """
     ((shown, until),) = await connection.rows(_SHOWN)
     return Overlap(shown, Lsn.parse(until))

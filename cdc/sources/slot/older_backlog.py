@@ -1,8 +1,10 @@
-"""Finds the events in a slot that must precede a replay of possibly missed rows.
+"""Finds the events in a slot that must be published before a replay.
 
-A gap can lie in the middle of the backlog, for example if a table left the publication
-while the relay was stopped. Publishing the gap's rows first would put them ahead of
-older events of their keys. A row has no commit LSN, so transaction ids are compared.
+``cdc replay --unproven`` publishes the rows in gaps, which are ranges of transactions
+that the relay may never have seen. A gap can lie in the middle of the slot's backlog,
+for example if a table left the publication while the relay was stopped. Publishing the
+gap's rows first would put them ahead of older events with the same key. A row has no
+commit LSN, so transaction ids are compared.
 """
 
 from __future__ import annotations
@@ -60,10 +62,11 @@ class CutoffAfter:
 async def last_older_commit(
     run: RowPublisher, connection: Connection, info: SourceInfo, position: Position
 ) -> Lsn | None:
-    """Return the LSN to stream up to before possibly missed rows are replayed.
+    """Return how far the slot must be streamed before the rows in gaps are replayed.
 
-    That is the commit of the last pending event that is older than such a row of the
-    same key. Returns None if there is no such event.
+    To keep each key in order, an event that is waiting in the slot must be published
+    before any newer row with the same key is replayed. Returns the commit LSN of the
+    last such event, or None if there is none.
     """
     gaps = await unpublished_in(connection, position, info.tables.values())
     if not gaps:
@@ -86,9 +89,11 @@ async def last_older_commit(
             compacted = await _compacted(run.sink, topics) if has_replaced else set()
             async with aclosing(backlog()) as inserts:
                 async for begun, mapper, insert in inserts:
-                    # A replaced table's event may have been copied into the new table.
-                    # That copy is reliably recognized only while the event is pending,
-                    # so it goes first only where it would overwrite a newer value.
+                    # If the outbox table was replaced, this event's row may have been
+                    # copied from the old table into the new one. The replay reliably
+                    # recognizes that row as a duplicate only while the event is still
+                    # in the slot. So such an event is streamed first only if its topic
+                    # is compacted, where it would otherwise overwrite a newer value.
                     is_replaced = xids.precedes(begun.xid, since[mapper.table])
                     _, key = mapper.id_and_key(insert.values)
                     for topic, newest in known.get(("newest", key)):
@@ -104,9 +109,10 @@ async def _note_newest_rows(
     gaps: Mapping[int, tuple[Gap, ...]],
     known: DiskSet,
 ) -> set[str]:
-    """Store the highest xid of each key's gap rows by topic, and return the topics.
+    """For each key and topic, store the highest xid of its rows in gaps in ``known``.
 
-    The rows in ``known`` are pending, and do not count.
+    On entry, ``known`` holds the rows that the slot has yet to deliver; those are
+    ignored. Returns the topics for which an xid was stored.
     """
     topics = set()
     ranges = set().union(*gaps.values())

@@ -125,10 +125,10 @@ async def require_unclaimed_slot(
 ) -> None:
     """Raise NameTaken if a slot for which we have no position may be another relay's.
 
-    A relay that cannot store a position finds, at every start, a slot that has already
-    been read. For such a relay, other tables' events in the slot do not count as
-    evidence, and a slot that is named after its table is its own, because it cannot
-    adopt one.
+    Some sinks cannot store a position. Their relay finds, at every start, a slot that
+    has already been read, and it cannot claim that slot with ``cdc adopt``. Two checks
+    are therefore relaxed for it: events of other tables in the slot are no evidence of
+    another relay, and a slot that is named after its table counts as its own.
     """
     await _require_no_other_relay(connection, config, positions)
     can_adopt = not isinstance(positions, NoPositions)
@@ -167,7 +167,7 @@ async def _require_unused_slot(
     positions: PositionStore,
     known: Position,
 ) -> None:
-    """Raise SlotTaken if a relay that had another slot now names another relay's."""
+    """Raise SlotTaken if this relay's slot setting was changed to another's slot."""
     try:
         await _require_no_other_relay(connection, config, positions)
     except SlotTaken as exc:
@@ -248,7 +248,10 @@ async def _require_no_other_relay(
 async def _owners(
     connection: Connection, positions: PositionStore, slot: SlotPlace
 ) -> set[str]:
-    """Return who could resume from a slot, by our store and the source database."""
+    """Return the names of the relays whose stored position could resume from a slot.
+
+    Positions are looked up in this relay's position store and in the source database.
+    """
     return {one.name for one in await _resumable(connection, positions, slot)}
 
 

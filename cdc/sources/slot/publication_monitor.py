@@ -143,8 +143,9 @@ class PublicationMonitor:
             self._polled_at = time.monotonic()
 
     async def _sample(self, connection: Connection) -> None:
-        # Sample first: rows below a sample's xmin may count as published only if a
-        # later check shows that the publication was still complete.
+        # Take the snapshot before checking the publication. Rows below the snapshot's
+        # xmin may count as published only if a later check shows that the publication
+        # was still complete.
         taken = self._previous = await sample(connection, self._previous)
         if self._may_have_partitions:
             trees = await read_partition_trees(connection, self._info.tables.values())

@@ -1,11 +1,13 @@
 """Detects a slot that was created on a restored server, behind the stored position.
 
-A slot between the last published event and the stored position is normally harmless: a
-restart has moved it back over WAL without events. A restored server reuses those LSNs,
-so a slot that is created there can look the same, although it lacks the events that
-were committed before it. The stream cannot tell the two apart.
+A slot whose LSN lies between the last published event and the stored position is
+normally harmless: a server restart has moved it back over WAL without events. But a
+server that is restored from a backup reuses those LSNs. A slot created there can have
+such an LSN too, although it lacks the events that were committed before its creation.
+The stream cannot tell the two cases apart.
 
-Ordinary restarts must not need an operator, so only evidence counts.
+An ordinary restart must not need an operator, so the relay stops only if it finds
+positive evidence of a restore.
 """
 
 from __future__ import annotations
@@ -78,7 +80,12 @@ async def recreated_because(
 async def _check_since_start(
     connection: Connection, config: RelayConfig, known: Position, server: ServerState
 ) -> RowCheck:
-    """Check where the server's recovery ended or, after a clean start, the rows."""
+    """Look for evidence that the server was restored before its last start.
+
+    If it started with WAL recovery, the evidence is that recovery ended before the
+    slot's LSN. After a clean start, the outbox rows are checked for reused xids, unless
+    the slot has already been read.
+    """
     slot, slot_at = config.source.slot, server.slot_at or ZERO
     ((recovered_to, was_read),) = await connection.rows(_SINCE_START, [slot])
     if recovered_to is not None and Lsn.parse(recovered_to) < slot_at:
@@ -89,10 +96,10 @@ async def _check_since_start(
 
 
 def _is_unverifiable(slot_at: Lsn, known: Position, server: ServerState) -> bool:
-    """Return whether only the slot's LSN vouches for a restarted server.
+    """Return whether the server has restarted, and no other check would see a restore.
 
-    The stream verifies a slot before the last event, and the timeline switch verifies a
-    promoted standby.
+    If the slot is at or before the last published event, the stream verifies the
+    server. A promoted standby is verified by its timeline switch.
     """
     identity, last = known.identity, known.last_transaction
     return (

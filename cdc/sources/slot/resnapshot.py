@@ -212,8 +212,9 @@ class Resnapshot:
     async def _check_first(self, plan: Plan, lease: Lease) -> Slot | None:
         """Run the checks that precede any change; return the slot to be dropped.
 
-        An unfinished resnapshot may drop the slot without confirmation, and a mistyped
-        bound must not cost the slot.
+        These checks must pass before the resnapshot is marked as unfinished, because an
+        unfinished one may drop a slot without confirmation. They include the bounds, so
+        that a typo in a bound does not cost the slot.
         """
         slot = await self._wait_until_unused(plan, lease)
         config = self._config
@@ -404,9 +405,10 @@ async def _with_this_run(
 def _covers_outage(
     lease: Lease, plan: Plan, position: Position, left_out: Mapping[int, LeftOut]
 ) -> bool:
-    """Return whether every remaining row from the time without a slot was read.
+    """Return whether the resnapshot read all rows written while there was no slot.
 
-    That also requires the server to be on the same timeline as before.
+    This concerns only the rows that are still in the table. It also requires the server
+    to be on the same timeline as before.
     """
     known, outage = lease.position(), position.losses.outage
     return (

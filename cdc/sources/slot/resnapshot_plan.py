@@ -68,7 +68,12 @@ class Plan:
         return shell_command(*words, "--yes")
 
     def with_lower_horizon(self, position: Position) -> Plan:
-        """Return the plan for a position that may require scanning from a lower xid."""
+        """Return the plan with a new position, and scan from its horizon if lower.
+
+        The horizon is the xid from which rows may be unpublished. It is lowered when
+        the parking store was lost, so that the parked events are read from the table
+        again.
+        """
         horizon = self.bounds.horizon
         if (
             horizon is not None

@@ -17,16 +17,20 @@ if TYPE_CHECKING:
 _MS: Final = 1000
 
 _MARGIN_MS: Final = 500
-"""A sample's clock is read just before its snapshot; a commit can fall in between."""
+"""Allows for a commit between the reading of the clock and that of a snapshot.
+
+The stored position dates each of its snapshots by a time that was read just before.
+"""
 
 _IS_PRIMARY: Final = "SELECT NOT pg_catalog.pg_is_in_recovery()"
 
 
 class RowCheck(NamedTuple):
-    """What the rows below the horizon say about a restarted server.
+    """The result of searching the outbox for signs that the server was restored.
 
     Attributes:
-        divergence: evidence that their xids were assigned again; empty if none.
+        divergence: evidence that xids below the stored horizon were assigned again;
+            empty if there is none.
         undated: the number of rows that prove nothing, for lack of a usable time.
 
     """
@@ -38,7 +42,11 @@ class RowCheck(NamedTuple):
 async def check_rows(
     connection: Connection, position: Position, config: RelayConfig, *, started_us: int
 ) -> RowCheck:
-    """Look for rows below the horizon that are too recent, or not yet committed."""
+    """Look for evidence that xids below the position's horizon were assigned again.
+
+    All those transactions had ended when the horizon was stored. So none of them can
+    still be open, or have a row with a later timestamp, unless the server was restored.
+    """
     horizon = position.coverage.horizon
     if horizon is None:
         return RowCheck()

@@ -97,7 +97,11 @@ class RefusalMemory:
     _refusal: SlotTaken | None = None
 
     def check(self, lease: Lease) -> None:
-        """Raise an earlier session's error again, unless there is newer evidence."""
+        """Refuse the slot again if an earlier session saw another relay stream from it.
+
+        The refusal is forgotten once the slot is gone, this relay has a position, or
+        the other relay's position is visible.
+        """
         if isinstance(lease.refusal, SlotTaken):
             self._refusal = None if lease.refusal.owner else lease.refusal
         elif lease.position() is not None or lease.server.slot is None:

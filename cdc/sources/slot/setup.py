@@ -64,8 +64,9 @@ class ReplicationSetup:
         config = self._config
         failures = [one for one in results if one.status is Status.FAILURE]
         if positions is None or any(one.name != SLOT_EXISTS for one in failures):
-            # A mismatch may only be a symptom of these failures. Still, their remedies
-            # must not suggest creating a slot when a position is stored.
+            # Skip the comparison, since a mismatch may only be a symptom of these
+            # failures. Still, their remedies must not suggest creating a slot when a
+            # position is stored.
             return [await _with_position(config, positions, one) for one in results]
         agreement = await _check_stored_position(config, positions)
         if not failures:

@@ -83,7 +83,10 @@ UNREACHABLE_AFTER_S: Final = 30.0
 """A server that is silent this long on both connections is considered unreachable."""
 
 _REPEATED: Final = 1.5
-"""A server waiting for a standby repeats its notice after each status update."""
+"""For how many status intervals a notice of waiting for a standby stays current.
+
+The server repeats that notice after each status update for as long as it waits.
+"""
 
 _log = structlog.get_logger("cdc.relay")
 

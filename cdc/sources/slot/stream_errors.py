@@ -62,7 +62,8 @@ def skipped_publication(
 ) -> RequirementMissing | None:
     """Return the error for a notice that the server skips the publication's rows.
 
-    Only one other notice has its SQLSTATE: the wait for a standby.
+    Returns None for any other notice. The notice is recognized by its SQLSTATE, which
+    it shares only with the notice that the server is waiting for a standby.
     """
     if (
         sqlstate != _OBJECT_NOT_IN_STATE

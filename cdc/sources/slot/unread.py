@@ -81,7 +81,10 @@ async def is_drained(config: RelayConfig, acknowledged: Lsn) -> bool:
 
 
 class UnreadEvents:
-    """The search for the first unacknowledged event, over several calls."""
+    """Finds the commit time of the oldest unacknowledged event in a slot.
+
+    Each call of :meth:`search` decodes for a limited time, and the next one continues.
+    """
 
     def __init__(self, config: RelayConfig) -> None:
         self._config = config
@@ -160,7 +163,7 @@ class UnreadEvents:
         return None
 
     async def _progress(self, connection: Connection) -> tuple[Lsn, Lsn]:
-        """Return the position of the copy, and the end of the WAL."""
+        """Return the LSN of the temporary copy of the slot, and the end of the WAL."""
         ((at, end),) = await connection.rows(_PROGRESS, [self._copy])
         return Lsn.parse(at), Lsn.parse(end)
 

@@ -25,7 +25,7 @@ _SEARCH_AFTER_S: Final = 5.0
 """Most interruptions are over before a search for unread events would be useful."""
 
 _RESUMABLE: Final = (State.RETRYING, State.PARKED)
-"""The halts after which the relay continues from its slot."""
+"""The states in which publishing has stopped, but can resume from the same slot."""
 
 _log = structlog.get_logger("cdc.relay")
 
