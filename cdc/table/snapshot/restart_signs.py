@@ -100,8 +100,9 @@ class Signs:
 
     def _rebuilt(self, xid: int) -> Sign:
         """Look for low numbers drawn after older rows were copied into the table."""
-        # A transaction that was open during the rebuild may have written to it.
-        is_copied = sql.SQL("({} < {} AND xmin <> txid::xid)").format(TXID, xid)
+        # A transaction or savepoint that was open during the rebuild may have written
+        # to the new table, so an old txid alone does not mark a row as copied.
+        is_copied = sql.SQL("({0} < {1} AND {2} >= {1})").format(TXID, xid, ROW_XID)
         any_is = sql.SQL("SELECT true FROM {} WHERE {} LIMIT 1")
         return _after(xid, is_copied, any_is.format(self.rows, is_copied))
 

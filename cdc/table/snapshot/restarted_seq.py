@@ -45,17 +45,27 @@ _BEYOND_LIMITS: Final = (
     " so later rows may be published before earlier ones"
 )
 
-_SORTED_ROWS: Final = sql.SQL("{} WHERE seq > 0 AND txid >= {}::xid8")
-# Whether a restart is possible, and whether any number occurs twice.
+# A row that is not sorted may still hold the first use of a repeated number.
+_FROM_LOWEST_SORTED: Final = sql.SQL("""
+{rows} WHERE seq >= (
+    SELECT pg_catalog.min(seq) FROM {rows} WHERE seq > 0 AND {is_sorted})""")
 _SCREEN: Final = sql.SQL("""
-SELECT pg_catalog.bool_or({txid} NOT BETWEEN {change} AND {xid})
-       OR pg_catalog.max(seq) > {last_value}::int8,
+SELECT pg_catalog.bool_or({txid} NOT BETWEEN {change} AND {xid}),
+       pg_catalog.bool_or({is_sorted} AND seq > {last_value}::int8),
+       pg_catalog.bool_or({is_sorted} AND seq <= {last_value}::int8),
        pg_catalog.count(DISTINCT seq) < pg_catalog.count(*)
   FROM {rows}
 """)
 _SHARES_NUMBER: Final = sql.SQL("""
-SELECT FROM {rows} GROUP BY seq
+SELECT FROM {rows} GROUP BY {seq}
 HAVING pg_catalog.min({txid}) < pg_catalog.max({txid}) LIMIT 1""")
+# True if the latest numbering has all the sorted rows, and an older row as well.
+_RESTARTED_EARLIER: Final = sql.SQL("""
+SELECT pg_catalog.max(shift) = LEAST(
+           pg_catalog.min(shift) FILTER (WHERE is_sorted),
+           COALESCE(pg_catalog.max(shift) FILTER (WHERE NOT is_sorted), 0))
+  FROM (SELECT {seq} - seq AS shift, {is_sorted} AS is_sorted
+          FROM {rows} WHERE seq > 0) AS shifts""")
 _LACKS_TIME: Final = sql.SQL(
     "SELECT FROM {} WHERE seq > 0 AND pg_catalog.isfinite({}) IS NOT TRUE LIMIT 1"
 )
@@ -94,7 +104,7 @@ class Numbering(NamedTuple):
 
     Attributes:
         seq: an expression that keeps increasing across a restart.
-        doubt: why it may misplace rows; empty if ``seq`` shows no irregularity.
+        doubt: why it may misplace rows; empty if there is no reason to think so.
 
     """
 
@@ -117,33 +127,44 @@ async def read_numbering(
     changes = await read_changes(connection, oids, sequences)
     changed_by = max([table.traits.created_by, *changes])
     last_value = await read_last_value(connection, sequences)
-    sorted_rows = _SORTED_ROWS.format(rows, str(first_xid))
+    is_sorted = sql.SQL("txid >= {}::xid8").format(str(first_xid))
+    relevant = _FROM_LOWEST_SORTED.format(rows=rows, is_sorted=is_sorted)
     query = _SCREEN.format(
+        is_sorted=is_sorted,
         txid=TXID,
         change=changed_by,
         xid=ROW_XID,
         last_value=last_value,
-        rows=sorted_rows,
+        rows=relevant,
     )
-    ((is_suspect, has_duplicates),) = await connection.rows(query)
-    if has_duplicates and not is_suspect:
-        # Rows whose xmin differs from their txid may repeat a number as copies.
-        original_rows = sql.SQL("{} AND xmin = txid::xid").format(sorted_rows)
-        is_suspect = await _shares_number(connection, original_rows)
-
-    if is_suspect:
+    ((has_inherited, has_above, has_below, has_repeats),) = await connection.rows(query)
+    # Rows whose xmin differs from their txid may repeat a number as copies.
+    originals = sql.SQL("{} AND xmin = txid::xid").format(relevant)
+    numbering = Numbering()
+    if (
+        has_inherited
+        or has_above
+        or (has_repeats and await _shares_number(connection, originals, numbering))
+    ):
         time_column = await _usable_time_column(connection, table)
-        signs = Signs(rows, table.traits.seq, time_column, last_value)
-        numbering = await _follow_restarts(connection, table, signs, changed_by)
-        if numbering.doubt:
-            return numbering
-    if has_duplicates and await _shares_number(connection, sorted_rows):
-        return Numbering(doubt=_REPEATED.format(table.name))
-    return Numbering()
+        signs = Signs(rows, numbering.seq, time_column, last_value)
+        numbering = await _follow(connection, table, signs, changed_by, is_sorted)
+
+    if numbering.doubt:
+        return numbering
+    if has_above and has_below:
+        return numbering._replace(doubt=_RESTARTED.format(table.name))
+    if has_repeats and await _shares_number(connection, relevant, numbering):
+        return numbering._replace(doubt=_REPEATED.format(table.name))
+    return numbering
 
 
-async def _follow_restarts(
-    connection: Connection, table: OutboxTable, signs: Signs, changed_by: int
+async def _follow(
+    connection: Connection,
+    table: OutboxTable,
+    signs: Signs,
+    changed_by: int,
+    is_sorted: sql.Composable,
 ) -> Numbering:
     """Return the numbering continued across every restart that has a sign."""
     restarts = 0
@@ -153,12 +174,20 @@ async def _follow_restarts(
             if restarts == _MAX_RESTARTS or highest >= _MAX_SEQ:
                 return Numbering(signs.seq, _BEYOND_LIMITS.format(table.name))
             signs, restarts = replace(signs, seq=seq), restarts + 1
-    return Numbering(signs.seq, _RESTARTED.format(table.name) if restarts else "")
+    query = _RESTARTED_EARLIER.format(
+        seq=signs.seq, is_sorted=is_sorted, rows=signs.rows
+    )
+    if not restarts or await connection.row(query) == (True,):
+        return Numbering(signs.seq)
+    return Numbering(signs.seq, _RESTARTED.format(table.name))
 
 
-async def _shares_number(connection: Connection, rows: sql.Composable) -> bool:
-    """Return whether different transactions have the same ``seq`` in these rows."""
-    return bool(await connection.rows(_SHARES_NUMBER.format(rows=rows, txid=TXID)))
+async def _shares_number(
+    connection: Connection, rows: sql.Composable, numbering: Numbering
+) -> bool:
+    """Return whether different transactions have the same number in these rows."""
+    query = _SHARES_NUMBER.format(rows=rows, seq=numbering.seq, txid=TXID)
+    return bool(await connection.rows(query))
 
 
 async def _usable_time_column(connection: Connection, table: OutboxTable) -> str | None:

@@ -52,6 +52,9 @@ WITHOUT_RESTART = {
     "rebuild with setval": [*ROWS, REBUILD, CONTINUE, *ROWS],
     "restart that no row follows": [*ROWS, RESTART],
     "grant during a slow transaction": ["begin", GRANT, "insert", "commit"],
+    "savepoint open across the rebuild of an empty table": [
+        *("begin", "open savepoint", REBUILD, *ROWS, "commit", *ROWS)
+    ],
     "slow transaction without a restart": ["begin", *ROWS, "commit", *ROWS],
 }
 BEYOND_LIMITS = {
@@ -63,6 +66,9 @@ BEYOND_LIMITS = {
     "slow transaction next to a restart": [*ROWS, RESTART, "begin", *ROWS, "commit"],
     "copied seq during a slow transaction": [
         *(*ROWS, GRANT, "begin", "copy", "insert", "commit")
+    ],
+    "only a slow transaction after the restart": [
+        *(PRUNED, "begin", *ROWS, REBUILD, "commit")
     ],
     "setval to a used number": [*ROWS, CONTINUE.replace("10000", "1"), *ROWS],
 }
@@ -84,6 +90,8 @@ class Writer:
                         await self._insert(app)
                 elif step == "begin":
                     await slow.execute("BEGIN; SELECT pg_current_xact_id()")
+                elif step == "open savepoint":
+                    await slow.execute("SAVEPOINT s; CREATE TEMPORARY TABLE t ()")
                 elif step == "copy":
                     await self._insert(app, COPY_SEQ)
                 elif step == "commit":
@@ -138,6 +146,22 @@ async def test_resnapshot_warns_of_a_restart(source_of, tmp_path):
 
     assert "order_approximate" in await relay.output("resnapshot", "--all", "--yes")
     assert relay.ids() == writer.ids
+
+
+async def test_number_that_repeats_an_unselected_row_shows_a_restart(
+    source_of, tmp_path
+):
+    """Neither the catalog nor the sequence's value shows this restart."""
+    source, writer = await source_of("18"), Writer()
+    await source.create_outbox(TABLE.format(RANDOM))
+    relay = FileRelay(source=source, path=tmp_path / "events.jsonl")
+    restart = CONTINUE.replace("10000", "1")
+    await writer.run(source, [*ROWS * 3, restart, *ROWS, CONTINUE, *ROWS])
+
+    output = await relay.output("replay", "--since", writer.ids[10], "--yes")
+
+    assert "order_approximate" in output
+    assert relay.ids() == writer.ids[10:]
 
 
 async def test_restart_before_the_selected_rows_causes_no_warning(source_of, tmp_path):
