@@ -154,7 +154,7 @@ def with_gaps_published(
         xmin: the oldest transaction that was open before the caller determined the
             gaps. The gaps may lack the rows of partitions that this transaction or a
             later one attaches.
-        next_xid: the next unassigned xid when the snapshot was taken.
+        next_xid: the snapshot's xmax.
 
     """
     proven = covering(position, tables, whole=tables, next_xid=next_xid)

@@ -134,7 +134,7 @@ def rewound(position: Position, lsn: Lsn) -> Position:
 
 
 def read_back_from_ms(position: Position, horizon: int) -> int:
-    """Return a time before which no transaction at or above ``horizon`` had begun.
+    """Return a time before which no transaction at or above ``horizon`` had ended.
 
     In Unix milliseconds, by the server's clock. Returns 0 if none of the position's
     recorded snapshots is old enough.

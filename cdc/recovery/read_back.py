@@ -28,7 +28,7 @@ A row is stamped with the time at which its transaction began.
 
 
 class Boundary(NamedTuple):
-    """A moment before which none of the selected rows was inserted.
+    """A moment before which none of the selected rows was committed.
 
     Attributes:
         at_ms: Unix time by the server's clock.
@@ -52,11 +52,11 @@ class Boundary(NamedTuple):
 
 
 def boundary_of(position: Position, survey: Survey) -> Boundary | None:
-    """Return a moment before which none of the selected rows was inserted.
+    """Return a moment before which none of the selected rows was committed.
 
     It comes from the last snapshot that the relay recorded before the rows' first
-    transaction. Returns None if there is none, or if the rows' timestamps are much
-    older than that snapshot.
+    transaction ended. Returns None if there is none, or if the rows' timestamps are
+    much older than that snapshot.
     """
     samples = [one for one in position.coverage.samples if one.xmax <= survey.first_xid]
     # Rows that were copied from another table have new transactions, but old times.

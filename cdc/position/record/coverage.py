@@ -22,7 +22,7 @@ class TransactionSample(NamedTuple):
     """The server's snapshot bounds, and its WAL insert position right afterwards.
 
     Every transaction below ``xmin`` committed before ``lsn``. No transaction at or
-    above ``xmax`` had begun at ``at_ms`` (Unix milliseconds). ``running`` lists the
+    above ``xmax`` had ended at ``at_ms`` (Unix milliseconds). ``running`` lists the
     open transactions between the two in ascending order, if they are known. Neither it
     nor ``savepoints`` is stored with the sample.
     """

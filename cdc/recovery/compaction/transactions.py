@@ -195,7 +195,7 @@ async def followed_by(
         first = first if xid is None else min(first, xid)
     if is_exact:
         return first
-    # Transactions below this had ended before any selected one began.
+    # Transactions below this had ended before any selected one did.
     return max(
         (one.xmin for one in position.coverage.samples if one.xmax <= first), default=0
     )

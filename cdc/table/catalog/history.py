@@ -126,8 +126,11 @@ SELECT pg_catalog.pg_is_in_recovery(),
 
 _ROWS_LIMIT_S: Final = 3.0
 
+# A snapshot's xmax follows the newest transaction that has ended, so open ones may be
+# at or above it. Outside a transaction, age() counts from the next unassigned xid.
 _NEXT_TRANSACTION: Final = """
-SELECT pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text
+SELECT x::text::int8 + GREATEST(pg_catalog.age(x::xid), 0)
+  FROM pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot()) AS x
 """
 
 _CATALOG_XMIN: Final = """
@@ -298,7 +301,7 @@ async def sample(
 
 
 async def next_transaction(connection: Connection) -> int:
-    """Return the current snapshot's xmax, as a 64-bit transaction id."""
+    """Return the next unassigned 64-bit xid; call this outside a transaction."""
     ((xid,),) = await connection.rows(_NEXT_TRANSACTION)
     return int(xid)
 

@@ -5,10 +5,15 @@ from __future__ import annotations
 import pytest
 
 from tests.relays.to_file import FileRelay
+from tests.servers.postgres import connect
 from tests.waiting import eventually
 
 BOTH = {"CDC_OUTBOX__TABLES": "public.outbox,public.tenant"}
 CREATE = "CREATE TABLE tenant (LIKE outbox INCLUDING ALL)"
+INSERT = (
+    "INSERT INTO tenant (aggregatetype, aggregateid, type)"
+    " VALUES ('tenant', '1', 'Placed') RETURNING id::text"
+)
 
 
 @pytest.fixture
@@ -20,10 +25,7 @@ async def shop(source, tmp_path):
 
 
 async def insert(shop):
-    return await shop.source.value(
-        "INSERT INTO tenant (aggregatetype, aggregateid, type)"
-        " VALUES ('tenant', '1', 'Placed') RETURNING id::text"
-    )
+    return await shop.source.value(INSERT)
 
 
 async def restart_with_both(shop):
@@ -79,3 +81,26 @@ async def test_table_readded_without_init_is_reported(shop):
     assert "table public.tenant is new" in warning
     await shop.cdc("replay", "--unproven", "--yes", **BOTH)
     assert shop.ids()[-1] == passed
+
+
+@pytest.mark.parametrize("source", [("18", "pgoutput")], ids=["pg18"], indirect=True)
+@pytest.mark.parametrize("command", ["init", "run"])
+async def test_open_row_from_before_the_table_was_published_is_not_lost(shop, command):
+    """The writer has the newest xid, which a snapshot's xmax does not cover."""
+    source = shop.source
+    await source.execute(CREATE)
+    async with await connect(source.dsn) as admin, await connect(source.dsn) as writer:
+        await admin.execute("BEGIN; ALTER PUBLICATION walferry ADD TABLE tenant")
+        await writer.execute("BEGIN")
+        event_id = (await (await writer.execute(INSERT)).fetchone())["id"]
+        await admin.execute("COMMIT")
+        if command == "init":
+            await shop.succeeds("init", **BOTH)
+        else:
+            await shop.run_once(0, **BOTH)
+        await writer.execute("COMMIT")
+
+    await restart_with_both(shop)
+    await shop.succeeds("replay", "--unproven", "--yes", **BOTH)
+
+    assert event_id in shop.ids()
