@@ -70,7 +70,7 @@ _log = structlog.get_logger("cdc.relay")
 
 
 class Publisher(Protocol):
-    """What the pump needs of a sink."""
+    """The part of a sink that the publishing loop (``Pump``) uses."""
 
     @property
     def troubles(self) -> Sequence[str]:
@@ -225,9 +225,14 @@ class Parking:
             self._store.place.before_send = check
 
     def learn(self, refusal: RecordRefused) -> bool:
-        """Remember what the sink rejects, so that the next session omits it.
+        """Remember an event that the sink rejected; return whether to reconnect.
 
-        Returns False if an operator has to decide, or if reconnecting would not help.
+        True means that the relay can continue by itself: after reconnecting, it parks
+        or skips the event, or leaves it parked, instead of sending it again.
+
+        False means that it must stop. Either ``CDC_ON_REFUSED=stop`` leaves it to an
+        operator what to do with the event, or the same error would recur, because it
+        names no event or one that is already remembered.
         """
         position = refusal.event_position
         is_parked = position in self.log.events

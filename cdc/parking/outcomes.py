@@ -1,6 +1,7 @@
 """Determines whether an event is published, pending, parked, skipped or discarded.
 
-The answer comes from the stored position and the parking store.
+The answer is the event's *outcome*. It comes from the stored position and the parking
+store, and is ``unknown`` if those cannot tell.
 """
 
 from __future__ import annotations

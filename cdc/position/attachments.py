@@ -1,7 +1,10 @@
 """Identifies the rows that a partition already had when it was attached.
 
-The relay has never seen those rows, so retention must keep them. The catalog names the
-transaction that ran ATTACH PARTITION, but not when it committed, and until then newer
+The relay has never seen those rows, so retention must keep them. An *attachment* is the
+relay's record of a transaction that ran ATTACH PARTITION, or may have, with the xid and
+time that bound those rows.
+
+The catalog names that transaction, but not when it committed, and until then newer
 transactions and its own savepoints may have written to the table. So the relay records
 the server's next transaction id when it first sees the partition. A row with that xid
 or a higher one was either inserted after the ATTACH, or is an old row that was updated.

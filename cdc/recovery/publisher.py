@@ -99,7 +99,8 @@ class RowPublisher:
     Attributes:
         leading: marks the sink as the leader's, if the caller holds the relay's lock.
         dry_run: count the rows without publishing them.
-        reads_back: whether the lock's holder omits the events that the sink holds.
+        reads_back: whether to read the sink first, and omit the events that it already
+            has. Applies only if the caller holds the relay's lock.
         run_id: the value of each event's ``cdc.replay`` header.
         progress: the counts of the latest call to :meth:`publish`.
 
@@ -187,9 +188,11 @@ class RowPublisher:
         Args:
             snapshot: the snapshot to read from.
             bounds: which rows to read.
-            handover: given by the holder of the relay's lock. Without it, events that
-                the sink holds are published again, and rejected rows are only reported.
-            retries: rows with these outcomes are tried again.
+            handover: the stored position and where streaming will resume; given only by
+                a caller that holds the relay's lock. Without it, events that the sink
+                holds are published again, and rejected rows are only reported.
+            retries: rows whose events have one of these outcomes, such as skipped, are
+                tried again.
             backlog: table, id and key of the rows that the stream will deliver.
             survey: the row counts for the same snapshot and bounds, if the caller has
                 them.
@@ -403,7 +406,12 @@ class RowPublisher:
         )
 
     async def _position(self, handover: Handover | None) -> Position | None:
-        """Return the position, if there is one and it matters for the outcomes."""
+        """Return the relay's stored position; None if it is missing or not needed.
+
+        It is needed to recognize the rows whose events are parked or skipped, so the
+        position store is read only if there are such events. A ``handover`` already
+        contains the position.
+        """
         if handover is not None or self.store.log.held is None:
             return handover.position if handover else None
         async with self.sink.positions as positions:
@@ -441,7 +449,7 @@ class RowPublisher:
         handover: Handover,
         survey: Survey,
     ) -> None:
-        """Tell the triage which parked events it will not meet among the rows.
+        """Tell ``triage`` which parked events have no row among those selected.
 
         If such an event is the first of its key, it blocks that key from the first row
         on. An event whose row is selected blocks only the rows after that one.
@@ -466,7 +474,11 @@ class RowPublisher:
 
 
 class _Batches:
-    """Adapts a generator of batches to a pump. There is no position to confirm."""
+    """Lets the publishing loop (:class:`Pump`) read batches from a generator.
+
+    The batches come from a table and not from a slot, so :meth:`acknowledge` has
+    nothing to confirm.
+    """
 
     def __init__(self, batches: AsyncGenerator[EventBatch, None]) -> None:
         self._batches = batches

@@ -7,6 +7,9 @@ newer value for its key. A row from the table has no position in the stream, so 
 parked or skipped under an unused position just before the point where the stream
 resumes.
 
+A *handover* is what a recovery that holds the relay's lock knows about the stream: the
+stored position, and the point where streaming will resume.
+
 Parked events are retried in the order of their positions. So an event that is already
 parked may have to move to such an unused position too, to stay in order with the rows
 of its key. This concerns events that the stream parked after the stored position, or
@@ -101,8 +104,9 @@ class Triage:
     Args:
         store: the open parking store.
         settings: the relay's parking settings.
-        outcomes: what that store has recorded for each event.
-        handover: None without the relay's lock; nothing is parked or skipped then.
+        outcomes: tells which events are already parked, skipped or discarded.
+        handover: the stored position and where streaming will resume. None without the
+            relay's lock; nothing is parked or skipped then.
         retries: rows with these outcomes are tried again.
 
     Attributes:
@@ -274,16 +278,24 @@ class Triage:
             )
 
     def _followers(self, moved: Entry) -> Iterator[str]:
-        """Yield the parked events that must follow ``moved`` to keep their order."""
+        """Yield the positions of parked events that must stay behind ``moved``."""
         unread = self._unread.after(moved.position, self._parked_from_table)
         return (position for position in unread if position < self._resumes)
 
     async def _moved(
         self, positions: Mapping[str, str], recovered: Event
     ) -> list[tuple[str, bytes]]:
-        """Return the new position and rewritten document of each parked event to move.
+        """Rewrite parked events for new positions; return (position, JSON) pairs.
 
-        ``positions`` maps old positions to new ones.
+        Parked events are retried in the order of their positions. So when recovery
+        gives one a new position, the later ones of its key need new positions too. Each
+        event's JSON is read from the parking store and changed to match; the caller
+        stores it.
+
+        Args:
+            positions: the new position of each such event, by its old one.
+            recovered: any event of this run, from which ``cdc.replay`` is copied.
+
         """
         run_id = dict(recovered.headers).get("cdc.replay")
         found = {

@@ -94,24 +94,23 @@ async def record_late_stop(
 ) -> None:
     """Store why the relay stopped, when it exits without holding the leader lock.
 
-    The reason is added to the stored position, unless that has another leader term than
-    ``stop``, which means that another relay has led since. No lock is needed: only this
-    process writes positions with its term, and readers prefer any later term.
-
-    The position keeps its timestamp, which marks the start of a possible outage.
-    ``lost`` holds the topics that the sink has found to be lost. They are stored too,
-    since they may be the reason for the stop.
-
-    There is one exception to unique terms. Until a polling relay has finished its first
-    snapshot, every attempt stores a placeholder with the term ``PREPARED``. The reason
-    may then be written into a later attempt's placeholder, but never into a real
-    position.
+    Nothing is stored if another relay has led since.
     """
     try:
         async with asyncio.timeout(_LATE_WRITE_S), positions:
             stored = await positions.read(name)
+            # Another term means that another relay has led since. No lock is needed:
+            # only this process writes positions with its term, and readers prefer any
+            # later term.
+            #
+            # Only the term PREPARED is shared. Until a polling relay has finished its
+            # first snapshot, every attempt stores a placeholder with that term. The
+            # reason may then go into a later attempt's placeholder, but never into a
+            # real position.
             if stored is not None and stored.term == stop.term:
+                # The topics that the sink found to be lost may be why it stopped.
                 position = with_lost_topics(parse_stored(stored), lost)
+                # The timestamp is kept: it marks the start of a possible outage.
                 document = replace(position, last_stop=stop).document()
                 await positions.write(StoredPosition(name, stop.term, document))
     except (CdcError, SlotError, TimeoutError) as exc:

@@ -1,8 +1,9 @@
 """Moves batches from a source to a sink, and shuts down in order.
 
-Batches are published in order and may be acknowledged in any order. The next batch
-grows while the sink is busy, and reading pauses while the in-flight window is full.
-Streaming, resnapshot and replay all use the same loop, :meth:`Pump.run`.
+The *pump* is the loop that reads batches of events from a source and publishes them to
+a sink. Batches are published in order and may be acknowledged in any order. The next
+batch grows while the sink is busy, and reading pauses while the in-flight window is
+full. Streaming, resnapshot and replay all use the same loop, :meth:`Pump.run`.
 
 A position is stored only when every event before it is acknowledged, and the slot is
 confirmed only up to the stored position. An error moves neither.

@@ -1,4 +1,10 @@
-"""Waits for the leader lock, unless a takeover would divert another relay's events."""
+"""Waits for the leader lock, unless a takeover would divert another relay's events.
+
+In a *takeover*, a standby relay gets the lock and publishes in the leader's place. A
+*handover* is a pending takeover by a standby that may publish to another destination,
+as in a rolling update that changes the sink. ``CDC_HANDOVER_S`` limits how long it may
+wait.
+"""
 
 from __future__ import annotations
 

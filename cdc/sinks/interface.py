@@ -151,7 +151,11 @@ class Naming(NamedTuple):
 
     @property
     def topic(self) -> Template:
-        """The parsed template, with its rule."""
+        """The template that turns a row into a topic name, ready to be filled in.
+
+        It is ``template``, such as ``orders.{tenant}``, preceded by ``prefix`` if there
+        is one. It uses ``rule`` to reject names that the sink does not allow.
+        """
         topic = Template.parse(self.template, self.rule)
         return topic.prefixed(Template.parse(self.prefix)) if self.prefix else topic
 

@@ -120,10 +120,14 @@ def test_numeric_id_allows_a_duplicate_only_if_recovery_cannot_match_the_record(
 
 @pytest.mark.parametrize("has_sequence", [False, True])
 @pytest.mark.parametrize("opened_with", [None, 1])
-def test_only_a_recovered_row_without_seq_may_overtake_a_streamed_event(
+def test_recovered_row_may_arrive_too_early_only_if_its_table_has_no_seq_column(
     has_sequence, opened_with
 ):
-    """Its transaction must also have stayed open while others committed."""
+    """A row that recovery read from the table arrives before an older, streamed event.
+
+    Without the ``seq`` column, recovery cannot know the commit order. The row's
+    transaction must also have stayed open while others committed.
+    """
     facts = {"has_sequence": has_sequence, "opened_with": opened_with}
     events = {n: Event(n, "orders", "k", {"n": n}, id=str(n), **facts) for n in (2, 3)}
     history = History(Scenario.parse("sink=kafka").settings, events)

@@ -1,4 +1,8 @@
-"""The part of a position that says which outbox rows are known to be published."""
+"""The part of a position that says which outbox rows are known to be published.
+
+This knowledge is the relay's *coverage*. Retention relies on it to delete only
+published rows, and recovery to find the rows that may have been missed.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -151,30 +155,43 @@ class PastResnapshot(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Coverage:
-    """Which outbox rows are known to be published.
+    """Which outbox rows are known to be published, so that they may be deleted.
+
+    The relay's progress is an LSN, but a row shows only the id (xid) of the transaction
+    that wrote it. So progress is kept here in xids. A row counts as published if its
+    table is in ``covered``, and its xid is below ``horizon`` and in none of the table's
+    *gaps*, the xid ranges that the relay may have missed. Parked and skipped events are
+    tracked separately. The other attributes serve to advance the horizon, or record
+    exceptions to this rule.
 
     Attributes:
-        horizon: a full transaction id. All events that the source delivered from older
+        horizon: a 64-bit xid. All events that the source delivered from older
             transactions are acknowledged. None until a first value is known.
         covered: the tables whose rows are published, with their gaps. Nothing is proven
             about any other table.
-        attachments: the transactions that may have attached the current partitions,
-            from each table's ``since`` on; None if the relay has never recorded them.
-        partition_check: the relay's latest check for such attachments.
-        samples: recent snapshots of the server, newest last. Each one's xmin becomes
-            the horizon once its LSN is acknowledged.
+        attachments: the transactions that may have run ATTACH PARTITION on those
+            tables, from each one's ``Covered.since`` on. The rows that such a partition
+            already had were never streamed. None if the relay has never recorded these
+            transactions.
+        partition_check: the relay's latest check for newly attached partitions.
+        samples: recent snapshots of the server, each with the LSN at that time, newest
+            last. Once that LSN is acknowledged, the snapshot's xmin becomes the
+            horizon.
         running: the transactions that were open in the newest snapshot whose LSN is
             acknowledged, if there were any.
-        additions_at_ms: newly added tables are listed in a separate record until the
-            relay picks them up. This is the timestamp of the last such record that it
-            has applied.
-        switch_epochs: the latest consecutive epochs between which only the source
-            changed (``cdc switch``), so that they share their transaction ids.
-        history_at_switch: the value of ``Position.history_start`` just before the last
-            ``cdc switch``.
-        resnapshots: the latest resnapshots that left unproven or skipped rows behind.
-        restored_seq: rows up to this ``seq`` have the ``txid`` of another cluster,
-            which this one may assign again; 0 if a recovery has found no such row.
+        additions_at_ms: ``cdc init`` may not write the relay's position, so it lists
+            the tables that it adds in a separate record. This is the timestamp of the
+            last such record that the relay has merged into ``covered``.
+        switch_epochs: the latest consecutive epochs (the first part of
+            ``cdc.position``) that only ``cdc switch`` separates. Unlike a restore, a
+            switch between slot and polling leaves their xids comparable.
+        history_at_switch: the first event known to come from this server, as of the
+            last ``cdc switch``; see ``Position.history_start``.
+        resnapshots: the latest resnapshots that left skipped or possibly unpublished
+            rows behind. A replay of those rows must not overwrite their newer events.
+        restored_seq: rows up to this ``seq`` were restored with the ``txid`` of another
+            cluster, which this one may assign again; 0 if a recovery has found no such
+            row.
 
     """
 

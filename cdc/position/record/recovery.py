@@ -1,4 +1,8 @@
-"""The part of a position that records interruptions of the stream."""
+"""The part of a position that records interruptions of the stream.
+
+That includes the *skipped LSNs*: the commit LSNs of the transactions that an operator
+has told the relay, with ``cdc adopt``, not to publish.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

@@ -20,6 +20,10 @@ _MAX_TOPICS: Final = 50
 class Receipt:
     """How far Redis has acknowledged a relay's appends.
 
+    An *append* writes one chunk of events. Appends are numbered consecutively, and
+    Redis keeps the latest number too. If its number is lower than ours, it has lost
+    writes.
+
     Attributes:
         state_id: part of the name of the relay's state in Redis.
         serial: the number of the last append.
@@ -39,10 +43,15 @@ class Receipt:
         return replace(self, serial=serial, topics=known)
 
     def lost_topics(self, serial: int) -> list[str]:
-        """Return the topics that lost events if ``serial`` is Redis' last append."""
+        """Return the topics whose acknowledged events Redis has lost.
+
+        ``serial`` is the number of the last append that Redis still has. Every topic
+        that was written by a later append has lost events. Only the ``_MAX_TOPICS``
+        most recent topics are known.
+        """
         return [topic for topic, last in self.topics.items() if last > serial]
 
     def rewound(self, serial: int) -> Receipt:
-        """Return the receipt without the appends after ``serial``."""
+        """Return the receipt without the appends whose number is above ``serial``."""
         topics = {topic: min(last, serial) for topic, last in self.topics.items()}
         return replace(self, serial=min(self.serial, serial), topics=topics)

@@ -1,7 +1,9 @@
 """Sorts the transactions of a backlog into the order in which they are published.
 
-No index gives that order, which is by their last ``seq``. So they are listed in steps,
-and sorted in a temporary SQLite database, which bounds memory.
+A *backlog* is the rows that committed between two snapshots, when they are too many for
+one query. Its transactions are ordered by their last ``seq``, and no index gives that
+order. So they are listed in steps, and sorted in a temporary SQLite database, which
+bounds memory.
 """
 
 from __future__ import annotations
@@ -80,9 +82,12 @@ class Order:
     async def count(
         self, tables: Sequence[PolledTable], prev: Visibility, now: Visibility
     ) -> tuple[int, int]:
-        """Return the number of rows between two snapshots, and their highest seq.
+        """Count the rows that committed between two snapshots; prepare to read them.
 
-        :meth:`fetch` then begins with their first transaction.
+        Returns the number of rows and the highest ``seq`` among them. The same scan
+        collects the transactions that wrote the rows, in place of any collected
+        earlier. :meth:`fetch` then returns those transactions in order, starting with
+        the first.
         """
         backlog = *tables, prev, now
         if backlog == self._unread and await self.has_same_partitions():

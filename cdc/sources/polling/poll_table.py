@@ -1,7 +1,11 @@
 """The table in which each poll is committed before its events are published.
 
-That commit makes the poll's snapshot durable. Without it, a crash could hand out the
-snapshot's transaction ids again, and their rows would count as already published.
+A *poll* is the set of outbox rows that committed between two snapshots. Its row in this
+table holds both snapshots and the range of *event numbers* given to those outbox rows.
+A polling relay uses these increasing numbers where a slot has LSNs.
+
+Committing the row makes the poll's snapshot durable. Otherwise a crash could hand out
+the snapshot's transaction ids again, and their rows would count as already published.
 """
 
 from __future__ import annotations
@@ -170,7 +174,7 @@ class PollTable:
         return (polls[0], polls[1]) if polls else None
 
     async def at(self, number: int) -> Poll | None:
-        """Return the last poll that begins at or before an event number."""
+        """Return the last stored poll that begins at or before event ``number``."""
         polls = await self._polls(
             "SELECT {fields} FROM {table} WHERE name = {name} AND first <= {number}"
             " ORDER BY first DESC LIMIT 1",
@@ -179,7 +183,12 @@ class PollTable:
         return polls[0] if polls else None
 
     async def after(self, number: int) -> AsyncGenerator[Poll, None]:
-        """Yield the polls that end after an event number, in order, 500 at a time."""
+        """Yield the stored polls in order, from the one with event ``number`` on.
+
+        Each row of the poll table describes one poll, whose events are numbered
+        consecutively. Polls that end before that event are left out. Rows are fetched
+        500 at a time.
+        """
         current = await self.at(number)
         first = 0 if current is None else current.first
         while polls := await self._polls(

@@ -107,10 +107,10 @@ class ReceiptStore:
     relay: str
 
     async def add(self, connection: Connection, page: Page) -> bool:
-        """Commit the receipts for a page, before its rows are read.
+        """Commit receipts (row hashes) for a page of a poll, before it is read.
 
-        Returns False for a page that has gained or lost rows. It gets none, since
-        reading it will fail.
+        Returns False for a page that has gained or lost rows. It gets no receipts,
+        since reading it will fail.
         """
         rows = page.rows([_with_receipt(table) for table in page.tables])
         is_whole = sql.SQL("(SELECT sum(events) FROM blocks) = {}").format(
@@ -126,9 +126,11 @@ class ReceiptStore:
         return await connection.row(query) == (True,)
 
     async def add_selected(self, connection: Connection, selection: Selection) -> None:
-        """Write receipts for the rows that a replay has selected.
+        """Record that the rows which a replay is about to publish have been read.
 
-        Only rows whose ``xmin`` differs from their ``txid`` need one.
+        The record is a *receipt*, a hash of the row. Without one, a row whose ``xmin``
+        differs from its ``txid`` looks as if polling had missed it, and would be
+        replayed again. Other rows need no receipt, and get none.
         """
         query = sql.SQL(
             "WITH step AS (SELECT txid, seq, xmin, {} AS receipt FROM {}) {}"

@@ -29,10 +29,11 @@ a reset of the counters has hidden.
 def committed_inserts(before: WriteCounters, after: WriteCounters) -> int:
     """Return a lower bound of the inserts that committed between two readings.
 
-    Only the counter ``committed`` excludes rollbacks, but it also counts updates and
-    deletes. So all attempted updates and deletes are subtracted from it, even those
-    that rolled back. This can only make the result too low, and so can ANALYZE, which
-    resets that counter.
+    The readings are of Postgres's table statistics, whose insert count includes
+    rollbacks. ``WriteCounters.committed`` (Postgres's ``n_mod_since_analyze``) excludes
+    rollbacks, but also counts updates and deletes. So all attempted updates and deletes
+    are subtracted from it, even those that rolled back. This can only make the result
+    too low, and so can ANALYZE, which resets that counter.
     """
     updated, deleted = after.updated - before.updated, after.deleted - before.deleted
     if after.scope != before.scope or min(updated, deleted) < 0:
@@ -47,7 +48,7 @@ def tallied(
     """Compare polled rows with counted inserts; return the tally and newly lost rows.
 
     Args:
-        tally: the previous one.
+        tally: the result of the previous comparison.
         counters: read before the latest poll, so that they include no later row.
         polled: how many rows were polled since the previous tally.
         number: the next event number.

@@ -1,7 +1,8 @@
 """``cdc adopt`` for a relay with a slot: accept another server, or skip a gap.
 
-Both can lose events, so an operator has to run the command each time; no setting
-automates it.
+To *adopt* is to make the stored position agree with the server as it is now, without
+publishing what the relay has missed. Both uses can lose events, so an operator has to
+run the command each time; no setting automates it.
 """
 
 from __future__ import annotations

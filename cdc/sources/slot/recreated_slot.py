@@ -47,7 +47,7 @@ async def recreated_because(
     *,
     is_leader: bool,
 ) -> str:
-    """Return evidence that the slot is from another WAL history; empty if none.
+    """Return evidence that the slot was created after a restore; empty if none.
 
     The leader warns if it cannot look for evidence.
     """
@@ -96,10 +96,12 @@ async def _check_since_start(
 
 
 def _is_unverifiable(slot_at: Lsn, known: Position, server: ServerState) -> bool:
-    """Return whether the server has restarted, and no other check would see a restore.
+    """Return whether a restore from a backup could have escaped the other checks.
 
-    If the slot is at or before the last published event, the stream verifies the
-    server. A promoted standby is verified by its timeline switch.
+    That is so if the server has restarted on the same timeline, and the slot lies
+    between the last published event and the stored position. A slot further back
+    streams that event again, which shows whether the server still has the same WAL.
+    After a promotion, the LSN of the timeline switch is checked instead.
     """
     identity, last = known.identity, known.last_transaction
     return (

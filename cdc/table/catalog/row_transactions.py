@@ -52,16 +52,19 @@ def is_in_a_gap(
     *,
     with_txid: bool = False,
 ) -> sql.Composed:
-    """Return the condition for a row in a range that the relay may have missed.
+    """Build an SQL condition that matches the rows that the relay may have missed.
 
-    Retention keeps such rows, and ``cdc replay --unproven`` publishes them. An UPDATE
-    gives a row a new ``xmin``, so its gap is identified by ``txid``, or else by its
-    time.
+    Those are the rows inserted by a transaction in one of the xid ranges ``gaps``.
+    Retention keeps them, and ``cdc replay --unproven`` publishes them.
+
+    ``xmin`` alone cannot identify them, because an UPDATE changes it. So the condition
+    also uses the ``txid`` column or, without one, the row's creation time.
 
     Args:
         gaps: the gaps of the table or partition that stores the row.
         time_column: the column with the row's creation time.
-        zones: the time zones that its values may be in; empty for ``timestamptz``.
+        zones: the time zones that the values of ``time_column`` may be in; empty for
+            ``timestamptz``.
         with_txid: the table has a ``txid`` column.
 
     """
@@ -113,7 +116,7 @@ def _is_in_by_txid(
 
 
 def latest_time(time_column: str | None) -> sql.Composable:
-    """Return the aggregate for the maximum of a time column, as text.
+    """Build an SQL aggregate for the maximum of a time column, as text.
 
     Far-future values such as ``infinity`` are ignored, since those rows never expire.
     """

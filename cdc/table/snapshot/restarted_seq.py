@@ -6,8 +6,9 @@ SEQUENCE ... RESTART`` has the same effect. The later rows are then sorted as if
 numbering had continued.
 
 A transaction that began later can also have a lower number because another one was
-slow. So a restart needs a sign (``restart_signs``), which identifies some of the
-earlier rows. The new numbering begins with the first low number that follows those.
+slow. So a restart is assumed only if there is a *sign* of it (``restart_signs``):
+evidence, such as a repeated number, that identifies some of the rows from before the
+restart. The new numbering begins with the first low number that follows those.
 
 No sign proves on which side of the restart every row belongs, so the result comes with
 a doubt for the operator. A row that copies an old ``seq`` also passes for a restart: it
@@ -166,7 +167,7 @@ async def _follow(
     changed_by: int,
     is_sorted: sql.Composable,
 ) -> Numbering:
-    """Return the numbering continued across every restart that has a sign."""
+    """Return a sort key that corrects for every detectable restart of ``seq``."""
     restarts = 0
     for sign_of in signs.in_order(table.traits.created_by, changed_by):
         while found := await _across(connection, signs, sign_of(signs)):
@@ -202,9 +203,12 @@ async def _usable_time_column(connection: Connection, table: OutboxTable) -> str
 async def _across(
     connection: Connection, signs: Signs, sign: Sign
 ) -> tuple[sql.Composable, int] | None:
-    """Return the numbering continued across the restart that a sign shows, if any.
+    """Look for one restart of ``seq``; return a sort key that corrects for it.
 
-    The second value is the highest number so far, which is added to the later ones.
+    ``sign`` is the kind of evidence to look for, such as a repeated number. The result
+    is None if the table shows none. Otherwise it is an SQL expression and the offset
+    that the expression adds to the rows written after the restart. The offset is the
+    highest number in the table, so 1, 2, 3, 1, 2 sorts as 1, 2, 3, 4, 5.
     """
     parts = {**sign._asdict(), "seq": signs.seq}
     query = _RESTART.format(rows=signs.rows, xid=ROW_XID, **parts)

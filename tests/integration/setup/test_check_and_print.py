@@ -37,7 +37,10 @@ async def as_dba(project, script):
     )
 
 
-async def test_all_missing_columns_and_a_large_object_are_reported_at_once(project):
+async def test_one_check_reports_every_missing_column_and_an_unsupported_payload_type(
+    project,
+):
+    """The payload column has type ``oid``, which refers to a Postgres large object."""
     await project.sql(
         "CREATE TABLE outbox (id int, aggregate_id text, event_type text, payload oid)"
     )

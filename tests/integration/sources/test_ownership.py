@@ -70,9 +70,10 @@ async def test_relay_that_lost_its_stored_position_resumes_from_its_slot(relay_o
     assert waiting in relay.ids()
 
 
-async def test_relay_uses_an_unread_slot_although_another_table_looks_like_an_outbox(
+async def test_second_outbox_table_does_not_keep_a_new_relay_from_a_never_used_slot(
     source_of, tmp_path
 ):
+    """The other table is no evidence that the slot belongs to another service."""
     source = await source_of("15", "wal2json")
     await source.execute(f"{OUTBOX}; {CREATE_BILLING}")
     await source.create_slot()
@@ -106,7 +107,9 @@ async def test_caught_up_relay_can_move_to_another_table(relay_of, kind, plugin)
 
 
 @pytest.mark.parametrize("kind", [FileRelay, polling_relay])
-async def test_waiting_events_of_the_old_table_are_skipped_by_adopt(relay_of, kind):
+async def test_cdc_adopt_moves_a_relay_to_another_table_and_skips_unpublished_events(
+    relay_of, kind
+):
     relay = await relay_of(kind)
     ids = await relay.run_once(1)
     await insert(relay)

@@ -2,9 +2,9 @@
 
 Each time the relay starts, it gets the next epoch of its producer id. It then begins a
 transaction on all of the relay's partitions and aborts it empty, which leaves a
-transaction marker in each partition. After the marker, the broker rejects every older
-epoch (error 47), even in a request that was delayed. Events themselves are never sent
-in a transaction.
+transaction marker in each partition, called the *fencing marker*. After it, the broker
+rejects every older epoch (error 47), even in a request that was delayed. Events
+themselves are never sent in a transaction.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Reads the records that earlier runs of this relay wrote to Kafka.
 
-Each partition is read up to the transaction marker that fenced the earlier producers
-(see ``fence``). Reaching the marker proves both halves of exactly-once delivery:
-everything those producers wrote has been read, and the broker rejects anything they
-send later.
+Each partition is read up to its *fencing marker*: the transaction marker that this run
+wrote there to shut out the earlier producers (see ``fence``). Reaching the marker
+proves both halves of exactly-once delivery: everything those producers wrote has been
+read, and the broker rejects anything they send later.
 """
 
 from __future__ import annotations
@@ -176,7 +176,12 @@ class ReadBack:
     def _scan(
         self, place: TopicPartition, data: bytes, unread: dict[TopicPartition, int]
     ) -> None:
-        """Collect this relay's records from fetched data, up to the fencing marker."""
+        """Collect the records that this relay's earlier runs wrote, from fetched data.
+
+        The partition is finished at the transaction marker with this run's producer id
+        and epoch. Kafka rejects writes from earlier runs after that marker, so there is
+        nothing more to find. Raises Superseded at a marker with a higher epoch.
+        """
         fence = self._fence
         for batch in batches_in(data):
             if batch.next_offset - batch.record_count > unread[place]:

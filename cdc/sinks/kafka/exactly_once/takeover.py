@@ -1,8 +1,9 @@
 """Appends each event once across crashes, without sending events in transactions.
 
-Before the first event is sent to a topic, earlier producers of this relay are fenced,
-and the events that they wrote are read back so that they can be skipped. This module
-calls such a topic *covered*. After that, there is no cost per event.
+Each run of the relay *takes over* a topic before it sends the first event there:
+earlier producers of this relay are fenced, and the events that they wrote are read back
+so that they can be skipped. This module calls such a topic *covered*. After that, there
+is no cost per event.
 """
 
 from __future__ import annotations

@@ -7,8 +7,9 @@ leader epoch, and the position with the highest term wins. A relay that was repl
 without noticing writes under a lower term, so its records have no effect, however late
 they arrive.
 
-The offsets from which the next run reads back (``published_offsets``) are stored in the
-same topic, under the relay's name followed by a NUL.
+The same topic holds each relay's *offsets record*, which says where in each partition
+its next run starts to look for events that were already sent (``published_offsets``).
+That record's key has a NUL after the relay's name.
 """
 
 from __future__ import annotations
@@ -174,7 +175,15 @@ class KafkaPositions(CompactedTopic):
                 left = left[await self._append(producer, left) :]
 
     def _due_offsets(self, kept: StoredPosition) -> list[tuple[bytes, bytes | None]]:
-        """Return the offsets record if it is due to be written with this position."""
+        """Return the offsets record to write along with a position, or an empty list.
+
+        That record says where in each partition the next run starts to look for events
+        that were already sent. It can be large, so it is rewritten only as often as
+        ``_OFFSETS_BYTES_S`` allows, or when the leader term or a topic id has changed.
+
+        This also advances ``offsets`` to match the position, even if it returns
+        nothing.
+        """
         if not (self.offsets.producer_ids or self.offsets.topic_ids):
             return []
         self.offsets.stored(transaction_of(*end_of(kept.document)).encode())

@@ -2,8 +2,9 @@
 
 At startup the relay reads its own recent records, to avoid sending them again. All of
 its records before these offsets are acknowledged and precede the stored position, so
-they need not be read. Offsets are stored less often than the position; stale offsets
-only make the next run read more.
+they need not be read. They are stored as the *offsets record*, one Kafka record in the
+topic that holds the positions. It is written less often than the position; stale
+offsets only make the next run read more.
 """
 
 from __future__ import annotations

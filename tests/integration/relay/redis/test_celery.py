@@ -150,7 +150,10 @@ async def test_postgres_restart_repeats_no_task(shop_on, private_postgres, sourc
     assert await shop.client.llen("celery") == 2
 
 
-async def test_amqp_task_is_delivered_but_one_for_another_redis_db_is_refused(shop):
+async def test_relay_delivers_a_task_written_for_amqp_but_stops_at_one_for_another_db(
+    shop,
+):
+    """The relay uses Redis database 0; the tasks are meant for AMQP and database 3."""
     with make_app("amqp://127.0.0.1:1", amqp="walferry.celery:OutboxAMQP") as app:
         send(shop, app, "old", 0)
     with make_redis_app(shop.server.url.replace("/0", "/3")) as app:

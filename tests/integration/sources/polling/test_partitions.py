@@ -45,7 +45,10 @@ async def leave_a_poll_unfinished(relay):
     return stuck
 
 
-async def test_rows_attached_while_a_poll_is_unfinished_are_kept_for_a_replay(relay):
+async def test_rows_of_a_partition_attached_mid_poll_are_not_pruned_and_can_be_replayed(
+    relay,
+):
+    """The relay stops in the middle of a poll, and a table with rows is attached."""
     source = relay.source
     async with await connect(source.dsn) as migration:
         counted, later = await load(migration, 2000), await load(migration, 2001)

@@ -38,9 +38,10 @@ async def test_round_trip_during_writes_publishes_each_event_once(source, tmp_pa
     assert relay.positions_increase()
 
 
-async def test_row_with_a_copied_txid_is_published_and_pruned_after_a_switch_to_a_slot(
+async def test_row_that_polling_would_miss_is_published_and_pruned_once_a_slot_is_used(
     relay,
 ):
+    """After ``cdc switch slot``, a row is inserted with an older row's ``txid``."""
     await relay.run_once(1)
     await relay.succeeds("switch", "slot", "--yes")
     slot = {"CDC_SOURCE": "slot"}

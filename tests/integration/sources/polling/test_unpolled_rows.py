@@ -224,9 +224,10 @@ async def test_rows_that_a_slot_has_published_are_not_suspected_of_a_copied_txid
 
 
 @pytest.mark.parametrize("xids_coincide", [False, True])
-async def test_switch_on_a_restored_dump_asks_for_adopt_and_keeps_waiting_events(
+async def test_source_switch_is_refused_after_a_restore_and_loses_no_unpublished_event(
     private_postgres, source_of, tmp_path, xids_coincide
 ):
+    """``cdc switch`` works on a restored dump only once ``cdc adopt`` has been run."""
     old, new = private_postgres("15"), private_postgres("15")
     source, target = [await source_of("15", server=one) for one in (old, new)]
     relay = await initialized(source, tmp_path)

@@ -192,9 +192,10 @@ async def test_adopted_slot_is_refused_again_once_its_original_relay_has_resumed
     assert "relay shop " in (await second.stops())[0]
 
 
-async def test_default_name_follows_a_renamed_database(
+async def test_relay_named_after_its_database_keeps_its_slot_when_that_is_renamed(
     source_of, private_postgres, tmp_path
 ):
+    """The default relay name changes with the database, yet it is the same relay."""
     server = private_postgres("15")
     source = await source_of("15", server=server)
     relay = Shop(source=source, path=tmp_path / "events", name="{database}.{slot}")

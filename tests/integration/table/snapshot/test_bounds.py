@@ -229,10 +229,14 @@ async def test_since_an_event_selects_rows_of_other_tables_by_transaction(
     assert keys(events) == ["second-new", "here", "new"]
 
 
-async def test_since_and_until_an_event_include_its_statements_rows_in_other_tables(
+async def test_event_id_as_a_bound_selects_all_rows_written_by_the_same_statement(
     plain: Source,
 ) -> None:
-    """Physical locations in different tables say nothing about the rows' order."""
+    """One statement inserts into two tables, and either row is ``since`` or ``until``.
+
+    Both are selected, because physical locations in different tables say nothing about
+    the rows' order.
+    """
     await plain.execute("CREATE TABLE public.second (LIKE outbox INCLUDING ALL)")
     tables = (TableName("public", "outbox"), TableName("public", "second"))
     relay = relay_source(plain, tables=tables)

@@ -38,6 +38,7 @@ def test_end_of_a_stored_position_has_the_epoch_of_its_events(end):
     assert end_of(stored.document()) == (stored.epoch_at(Lsn(end)), end)
 
 
-def test_replayed_event_is_referred_to_by_id():
+def test_event_is_identified_by_its_position_header_or_else_by_its_id():
+    """A replayed event has no ``cdc.position`` header."""
     assert reference_of([("id", b"7"), ("cdc.position", b"p")]) == "p"
     assert reference_of([("id", b"7"), ("cdc.replay", b"r")]) == "id:7"

@@ -100,7 +100,8 @@ def test_unseen_partition_with_overwritten_command_ids_counts_as_attached():
     assert recorded(known) == {850: 900}
 
 
-def test_partition_seen_to_be_created_empty_never_counts_as_attached_later():
+def test_newly_created_partition_is_not_mistaken_for_an_attached_one_after_a_restart():
+    """The relay remembers how it was made, though the catalog no longer shows that."""
     known = checked(seen(BEGUN, xmax=810), [820, 850], evidence(900), xmin=830)
     erased = evidence(950, restarted_us=1, overwritten=[820, 850])
 
@@ -133,7 +134,8 @@ def test_attachment_is_forgotten_once_its_partition_is_dropped_or_replayed():
     assert recorded(seen(replayed, 850, 870, xmax=950)) == {870: 900}
 
 
-def test_transaction_that_is_open_when_coverage_begins_may_attach_a_partition():
+def test_rows_attached_by_a_transaction_older_than_the_relay_may_be_unpublished():
+    """The relay starts at xid 800, while 790 is open; 790 then attaches a partition."""
     known = seen(BEGUN, xmin=790, xmax=800)
 
     assert ends(seen(known, 790, xmax=810), 790) == [810]

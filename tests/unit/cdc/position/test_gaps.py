@@ -63,7 +63,10 @@ def test_rows_of_a_removed_and_readded_table_are_not_assumed_published() -> None
     assert gaps_of(again, RETURNS) == (Gap(0, 900),)
 
 
-def test_skip_leaves_a_gap_from_the_last_safe_xid_to_the_next_connection() -> None:
+def test_skipping_wal_leaves_a_gap_from_the_last_safe_xid_to_the_next_connection() -> (
+    None
+):
+    """The safe xid is the horizon: the events of older transactions are published."""
     begun = covering(position(), [OUTBOX], whole=(), next_xid=800)
 
     given_up = interrupted(position(horizon=900, covered=begun.coverage.covered))
@@ -74,7 +77,8 @@ def test_skip_leaves_a_gap_from_the_last_safe_xid_to_the_next_connection() -> No
     assert gaps_of(goes_on, OUTBOX) == (Gap(0, 800), Gap(900, 950))
 
 
-def test_skip_without_a_known_safe_xid_puts_every_row_in_the_gap() -> None:
+def test_all_rows_may_be_unpublished_if_wal_is_skipped_before_any_progress() -> None:
+    """No xid is known yet below which all is published, so the gap has every xid."""
     begun = covering(position(), [OUTBOX], whole={OUTBOX}, next_xid=800)
 
     assert gaps_of(interrupted(begun), OUTBOX) == EVERYTHING

@@ -227,8 +227,11 @@ def test_promotion_discards_xid_samples_after_the_timeline_switch() -> None:
     assert (same.identity.slot, same.identity.plugin) == ("new", "wal2json")
 
 
-def test_promotion_discards_skipped_lsns_after_the_timeline_switch() -> None:
-    """Another transaction may commit at the same LSN, with the same xid."""
+def test_failover_cancels_a_request_to_skip_a_commit_that_it_has_lost() -> None:
+    """An operator had skipped the commits at LSNs 940 and 980; the WAL forks at 950.
+
+    On the new primary, another transaction may commit at 980, with the same xid.
+    """
     stored = position(
         skipped=(Lsn(940), Lsn(980)), overlap=Overlap("700:710:", Lsn(990))
     )

@@ -325,8 +325,10 @@ async def test_row_that_does_not_match_its_layout_is_rejected(
         await played.play(insert(*values))
 
 
-async def test_oversized_first_row_fills_the_batch_only_once() -> None:
-    """It is held back until another row or the commit follows."""
+async def test_reading_continues_after_a_row_that_is_larger_than_a_whole_batch() -> (
+    None
+):
+    """The row is held back until another row or the commit follows."""
     played = Played(batch_bytes=1)
     begin, *rest = transaction(2000, relation(), event(1), event(2), event(3))
     await played.play(begin, rest.pop(0), rest.pop(0))

@@ -34,8 +34,9 @@ def test_default_standby_time_limit_depends_on_destination_and_position(
 @pytest.mark.parametrize(
     "position", [LeadersPosition.NOWHERE, LeadersPosition.IN_DATABASE]
 )
-def test_handover_setting_limits_only_a_standby_with_another_destination(
+def test_standby_time_limit_applies_only_if_the_leader_publishes_somewhere_else(
     setting, limit_s, position
 ):
+    """``CDC_HANDOVER_S`` sets how long a relay may stand by; 0 means no limit."""
     assert standby_limit_s(OTHER_ADDRESS, LEADERS, position, setting) == limit_s
     assert standby_limit_s(LEADERS, LEADERS, position, setting) is None

@@ -99,7 +99,7 @@ def test_script_is_not_executed(tmp_path):
         (yaml.dump(STRIMZI).replace("pgoutput", "{{ .Values.x }}"), "Values.x"),
     ],
 )
-def test_variable_without_a_known_value_is_named(text, name):
+def test_error_names_a_placeholder_that_cannot_be_resolved(text, name):
     with pytest.raises(Unsupported, match=f"unresolved placeholder .*{name}"):
         translate(text)
 
@@ -119,7 +119,7 @@ def test_strimzi_worker_supplies_brokers_and_converters():
     assert settings["CDC_RECORD__VALUE_FORMAT"] == "json"
 
 
-def test_server_formats_default_to_json_with_schemas():
+def test_debezium_server_formats_default_to_json_with_schemas():
     server = {k: v for k, v in SERVER.items() if ".format." not in k} | {
         "debezium.format.schemas.enable": "false",
         "debezium.format.key.schemas.enable": "true",
@@ -144,7 +144,10 @@ def test_server_formats_default_to_json_with_schemas():
     ],
     ids=str,
 )
-def test_server_option_is_rejected_under_its_own_name(changes):
+def test_error_names_an_unsupported_debezium_server_option_as_the_user_wrote_it(
+    changes,
+):
+    """It keeps its ``debezium.`` prefix, instead of getting its Kafka Connect name."""
     with pytest.raises(Unsupported, match=next(iter(changes))):
         translate(properties(SERVER | changes))
 

@@ -282,7 +282,10 @@ def test_non_mandatory_message_to_missing_exchange_is_dropped() -> None:
     assert not routes.missing
 
 
-def test_message_is_sent_if_its_exchange_is_found_before_the_first_attempt() -> None:
+def test_queued_message_does_not_wait_if_its_exchange_is_already_known_to_exist() -> (
+    None
+):
+    """The exchange is found after the message is queued, but before any is sent."""
     routes = Routes()
     for mark in "12":
         routes.add([Message("x/a", mark, b"", None)])
