@@ -176,10 +176,10 @@ def including(known: XidRange | None, entry: Entry) -> XidRange:
         return XidRange(position, 0, xid or known.last)
     return XidRange(
         position,
-        xid if known.first and _precedes(xid, known.first) else known.first,
-        xid if _precedes(known.last, xid) else known.last,
+        xid if known.first and _is_not_after(xid, known.first) else known.first,
+        xid if _is_not_after(known.last, xid) else known.last,
     )
 
 
-def _precedes(xid: int, other: int) -> bool:
+def _is_not_after(xid: int, other: int) -> bool:
     return not xids.precedes(other, xid)

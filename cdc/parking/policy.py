@@ -81,7 +81,7 @@ class Refusals:
         self._parked, self._ids = parked or {}, ids or {}
         self._newest = max(self._reasons, default="")
         self._limits = dict(limits or {})
-        self._row_exists = is_there
+        self._is_in_sink = is_there
         self._unsorted = 0  # unmappable rows that sort() has yet to see
         self._keys: dict[tuple[str | None, bytes], str] = {}
         self._held_keys: set[bytes] = set()
@@ -177,7 +177,7 @@ class Refusals:
             reason = self.too_large(event)
         if reason is None and any(first < position for first in self._firsts(event)):
             reason = BEHIND
-        return None if reason and self._row_exists(event) else reason
+        return None if reason and self._is_in_sink(event) else reason
 
     def _is_parked(self, event: Event, position: str) -> bool:
         """Return whether this is the event that is parked at its position.
