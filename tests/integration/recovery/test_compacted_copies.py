@@ -7,6 +7,7 @@ import pytest
 
 from cdc.parking.store import MAX_SKIPPED
 from tests.integration.recovery.test_compacted_topic import shop
+from tests.relays.process import cdc
 from tests.servers.postgres import connect
 
 __all__ = ["shop"]
@@ -334,7 +335,10 @@ async def test_rows_left_to_the_operator_take_several_replays_if_too_many_to_rec
     await shop.source.execute("DELETE FROM outbox WHERE type = 'old'")
 
     for code in 4, 0:
-        await shop.run("replay --unproven --yes", code)
+        # Judging 10,000 rows can outlast the default deadline beside other workers.
+        replay = "replay", "--unproven", "--yes"
+        found, _, err = await cdc(*replay, settings=shop.settings(), deadline_s=120)
+        assert found == code, err
         listed = await shop.succeeds("parked", "list", "--skipped", "--json")
         ids.write_text("\n".join(one["id"] for one in json.loads(listed)))
         await shop.run(f"replay --ids-from {ids} --yes")
