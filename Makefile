@@ -2,7 +2,7 @@
 # .venv; run `make clean` first if one exists.
 PYTHON ?= python3
 BIN := .venv/bin
-INPUTS := pyproject.toml constraints.txt hatch_build.py $(wildcard cdc/outbox/_*.[ch] cdc/sources/*/_*.c cdc/sinks/*/_*.c)
+INPUTS := pyproject.toml constraints.txt hatch_build.py $(wildcard cdc/outbox/_*.[ch] cdc/sources/*/streaming/_*.c cdc/sinks/*/_*.c)
 # Tests mostly wait for servers, so they run in parallel, each worker with its own
 # servers. ARGS="-n 0" runs them serially, for --pdb and -s.
 WORKERS := -p xdist -n 3 --dist worksteal

@@ -20,8 +20,8 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 _MODULES = (
     Path("cdc/outbox/_rows.c"),
-    Path("cdc/sources/polling/_copy_data.c"),
-    Path("cdc/sources/slot/_copy_data.c"),
+    Path("cdc/sources/polling/streaming/_copy_data.c"),
+    Path("cdc/sources/slot/streaming/_copy_data.c"),
     Path("cdc/sinks/kafka/_records.c"),
     Path("cdc/sinks/rabbitmq/_frames.c"),
 )

@@ -10,7 +10,7 @@ from cdc.parking.log import DETAILED
 from cdc.retention import prune
 from cdc.retention.prune import require_same_server
 from cdc.sources.registry import source_of
-from cdc.sources.slot.history_check import START_TO_VERIFY
+from cdc.sources.slot.verification.history_check import START_TO_VERIFY
 from cdc.wiring import relay_of, retention_of, sink_of
 from slots.postgres import connect
 

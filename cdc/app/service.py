@@ -34,7 +34,7 @@ from cdc.relay_states import OPERATOR, State
 from cdc.retention import Pruning
 from cdc.settings.redacted import secrets_of
 from cdc.sources.registry import source_of
-from cdc.sources.slot.stream_errors import without_standby
+from cdc.sources.slot.streaming.stream_errors import without_standby
 from cdc.wiring import retention_of, sink_of
 from slots.endpoint import Endpoint
 from slots.notify import AlarmLog, Webhook

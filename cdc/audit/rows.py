@@ -20,8 +20,8 @@ from cdc.position.gaps import NO_END
 from cdc.position.horizon import Passed, passed
 from cdc.position.record import Latest
 from cdc.position.record.coverage import COPIED
-from cdc.retention import unpublished_in
 from cdc.table.catalog.row_transactions import COMMIT_TIME, ROW_XID
+from cdc.table.published.rows import unpublished_in
 from cdc.table.snapshot.query import in_a_gap, selected_rows
 from cdc.table.snapshot.row_cursor import pieces
 from cdc.wal import xids

@@ -21,7 +21,7 @@ from cdc.errors import ExitCode, SettingsError
 from slots.program import echo
 
 if TYPE_CHECKING:
-    from cdc.recovery.parked import ParkedEvents
+    from cdc.app.parked import ParkedEvents
 
 commands = typer.Typer()
 
@@ -88,7 +88,7 @@ def parked(
 
     CDC_ON_REFUSED says when events are parked.
     """
-    from cdc.recovery.parked import ParkedEvents
+    from cdc.app.parked import ParkedEvents
     from cdc.wiring import relay_of, sink_of
 
     names = events or []

@@ -125,8 +125,8 @@ def resnapshot(
     as_json: Json = False,
 ) -> None:
     """Replace a lost slot, and publish the rows that may be missing."""
-    from cdc.sources.slot.automatic_resnapshot import report_lines
-    from cdc.sources.slot.resnapshot import Resnapshot, ResnapshotRequest
+    from cdc.sources.slot.recovery.automatic_resnapshot import report_lines
+    from cdc.sources.slot.recovery.resnapshot import Resnapshot, ResnapshotRequest
     from cdc.wiring import relay_name, relay_of, sink_of
 
     if since is not None and every:
@@ -258,7 +258,7 @@ def replay(
 def _replay_lines(
     request: ReplayRequest, run_id: str, progress: Progress
 ) -> Iterator[str]:
-    from cdc.sources.slot.automatic_resnapshot import withheld_lines
+    from cdc.sources.slot.recovery.automatic_resnapshot import withheld_lines
     from cdc.table.snapshot.bounds import is_date
 
     verb = "would be published" if request.dry_run else "published"

@@ -14,8 +14,8 @@ from cdc.position import with_gaps_published
 from cdc.position.gaps import without_horizon
 from cdc.recovery.disk_set import DiskSet
 from cdc.recovery.triage import Handover
-from cdc.retention import unpublished_in
 from cdc.table.catalog.history import is_written_to
+from cdc.table.published.rows import unpublished_in
 from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.reader import open_snapshot
 

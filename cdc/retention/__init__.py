@@ -6,7 +6,7 @@ drops whole partitions, ``other_relays`` finds who else reads the table, and
 """
 
 from cdc.retention.background import Pruning
-from cdc.retention.prune import Retention, prune, unpublished_in
+from cdc.retention.prune import Retention, prune
 from cdc.retention.result import REMEDY, TablePruned
 
-__all__ = ["REMEDY", "Pruning", "Retention", "TablePruned", "prune", "unpublished_in"]
+__all__ = ["REMEDY", "Pruning", "Retention", "TablePruned", "prune"]

@@ -14,12 +14,12 @@ from psycopg import sql
 from cdc.outbox import TableName
 from cdc.position import horizon_at
 from cdc.position.publication_changes import PUBLICATION_PART
-from cdc.table.catalog.receipts import relay_names
 from cdc.table.catalog.row_transactions import has_txid
 from cdc.table.catalog.source_config import PGOUTPUT
 from cdc.table.catalog.statements import statement
 from cdc.table.catalog.tables import read_tables
 from cdc.table.catalog.xid_sql import full_xid
+from cdc.table.published.receipts import relay_names
 from slots.lsn import Lsn
 from slots.text import shell_command
 

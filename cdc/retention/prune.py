@@ -19,7 +19,6 @@ from psycopg import errors as pg_errors
 from psycopg import sql
 
 from cdc.errors import OperatorNeeded, RequirementMissing
-from cdc.position import gaps_of
 from cdc.retention.blocks import count_blocks, in_blocks, scan
 from cdc.retention.null_ids import changed_in, may_be_one_of, warning_for
 from cdc.retention.other_relays import OtherRelay, other_relays
@@ -33,25 +32,24 @@ from cdc.retention.rows import (
     Rows,
 )
 from cdc.table.catalog.history import server_started
-from cdc.table.catalog.partitions import Partition, read_partitions
-from cdc.table.catalog.receipts import is_unpolled
-from cdc.table.catalog.row_transactions import has_txid, is_in_a_gap
+from cdc.table.catalog.partitions import read_partitions
 from cdc.table.catalog.statements import statement
 from cdc.table.catalog.tables import TIME_TYPES, read_tables, require_privileges
 from cdc.table.catalog.time_zones import read_zones
 from cdc.table.catalog.xid_sql import SNAPSHOT_XMAX
+from cdc.table.published.rows import is_unproven
 from slots.errors import QueryInterrupted, ServerUnavailable
 from slots.postgres.connection import configured
 from slots.postgres.steps import SHORT_TRANSACTIONS, Steps, is_timeout
 from slots.text import counted
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Sequence
     from typing import Any
 
     from cdc.outbox import TableName
     from cdc.parking.outcomes import HeldRows
-    from cdc.position import Gap, Position
+    from cdc.position import Position
     from cdc.table.catalog.tables import Table
     from slots.postgres import Connection
 
@@ -150,40 +148,6 @@ async def require_same_server(connection: Connection, position: Position) -> Non
         )
 
 
-async def unpublished_in(
-    connection: Connection, position: Position, tables: Iterable[int]
-) -> dict[int, tuple[Gap, ...]]:
-    """Return the xid ranges (gaps) whose rows may be unpublished, by partition oid.
-
-    Partitions without a gap are omitted.
-    """
-    found = {
-        partition.oid: gaps_of(position, partition.root, partition.lineage)
-        for table in tables
-        for partition in await read_partitions(connection, table)
-    }
-    return {partition: gaps for partition, gaps in found.items() if gaps}
-
-
-def _is_unproven(
-    position: Position,
-    table: Table,
-    partition: Partition,
-    time_column: str | None,
-    zones: tuple[str, ...],
-    *,
-    id_column: str | None,
-) -> sql.Composable:
-    with_txid = has_txid(table)
-    gaps = gaps_of(position, partition.root, partition.lineage)
-    in_gap = is_in_a_gap(gaps, time_column, zones, with_txid=with_txid)
-    if position.polling.receipts is None:
-        return in_gap
-    if not with_txid or "seq" not in table.columns:
-        return sql.SQL("true")  # a migration has just dropped the evidence
-    return sql.SQL("({} OR {})").format(in_gap, is_unpolled(position, id_column))
-
-
 class _TablePruner:
     """Prunes one table, once."""
 
@@ -277,7 +241,7 @@ class _TablePruner:
                 id_column=id_column,
                 keep_s=retention.keep_s,
                 horizon=min([horizon, *(relay.horizon for relay in others)]),
-                is_unproven=_is_unproven(
+                is_unproven=is_unproven(
                     position,
                     table,
                     partition,

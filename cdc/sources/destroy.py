@@ -19,9 +19,9 @@ from cdc.relay.teardown import Removal, StoppedRelay, Teardown
 from cdc.sinks import remedies_of
 from cdc.sinks.stores.source_table import SourceTable
 from cdc.source_names import SourceName
-from cdc.sources.polling.lease import locked
-from cdc.sources.polling.requirements import identify
-from cdc.sources.polling.state import open_connection
+from cdc.sources.polling.verification.lease import locked
+from cdc.sources.polling.verification.requirements import identify
+from cdc.sources.polling.verification.state import open_connection
 from cdc.sources.registry import source_named
 from cdc.table.catalog.identity import read_catalog
 from cdc.wiring import sink_of

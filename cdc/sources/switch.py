@@ -23,22 +23,22 @@ from cdc.sinks import remedies_of
 from cdc.sinks.stores.no_positions import NoPositions
 from cdc.source_names import SourceName
 from cdc.sources.cutoff import CutoffFilter
-from cdc.sources.polling import poll_table
-from cdc.sources.polling.copied_rows import with_copies_in_gaps
-from cdc.sources.polling.drain import drain
-from cdc.sources.polling.lease import PollLease, locked
-from cdc.sources.polling.poll_table import PollTable
-from cdc.sources.polling.receipt_upkeep import ROWS_AT_START, backfilled
-from cdc.sources.polling.requirements import has_slot
-from cdc.sources.polling.restored_rows import refuse_restored_rows
-from cdc.sources.polling.setup import NO_DELETES, prepare_tables
-from cdc.sources.polling.state import load_state, read_state
+from cdc.sources.polling.queries import poll_table
+from cdc.sources.polling.queries.poll_table import PollTable
+from cdc.sources.polling.setup.steps import NO_DELETES, prepare_tables
+from cdc.sources.polling.streaming.drain import drain
+from cdc.sources.polling.verification.copied_rows import with_copies_in_gaps
+from cdc.sources.polling.verification.lease import PollLease, locked
+from cdc.sources.polling.verification.receipt_upkeep import ROWS_AT_START, backfilled
+from cdc.sources.polling.verification.requirements import has_slot
+from cdc.sources.polling.verification.restored_rows import refuse_restored_rows
+from cdc.sources.polling.verification.state import load_state, read_state
 from cdc.sources.registry import source_named
-from cdc.sources.slot.drain import SlotDrain
-from cdc.sources.slot.init import init
-from cdc.sources.slot.lease import Lease, slot_in_use
-from cdc.sources.slot.ownership import require_unclaimed_slot
-from cdc.sources.slot.requirements import require
+from cdc.sources.slot.setup.init import init
+from cdc.sources.slot.streaming.drain import SlotDrain
+from cdc.sources.slot.verification.lease import Lease, slot_in_use
+from cdc.sources.slot.verification.ownership import require_unclaimed_slot
+from cdc.sources.slot.verification.requirements import require
 from cdc.table.catalog.history import read_server_state
 from cdc.table.catalog.open_transactions import await_open_transactions
 from cdc.table.catalog.slot_use import read_slot_use

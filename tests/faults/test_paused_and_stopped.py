@@ -10,8 +10,8 @@ import pytest
 from pydantic import SecretStr
 
 from cdc.errors import StreamLost
-from cdc.sources.slot import frame_buffer
-from cdc.sources.slot.stream import ReplicationStream
+from cdc.sources.slot.streaming import frame_buffer
+from cdc.sources.slot.streaming.stream import ReplicationStream
 from cdc.testing import FaultScript, MemorySink
 from cdc.wal import frames, pgoutput
 from slots.lsn import ZERO
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
 
     from cdc.local import LocalPostgres
-    from cdc.sources.slot.session import Session
+    from cdc.sources.slot.streaming.session import Session
     from tests.servers.postgres import Source
 
 pytestmark = [pytest.mark.postgres, pytest.mark.faults]

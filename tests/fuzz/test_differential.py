@@ -14,7 +14,7 @@ from aiokafka.record.memory_records import MemoryRecords
 from cdc.errors import MappingError
 from cdc.outbox import headers_column as headers
 from cdc.sinks.kafka import encoding
-from cdc.sources.polling.messages import Rows
+from cdc.sources.polling.queries.messages import Rows
 from tests.fuzz.inputs import JSONB, NOW_MS, TEXT, Inputs
 from tests.unit.cdc.outbox.plain_parts import (
     BEGUN,
@@ -174,7 +174,7 @@ EMPTY = {"slot": list, "polling": Rows.empty}
 
 def drained_in_c(source, received, room):
     """Drain a stand-in for libpq, and check that each buffer is freed once."""
-    drain = import_module(f"cdc.sources.{source}._copy_data").drain
+    drain = import_module(f"cdc.sources.{source}.streaming._copy_data").drain
     rest, buffers, frames = iter(received), {}, EMPTY[source]()
     pointer = ctypes.c_void_p
 
@@ -194,7 +194,9 @@ def drained_in_c(source, received, room):
 
 
 def drained_in_python(source, received, room):
-    python_drain = import_module(f"cdc.sources.{source}.copy_data").python_drain
+    python_drain = import_module(
+        f"cdc.sources.{source}.streaming.copy_data"
+    ).python_drain
     frames = EMPTY[source]()
     rest = iter([(len(one), memoryview(one)) for one in [*received, b""]])
     pgconn = SimpleNamespace(get_copy_data=lambda _: next(rest))

@@ -12,7 +12,7 @@ from cdc.metrics import RelayMetrics
 from cdc.outbox import DEFAULT_TOPIC, Columns, EventMapping, TableName, Template
 from cdc.relay.leadership import RelayConfig
 from cdc.relay_states import State
-from cdc.sources.slot.session import Session
+from cdc.sources.slot.streaming.session import Session
 from cdc.table.catalog.source_config import SourceConfig
 from cdc.testing import MemoryPositions
 from slots.postgres import Target

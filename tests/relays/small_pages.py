@@ -2,7 +2,7 @@
 
 import runpy
 
-from cdc.sources.polling import outbox, pages, poll_table, survey
+from cdc.sources.polling.queries import outbox, pages, poll_table, survey
 
 _LIMITS = {"STEP_ROWS": (survey, pages), "ONE_QUERY_ROWS": (outbox, pages, poll_table)}
 

@@ -68,7 +68,7 @@ class Receipts(NamedTuple):
     """Where the receipts of polled rows are, and which rows may still lack theirs.
 
     A receipt is a hash of an outbox row, stored as proof that a poll has read it. See
-    :mod:`cdc.table.catalog.receipts`.
+    :mod:`cdc.table.published.receipts`.
 
     Attributes:
         schema: the schema of the poll table.

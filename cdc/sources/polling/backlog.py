@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from psycopg import sql
 
-from cdc.sources.polling.outbox import (
+from cdc.sources.polling.queries.outbox import (
     CURRENT_SNAPSHOT,
     committed_between,
     rows_between,
@@ -14,8 +14,8 @@ from cdc.sources.polling.outbox import (
 )
 
 if TYPE_CHECKING:
-    from cdc.sources.polling.poll import Poll
-    from cdc.sources.polling.state import PollState
+    from cdc.sources.polling.queries.poll import Poll
+    from cdc.sources.polling.verification.state import PollState
 
 COUNT_LIMIT: Final = 100_000
 """Rows that no poll has recorded yet are counted up to this many."""

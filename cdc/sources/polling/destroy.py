@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 from cdc.errors import CdcError
 from cdc.relay.teardown import Removal
-from cdc.sources.polling import poll_table
 from cdc.sources.polling.backlog import measure
-from cdc.sources.polling.state import read_state
+from cdc.sources.polling.queries import poll_table
+from cdc.sources.polling.verification.state import read_state
 from slots.errors import PermissionDenied, SlotError
 from slots.text import counted
 

@@ -8,13 +8,13 @@ from typing_extensions import override
 
 from cdc.relay.accept_losses import accept_losses
 from cdc.sources.kind import SourceKind
-from cdc.sources.polling.adopt import adopt
 from cdc.sources.polling.destroy import plan_removal
-from cdc.sources.polling.lease import lead
 from cdc.sources.polling.probe import PollingProbe
-from cdc.sources.polling.replay import replay_unproven
-from cdc.sources.polling.session import PollSession
-from cdc.sources.polling.setup import PollingSetup
+from cdc.sources.polling.recovery.adopt import adopt
+from cdc.sources.polling.recovery.replay import replay_unproven
+from cdc.sources.polling.setup.steps import PollingSetup
+from cdc.sources.polling.streaming.session import PollSession
+from cdc.sources.polling.verification.lease import lead
 from cdc.sources.polling.watch import BacklogWatch
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from cdc.errors import RequirementMissing
 from cdc.relay.source_probe import Lag
 from cdc.sources.polling.backlog import measure
-from cdc.sources.polling.state import inspect, open_connection, read_state
+from cdc.sources.polling.verification.state import inspect, open_connection, read_state
 from cdc.sources.polling.watch import findings
 
 if TYPE_CHECKING:

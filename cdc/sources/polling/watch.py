@@ -10,9 +10,13 @@ from typing import TYPE_CHECKING
 
 from cdc.errors import CdcError
 from cdc.sources.polling.backlog import Backlog, measure
-from cdc.sources.polling.requirements import has_slot
-from cdc.sources.polling.setup import unused_slot
-from cdc.sources.polling.state import PollState, open_connection, read_state
+from cdc.sources.polling.setup.steps import unused_slot
+from cdc.sources.polling.verification.requirements import has_slot
+from cdc.sources.polling.verification.state import (
+    PollState,
+    open_connection,
+    read_state,
+)
 from slots.alarm_tracker import Alarms
 from slots.errors import SlotError
 from slots.metrics import SlotMetrics

@@ -1,10 +1,9 @@
 """Reads the outbox through a logical replication slot.
 
-Start at ``session``, which is one attempt to stream. It takes the relay's lock through
-``lease``, and reads the WAL through ``stream``. ``relations`` maps the WAL's relations
-to outbox tables, and ``publication_monitor`` detects rows that the publication omits.
+``kind`` connects the source to the relay. Each folder uses only those below it:
 
-``resnapshot`` recovers from a lost slot, and ``adopt`` accepts another server.
-``setup`` has this source's part of ``cdc check`` and ``cdc init``. ``kind`` connects
-all of these to the rest of the relay.
+- ``recovery`` and ``setup``: the commands that repair and create a relay.
+- ``streaming``: the path of a row. Start at its ``session``.
+- ``verification``: the leader lock, and the checks before a session starts.
+- ``queries``: SQL that the others share.
 """

@@ -11,11 +11,11 @@ from psycopg import sql
 
 from cdc.errors import CdcError
 from cdc.relay.teardown import Removal
-from cdc.sources.slot.backlog import pending_rows
-from cdc.sources.slot.former_tables import read_former_tables
-from cdc.sources.slot.ownership import other_owners, require_unclaimed_slot
-from cdc.sources.slot.requirements import require
-from cdc.sources.slot.unread import is_drained
+from cdc.sources.slot.queries.backlog import pending_rows
+from cdc.sources.slot.queries.former_tables import read_former_tables
+from cdc.sources.slot.queries.unread import is_drained
+from cdc.sources.slot.verification.ownership import other_owners, require_unclaimed_slot
+from cdc.sources.slot.verification.requirements import require
 from cdc.table.catalog.identity import published_tables
 from cdc.table.catalog.slot_use import read_slot_place
 from cdc.table.catalog.statements import statement

@@ -10,16 +10,16 @@ from typing_extensions import override
 from cdc.recovery.progress import ProgressLog
 from cdc.relay.accept_losses import accept_losses
 from cdc.sources.kind import SourceKind
-from cdc.sources.slot.added_tables import additions_name
-from cdc.sources.slot.adopt import adopt
-from cdc.sources.slot.automatic_resnapshot import automatic_request
 from cdc.sources.slot.destroy import plan_removal
-from cdc.sources.slot.lease import lead
 from cdc.sources.slot.probe import SlotProbe
-from cdc.sources.slot.replay import replay_unproven
-from cdc.sources.slot.resnapshot import Resnapshot
-from cdc.sources.slot.session import RefusalMemory, Session
-from cdc.sources.slot.setup import ReplicationSetup
+from cdc.sources.slot.recovery.adopt import adopt
+from cdc.sources.slot.recovery.automatic_resnapshot import automatic_request
+from cdc.sources.slot.recovery.replay import replay_unproven
+from cdc.sources.slot.recovery.resnapshot import Resnapshot
+from cdc.sources.slot.setup.steps import ReplicationSetup
+from cdc.sources.slot.streaming.session import RefusalMemory, Session
+from cdc.sources.slot.verification.added_tables import additions_name
+from cdc.sources.slot.verification.lease import lead
 from cdc.sources.slot.watch import SlotWatch
 
 if TYPE_CHECKING:

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 from cdc.errors import OperatorNeeded
 from cdc.position import acknowledged, sampled, verify
 from cdc.relay.source_probe import Lag
-from cdc.sources.slot.history_check import check_history
-from cdc.sources.slot.lease import inspect
-from cdc.sources.slot.requirements import require
+from cdc.sources.slot.verification.history_check import check_history
+from cdc.sources.slot.verification.lease import inspect
+from cdc.sources.slot.verification.requirements import require
 from slots import catalog
 from slots.state import History, Kind, diagnoses
 

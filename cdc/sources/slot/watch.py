@@ -9,7 +9,7 @@ import structlog
 from typing_extensions import override
 
 from cdc.relay_states import State
-from cdc.sources.slot.unread import UnreadEvents
+from cdc.sources.slot.queries.unread import UnreadEvents
 from slots.errors import SlotError
 from slots.metrics import SlotMetrics
 from slots.page import Section, slot_sections

@@ -1,11 +1,9 @@
-"""SQL for the transaction that wrote a row, and for rows that a relay may have missed.
+"""SQL for the transaction that wrote a row.
 
 ``xmin`` holds the low 32 bits of the transaction id. A visible row is older than the
 snapshot's xmax, so its full id is the highest number up to xmax that ends in those
 bits. For a row frozen over four billion transactions ago the result is too high, so the
 row may be selected again, but is never omitted.
-
-A gap is a range of xids whose rows may never have been published.
 """
 
 from __future__ import annotations
@@ -14,14 +12,9 @@ from typing import TYPE_CHECKING, Final
 
 from psycopg import sql
 
-from cdc.position import UNCHANGED
-from cdc.table.catalog.time_zones import latest_local
 from cdc.table.catalog.xid_sql import full_xid
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from cdc.position import Gap, Latest
     from cdc.table.catalog.tables import Table
 
 COMMIT_TIME: Final = sql.SQL("pg_catalog.pg_xact_commit_timestamp(xmin)")
@@ -33,86 +26,10 @@ ROW_XID: Final = full_xid(sql.SQL("xmin"))
 
 TXID: Final = sql.SQL("txid::text::numeric")
 
-# Rows that predate the column have 0, and `cdc adopt` gives restored rows 0 or 1. An id
-# above the row's own is from another cluster.
-_IS_IN_BY_TXID: Final = """(
-CASE WHEN {txid} BETWEEN 2 AND {xid}
-     THEN {txid} >= {first} AND {txid} < {end} OR {written} ELSE {without_txid} END)"""
-
 
 def has_txid(table: Table) -> bool:
     """Return whether a table has the ``txid`` column."""
     return "txid" in table.columns and table.columns["txid"].type == "xid8"
-
-
-def is_in_a_gap(
-    gaps: Iterable[Gap],
-    time_column: str | None,
-    zones: tuple[str, ...],
-    *,
-    with_txid: bool = False,
-) -> sql.Composed:
-    """Build an SQL condition that matches the rows that the relay may have missed.
-
-    Those are the rows inserted by a transaction in one of the xid ranges ``gaps``.
-    Retention keeps them, and ``cdc replay --unproven`` publishes them.
-
-    ``xmin`` alone cannot identify them, because an UPDATE changes it. So the condition
-    also uses the ``txid`` column or, without one, the row's creation time.
-
-    Args:
-        gaps: the gaps of the table or partition that stores the row.
-        time_column: the column with the row's creation time.
-        zones: the time zones that the values of ``time_column`` may be in; empty for
-            ``timestamptz``.
-        with_txid: the table has a ``txid`` column.
-
-    """
-    is_in = _is_in_by_txid if with_txid else _is_in
-    conditions = [is_in(gap, time_column, zones) for gap in gaps]
-    return sql.SQL("({})").format(
-        sql.SQL(" OR ").join(conditions or [sql.SQL("false")])
-    )
-
-
-def _is_in(gap: Gap, time_column: str | None, zones: tuple[str, ...]) -> sql.Composable:
-    began = sql.SQL("{} >= {}").format(ROW_XID, gap.first)
-    ended = sql.SQL("{} >= {}").format(ROW_XID, gap.end)
-    if gap.latest == UNCHANGED:
-        return sql.SQL("({} AND NOT {})").format(began, ended)
-    if not (gap.latest and time_column and gap.latest.applies_to(time_column)):
-        return began
-    return sql.SQL("({} AND NOT ({} AND ({} > {}) IS TRUE))").format(
-        began, ended, sql.Identifier(time_column), _limit(gap.latest, zones)
-    )
-
-
-def _limit(latest: Latest, zones: tuple[str, ...]) -> sql.Composable:
-    """Return the highest value that a gap's rows can have in the time column."""
-    time = sql.Literal(latest.time)
-    if latest.column or not zones:
-        return time
-    # The time is normally a clock reading, to be converted to local time. In a merged
-    # gap it may come from a row, and so be local already. Allow for both.
-    local = latest_local(sql.SQL("{}::timestamptz").format(time), zones)
-    return sql.SQL("GREATEST({}::timestamp, {})").format(time, local)
-
-
-def _is_in_by_txid(
-    gap: Gap, time_column: str | None, zones: tuple[str, ...]
-) -> sql.Composable:
-    # A row may have been inserted with the txid of an earlier transaction, so its time
-    # is checked too, where that is known.
-    is_timed = gap.latest and time_column and gap.latest.applies_to(time_column)
-    written = gap if is_timed else gap._replace(latest=UNCHANGED)
-    return sql.SQL(_IS_IN_BY_TXID).format(
-        txid=TXID,
-        xid=ROW_XID,
-        first=gap.first,
-        end=gap.end,
-        written=_is_in(written, time_column, zones),
-        without_txid=_is_in(gap, time_column, zones),
-    )
 
 
 def latest_time(time_column: str | None) -> sql.Composable:

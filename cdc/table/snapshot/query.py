@@ -17,14 +17,11 @@ from uuid import UUID
 from psycopg import sql
 
 from cdc.errors import ColumnMissing, RequirementMissing, SettingsError
-from cdc.table.catalog.receipts import is_unpolled
-from cdc.table.catalog.row_transactions import (
-    COMMIT_TIME,
-    ROW_XID,
-    is_in_a_gap,
-)
+from cdc.table.catalog.row_transactions import COMMIT_TIME, ROW_XID
 from cdc.table.catalog.tables import TIME_TYPES
 from cdc.table.catalog.time_zones import Zones, earliest_local, latest_local
+from cdc.table.published.gaps import is_in_a_gap
+from cdc.table.published.receipts import is_unpolled
 from cdc.table.snapshot.order import Traits, bounding_order, publishing_order
 from cdc.wal.changes import Relation
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from cdc.table.catalog.receipts import receipt
+from cdc.table.published.receipts import receipt
 from tests.integration.recovery.test_outcomes import RANDOM, TABLE
 from tests.relays.harness import Relay
 from tests.relays.to_file import accepted_gap

@@ -7,13 +7,13 @@ from pydantic import SecretStr
 
 from cdc.errors import PollMismatch
 from cdc.outbox import TableName
-from cdc.sources.polling.messages import Framer
-from cdc.sources.polling.outbox import ONE_QUERY_ROWS, count_in_steps, describe
-from cdc.sources.polling.pages import Pages
-from cdc.sources.polling.poll import BEFORE_ALL, Poll, Visibility
-from cdc.sources.polling.reader import PollReader
-from cdc.sources.polling.receipt_store import ReceiptStore
-from cdc.sources.polling.survey import STEP_ROWS
+from cdc.sources.polling.queries.messages import Framer
+from cdc.sources.polling.queries.outbox import ONE_QUERY_ROWS, count_in_steps, describe
+from cdc.sources.polling.queries.pages import Pages
+from cdc.sources.polling.queries.poll import BEFORE_ALL, Poll, Visibility
+from cdc.sources.polling.queries.receipt_store import ReceiptStore
+from cdc.sources.polling.queries.survey import STEP_ROWS
+from cdc.sources.polling.streaming.reader import PollReader
 from cdc.table.catalog.tables import read_tables
 from slots.postgres import Target
 from slots.postgres.connecting import connect_pooled
@@ -43,7 +43,7 @@ SELECT max(rows / calls) FROM pg_stat_statements WHERE query LIKE 'COPY%%'
 async def test_reading_a_poll_in_pages_gives_the_same_frames_as_a_single_query(
     source_of, tmp_path, monkeypatch, version
 ):
-    monkeypatch.setattr("cdc.sources.polling.survey.STEP_ROWS", 3)
+    monkeypatch.setattr("cdc.sources.polling.queries.survey.STEP_ROWS", 3)
     source = await source_of(version)
     await source.execute("CREATE SCHEMA more")
     names = [TableName("public", "outbox"), TableName("more", "outbox")]

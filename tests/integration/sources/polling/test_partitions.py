@@ -9,9 +9,9 @@ from pydantic import SecretStr
 
 from cdc.errors import PollMismatch
 from cdc.outbox import TableName
-from cdc.sources.polling.outbox import describe
-from cdc.sources.polling.pages import Pages
-from cdc.sources.polling.poll_table import PollTable
+from cdc.sources.polling.queries.outbox import describe
+from cdc.sources.polling.queries.pages import Pages
+from cdc.sources.polling.queries.poll_table import PollTable
 from cdc.table.catalog.tables import read_tables
 from slots.postgres import Target
 from slots.postgres.connecting import connect_pooled

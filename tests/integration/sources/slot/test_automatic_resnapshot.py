@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from cdc.position import parse
-from cdc.sources.slot.resnapshot import Resnapshot, ResnapshotRequest
+from cdc.sources.slot.recovery.resnapshot import Resnapshot, ResnapshotRequest
 from cdc.testing import FaultScript, MemoryPositions, MemorySink
 from slots.errors import ServerUnavailable
 from tests.relays.in_process import relay_source, running

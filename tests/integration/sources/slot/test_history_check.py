@@ -10,7 +10,7 @@ import pytest
 from pydantic import SecretStr
 
 from cdc.position import Identity, LastTransaction, Position, TransactionSample
-from cdc.sources.slot.history_check import check_horizon
+from cdc.sources.slot.verification.history_check import check_horizon
 from slots.lsn import Lsn
 from slots.postgres import Target, connect
 from tests.relays.in_process import relay_source

@@ -11,8 +11,8 @@ from pydantic import SecretStr
 from structlog.testing import capture_logs
 
 from cdc.errors import StreamLost
-from cdc.sources.slot import publication_monitor
-from cdc.sources.slot.publication_monitor import PublicationMonitor
+from cdc.sources.slot.streaming import publication_monitor
+from cdc.sources.slot.streaming.publication_monitor import PublicationMonitor
 from cdc.table.catalog.server import Walsender
 from cdc.testing import MemorySink
 from slots.postgres import Target
@@ -23,7 +23,7 @@ from tests.waiting import eventually
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
 
-    from cdc.sources.slot.stream import ReplicationStream
+    from cdc.sources.slot.streaming.stream import ReplicationStream
     from tests.servers.postgres import Source
 
 pytestmark = pytest.mark.postgres

@@ -10,7 +10,7 @@ import pytest
 from cdc.errors import OperatorNeeded, RequirementMissing, SinkUncertain
 from cdc.outbox import Columns, TableName
 from cdc.position import SourceMismatch, parse
-from cdc.sources.slot.resnapshot import Resnapshot, ResnapshotRequest
+from cdc.sources.slot.recovery.resnapshot import Resnapshot, ResnapshotRequest
 from cdc.testing import FaultScript, MemoryPositions, MemorySink
 from slots.errors import SlotBusy, SlotNotReady
 from tests.relays.in_process import relay_source, running
@@ -110,7 +110,7 @@ async def test_existing_slot_is_dropped_only_with_confirmation(outbox: Source) -
 async def test_resnapshot_is_refused_while_a_relay_streams(
     outbox: Source, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cdc.sources.slot.resnapshot.LOCK_WAIT_S", 0.3)
+    monkeypatch.setattr("cdc.sources.slot.recovery.resnapshot.LOCK_WAIT_S", 0.3)
     relay = relay_source(outbox)
     sink, store = MemorySink(), MemoryPositions()
     async with running(relay, sink, store=store):

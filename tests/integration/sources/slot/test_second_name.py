@@ -8,7 +8,7 @@ from psycopg.conninfo import make_conninfo
 from pydantic import SecretStr
 
 from cdc.relay.lock import take_lock
-from cdc.sources.slot.stream import ReplicationStream
+from cdc.sources.slot.streaming.stream import ReplicationStream
 from cdc.wal import wal2json
 from slots import postgres
 from slots.lsn import ZERO

@@ -11,8 +11,8 @@ from psycopg.conninfo import make_conninfo
 from pydantic import SecretStr
 
 from cdc.errors import CdcError, DecodingFailed, StreamLost
-from cdc.sources.slot.stream import ReplicationStream
-from cdc.sources.slot.stream_errors import server_error
+from cdc.sources.slot.streaming.stream import ReplicationStream
+from cdc.sources.slot.streaming.stream_errors import server_error
 from cdc.wal import pgoutput
 from slots.lsn import ZERO, Lsn
 from slots.postgres import Target, connect
@@ -142,7 +142,7 @@ async def test_commits_of_other_tables_delay_neither_an_event_nor_the_position(
         await read_until(lambda frame: getattr(frame, "wal_end", ZERO) > before)
 
         # From here on, no timer can stand in for the socket.
-        monkeypatch.setattr("cdc.sources.slot.stream._IDLE_READ_S", 3600.0)
+        monkeypatch.setattr("cdc.sources.slot.streaming.stream._IDLE_READ_S", 3600.0)
         await eventually(is_idle_after_another_commit)
         await eventually(lambda: stream._read_at > time.monotonic() + 60)
         await eventually(is_idle_after_another_commit)

@@ -13,8 +13,8 @@ from pydantic import SecretStr
 
 from cdc.check_result import CheckResult, Status
 from cdc.outbox import parse_tables
-from cdc.sources.slot.checks import check_replication
-from cdc.sources.slot.requirements import require
+from cdc.sources.slot.setup.checks import check_replication
+from cdc.sources.slot.verification.requirements import require
 from cdc.table.catalog.source_config import SourceConfig
 from cdc.table.requirements.check import check
 from slots.postgres import Target, connect

@@ -9,8 +9,8 @@ import pytest
 
 from cdc.check_result import Status
 from cdc.errors import RequirementMissing
-from cdc.sources.slot.init import init
-from cdc.sources.slot.requirements import still_covered
+from cdc.sources.slot.setup.init import init
+from cdc.sources.slot.verification.requirements import still_covered
 from slots.postgres import connect
 
 if TYPE_CHECKING:

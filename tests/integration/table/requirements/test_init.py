@@ -10,7 +10,7 @@ import pytest
 
 from cdc.errors import RequirementMissing
 from cdc.outbox import TableName
-from cdc.sources.slot.init import init, plan
+from cdc.sources.slot.setup.init import init, plan
 from cdc.table.requirements import init as making
 from tests.integration.table.requirements.stage import PARTITIONED
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from cdc.check_result import Status
-from cdc.sources.slot.init import init
+from cdc.sources.slot.setup.init import init
 from slots.postgres import connect
 from tests.integration.table.requirements.stage import Stage
 from tests.relays.process import RelayProcess, environment

@@ -8,7 +8,7 @@ import pytest
 
 from cdc.errors import OperatorNeeded, RequirementMissing
 from cdc.outbox import TableName
-from cdc.sources.slot.requirements import still_covered
+from cdc.sources.slot.verification.requirements import still_covered
 from cdc.table.catalog.tables import partition_root
 from slots.postgres import connect
 from tests.integration.table.requirements.stage import PARTITIONED, Stage

@@ -19,7 +19,7 @@ from tests.waiting import eventually
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from cdc.sources.slot.session import Session
+    from cdc.sources.slot.streaming.session import Session
     from tests.servers.postgres import Source
 
 HOSTILE = {

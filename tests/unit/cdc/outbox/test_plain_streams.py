@@ -16,7 +16,7 @@ from cdc.errors import CdcError
 from cdc.outbox import DEFAULT_TOPIC, Columns, EventMapping, Template
 from cdc.outbox import event_builder as row
 from cdc.relay.assembler import Assembler
-from cdc.sources.slot.relations import RelationCache
+from cdc.sources.slot.streaming.relations import RelationCache
 from cdc.wal import pgoutput, wal2json
 from cdc.wal.frames import Keepalive
 from slots.lsn import Lsn

@@ -11,7 +11,7 @@ from cdc.relay.assembler import BATCH_BYTES, Assembler
 from cdc.relay.batching import ReplicationSource
 from cdc.relay.checkpoint import Checkpointer
 from cdc.relay.pump import Relay
-from cdc.sources.slot.relations import RelationCache
+from cdc.sources.slot.streaming.relations import RelationCache
 from cdc.table.catalog.source_config import SourceInfo
 from cdc.testing import MemoryPositions, ScriptedStream
 from cdc.wal import pgoutput

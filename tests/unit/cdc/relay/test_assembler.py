@@ -13,7 +13,7 @@ from cdc.errors import DecodeError
 from cdc.outbox import DEFAULT_TOPIC, LAST, Columns, EventBatch, EventMapping, Template
 from cdc.position import LastTransaction, MismatchCause, ResumeFilter, SourceMismatch
 from cdc.relay.assembler import Assembler
-from cdc.sources.slot.relations import RelationCache
+from cdc.sources.slot.streaming.relations import RelationCache
 from cdc.wal import pgoutput
 from cdc.wal.changes import SkipKind
 from slots.lsn import ZERO, Lsn

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from cdc.errors import StreamLost
-from cdc.relay.slot_ownership import HeldSlot
+from cdc.relay.liveness import HeldSlot
 from tests.waiting import eventually
 
 if TYPE_CHECKING:

@@ -3,7 +3,7 @@ from __future__ import annotations
 import asyncio
 
 from cdc.outbox import TableName
-from cdc.sources.slot.init import plan
+from cdc.sources.slot.setup.init import plan
 from cdc.table.catalog import statements
 from cdc.table.catalog.source_config import SourceConfig
 

@@ -8,7 +8,7 @@ import pytest
 
 from cdc.check_result import Status
 from cdc.outbox import TableName
-from cdc.sources.slot.server_checks import (
+from cdc.sources.slot.verification.server_checks import (
     capacity,
     listed_libraries,
     requirements,

@@ -6,7 +6,7 @@ import pytest
 
 from cdc.check_result import CheckResult, Status
 from cdc.outbox import TableName
-from cdc.sources.slot.publication_coverage import coverage
+from cdc.sources.slot.verification.publication_coverage import coverage
 from cdc.table.catalog.source_config import SourceConfig
 from cdc.table.catalog.tables import Table
 

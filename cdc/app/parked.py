@@ -1,0 +1,238 @@
+"""The operator's commands for parked and skipped events.
+
+Only the relay publishes, so it need not be stopped. A command writes a request to the
+parking store, and the relay picks it up while running or at its next start.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from contextlib import asynccontextmanager, suppress
+from typing import TYPE_CHECKING, Any, Final
+
+import orjson
+
+from cdc.app.corrections import corrections_of
+from cdc.errors import ColumnMissing, RequirementMissing, SettingsError
+from cdc.outbox.event_position import EventPosition
+from cdc.parking.delivery import REQUEST_POLL_S
+from cdc.parking.entry import VERSION, Outcome
+from cdc.parking.log import CORRECTION, REQUEST
+from cdc.parking.outcomes import Outcomes
+from cdc.parking.store import ParkingStore, required_parking_place
+from cdc.relay.leadership import stored_position
+from cdc.relay.lock import lock_holder
+from slots.errors import PermissionDenied
+from slots.postgres import connect
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Collection
+
+    from cdc.parking.entry import Entry
+    from cdc.relay.leadership import RelayConfig
+    from cdc.sinks import Sink
+
+_POSITIONS_PER_REQUEST: Final = 1000
+"""Positions per request, so that it and its answer fit a broker's default limit."""
+
+_LARGE: Final = ("value", "row", "headers", "partition_key")
+
+
+class ParkedEvents:
+    """The parked and skipped events of a relay, which may be running.
+
+    Events are named by position or id; no name means all. Raises SettingsError for an
+    unknown name, and for a sink without a parking store.
+    """
+
+    def __init__(self, config: RelayConfig, sink: Sink) -> None:
+        self._place = required_parking_place(sink)
+        self._positions = sink.positions
+        self._store = ParkingStore(sink, config.name)
+        self._config = config
+
+    async def find(self, names: Collection[str] = ()) -> list[dict[str, Any]]:
+        """Return parked events in order, with payloads only if ``names`` is given."""
+        found = {}
+        async with self._opened() as outcomes:
+            wanted = {one.position for one in _chosen(outcomes, names, Outcome.PARKED)}
+            async for documents in self._store.documents():
+                for position, document in documents:
+                    if position in wanted:
+                        members = orjson.loads(document).items()
+                        found[position] = {
+                            name: value
+                            for name, value in members
+                            if names or name not in _LARGE
+                        }
+        return [found[position] for position in sorted(found)]
+
+    async def skipped(self, names: Collection[str], *, discards: bool) -> list[Entry]:
+        """Return skipped events; with ``discards``, also mark them as discarded.
+
+        Discarding an event allows its row to be pruned.
+        """
+        async with self._opened() as outcomes:
+            found = _chosen(outcomes, names, Outcome.SKIPPED)
+            if discards:
+                await self._store.settle(found, Outcome.DISCARDED)
+            return found
+
+    async def park(self, position: str) -> None:
+        """Ask the relay to park the event at ``position``, at which it has stopped."""
+        try:
+            EventPosition.parse(position)
+        except ValueError:
+            raise SettingsError(
+                f"{position} is not the position of an event",
+                hint="copy it from the relay's message",
+            ) from None
+        await self._place.make()
+        async with self._opened():
+            await self._request("park", [position])
+
+    async def ask(
+        self,
+        what: str,
+        names: Collection[str],
+        *,
+        wait_s: float,
+        as_parked: bool = False,
+    ) -> dict[str, Any]:
+        """Ask the relay to ``retry`` or ``discard`` parked events.
+
+        Without ``names``, events that are only blocked by another are not discarded. A
+        retry uses a row's current contents if it was updated after parking, unless
+        ``as_parked`` is set.
+
+        Returns:
+            A dictionary. ``done`` lists the positions that were handled, and ``left``
+            gives the reason for each of the others. ``waits`` says why the relay has
+            not answered yet. For a retry, ``corrected`` lists the events whose rows
+            have changed, and ``not_compared`` gives the reason for each row that could
+            not be compared.
+
+        """
+        result: dict[str, Any] = {"done": [], "left": {}, "waits": ""}
+        async with self._opened() as outcomes:
+            found = _chosen(outcomes, names, Outcome.PARKED)
+            if what == "discard" and not names:
+                found = [one for one in found if not one.is_behind]
+            if not found:
+                return result
+            if what == "retry":
+                result |= await self._correct(outcomes, found, as_parked=as_parked)
+            requests = await self._request(what, [one.position for one in found])
+            async with await connect(self._config.target) as connection:
+                if await lock_holder(connection, self._config.name) is None:
+                    return result | {
+                        "waits": "for a relay: none is running, and the next one to"
+                        " start will carry it out"
+                    }
+            return result | await self._answer(requests, wait_s)
+
+    @asynccontextmanager
+    async def _opened(self) -> AsyncIterator[Outcomes]:
+        position = None
+        with suppress(RequirementMissing):  # before `cdc init`
+            async with self._positions:
+                position = await stored_position(self._positions, self._config.name)
+        async with self._store as store:
+            if store.denial is not None:
+                raise store.denial
+            store.verify(position)
+            yield Outcomes(position, store.log)
+
+    async def _correct(
+        self, outcomes: Outcomes, found: list[Entry], *, as_parked: bool
+    ) -> dict[str, Any]:
+        """Store the rows that have changed since their events were parked."""
+        store, epoch = self._store, outcomes.position.epoch if outcomes.position else 0
+        keys = {one.key for one in found} - {None}
+        retried = {one.position for one in found}
+        retried |= {at for at, head in store.log.events.items() if head.key in keys}
+        # Keep the corrections of an interrupted retry: they determine the topic in
+        # which the relay looks for the events that it already sent.
+        if store.log.began_ms is None or as_parked:
+            await store.write(
+                (CORRECTION + at, None) for at in retried & store.log.corrections.keys()
+            )
+        not_compared: dict[str, str] = {}
+        async for documents in store.documents():
+            some = {at: document for at, document in documents if at in retried}
+            if as_parked or not some:
+                continue
+            try:
+                changed, unknown = await corrections_of(
+                    self._config, [*some.values()], epoch
+                )
+            except (PermissionDenied, RequirementMissing, ColumnMissing) as exc:
+                not_compared |= dict.fromkeys(some, str(exc))
+                continue
+            await store.write((CORRECTION + at, one) for at, one in changed.items())
+            not_compared |= unknown
+        corrected = sorted(retried & store.log.corrections.keys())
+        return {"corrected": corrected, "not_compared": not_compared}
+
+    async def _request(self, what: str, positions: list[str]) -> set[str]:
+        """Store requests; return their names."""
+        requests = {
+            f"{REQUEST}{secrets.token_hex(8)}": orjson.dumps(
+                {
+                    "version": VERSION,
+                    "ask": what,
+                    "events": positions[first : first + _POSITIONS_PER_REQUEST],
+                }
+            )
+            for first in range(0, len(positions), _POSITIONS_PER_REQUEST)
+        }
+        await self._store.write(requests.items())
+        return set(requests)
+
+    async def _answer(self, names: set[str], wait_s: float) -> dict[str, Any]:
+        """Wait for the relay's answers to all of these requests."""
+        store, answers = self._store, {}
+        loop = asyncio.get_running_loop()
+        deadline, read_to = loop.time() + wait_s, store.read_to
+        while loop.time() < deadline:
+            async for piece in self._place.read(read_to):
+                read_to = piece.next
+                # Check after each record: the relay removes an answer when it writes
+                # the next.
+                for key, document in piece.records:
+                    if (name := store.log.name_of(key) or "") in names:
+                        store.log.take(key, document)
+                        if name in store.log.answers:
+                            answers[name] = store.log.answers[name]["answer"]
+            if answers.keys() == names:
+                await store.write((name, None) for name in names)
+                done = [at for one in answers.values() for at in one["done"]]
+                left = [
+                    pair for one in answers.values() for pair in one["left"].items()
+                ]
+                return {"done": sorted(done), "left": dict(sorted(left))}
+            await asyncio.sleep(REQUEST_POLL_S / 4)
+        return {
+            "waits": "for the relay, which has not finished: see its log and /status"
+        }
+
+
+def _chosen(
+    outcomes: Outcomes, names: Collection[str], outcome: Outcome
+) -> list[Entry]:
+    wanted = set(names)
+    found = [
+        one
+        for one in outcomes.entries
+        if one.outcome is outcome
+        and (not names or wanted & {one.position, one.event_id})
+    ]
+    for name in sorted(
+        wanted.difference(*((one.position, one.event_id) for one in found))
+    ):
+        raise SettingsError(
+            f"no event {name} is {outcome}",
+            hint="cdc parked list shows parked events; with --skipped, skipped ones",
+        )
+    return found

@@ -1,0 +1,162 @@
+"""Presents polled rows as pgoutput messages. Does no I/O.
+
+Polling can then share the rest of the pipeline with the replication stream, including
+the C extension. The layout is that of "Logical Replication Message Formats" in the
+Postgres manual; an event number takes the place of each LSN. Only the values of an
+Insert differ: they are the output of ``record_send()``, which costs the server less.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from cdc.errors import PollMismatch
+from cdc.wal.pgoutput import POLLED_RECORD
+from slots.text import counted
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from cdc.outbox import TableName
+    from cdc.sources.polling.queries.poll import Poll
+
+ROW_HEAD: Final = struct.Struct("!6xqqqI")
+"""The header that precedes the Insert message in each row of the binary COPY.
+
+Its fields are: the number of events that the whole query selects; the running total of
+events at the end of this row's transaction; the number of events in that transaction;
+and the transaction's id.
+"""
+
+_BEGIN: Final = struct.Struct("!cQqI")
+_COMMIT: Final = struct.Struct("!cxQQq")
+_POSTGRES_EPOCH_US: Final = 946_684_800_000_000
+
+
+def relation_message(
+    oid: int, table: TableName, columns: Sequence[tuple[str, int]]
+) -> bytes:
+    """Build a table's Relation message; each column is a name and a type oid."""
+    head = struct.pack("!cI", b"R", oid) + f"{table.schema}\0{table.name}\0n".encode()
+    described = (
+        f"\0{name}\0".encode() + struct.pack("!Ii", type_oid, -1)
+        for name, type_oid in columns
+    )
+    return b"".join((head, struct.pack("!H", len(columns)), *described))
+
+
+def insert_prefix(oid: int) -> bytes:
+    """Return what precedes the values in an Insert message."""
+    return struct.pack("!cIc", b"I", oid, POLLED_RECORD)
+
+
+def rows_changed(poll: Poll, found: int) -> PollMismatch:
+    """Return the error for a poll whose events can no longer be numbered as before."""
+    counts = (
+        f"a poll counted {counted(poll.events, 'event')}, but the outbox now has"
+        f" {found:,}"
+    )
+    if found > poll.events:
+        return PollMismatch(
+            f"{counts}: rows with a txid of that poll were copied in, or came with a"
+            " new partition",
+            hint="to continue, and publish those rows too: cdc adopt",
+        )
+    return PollMismatch(
+        f"{counts}: rows were deleted before they were acknowledged, or a table was"
+        " removed from CDC_OUTBOX__TABLES",
+        hint="let the relay delete rows (CDC_RETENTION__KEEP_S); to continue without"
+        " the deleted rows: cdc adopt",
+    )
+
+
+class Span(NamedTuple):
+    """The consecutive events of a poll that one query selects.
+
+    Attributes:
+        start: how many events of the poll precede them.
+        before: if they are a slice of a transaction, how many of its events precede.
+        after: how many events of that transaction follow.
+
+    """
+
+    start: int
+    events: int
+    before: int = 0
+    after: int = 0
+
+    @property
+    def end(self) -> int:
+        """The number of the poll's events up to and including this span."""
+        return self.start + self.events
+
+
+class Rows(NamedTuple):
+    """Consecutive rows of the COPY, split into ``ROW_HEAD`` headers and messages."""
+
+    heads: bytearray
+    inserts: list[bytes]
+
+    @classmethod
+    def empty(cls) -> Rows:
+        return cls(bytearray(), [])
+
+    def add(self, row: memoryview) -> None:
+        """Append a row, unless it is the short trailer that ends the COPY."""
+        if insert := row[ROW_HEAD.size :].tobytes():
+            self.heads.extend(row[: ROW_HEAD.size])
+            self.inserts.append(insert)
+
+
+class Framer:
+    """Wraps the rows of one poll in Begin and Commit messages.
+
+    Attributes:
+        done: how many of the poll's events have been framed, or were acknowledged.
+
+    """
+
+    def __init__(self, poll: Poll, start: int) -> None:
+        self._poll = poll
+        self.done = max(0, start - poll.first)
+        self._index: int | None = None
+        self._span = Span(0, poll.events)
+
+    def restart(self, span: Span) -> None:
+        """Prepare for the rows of a new query, which selects the events in ``span``.
+
+        The query begins with the first transaction that was not read completely.
+        """
+        self._index, self._span = None, span
+
+    def frames(self, rows: Rows) -> list[bytes]:
+        """Return the next rows' messages; raise PollMismatch on a wrong count."""
+        poll, index, frames = self._poll, self._index, []
+        first, at_us = poll.first, poll.at_us - _POSTGRES_EPOCH_US
+        start, expected, before, after = self._span
+        (heads, inserts), done, row = rows, self.done, 0
+        count, head_size, read_head = len(inserts), ROW_HEAD.size, ROW_HEAD.unpack_from
+        while row < count:
+            # All rows of a transaction have the same head.
+            total, upto, events, xid = read_head(heads, row * head_size)
+            begin, end = start + upto - events - before, start + upto + after
+            if index is None:
+                if total != expected:
+                    raise rows_changed(poll, poll.events - expected + total)
+                index = begin + before
+            if index >= end:  # the transaction has more rows than were counted
+                raise rows_changed(poll, poll.events + 1)
+            is_new = index >= done
+            run = inserts[row : row + (end if is_new else min(end, done)) - index]
+            if is_new:
+                if index == begin:
+                    frames.append(_BEGIN.pack(b"B", first + begin, at_us, xid))
+                frames += run
+                if index + len(run) == end:
+                    frames.append(_COMMIT.pack(b"C", first + begin, first + end, at_us))
+            row += len(run)
+            index += len(run)
+        self.done = max(done, index or 0)
+        self._index = index
+        return frames

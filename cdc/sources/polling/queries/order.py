@@ -1,0 +1,191 @@
+"""Sorts the transactions of a backlog into the order in which they are published.
+
+A *backlog* is the rows that committed between two snapshots, when they are too many for
+one query. Its transactions are ordered by their last ``seq``, and no index gives that
+order. So they are listed in steps, and sorted in a temporary SQLite database, which
+bounds memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+import tempfile
+from collections import deque
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
+from itertools import chain
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+
+from psycopg import sql
+
+from cdc.errors import StreamLost
+from cdc.sources.polling.queries.partitions import partitions_digest
+from cdc.sources.polling.queries.survey import survey
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from cdc.sources.polling.queries.outbox import PolledTable
+    from cdc.sources.polling.queries.poll import Visibility
+    from cdc.sources.polling.queries.survey import Part
+    from slots.postgres import Connection
+
+T = TypeVar("T")
+
+_FETCHED: Final = 5000
+
+_PENDING_STEPS: Final = 2
+"""How many results of :func:`survey` may be waiting to be inserted into SQLite.
+
+Two allow for a full step, and the short one that completes its last transaction.
+"""
+
+_PARTS_PER_INSERT: Final = 200
+"""Many rows per statement are much faster; SQLite may allow only 999 values."""
+
+_CREATE: Final = """
+CREATE TEMPORARY TABLE backlog (txid INTEGER PRIMARY KEY, events, max_seq, oids TEXT)
+"""
+_ADD: Final = """
+INSERT INTO backlog VALUES {} ON CONFLICT (txid) DO UPDATE
+   SET events = events + excluded.events, max_seq = max(max_seq, excluded.max_seq),
+       oids = oids || ',' || excluded.oids
+"""
+_IN_ORDER: Final = "SELECT * FROM backlog ORDER BY max_seq, txid"
+
+
+class Transaction(NamedTuple):
+    """A transaction of a backlog; ``oids`` lists its tables, separated by commas."""
+
+    txid: int
+    events: int
+    max_seq: int
+    oids: str
+
+
+class Order:
+    """Counts a backlog, and then returns its transactions in order.
+
+    Counting and reading can share one instance, so that the outbox is scanned only
+    once. Call :meth:`close` when done; the instance can then be used again.
+    """
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._sorter: _Sorter | None = None
+        self._tables: Sequence[PolledTable] = ()
+        self._unread: tuple[object, ...] = ()
+        self._partitions = 0
+        self._totals = 0, 0
+
+    async def count(
+        self, tables: Sequence[PolledTable], prev: Visibility, now: Visibility
+    ) -> tuple[int, int]:
+        """Count the rows that committed between two snapshots; prepare to read them.
+
+        Returns the number of rows and the highest ``seq`` among them. The same scan
+        collects the transactions that wrote the rows, in place of any collected
+        earlier. :meth:`fetch` then returns those transactions in order, starting with
+        the first.
+        """
+        backlog = *tables, prev, now
+        if backlog == self._unread and await self.has_same_partitions():
+            return self._totals
+        self.close()
+        self._tables, self._sorter = tables, _Sorter()
+        self._partitions = await self._read_partitions()
+        events = max_seq = 0
+        async for parts in survey(self._connection, tables, prev, now):
+            events += sum(part.events for part in parts)
+            max_seq = max([max_seq, *(part.max_seq for part in parts)])
+            await self._sorter.add(parts)
+        await self._sorter.flush()
+        self._unread, self._totals = backlog, (events, max_seq)
+        return self._totals
+
+    async def fetch(self) -> list[Transaction]:
+        """Return the next transactions; none once all have been returned."""
+        self._unread = ()
+        return await self._sorter.fetch() if self._sorter else []
+
+    async def has_same_partitions(self) -> bool:
+        """Return whether no partition was attached or detached since the count."""
+        return await self._read_partitions() == self._partitions
+
+    def close(self) -> None:
+        """Delete the temporary database."""
+        sorter, self._sorter, self._unread = self._sorter, None, ()
+        if sorter is not None:
+            sorter.close()
+
+    async def _read_partitions(self) -> int:
+        query = sql.SQL("SELECT {}").format(partitions_digest(self._tables))
+        ((digest,),) = await self._connection.rows(query)
+        return int(digest)
+
+
+class _Sorter:
+    """Sorts transactions on disk.
+
+    It works in a thread, so that the event loop can renew the leader lock meanwhile.
+    """
+
+    def __init__(self) -> None:
+        self._thread = ThreadPoolExecutor(1, "poll-order")
+        self._database = sqlite3.connect("", check_same_thread=False)
+        if not _has_temporary_folder():
+            self._database.execute("PRAGMA temp_store = MEMORY")
+        self._database.execute(_CREATE)
+        self._sorted: sqlite3.Cursor | None = None
+        self._inserting: deque[Future[None]] = deque()
+
+    async def add(self, parts: Sequence[Part]) -> None:
+        """Start inserting ``parts`` in the background, while the caller reads more."""
+        self._inserting.append(self._thread.submit(self._insert, parts))
+        if len(self._inserting) > _PENDING_STEPS:
+            await _result(self._inserting.popleft())
+
+    async def flush(self) -> None:
+        """Wait until all parts are inserted."""
+        while self._inserting:
+            await _result(self._inserting.popleft())
+
+    async def fetch(self) -> list[Transaction]:
+        """Return the next transactions; none once all have been returned."""
+        return await _result(self._thread.submit(self._fetch))
+
+    def close(self) -> None:
+        self._database.interrupt()
+        self._thread.submit(self._database.close)
+        self._thread.shutdown(wait=False)
+
+    def _insert(self, parts: Sequence[Part]) -> None:
+        for start in range(0, len(parts), _PARTS_PER_INSERT):
+            some = parts[start : start + _PARTS_PER_INSERT]
+            insert = _ADD.format(",".join(["(?, ?, ?, ?)"] * len(some)))
+            self._database.execute(insert, [*chain.from_iterable(some)])
+
+    def _fetch(self) -> list[Transaction]:
+        if self._sorted is None:
+            self._sorted = self._database.execute(_IN_ORDER)
+        rows = self._sorted.fetchmany(_FETCHED)
+        return list(map(partial(tuple.__new__, Transaction), rows))
+
+
+async def _result(future: Future[T]) -> T:
+    try:
+        return await asyncio.wrap_future(future)
+    except sqlite3.OperationalError as exc:
+        raise StreamLost(
+            f"the backlog cannot be sorted in a temporary file: {exc}",
+            hint="set TMPDIR to a folder with more free space",
+        ) from exc
+
+
+def _has_temporary_folder() -> bool:
+    try:
+        tempfile.gettempdir()
+    except OSError:
+        return False
+    return True

@@ -1,0 +1,300 @@
+"""The polled tables, and the SQL that selects the rows between two snapshots."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from psycopg import sql
+
+from cdc.sources.polling.queries.survey import STEP_ROWS, survey
+from cdc.table.catalog.sequences import read_sequences
+from slots.errors import SlotError
+from slots.postgres.steps import is_timeout
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from cdc.outbox import TableName
+    from cdc.sources.polling.queries.poll import Poll, Visibility
+    from cdc.table.catalog.tables import Table
+    from slots.postgres import Connection
+
+CURRENT_SNAPSHOT: Final = sql.SQL("(SELECT pg_current_snapshot())")
+
+PLANNER: Final = {"enable_seqscan": "off"}
+"""Forces index scans, because the planner's statistics for ``txid`` are always stale.
+
+The column only grows, and is 0 in rows that predate it.
+"""
+
+DURABLE: Final = {"synchronous_commit": "on"}
+"""Makes commits durable, whatever the role's or the server's default."""
+
+ONE_QUERY_ROWS: Final = 5 * STEP_ROWS
+"""A larger poll is counted and read in steps."""
+
+GROUP: Final = 32
+"""How many tables are planned together."""
+
+# A domain counts as its base type.
+_COLUMNS: Final = """
+WITH RECURSIVE typed AS (
+    SELECT attrelid, attnum, attname, atttypid AS type, false AS is_base
+      FROM pg_attribute
+     WHERE attrelid = ANY (%s::int8[]::oid[]) AND attnum > 0 AND NOT attisdropped
+     UNION ALL
+    SELECT attrelid, attnum, attname, coalesce(base, type), base IS NULL
+      FROM typed, LATERAL (
+           SELECT nullif(typbasetype, 0) FROM pg_type WHERE oid = type OFFSET 0
+           ) AS below (base)
+     WHERE NOT is_base)
+SELECT attrelid::int8, attname, type::int8 FROM typed WHERE is_base ORDER BY attnum
+"""
+# Restarting a sequence changes its relfilenode, and setting a default rewrites the
+# column's pg_attribute row.
+_LAYOUT: Final = """(
+SELECT md5(concat(
+           string_agg(concat_ws(' ', attrelid, attname, atttypid, atthasdef,
+                                CASE attname WHEN 'seq' THEN xmin END), ','
+                      ORDER BY attrelid, attnum),
+           (SELECT sum(relfilenode::int8) FROM pg_class
+             WHERE oid = ANY ({sequences}::oid[]))))
+  FROM pg_attribute WHERE attrelid = ANY ({tables}::regclass[]) AND attnum > 0)"""
+_AFTER: Final = """
+SELECT txid::text::int8
+  FROM (SELECT txid, sum(count(*)) OVER (ORDER BY max(seq), txid) AS upto
+          FROM ({rows}) AS polled GROUP BY txid) AS counted
+ WHERE upto > {done}
+"""
+
+
+class PolledTable(NamedTuple):
+    """An outbox table; each column is a name and the oid of its type.
+
+    Attributes:
+        id_column: the column with the event id; None if there is none.
+        omitted: SQL conditions for the partitions that :attr:`polled` omits.
+        selected: the select list of the queries that find its rows.
+
+    """
+
+    name: TableName
+    oid: int
+    is_partitioned: bool
+    columns: tuple[tuple[str, int], ...]
+    id_column: str | None = None
+    omitted: tuple[str, ...] = ()
+    selected: str = "txid, seq"
+
+    @property
+    def source(self) -> sql.Composed:
+        """The table in a FROM clause: with its partitions, without other children."""
+        return sql.SQL("{}" if self.is_partitioned else "ONLY {}").format(
+            identifier(self.name)
+        )
+
+    @property
+    def polled(self) -> sql.Composed:
+        """Like :attr:`source`, without the omitted rows, and named ``r``."""
+        if not self.omitted:
+            return sql.SQL("{} AS r").format(self.source)
+        # Any names and values in these conditions are already quoted.
+        either = sql.SQL(" OR ".join(f"({one})" for one in self.omitted))
+        return sql.SQL("(SELECT *, xmin FROM {} WHERE NOT ({})) AS r").format(
+            self.source, either
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Outbox:
+    """The outbox tables that one relay polls.
+
+    Attributes:
+        layout: a digest that changes with their columns and sequences.
+        sequences: the oids of the sequences from which they draw ``seq``.
+
+    """
+
+    tables: tuple[PolledTable, ...]
+    layout: str
+    sequences: tuple[int, ...] = ()
+
+    @property
+    def oids(self) -> dict[TableName, int]:
+        """The oid of each table."""
+        return {table.name: table.oid for table in self.tables}
+
+    @property
+    def is_unchanged(self) -> sql.Composed:
+        """An SQL condition that no table has been altered since :func:`describe`."""
+        return sql.SQL("{} = {}").format(
+            _layout(self.oids, self.sequences), self.layout
+        )
+
+    def of(self, poll: Poll) -> list[PolledTable]:
+        """Return the tables that were part of a poll."""
+        return [one for one in self.tables if poll.covers(str(one.name), one.oid)]
+
+
+async def describe(
+    connection: Connection, tables: Sequence[Table], id_columns: Sequence[str] = ()
+) -> Outbox:
+    """Read the columns of existing tables, whose id is in one of ``id_columns``."""
+    oids = [table.oid or 0 for table in tables]
+    sequences = await read_sequences(connection, oids)
+    # The digest comes first, so that a concurrent change invalidates it.
+    names = [table.table_name for table in tables]
+    digest = sql.SQL("SELECT {}").format(_layout(names, sequences))
+    ((layout,),) = await connection.rows(digest)
+    columns: dict[int, list[tuple[str, int]]] = {one.oid or 0: [] for one in tables}
+    for oid, name, type_oid in await connection.rows(_COLUMNS, [list(columns)]):
+        columns[oid].append((name, type_oid))
+    described = [
+        PolledTable(
+            table.table_name,
+            oid,
+            table.is_partitioned,
+            tuple(found),
+            next((name for name in id_columns if name in table.columns), None),
+        )
+        for table, (oid, found) in zip(tables, columns.items(), strict=True)
+    ]
+    return Outbox(tuple(described), layout, sequences)
+
+
+def identifier(table: TableName) -> sql.Identifier:
+    """Return a table's qualified name."""
+    return sql.Identifier(table.schema, table.name)
+
+
+def oids_by_name(tables: Iterable[PolledTable]) -> dict[str, int]:
+    """Return each table's oid by name, as the poll table stores them."""
+    return {str(table.name): table.oid for table in tables}
+
+
+def snapshot(visibility: Visibility) -> sql.Composed:
+    """Return a snapshot as a literal."""
+    return sql.SQL("{}::pg_snapshot").format(str(visibility))
+
+
+def committed_between(prev: Visibility, now: sql.Composable) -> sql.Composed:
+    """Return the indexable condition for rows that only the later snapshot shows."""
+    ids = sql.SQL("txid >= {} AND txid < pg_snapshot_xmax({})").format(
+        str(prev.xmax), now
+    )
+    if prev.running:
+        running = f"{{{','.join(map(str, prev.running))}}}"
+        ids += sql.SQL(" OR txid = ANY ({}::xid8[])").format(running)
+    return sql.SQL("({}) AND pg_visible_in_snapshot(txid, {})").format(ids, now)
+
+
+def union_all(queries: Sequence[sql.Composable]) -> sql.Composable:
+    """Combine one query per table, so that planning takes linear time.
+
+    Postgres merges the branches of a UNION ALL into the outer query at a cost that is
+    quadratic in their number. ``OFFSET 0`` makes it plan each group of branches
+    separately.
+    """
+    union = sql.SQL(" UNION ALL ")
+    if len(queries) <= GROUP:
+        return union.join(queries)
+    group = sql.SQL("SELECT * FROM ({} OFFSET 0) AS grouped")
+    return union.join(
+        group.format(union.join(queries[start : start + GROUP]))
+        for start in range(0, len(queries), GROUP)
+    )
+
+
+def rows_where(conditions: Iterable[tuple[PolledTable, str]]) -> sql.Composable:
+    """Return a query for each table's rows that meet its SQL condition.
+
+    It selects the table's ``selected`` columns, and its oid as ``relid``.
+    """
+    return union_all(
+        [
+            sql.SQL(
+                f"SELECT {table.selected}, {table.oid}::int8 AS relid"  # noqa: S608
+                f" FROM {table.polled.as_string()} WHERE {condition}"
+            )
+            for table, condition in conditions
+        ]
+    )
+
+
+def rows_between(
+    tables: Iterable[PolledTable], prev: Visibility, now: sql.Composable
+) -> sql.Composable:
+    """Return the query of :func:`rows_where` for the rows between two snapshots."""
+    condition = committed_between(prev, now).as_string()
+    return rows_where((table, condition) for table in tables)
+
+
+def capped_count(rows: sql.Composable) -> sql.Composed:
+    """Return a query for the number of rows and their highest seq.
+
+    It stops counting once there are more than ``ONE_QUERY_ROWS``.
+    """
+    return sql.SQL(
+        "SELECT count(*), coalesce(max(seq), 0) FROM ({} LIMIT {}) AS polled"
+    ).format(rows, ONE_QUERY_ROWS + 1)
+
+
+async def count_between(
+    connection: Connection,
+    tables: Sequence[PolledTable],
+    prev: Visibility,
+    now: Visibility,
+) -> tuple[int, int]:
+    """Return how many rows committed between two snapshots, and their highest seq."""
+    if not tables:
+        return 0, 0
+    query = capped_count(rows_between(tables, prev, snapshot(now)))
+    try:
+        ((count, max_seq),) = await connection.rows(query)
+    except SlotError as exc:
+        if not is_timeout(exc):
+            raise
+    else:
+        if count <= ONE_QUERY_ROWS:
+            return count, max_seq
+    return await count_in_steps(connection, tables, prev, now)
+
+
+async def count_in_steps(
+    connection: Connection,
+    tables: Sequence[PolledTable],
+    prev: Visibility,
+    now: Visibility,
+) -> tuple[int, int]:
+    """Like :func:`count_between`, for rows that are too many for one query."""
+    count = max_seq = 0
+    async for parts in survey(connection, tables, prev, now):
+        count += sum(part.events for part in parts)
+        max_seq = max([max_seq, *(part.max_seq for part in parts)])
+    return count, max_seq
+
+
+async def transactions_after(
+    connection: Connection, rows: sql.Composable, done: int
+) -> list[int]:
+    """Return the transactions of a poll's ``rows`` that end after ``done`` events."""
+    query = sql.SQL(_AFTER).format(rows=rows, done=int(done))
+    return [txid for (txid,) in await connection.rows(query)]
+
+
+async def has_rows_in(
+    connection: Connection, table: PolledTable, visibility: Visibility
+) -> bool:
+    """Return whether a snapshot shows any row of a table."""
+    query = sql.SQL(
+        "SELECT FROM {} WHERE txid < {} AND pg_visible_in_snapshot(txid, {}) LIMIT 1"
+    ).format(table.source, str(visibility.xmax), snapshot(visibility))
+    return bool(await connection.rows(query))
+
+
+def _layout(tables: Iterable[TableName], sequences: Iterable[int]) -> sql.Composed:
+    return sql.SQL(_LAYOUT).format(
+        tables=[identifier(one).as_string() for one in tables],
+        sequences=list(sequences),
+    )

@@ -1,0 +1,230 @@
+"""Divides a poll into pages, each of which one short query can read.
+
+An ordinary poll is a single page. A backlog is first sorted (see ``order``).
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from psycopg import sql
+
+from cdc.sources.polling.queries.messages import Span, rows_changed
+from cdc.sources.polling.queries.order import Order, Transaction
+from cdc.sources.polling.queries.outbox import (
+    ONE_QUERY_ROWS,
+    rows_between,
+    rows_where,
+    snapshot,
+    union_all,
+)
+from cdc.sources.polling.queries.survey import STEP_ROWS, written_by
+from slots.postgres.steps import Steps
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from cdc.sources.polling.queries.outbox import PolledTable
+    from cdc.sources.polling.queries.poll import Poll
+    from slots.postgres import Connection
+
+_LOWEST_SEQ: Final = -(1 << 63)
+
+_FIRST_ROWS: Final = sql.SQL(
+    "(SELECT seq FROM {table} WHERE txid = {txid} AND seq >= {low}"
+    " ORDER BY seq FETCH FIRST {size} ROWS WITH TIES)"
+)
+_SLICE: Final = sql.SQL(
+    "SELECT count(*), max(seq) FROM (SELECT seq FROM ({rows}) AS firsts"
+    " ORDER BY seq FETCH FIRST {size} ROWS WITH TIES) AS slice"
+)
+
+
+class Page(NamedTuple):
+    """Consecutive events of a poll: whole transactions, or a slice of one.
+
+    Attributes:
+        rows: returns the query that selects them from some of ``tables``.
+
+    """
+
+    span: Span
+    tables: Sequence[PolledTable]
+    rows: Callable[[Sequence[PolledTable]], sql.Composable]
+    has_receipts: bool = False
+
+
+class _Slice(NamedTuple):
+    """The rows of a large transaction whose ``seq`` is from ``low`` to ``high``.
+
+    There are ``events`` such rows, and ``before`` rows of the transaction precede them.
+    """
+
+    before: int
+    events: int
+    low: int
+    high: int
+
+
+_NO_SLICE: Final = _Slice(0, 0, _LOWEST_SEQ, _LOWEST_SEQ - 1)
+
+
+class Pages:
+    """The pages of one poll. Call :meth:`close` when done.
+
+    Pass the ``order`` that has counted the poll, if any, to save a scan.
+
+    Attributes:
+        steps: holds the size of the next page, if the poll needs more than one.
+        with_receipts: the span of the upcoming page, if its receipts are already
+            written.
+
+    """
+
+    def __init__(
+        self,
+        connection: Connection,
+        poll: Poll,
+        tables: Sequence[PolledTable],
+        order: Order | None = None,
+    ) -> None:
+        self.steps = Steps(STEP_ROWS)
+        self.with_receipts: Span | None = None
+        self._connection = connection
+        self._poll = poll
+        self._tables = tables
+        self._is_divided = poll.events > ONE_QUERY_ROWS
+        self._order = order or Order(connection)
+        self._is_sorted = False
+        self._next: deque[Transaction] = deque()
+        # How many events precede the first transaction of _next.
+        self._start = 0
+        # That transaction's current slice. Its range of seq stays fixed, so that a row
+        # that is deleted or added later changes its count instead of displacing another
+        # row.
+        self._sliced = _NO_SLICE
+        # How many events there are up to the end of _next.
+        self._fetched = 0
+
+    def shrink(self, slow: Page) -> None:
+        """Make the following pages smaller than one whose query has timed out."""
+        self._is_divided = True
+        self._sliced = self._sliced._replace(events=0, high=self._sliced.low - 1)
+        self.steps.shrink(min(slow.span.events, self.steps.size))
+
+    async def after(self, done: int) -> Page:
+        """Return the page to read once ``done`` events of the poll have been read.
+
+        Raises PollMismatch if the poll no longer has the number of rows that it
+        counted.
+        """
+        poll = self._poll
+        if not self._is_divided:
+            rows = partial(rows_between, prev=poll.prev, now=snapshot(poll.now))
+            return Page(Span(0, poll.events), self._tables, rows)
+        if not self._is_sorted:
+            found, _ = await self._order.count(self._tables, poll.prev, poll.now)
+            if found != poll.events:
+                raise rows_changed(poll, found)
+            self._is_sorted = True
+        await self._advance(done)
+        if page := self._whole_transactions(self._start):
+            return page
+        page = await self._slice(self._next[0], done - self._start)
+        if await self._order.has_same_partitions():
+            return page
+        # Only a new count shows whether the slice includes rows of a new partition.
+        self._is_sorted, self._next, self.with_receipts = False, deque(), None
+        self._start = self._fetched = 0
+        self._sliced = _NO_SLICE
+        return await self.after(done)
+
+    def following(self, page: Page) -> Page | None:
+        """Predict the page after ``page``; None if that is unknown without a query."""
+        return None if page.span.after else self._whole_transactions(page.span.end)
+
+    def close(self) -> None:
+        """Delete the temporary database."""
+        self._order.close()
+
+    async def _advance(self, done: int) -> None:
+        """Drop the transactions that have been read, and fetch further ones."""
+        while True:
+            while self._next and self._start + self._next[0].events <= done:
+                self._start += self._next.popleft().events
+                self._sliced = _NO_SLICE
+            # Keep enough for this page and the following one.
+            is_enough = self._fetched >= done + 2 * self.steps.size
+            if is_enough or not (more := await self._order.fetch()):
+                break
+            self._next += more
+            self._fetched += sum(transaction.events for transaction in more)
+
+    def _whole_transactions(self, start: int) -> Page | None:
+        """Return a page of whole transactions that begins after ``start`` events.
+
+        Returns None if no further transaction is known, or if the next one is too large
+        for a page.
+        """
+        end, limit, by_oids = self._start, start + self.steps.size, defaultdict(list)
+        for txid, events, _, oids in self._next:
+            if end + events > limit:
+                break
+            end += events
+            if end > start:
+                by_oids[oids].append(txid)
+        if not by_oids:
+            return None
+        txids = defaultdict[int, list[int]](list)
+        for oids, some in by_oids.items():
+            for oid in set(oids.split(",")):
+                txids[int(oid)] += some
+        span = Span(start, end - start)
+        return Page(
+            span,
+            [table for table in self._tables if table.oid in txids],
+            lambda tables: rows_where(
+                (table, written_by(txids[table.oid]).as_string()) for table in tables
+            ),
+            has_receipts=span == self.with_receipts,
+        )
+
+    async def _slice(self, transaction: Transaction, done: int) -> Page:
+        """Return the next page of a large transaction after ``done`` of its rows."""
+        oids, txid = set(map(int, transaction.oids.split(","))), str(transaction.txid)
+        written = [table for table in self._tables if table.oid in oids]
+        before, events, low, high = self._sliced
+        while before + events <= done:
+            before, low = before + events, high + 1
+            measure = partial(self._measure, written, txid, low)
+            (events, high), _ = await Steps(self.steps.size).run(
+                self._connection, measure
+            )
+            extra = before + events - transaction.events
+            if not events or extra > 0:
+                raise rows_changed(self._poll, self._poll.events + extra)
+            if not extra and high < transaction.max_seq:
+                raise rows_changed(self._poll, self._poll.events + 1)
+            self._sliced = _Slice(before, events, low, high)
+        after = transaction.events - before - events
+        between = sql.SQL("txid = {} AND seq BETWEEN {} AND {}")
+        condition = between.format(txid, low, high).as_string()
+        return Page(
+            Span(self._start + before, events, before, after),
+            written,
+            lambda tables: rows_where((table, condition) for table in tables),
+        )
+
+    async def _measure(
+        self, tables: Sequence[PolledTable], txid: str, low: int, size: int
+    ) -> tuple[int, int]:
+        """Return the number of a transaction's next rows, and their highest seq."""
+        firsts = [
+            _FIRST_ROWS.format(table=table.polled, txid=txid, low=low, size=size)
+            for table in tables
+        ]
+        query = _SLICE.format(rows=union_all(firsts), size=size)
+        ((events, high),) = await self._connection.rows(query)
+        return events, high

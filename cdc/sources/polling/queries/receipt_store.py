@@ -1,0 +1,208 @@
+"""Writes and deletes receipts: the hashes that prove that polling has read a row.
+
+:mod:`cdc.table.published.receipts` describes how they are stored, in blocks.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
+
+from cdc.position.record import Receipts
+from cdc.sources.polling.queries.outbox import identifier, rows_where
+from cdc.sources.polling.queries.poll import Visibility
+from cdc.sources.polling.queries.survey import survey
+from cdc.table.published.receipts import BLOCK, NAME_PREFIX, predates, receipt
+from cdc.table.snapshot.query import Selection, selected_rows
+from slots.postgres.connection import configured
+from slots.postgres.steps import Steps
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Sequence
+
+    from cdc.outbox import TableName
+    from cdc.sources.polling.queries.outbox import PolledTable
+    from cdc.sources.polling.queries.pages import Page
+    from slots.postgres import Connection
+
+_BACKFILL_ROWS: Final = 5000
+_SWEEP_BLOCKS: Final = 500
+_LOWEST_BLOCK: Final = -(1 << 62)
+
+_FROM_ZERO: Final = Visibility(0, 0)
+"""A snapshot that shows nothing, so that a scan from it includes ``txid`` 0.
+
+``cdc adopt`` gives that ``txid`` to published rows after a restore.
+"""
+
+_SWEEP_SETTINGS: Final = {"enable_bitmapscan": "off", "synchronous_commit": "off"}
+"""Settings for deleting the receipts of deleted rows.
+
+Without bitmap scans, each lookup can stop at its first row. The commit need not be
+durable, because a later sweep repeats a deletion that a crash has undone.
+"""
+
+_BLOCKS: Final = sql.SQL("""
+SELECT {block} AS block, count(*) AS events, seq = 0 AS predates_seq,
+       jsonb_build_object(
+           'rows', array_agg(receipt) FILTER (WHERE seq <> 0),
+           'min_txid', min(txid::text::int8), 'max_txid', max(txid::text::int8)
+       ) AS receipts
+  FROM step WHERE {condition} GROUP BY 1, 3
+""")
+# The columns that only polls use get placeholders.
+_ADD: Final = sql.SQL("""
+INSERT INTO {polls} AS stored
+       (name, first, tables, events, prev, now, max_seq, timeline)
+SELECT {name}, block, receipts, 0, '1:1:', '1:1:', 0, 0
+  FROM ({blocks}) AS new WHERE NOT predates_seq ORDER BY block
+    ON CONFLICT (name, first) DO UPDATE SET tables = jsonb_build_object(
+           'rows', ARRAY(SELECT DISTINCT jsonb_array_elements(
+               (stored.tables -> 'rows') || (excluded.tables -> 'rows'))::int8),
+           'min_txid',
+           least(stored.tables -> 'min_txid', excluded.tables -> 'min_txid'),
+           'max_txid',
+           greatest(stored.tables -> 'max_txid', excluded.tables -> 'max_txid'))
+ WHERE NOT (stored.tables -> 'rows') @> (excluded.tables -> 'rows')
+""")
+
+_ADD_PAGE: Final = sql.SQL(
+    "WITH step AS ({rows}), blocks AS ({blocks}), added AS ({insert}) SELECT {is_whole}"
+)
+
+# The blocks of a large transaction share one range, which is looked up only once.
+_SWEEP: Final = sql.SQL("""
+WITH ranges AS MATERIALIZED (
+    SELECT (tables ->> 'min_txid')::xid8 AS low, (tables ->> 'max_txid')::xid8 AS high,
+           array_agg(first) AS blocks, max(first) AS last
+      FROM (SELECT first, tables FROM {polls} WHERE name = {name} AND first > {after}
+             ORDER BY first LIMIT {size}) AS batch
+     GROUP BY 1, 2),
+deleted AS (
+    DELETE FROM {polls} WHERE name = {name} AND first = ANY (ARRAY(
+        SELECT unnest(blocks) FROM ranges WHERE NOT EXISTS ({rows} OFFSET 0))))
+SELECT CASE WHEN sum(cardinality(blocks)) = {size} THEN max(last) END FROM ranges
+""")
+
+# A snapshot lists no savepoints, so the status of each id is looked up, within a limit.
+_ENDED: Final = """
+SELECT upto, ARRAY(SELECT id FROM generate_series(oldest, upto - 1) AS id
+                    WHERE pg_xact_status(id::text::xid8) = 'in progress' LIMIT %s)
+  FROM pg_current_snapshot() AS now,
+       CAST(pg_snapshot_xmin(now)::text AS int8) AS oldest,
+       least(pg_snapshot_xmax(now)::text::int8, oldest + 1000000) AS upto
+"""
+_MAX_RUNNING: Final = 200
+"""Limits the open transactions that the stored position lists, to keep it small."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReceiptStore:
+    """The receipts of one relay, in the poll table ``polls``."""
+
+    polls: TableName
+    relay: str
+
+    async def add(self, connection: Connection, page: Page) -> bool:
+        """Commit receipts (row hashes) for a page of a poll, before it is read.
+
+        Returns False for a page that has gained or lost rows. It gets no receipts,
+        since reading it will fail.
+        """
+        rows = page.rows([_with_receipt(table) for table in page.tables])
+        is_whole = sql.SQL("(SELECT sum(events) FROM blocks) = {}").format(
+            page.span.events
+        )
+        if_whole = sql.SQL("SELECT * FROM blocks WHERE {}").format(is_whole)
+        query = _ADD_PAGE.format(
+            rows=rows,
+            blocks=self._query(_BLOCKS, condition=True),
+            insert=self._query(_ADD, blocks=if_whole),
+            is_whole=is_whole,
+        )
+        return await connection.row(query) == (True,)
+
+    async def add_selected(self, connection: Connection, selection: Selection) -> None:
+        """Record that the rows which a replay is about to publish have been read.
+
+        The record is a *receipt*, a hash of the row. Without one, a row whose ``xmin``
+        differs from its ``txid`` looks as if polling had missed it, and would be
+        replayed again. Other rows need no receipt, and get none.
+        """
+        query = sql.SQL(
+            "WITH step AS (SELECT txid, seq, xmin, {} AS receipt FROM {}) {}"
+        )
+        insert = self._insert(sql.SQL("xmin <> txid::xid"))
+        for table in selection.tables:
+            rows = selected_rows(table, selection)
+            await connection.run(query.format(receipt(table.id_column), rows, insert))
+
+    async def covering_ended(self, connection: Connection) -> Receipts:
+        """Return the bounds for a backfill: the transactions that have ended by now.
+
+        The backfill will write receipts for the rows of those transactions.
+        """
+        ((since, running),) = await connection.rows(_ENDED, [_MAX_RUNNING])
+        if len(running) == _MAX_RUNNING:
+            since = running.pop()
+        return Receipts(self.polls.schema, since, tuple(running))
+
+    async def backfill(
+        self,
+        connection: Connection,
+        tables: Sequence[PolledTable],
+        receipts: Receipts,
+        polled: Visibility,
+    ) -> AsyncIterator[int]:
+        """Write receipts for existing rows, in steps; yield each step's row count.
+
+        ``receipts`` says which transactions' rows get one. The scan covers the rows
+        that the snapshot ``polled`` shows.
+        """
+        tables = [_with_receipt(table) for table in tables]
+        insert = self._insert(predates(receipts))
+        async for parts in survey(
+            connection, tables, _FROM_ZERO, polled, _BACKFILL_ROWS, write=insert
+        ):
+            yield sum(part.events for part in parts)
+
+    async def sweep(
+        self, connection: Connection, tables: Sequence[PolledTable]
+    ) -> AsyncIterator[None]:
+        """Delete, in steps, the blocks of receipts whose transactions have no rows."""
+        in_range = "txid BETWEEN ranges.low AND ranges.high"
+        rows = rows_where((table, in_range) for table in tables)
+
+        async def delete(after: int, size: int) -> int | None:
+            query = self._query(_SWEEP, rows=rows, after=after, size=size)
+            async with configured(connection, _SWEEP_SETTINGS):
+                ((last,),) = await connection.rows(query)
+            return None if last is None else int(last)
+
+        steps, after = Steps(_SWEEP_BLOCKS), _LOWEST_BLOCK
+        while True:
+            last, _ = await steps.run(connection, partial(delete, after))
+            if last is None:
+                return
+            after = last
+            yield
+
+    def _insert(self, condition: sql.Composable) -> sql.Composed:
+        """Return the INSERT of receipts for the matching rows of the CTE ``step``."""
+        return self._query(_ADD, blocks=self._query(_BLOCKS, condition=condition))
+
+    def _query(self, template: sql.SQL, **values: object) -> sql.Composed:
+        return template.format(
+            polls=identifier(self.polls),
+            name=NAME_PREFIX + self.relay,
+            block=BLOCK,
+            **values,
+        )
+
+
+def _with_receipt(table: PolledTable) -> PolledTable:
+    column = receipt(table.id_column).as_string()
+    return table._replace(selected=f"txid, seq, xmin, {column} AS receipt")

@@ -1,0 +1,1 @@
+"""Continues on another server, and publishes rows that no poll has read."""

@@ -1,0 +1,339 @@
+"""``cdc adopt`` for a polling relay: resume from the poll table in this database.
+
+Recorded polls keep their event numbers wherever possible, so that the sink and the
+parking store still recognise their events. Otherwise the events are renumbered under a
+new epoch. Either way the command can be repeated after an interruption.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
+
+from cdc.errors import OperatorNeeded, PollMismatch, SettingsError
+from cdc.position import Position, interrupted
+from cdc.position.identity import Verdict
+from cdc.position.record import TIMELINE_STEP
+from cdc.relay.leadership import (
+    RelayConfig,
+    UnreadablePosition,
+    store_position,
+    stored_position,
+)
+from cdc.relay.ownership import confirmed_move, other_tables, require_stopped
+from cdc.sources.polling.queries.outbox import count_between, snapshot
+from cdc.sources.polling.queries.poll import (
+    BEFORE_ALL,
+    REQUEUED,
+    Poll,
+    Visibility,
+)
+from cdc.sources.polling.verification.lease import PollLease, locked
+from cdc.sources.polling.verification.requirements import grant, identify
+from cdc.sources.polling.verification.state import (
+    PollState,
+    load_state,
+    read_state,
+    refuse_slot_relay,
+)
+from cdc.table.published.coverage import cover
+from slots.errors import PermissionDenied
+from slots.postgres import SCAN_LIMIT_S, statement_limit
+from slots.text import counted
+
+if TYPE_CHECKING:
+    from cdc.sinks import PositionStore
+    from slots.lsn import Lsn
+    from slots.postgres.pooled import PooledConnection
+
+_UNPROVEN: Final = (
+    "to publish older rows that the sink lacks: cdc replay --unproven --yes"
+)
+
+# After a dump is restored, txid becomes 0 in the published rows and 1 in all others. A
+# row written since the restore does not count as published: it has a higher seq, and
+# its xmin is not that of a restoring transaction. A published row is updated only if
+# this cluster's xid counter has yet to pass its txid.
+_REQUEUE: Final = """
+UPDATE {table} SET txid = CASE WHEN {is_published} THEN '0' ELSE '1' END::xid8
+ WHERE txid > '0' AND (NOT ({is_published}) OR txid = '1' OR txid >= {xmin})
+"""
+_IS_PUBLISHED: Final = """
+seq <= {max_seq} AND pg_visible_in_snapshot(txid, {published})
+AND xmin::text IN (SELECT DISTINCT xmin::text FROM {table} WHERE xmin <> txid::xid)
+AND xmin::text NOT IN ({savepoints})
+"""
+# Finds the xmins of rows that were inserted in a savepoint after the restore. Like
+# restored rows, they have an xmin other than their txid, so normally only their higher
+# seq shows that they are new. That fails if the sequence was restarted and issues old
+# numbers again. The rows of a savepoint are then recognized by their common txid, which
+# this cluster assigned between the creation of the table and their xmin. A sequence
+# that the role may not read counts as restarted, because a duplicate is better than a
+# loss.
+_SAVEPOINTS: Final = """
+SELECT xmin::text FROM {table} GROUP BY xmin::text
+HAVING min(txid::text) = max(txid::text)
+   AND bool_and(age(txid::xid) BETWEEN age(xmin) AND (
+           SELECT age(a.xmin) FROM pg_attribute a
+            WHERE attrelid = {oid}::oid AND attname = 'ctid'))
+   AND (EXISTS (SELECT FROM {table} WHERE xmin = txid::xid AND seq <= {max_seq})
+        OR min(seq) <= (
+           SELECT max(CASE WHEN NOT has_sequence_privilege(c.oid, 'SELECT, USAGE')
+                           THEN {max_seq}
+                           WHEN last_value < {max_seq} THEN last_value END)
+             FROM pg_sequences
+             JOIN pg_namespace n ON nspname = schemaname
+             JOIN pg_class c ON relnamespace = n.oid AND relname = sequencename
+            WHERE c.oid = ANY ({sequences}::int8[]::oid[])))
+"""
+
+
+async def adopt(
+    config: RelayConfig, positions: PositionStore, *, accept_gap: Lsn | None = None
+) -> list[str]:
+    """Make the stored position agree with the database; return what was done."""
+    if accept_gap is not None:
+        return await _accept_outage(config, positions, accept_gap)
+    async with locked(config, positions) as (connection, lock):
+        if lines := await _confirm_move(connection, config, positions):
+            return lines
+        try:
+            state = await load_state(connection, config, positions)
+        except UnreadablePosition as exc:
+            state = await read_state(connection, config, None)
+            term, epoch = exc.term, exc.epoch
+        else:
+            term, epoch = (
+                (state.stored.term, state.stored.epoch) if state.stored else (0, 0)
+            )
+            lease = PollLease(state, lock, positions)
+            await _require_mismatch(lease)
+            if state.stored is not None:
+                server = state.server
+                await require_stopped(
+                    positions,
+                    state.stored,
+                    database=server.database,
+                    started_us=server.started_us,
+                )
+            if lines := await _continue_in_place(lease):
+                return lines
+        async with statement_limit(connection, SCAN_LIMIT_S):
+            await connection.run("BEGIN ISOLATION LEVEL REPEATABLE READ")
+            position, lines = await _rebuild(state)
+            await lock.confirm()
+            await connection.run("COMMIT")
+        position = (
+            replace(position, term=term + 1, epoch=epoch + 1)
+            .with_coverage(horizon=None, samples=())
+            .with_recovery(failed=None)
+        )
+        column = config.source.time_column
+        position = await cover(connection, position, state.outbox.oids, column)
+        await PollLease(state, lock, positions).write(position)
+        return [f"epoch {position.epoch} begins", *lines]
+
+
+async def _accept_outage(
+    config: RelayConfig, positions: PositionStore, lsn: Lsn
+) -> list[str]:
+    """Run ``cdc adopt --accept-gap``, which here can only clear an outage alarm.
+
+    An outage is a period in which the relay's slot was lost. A polling relay can still
+    have that alarm from before its switch to polling.
+    """
+    async with locked(config, positions) as (connection, lock):
+        state = await load_state(connection, config, positions)
+        stored, server = state.stored, state.server
+        outage = stored.losses.outage if stored else None
+        if stored is None or outage is None or outage.until_lsn != lsn:
+            raise SettingsError(
+                "--accept-gap moves a slot, and this relay polls",
+                hint=outage.remedy if outage else "omit it: cdc adopt",
+            )
+        await require_stopped(
+            positions, stored, database=server.database, started_us=server.started_us
+        )
+        accepted = replace(stored, term=stored.term + 1).with_losses(outage=None)
+        await PollLease(state, lock, positions).write(accepted)
+        return [f"accepted: {outage.text}"]
+
+
+async def _confirm_move(
+    connection: PooledConnection, config: RelayConfig, positions: PositionStore
+) -> list[str]:
+    """Record the operator's consent that this relay now reads other outbox tables.
+
+    Returns the lines to print, or an empty list if there is no such change to confirm.
+    """
+    try:
+        stored = await stored_position(positions, config.name)
+    except UnreadablePosition:
+        return []
+    if not stored or not await other_tables(connection, config, stored):
+        return []
+    await refuse_slot_relay(connection, config, stored)
+    server = await identify(connection)
+    await require_stopped(
+        positions, stored, database=server.database, started_us=server.started_us
+    )
+    if stored.identity.may_move or stored.identity.system_id != server.system_id:
+        return []
+    position, lines = confirmed_move(stored)
+    await store_position(positions, position)
+    return lines
+
+
+async def _require_mismatch(lease: PollLease) -> None:
+    try:
+        oldest, _ = await lease.verify()
+        await lease.state.verify_counts(oldest)
+    except PollMismatch:
+        return
+    raise OperatorNeeded(
+        "the database agrees with the stored position: nothing to adopt", hint="cdc run"
+    )
+
+
+async def _continue_in_place(lease: PollLease) -> list[str]:
+    """Resume from the polls that are still in the poll table, in the same epoch.
+
+    Returns the lines to print, or an empty list if those polls do not match the stored
+    position.
+    """
+    state = lease.state
+    ends, stored = await state.ends(), state.stored
+    if ends is None or stored is None or ends[1].is_restored:
+        return []
+    if state.comparison.is_elsewhere:
+        return []
+    oldest, newest = ends
+    start, shrunk = max(stored.end_lsn, oldest.confirmed), []
+    for poll in await state.unacknowledged(oldest):
+        found = await state.recounted(poll)
+        if poll.end <= stored.end_lsn or found.events > poll.events:
+            return []
+        if found != poll:
+            start = min(start, poll.first)
+            shrunk.append(found)
+    async with state.connection.within(None), state.connection.transaction():
+        is_unordered = state.comparison.verdict is Verdict.UNORDERED
+        await _lower_counts(state, shrunk, is_replayed=is_unordered)
+        first, timeline = _unused_number(state, newest.end), state.server.timeline
+        last = await state.polls.insert(
+            replace(newest, first=first, events=0, prev=newest.now, timeline=timeline)
+        )
+        position, lines = state.position_at(start, last), ["polling continues"]
+        if oldest.confirmed > stored.end_lsn or is_unordered:
+            position, lines = interrupted(position), [*lines, _UNPROVEN]
+        # Store the position before committing: the old one would skip events of a poll
+        # whose count was lowered.
+        recounts = stored.polling.recounts + bool(shrunk)
+        await lease.write(
+            position.with_polling(recounts=recounts)
+            .with_coverage(horizon=None, samples=())
+            .with_recovery(failed=None)
+        )
+    return lines
+
+
+async def _lower_counts(
+    state: PollState, shrunk: list[Poll], *, is_replayed: bool
+) -> None:
+    """Store the new event counts of polls from which rows were deleted.
+
+    That renumbers the remaining events, so the sink no longer recognizes those that it
+    already has. ``is_replayed`` means that a replay has to follow anyway. The polls are
+    then deleted instead, and the replay publishes their events: it detects duplicates
+    by id, not by number.
+    """
+    if is_replayed and shrunk:
+        await state.polls.clear()
+        return
+    for poll in shrunk:
+        await state.polls.shrink(poll)
+
+
+def _unused_number(state: PollState, above: int) -> int:
+    used = max(above, state.stored.end_lsn if state.stored else 0)
+    return (used // TIMELINE_STEP + 1) * TIMELINE_STEP
+
+
+async def _rebuild(state: PollState) -> tuple[Position, list[str]]:
+    """Replace the relay's polls with renumbered ones that start a new epoch.
+
+    Runs in the caller's transaction. Returns the new position and the lines to print.
+    """
+    ends = await state.ends()
+    present = await state.present()
+    if ends is None:
+        position = await _replace_polls(state, [present])
+        return position.with_coverage(covered=()), ["polling starts now", _UNPROVEN]
+    oldest, newest = ends
+    waiting = await state.unacknowledged(oldest)
+    if newest.is_restored:
+        published = newest.now
+        if waiting:
+            published = await state.acknowledged_in(waiting[0], oldest)
+        await _requeue(state, published, newest.max_seq, present.now)
+        waiting, last = [replace(present, prev=BEFORE_ALL, now=REQUEUED)], present
+    else:
+        last = replace(newest, prev=newest.now, events=0)
+    waiting = [await _with_all_rows(state, poll) for poll in waiting]
+    position = await _replace_polls(state, [*waiting, last], above=newest.end)
+    events = sum(poll.events for poll in waiting)
+    queued = counted(events, "unacknowledged event is", "unacknowledged events are")
+    lines = [f"{queued} queued again"]
+    return position.with_coverage(covered=()), [*lines, _UNPROVEN]
+
+
+async def _with_all_rows(state: PollState, poll: Poll) -> Poll:
+    """Recount a poll for a new epoch, including partitions that were attached later."""
+    tables = state.outbox.of(poll)
+    events, _ = await count_between(state.connection, tables, poll.prev, poll.now)
+    return replace(poll, events=events)
+
+
+async def _replace_polls(
+    state: PollState, polls: list[Poll], *, above: int = 0
+) -> Position:
+    start = number = _unused_number(state, above)
+    await state.polls.clear()
+    newest = polls[-1]
+    for poll in polls:
+        newest = await state.polls.insert(
+            replace(poll, first=number, timeline=state.server.timeline)
+        )
+        number = newest.end
+    # The position's transaction ids for the backfill of receipts may come from another
+    # cluster, so discard them.
+    return state.position_at(start, newest).with_polling(receipts=None)
+
+
+async def _requeue(
+    state: PollState, published: Visibility, max_seq: int, now: Visibility
+) -> None:
+    """Reset the ``txid`` of restored rows: to 0 if published, and to 1 if not."""
+    for table in state.outbox.tables:
+        savepoints = sql.SQL(_SAVEPOINTS).format(
+            table=table.source,
+            oid=table.oid,
+            max_seq=max_seq,
+            sequences=list(state.outbox.sequences),
+        )
+        is_published = sql.SQL(_IS_PUBLISHED).format(
+            max_seq=max_seq,
+            published=snapshot(published),
+            table=table.source,
+            savepoints=savepoints,
+        )
+        update = sql.SQL(_REQUEUE).format(
+            table=table.source, is_published=is_published, xmin=str(now.xmin)
+        )
+        try:
+            await state.connection.run(update)
+        except PermissionDenied as exc:
+            exc.hint = grant(table.name, ["UPDATE"], state.connection.info.user)
+            raise

@@ -1,0 +1,233 @@
+"""``cdc replay --unproven`` for a polling relay."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import structlog
+from psycopg import sql
+
+from cdc.parking.entry import Outcome
+from cdc.position.gaps import without_horizon
+from cdc.recovery.unproven import publish_unproven
+from cdc.sources.polling.queries.outbox import (
+    count_between,
+    rows_between,
+    snapshot,
+    transactions_after,
+)
+from cdc.sources.polling.queries.partitions import as_counted
+from cdc.sources.polling.queries.poll import Poll, Visibility
+from cdc.sources.polling.streaming import tally
+from cdc.sources.polling.streaming.drain import drain
+from cdc.sources.polling.streaming.requeued import publish_requeued, share_run_id
+from cdc.sources.polling.verification.copied_rows import count_copies
+from cdc.sources.polling.verification.lease import PollLease, lead
+from cdc.sources.polling.verification.receipt_upkeep import backfilled
+from cdc.sources.polling.verification.restored_rows import refuse_restored_rows
+from cdc.table.published.rows import unpublished_in
+from cdc.table.snapshot.bounds import Bounds
+from cdc.table.snapshot.reader import open_snapshot
+from slots.postgres import SCAN_LIMIT_S, statement_limit
+
+if TYPE_CHECKING:
+    from cdc.position import Position
+    from cdc.recovery.progress import Progress
+    from cdc.recovery.publisher import RowPublisher
+    from cdc.sources.polling.verification.state import PollState
+
+_log = structlog.get_logger("cdc.recovery")
+
+_OMITTED: Final = """
+SELECT DISTINCT txid::text::int8
+  FROM (SELECT txid FROM ({}) AS every
+        EXCEPT ALL SELECT txid FROM ({}) AS counted) AS omitted
+"""
+
+
+class _Plan(NamedTuple):
+    """Whether a replay must delay rows with a copied ``txid`` to keep events in order.
+
+    Attributes:
+        has_two_passes: those rows are published after all other unproven rows.
+        drains: the relay's own backlog is also published before those rows.
+
+    """
+
+    has_two_passes: bool = False
+    drains: bool = False
+
+
+async def replay_unproven(run: RowPublisher) -> Progress:
+    """Publish the rows that polling may have missed, and record them as published.
+
+    There are two kinds. Rows in gaps (xid ranges that the relay may never have seen)
+    are older than the events in the relay's backlog, but a row with a copied ``txid``
+    may be newer. In that case the order is: the rows in gaps, the backlog, and then the
+    rows with a copied ``txid``.
+
+    Compacted topics are another reason for two passes. In a single pass, a record that
+    is newer than the gaps would also count as superseding a row with a copied ``txid``,
+    which may be newer still.
+    """
+    async with lead(run.config, run.sink.positions) as lease:
+        position, newest = await lease.next_position()
+        await refuse_restored_rows(lease.state.connection, run.config.source.tables)
+        await share_run_id(lease, run, position)
+        plan = _Plan() if run.dry_run else await _plan(lease.state, position, newest)
+        if not plan.has_two_passes:
+            return await _publish(run, lease, position, newest)
+        position = await _with_gaps_receipted(lease.state, position, newest)
+        gaps = await _publish(run, lease, position, newest, with_copies=False)
+    if plan.drains:
+        _log.info(
+            "streaming_backlog",
+            reason="queued events may be older than rows with a copied txid, and are"
+            " published first",
+        )
+        async with lead(run.config, run.sink.positions) as lease:
+            await drain(lease, run.sink)
+    async with lead(run.config, run.sink.positions) as lease:
+        position, newest = await lease.next_position()
+        gaps.withheld.pop(Outcome.SKIPPED.value, None)  # they are counted again
+        return gaps.plus(await _publish(run, lease, position, newest))
+
+
+async def _publish(
+    run: RowPublisher,
+    lease: PollLease,
+    position: Position,
+    newest: Poll,
+    *,
+    with_copies: bool = True,
+) -> Progress:
+    """Publish the unproven rows that polling has passed, and store the position."""
+    state = lease.state
+    receipts = position.polling.receipts
+    if with_copies and not run.dry_run:
+        position = await _with_copies_credited(state, position, newest)
+        if credited := position.polling.tally:
+            position = position.with_polling(tally=credited._replace(copies=0))
+        # Rows of the transactions that have ended by now will get receipts. The replay
+        # takes its snapshot after this, so it sees all of those rows.
+        receipts = await state.receipts.covering_ended(state.connection)
+    async with replace(run, leading=lease.leading) as leader:
+        proven, progress = await publish_unproven(
+            leader,
+            state.connection,
+            position,
+            state.outbox.oids.values(),
+            polled=partial(
+                _passed, state, position.end_lsn, newest, with_copies=with_copies
+            ),
+        )
+        proven = proven.with_polling(receipts=receipts)
+        proven, requeued = await publish_requeued(lease, leader, proven)
+        if not run.dry_run:
+            # Store it first: a failed backfill must not cause a second replay.
+            await lease.write(proven)
+            await lease.write(await backfilled(state, proven, newest))
+    return progress.plus(requeued)
+
+
+async def _with_copies_credited(
+    state: PollState, position: Position, newest: Poll
+) -> Position:
+    """Add the rows with a copied ``txid`` to the position's tally of polled rows.
+
+    The server has counted their inserts, but no poll has read them. They would
+    otherwise be reported as deleted before they were polled.
+    """
+    if position.polling.tally is None:
+        return position
+    passed = (await _passed(state, position.end_lsn, newest)).polled or ""
+    async with statement_limit(state.connection, SCAN_LIMIT_S):
+        copies = await count_copies(state, position, Visibility.parse(passed))
+    return position.with_polling(
+        tally=tally.with_copies(position.polling.tally, copies)
+    )
+
+
+async def _with_gaps_receipted(
+    state: PollState, position: Position, newest: Poll
+) -> Position:
+    """Write receipts for the rows in gaps, before the first pass publishes them.
+
+    That pass closes the gaps. Without receipts, the second pass could then mistake
+    these rows for ones with a copied ``txid``, and replay them again. While the gaps
+    are open, the rows still count as possibly unpublished.
+    """
+    position = await _with_copies_credited(state, position, newest)
+    connection, config = state.connection, state.config
+    if gaps := await unpublished_in(connection, position, state.outbox.oids.values()):
+        passed = await _passed(state, position.end_lsn, newest, with_copies=False)
+        bounds = replace(passed, gaps=gaps, position=without_horizon(position))
+        async with open_snapshot(connection, None) as view:
+            selection = await view.select(config.source, config.mapping, bounds)
+        async with statement_limit(connection, SCAN_LIMIT_S):
+            await state.receipts.add_selected(connection, selection)
+    return position
+
+
+async def _plan(state: PollState, position: Position, newest: Poll) -> _Plan:
+    """Find out whether rows with a copied ``txid`` must wait for older events."""
+    waiting = [one async for one in state.polls.after(position.end_lsn) if one.events]
+    since = waiting[0].prev if waiting else newest.now
+    connection, config = state.connection, state.config
+    gaps = await unpublished_in(connection, position, state.outbox.oids.values())
+    async with open_snapshot(connection, None) as view:
+        now = Visibility(view.xmax, view.xmax)
+        queued, _ = await count_between(connection, state.outbox.tables, since, now)
+        if not queued and not gaps:
+            return _Plan()
+        count = partial(view.count, config.source, config.mapping)
+
+        async def has_copies(bounds: Bounds) -> bool:
+            return await count(bounds) > await count(replace(bounds, with_copies=False))
+
+        rows = Bounds(gaps=gaps, position=without_horizon(position), polled=str(since))
+        drains = await has_copies(replace(rows, horizon=since.xmin))
+        return _Plan(drains or (bool(gaps) and await has_copies(rows)), drains)
+
+
+async def _passed(
+    state: PollState, number: int, newest: Poll, *, with_copies: bool = True
+) -> Bounds:
+    """Return bounds that select the transactions before event number ``number``.
+
+    The bounds also select a later transaction if it has rows in a partition that was
+    attached after its poll, because the relay will never publish those rows. Such a
+    transaction is listed in ``queued`` too, as the relay has yet to publish its other
+    rows.
+    """
+    queued, omitted = set(newest.now.running), set[int]()
+    async with statement_limit(state.connection, SCAN_LIMIT_S):
+        async for poll in state.polls.after(number):
+            left, partly = await _left_to_relay(state, poll, number - poll.first)
+            queued |= left - partly
+            omitted |= left & partly
+    xmax = newest.now.xmax
+    visible = Visibility(min(queued, default=xmax), xmax, tuple(sorted(queued)))
+    return Bounds(polled=str(visible), queued=omitted, with_copies=with_copies)
+
+
+async def _left_to_relay(
+    state: PollState, poll: Poll, done: int
+) -> tuple[set[int], set[int]]:
+    """Return two sets of a poll's transaction ids.
+
+    The first has the transactions that are not fully published after ``done`` events.
+    The second has those with rows in a partition that was attached after the poll.
+    """
+    connection, whole = state.connection, state.outbox.of(poll)
+    if not whole:
+        return set(), set()
+    tables, _ = await as_counted(connection, whole, poll)
+    rows = partial(rows_between, prev=poll.prev, now=snapshot(poll.now))
+    queued = set(await transactions_after(connection, rows(tables), done))
+    if tables == whole:
+        return queued, set()
+    omitted = sql.SQL(_OMITTED).format(rows(whole), rows(tables))
+    return queued, {txid for (txid,) in await connection.rows(omitted)}

@@ -1,0 +1,242 @@
+"""The steps of ``cdc check`` and ``cdc init`` for a polling relay."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from cdc.check_result import CheckResult, Status, failure, ok, warning
+from cdc.errors import CdcError
+from cdc.outbox import TableName
+from cdc.relay.leadership import RelayConfig, stored_position
+from cdc.relay.ownership import own_names
+from cdc.sources.polling.queries import poll_table
+from cdc.sources.polling.verification.lease import lead
+from cdc.sources.polling.verification.ownership import require_own_polls
+from cdc.sources.polling.verification.requirements import (
+    check_polling,
+    grant,
+    has_slot,
+    identify,
+)
+from cdc.sources.polling.verification.restored_rows import refuse_restored_rows
+from cdc.sources.polling.verification.state import (
+    inspect,
+    open_connection,
+    refuse_slot_relay,
+)
+from cdc.table.catalog.history import is_empty
+from cdc.table.catalog.server import ServerInfo, read_server
+from cdc.table.catalog.tables import read_tables
+from cdc.table.requirements.init import (
+    creation_step,
+    refuse_unsuitable_tables,
+    table_steps,
+)
+from cdc.table.requirements.plan import Catalog, Plan, Step, execute, read_catalog
+from cdc.table.requirements.require import refuse_failures
+from cdc.table.requirements.server import common_requirements
+from cdc.table.requirements.tables import table_requirements
+from slots.errors import SlotBusy, SlotError
+from slots.postgres import SCAN_LIMIT_S, Connection, statement_limit
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Sequence
+
+    from cdc.sinks import PositionStore
+    from slots.postgres.pooled import PooledConnection
+
+
+NO_DELETES: Final = (
+    "applications must not delete outbox rows: polling cannot publish a deleted row."
+    " Use CDC_RETENTION__KEEP_S"
+)
+_EARLIER_ROWS: Final = (
+    "`cdc run` omits the rows that are already in the outbox; to publish them:"
+    " cdc replay --unproven --yes"
+)
+
+
+class PollingSetup:
+    """The :class:`~cdc.relay.source_setup.SourceSetup` of polling."""
+
+    def __init__(self, config: RelayConfig) -> None:
+        self._config = config
+
+    async def check(
+        self, connection: Connection, server: ServerInfo
+    ) -> AsyncIterator[CheckResult]:
+        """Check privileges, ordering columns and the poll table."""
+        del server
+        for result in await check_polling(connection, self._config):
+            yield result
+        for result in await unpolled_rows(connection, self._config):
+            yield result
+        if await has_slot(connection, self._config):
+            yield warning("polling.slot", *unused_slot(self._config))
+
+    async def check_position(
+        self, results: list[CheckResult], positions: PositionStore | None
+    ) -> list[CheckResult]:
+        """Compare the poll table with the stored position."""
+        if positions is None:
+            return results
+        name = "position.agreement"
+        try:
+            agreement = await self._check_stored_position(name, positions)
+        except (CdcError, SlotError) as exc:
+            if any(one.detail == str(exc) for one in results):
+                return results
+            agreement = failure(name, str(exc), exc.hint)
+        return [*results, agreement]
+
+    async def _check_stored_position(
+        self, name: str, positions: PositionStore
+    ) -> CheckResult:
+        relay = f"relay {self._config.name}"
+        async with inspect(self._config, positions) as state:
+            stored = state.stored
+            if stored is None and self._config.first_snapshot:
+                return ok(name, "the first `cdc run` publishes the existing rows")
+            oldest, _ = await state.verify(is_leader=False)
+            await state.verify_counts(oldest)
+        if stored is None:
+            return ok(
+                name, f"{relay} has no stored position yet: this is its first start"
+            )
+        if (
+            stored.recovery.failed is not None
+            and stored.end_lsn <= stored.recovery.failed.commit_lsn
+        ):
+            return failure(
+                name,
+                f"{relay} has stopped at a rejected event",
+                "`cdc status` shows the reason and the remedy",
+            )
+        return ok(name, f"{relay} is at event number {stored.end_lsn:d}")
+
+    async def init(self, positions: PositionStore, approved: Plan | None) -> list[str]:
+        """Create what is missing, and record the point from which rows are polled."""
+        config = self._config
+        async with open_connection(config) as connection, positions:
+            stored = await stored_position(positions, config.name)
+            if stored is not None:
+                await require_own_polls(connection, config, stored, is_leader=False)
+            await refuse_slot_relay(connection, config, stored)
+            done, start = await _prepare(connection, config, approved)
+            if stored is None and not await _has_polls(connection, config):
+                await refuse_restored_rows(connection, config.source.tables)
+            if stored is not None or not (started := await execute(connection, start)):
+                return done
+        # The position marks the relay as a polling one before it has ever run.
+        with suppress(SlotBusy):
+            async with lead(config, positions) as lease:
+                position, _ = await lease.next_position()
+                await lease.write(position)
+                if any(table.gaps for table in position.coverage.covered):
+                    done += [_EARLIER_ROWS, *await lease.state.renamed()]
+        return [*done, *started]
+
+    async def plan(self, catalog: Catalog | None, role: str, *, upgrade: bool) -> Plan:
+        """Return the steps for the tables, the first poll and the privileges."""
+        del upgrade  # polling always needs txid and seq
+        config = self._config
+        plan = await _plan(catalog, config, role)
+        checks = await check_polling(catalog.connection, config) if catalog else []
+        obstacles = [
+            f"{one.detail}: {one.remedy}"
+            for one in checks
+            if one.name == "polling.access" and one.status is Status.FAILURE
+        ]
+        return plan._replace(access=[*plan.access, Step((), obstacles=obstacles)])
+
+
+async def _has_polls(connection: PooledConnection, config: RelayConfig) -> bool:
+    """Return whether the poll table has polls of this relay.
+
+    If it has, rows restored from a dump are left for ``cdc adopt`` to repair.
+    """
+    table = await poll_table.find(connection, config) or poll_table.default_name(config)
+    return await poll_table.PollTable(connection, table, config.name).ends() is not None
+
+
+async def _plan(catalog: Catalog | None, config: RelayConfig, role: str) -> Plan:
+    found = catalog and await poll_table.find(catalog.connection, config)
+    table = found or poll_table.default_name(config)
+    create = poll_table.create_statement(table)
+    if catalog is None:
+        note = "-- Existing or multiple tables also need: cdc init --upgrade --print"
+        polls = Step([note, create])
+    elif found:
+        polls = Step([create])
+    else:
+        polls = creation_step(catalog, table, poll_table.create_statement, create)
+    return Plan(
+        await table_steps(catalog, config.source, upgrade=True),
+        [polls],
+        [] if config.first_snapshot else [_start_step(table, config)],
+        [Step([grant(table, poll_table.PRIVILEGES, role)])],
+    )
+
+
+def _start_step(table: TableName, config: RelayConfig) -> Step:
+    statement = poll_table.start_statement(table, config)
+
+    async def run(connection: Connection) -> list[str]:
+        async with statement_limit(connection, SCAN_LIMIT_S), connection.within(None):
+            is_first = (await connection.execute(statement.encode())).rowcount
+        return ["polling starts with the next commit", NO_DELETES] if is_first else []
+
+    return Step([statement], run)
+
+
+async def prepare_tables(connection: Connection, config: RelayConfig) -> list[str]:
+    """Create or upgrade the outbox tables and the poll table; return what was done."""
+    done, _ = await _prepare(connection, config)
+    return done
+
+
+async def _prepare(
+    connection: Connection, config: RelayConfig, approved: Plan | None = None
+) -> tuple[list[str], Sequence[Step]]:
+    """Run all steps but the first poll; return what was done, and the steps left."""
+    await identify(connection)
+    refuse_failures(common_requirements(await read_server(connection)))
+    catalog = await read_catalog(connection, config.source)
+    await refuse_unsuitable_tables(catalog, config.source)
+    refuse_failures(table_requirements(catalog.existing, config.source))
+    plan = await _plan(catalog, config, catalog.server.role)
+    plan.require_within(approved)
+    done = await execute(connection, [*plan.tables, *plan.objects])
+    refuse_failures(await check_polling(connection, config))
+    return done, plan.start
+
+
+async def unpolled_rows(
+    connection: Connection, config: RelayConfig
+) -> list[CheckResult]:
+    """Warn of tables whose rows have all been deleted, or that have child tables."""
+    results, name = [], "polling.rows"
+    for table in await read_tables(connection, config.source.tables, ""):
+        deleted = await connection.row(
+            "SELECT pg_stat_get_tuples_deleted(%s::oid) > 0", [table.oid]
+        )
+        if deleted == (True,) and await is_empty(connection, table.table_name):
+            text = f"every row of {table.table_name} has been deleted"
+            results.append(warning(name, text, NO_DELETES))
+        for child in (TableName(*parts) for parts in table.children):
+            if child not in config.source.tables:
+                text = f"{child} inherits from {table.table_name}, and is not polled"
+                results.append(warning(name, text, "add it to CDC_OUTBOX__TABLES"))
+    return results
+
+
+def unused_slot(config: RelayConfig) -> tuple[str, str]:
+    """Return the text and the remedy for a slot that an interrupted switch has left."""
+    return (
+        f"slot {config.source.slot} retains WAL, and a polling relay does not read it",
+        (
+            f"if it is another relay's, set {own_names(config, keeps_name=True)} here;"
+            " otherwise stop the relay, then drop the slot with: cdc switch polling"
+        ),
+    )

@@ -1,0 +1,1 @@
+"""Polls the outbox. Start at ``session``, which reads the rows through ``stream``."""

@@ -1,0 +1,116 @@
+"""Publishes the rows that were unacknowledged in a restored dump.
+
+``cdc adopt`` *requeues* those rows: it puts them into a new poll, with new event
+numbers. The sink or the parking store may already hold their events under the old
+numbers. Normal polling recognizes an event only by its number, and would send or park
+it again. These rows are therefore published by the recovery code, which compares event
+ids.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import UTC, datetime
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from cdc.errors import SinkDenied
+from cdc.parking.outcomes import Outcomes
+from cdc.recovery.progress import Progress, ProgressLog
+from cdc.recovery.publisher import RowPublisher, suggesting_park
+from cdc.recovery.triage import Handover
+from cdc.sources.polling.queries.poll import REQUEUED, REQUEUED_TXID
+from cdc.table.snapshot.bounds import Bounds
+from cdc.table.snapshot.reader import open_snapshot
+
+if TYPE_CHECKING:
+    from cdc.position import Position
+    from cdc.relay.attempt import StartRecovery
+    from cdc.sinks import Sink
+    from cdc.sources.polling.queries.poll import Poll
+    from cdc.sources.polling.verification.lease import PollLease
+    from cdc.table.snapshot.reader import Snapshot
+
+_ROWS: Final = Bounds(txid=REQUEUED_TXID)
+
+
+async def has_requeued(lease: PollLease, position: Position) -> bool:
+    """Return whether the next poll holds rows that ``cdc adopt`` has queued again."""
+    return await _pending_poll(lease, position) is not None
+
+
+async def recover_requeued(
+    lease: PollLease,
+    sink: Sink,
+    position: Position,
+    on_start: StartRecovery,
+) -> Position:
+    """Publish the requeued rows; store and return the position to continue from."""
+    run = RowPublisher(
+        config=lease.state.config,
+        sink=sink,
+        on_progress=ProgressLog(),
+        leading=partial(lease.leading, before_send=lease.lock.check),
+    )
+    await share_run_id(lease, run, position)
+    with suggesting_park():
+        async with run:
+            run.store.verify(position)
+            await on_start(lease, position, "publishing the rows of a restored dump")
+            try:
+                position, _ = await publish_requeued(lease, run, position)
+            except SinkDenied:
+                # At-least-once delivery must work without read access to the sink.
+                if sink.appends_once:
+                    raise
+                run.reads_back = False
+                await run.reconnect()
+                position, _ = await publish_requeued(lease, run, position)
+    return await lease.write(position)
+
+
+async def share_run_id(lease: PollLease, run: RowPublisher, position: Position) -> None:
+    """Give every attempt to publish the same requeued rows the same run id.
+
+    A short event id, such as a serial number, may not be unique. A record in the sink
+    with such an id is matched to its row only if it carries the current run id. With a
+    new run id, a retry would publish those rows again.
+    """
+    if (poll := await _pending_poll(lease, position)) is not None:
+        seconds, microseconds = divmod(poll.at_us, 1_000_000)
+        adopted = datetime.fromtimestamp(seconds, UTC)
+        run.run_id = f"{adopted:%Y%m%dT%H%M%SZ}-{microseconds:06x}"
+
+
+async def publish_requeued(
+    lease: PollLease, run: RowPublisher, position: Position
+) -> tuple[Position, Progress]:
+    """Publish the requeued rows with an open publisher; return the position after them.
+
+    If neither the sink nor the parking store has event ids to compare them with, the
+    rows are left to normal polling, which can resume halfway after a crash.
+    """
+    poll = await _pending_poll(lease, position)
+    if poll is None:
+        return position, Progress()
+    is_readable = run.reads_back and (run.sink.record_reader or run.sink.published_ids)
+    async with open_snapshot(lease.state.connection, None) as snapshot:
+        is_unstarted = position.end_lsn <= poll.first
+        if not (is_readable or (is_unstarted and await _has_outcomes(run, snapshot))):
+            return position, Progress()
+        progress = await run.publish(snapshot, _ROWS, Handover(position, poll.end))
+    return run.annotate(replace(position, end_lsn=poll.end)), progress
+
+
+async def _has_outcomes(run: RowPublisher, snapshot: Snapshot) -> bool:
+    """Return whether a requeued row's event is already parked, skipped or discarded."""
+    ids = {entry.event_id for entry in Outcomes(None, run.store.log).entries}
+    source, mapping = run.config.source, run.config.mapping
+    return bool(ids and await snapshot.count(source, mapping, replace(_ROWS, ids=ids)))
+
+
+async def _pending_poll(lease: PollLease, position: Position) -> Poll | None:
+    poll = await lease.state.polls.at(position.end_lsn)
+    if poll is None or poll.now != REQUEUED or poll.end <= position.end_lsn:
+        return None
+    return poll if poll.events else None

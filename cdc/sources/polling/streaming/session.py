@@ -1,0 +1,193 @@
+"""One attempt to poll: become the leader, verify, publish, and shut down cleanly."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from cdc.errors import ColumnMissing, EventRefused, MappingError, RecordRefused
+from cdc.outbox import EventMapping, RowMapper, TableName
+from cdc.outbox.event_position import commit_lsn_in
+from cdc.position import FailedTransaction, Position, acknowledged, sampled
+from cdc.relay.assembler import Assembler
+from cdc.relay.attempt import Attempt
+from cdc.relay.batching import ReplicationSource
+from cdc.relay.checkpoint import Checkpointer
+from cdc.relay_states import State
+from cdc.sinks import PositionStore, WriteInterval, remedies_of
+from cdc.sources.polling.streaming.first_snapshot import publish_existing_rows
+from cdc.sources.polling.streaming.missed_rows import MissedRows
+from cdc.sources.polling.streaming.requeued import has_requeued, recover_requeued
+from cdc.sources.polling.streaming.stream import PollStream
+from cdc.sources.polling.verification.lease import PollLease, lead
+from cdc.wal import pgoutput
+
+if TYPE_CHECKING:
+    from cdc.metrics import RelayMetrics
+    from cdc.position import TransactionSample
+    from cdc.relay.source import LiveSource
+    from cdc.sources.polling.queries.poll import Poll
+    from cdc.wal.changes import Relation
+    from slots.lsn import Lsn
+
+_SAMPLE_MS: Final = 2000
+"""The minimum time between the snapshots that are saved in the position.
+
+A position keeps only a few snapshots. They have to span the sink's lag, because the
+horizon advances to a snapshot only when its events are acknowledged.
+"""
+
+
+class PollSession(Attempt):
+    """One attempt to publish by polling."""
+
+    @property
+    def place(self) -> str:
+        """The number of the first unacknowledged event."""
+        return "" if self._relay is None else f"event number {self._relay.confirmed:d}"
+
+    async def run(self) -> None:
+        """Publish until :meth:`stop` is called, or raise the error that ends it."""
+        config, sink = self._config, self._sink
+        async with (
+            remedies_of(sink),
+            lead(config, sink.positions, self._stand_by) as lease,
+        ):
+            leader = (
+                await publish_existing_rows(lease, sink, self._start_recovery)
+                if config.first_snapshot
+                else lease
+            )
+            self._on_state(State.STARTING, "")
+            position, newest = await leader.next_position()
+            await self._publish(leader, position, newest, config.polling.interval_s)
+
+    async def _publish(
+        self,
+        lease: PollLease,
+        position: Position,
+        newest: Poll,
+        interval_s: float | None,
+    ) -> None:
+        if await has_requeued(lease, position):
+            position = await recover_requeued(
+                lease, self._sink, position, self._start_recovery
+            )
+            self._on_state(State.STARTING, "")
+        async with (
+            lease.leading(self._sink, lease.lock.check),
+            self._parking.for_history(lease.history),
+        ):
+            self._parking.check_before_writing(lease.lock.check)
+            missed = await MissedRows.resume(lease.state, position, newest)
+            position = self._with_sink(missed.annotate(position))
+            position = await lease.write(position)
+            await lease.lock.announce(self._config.destination)
+            self._metrics.sessions.inc()
+            self._metrics.show_losses(position.losses)
+            self._metrics.confirmed(position.end_lsn)
+            stream = PollStream(lease, position.end_lsn, newest, missed, interval_s)
+            mapping = replace(self._config.mapping, epoch=position.epoch)
+            relations = _Relations(mapping)
+            refusals = self._parking.refusals(position.end_lsn, position)
+            assembler = Assembler(
+                pgoutput.Decoder(),
+                relations,
+                refusals=refusals,
+                batch_bytes=self._sink.preferred_batch_bytes,
+            )
+            source = ReplicationSource(stream, assembler, relations, self._metrics)
+            checkpointer = _Checkpointer(
+                lease.positions, position, source, self._metrics, stream
+            )
+            relay = self._start(source, checkpointer)
+            if self._is_stopping:
+                return
+            async with self._recording_stop(checkpointer):
+                try:
+                    await self._run_with_monitors(relay, stream.run())
+                except (MappingError, RecordRefused) as exc:
+                    await self._rejected(exc, relay.position)
+                    raise
+
+    async def _rejected(
+        self, exc: MappingError | RecordRefused, position: Position
+    ) -> None:
+        """Apply the policy to a rejected event, or record where the relay stops."""
+        if isinstance(exc, RecordRefused) and self._parking.learn(exc):
+            raise EventRefused(str(exc)) from exc
+        if exc.event_position and not isinstance(exc, ColumnMissing):
+            park = self._parking.remedy(exc.event_position)
+            exc.hint = "; ".join(filter(None, (exc.hint, park)))
+            failed = FailedTransaction(
+                commit_lsn_in(exc.event_position), is_decodable=True
+            )
+            await self._save(position.with_recovery(failed=failed))
+
+
+class _Relations:
+    """Provides the row mapper for each polled table.
+
+    Unlike with a slot, every relation is an outbox table, and its columns stay the same
+    throughout a session.
+    """
+
+    def __init__(self, mapping: EventMapping) -> None:
+        self._mapping = mapping
+        self.mappers: dict[Relation, RowMapper | None] = {}
+
+    async def find(self, relation: Relation, _xid: int = 0, /) -> None:
+        table = TableName(relation.schema, relation.name)
+        self.mappers[relation] = self._mapping.bind(relation, table)
+
+    def is_outbox(self, relation: Relation | None) -> bool:
+        return relation in self.mappers
+
+    def expire_lookups(self) -> None:
+        """Do nothing: a changed table ends the session."""
+
+
+class _Checkpointer(Checkpointer):
+    """Adds the newest poll's id and snapshot to each stored position."""
+
+    def __init__(
+        self,
+        store: PositionStore,
+        position: Position,
+        source: LiveSource,
+        metrics: RelayMetrics,
+        stream: PollStream,
+    ) -> None:
+        super().__init__(store, position, source, metrics)
+        self._stream = stream
+        self._sample: TransactionSample | None = None
+        stream.on_finding = self._changed.set
+        stream.on_partitions = self.note_partitions
+
+    @property
+    def position(self) -> Position:
+        """The stored position, plus the snapshot of its poll, which the audit needs."""
+        return sampled(self._stored, self._sample) if self._sample else self._stored
+
+    def _pace(self) -> WriteInterval:
+        # Storing a position advances the WAL, but not the event number.
+        return replace(super()._pace(), idle_bytes=0)
+
+    def _wait_s(self) -> float | None:
+        # Store a newly detected loss of rows even while the position cannot advance
+        # because an event is undelivered.
+        if self._stream.missed.deleted.rows != self._stored.losses.deleted_rows:
+            return self._written_at + self._pace().events_s - time.monotonic()
+        return super()._wait_s()
+
+    def _advanced(self, position: Position, end_lsn: Lsn) -> Position:
+        newest, samples = self._stream.newest, position.coverage.samples
+        if not samples or abs(newest.sample.at_ms - samples[-1].at_ms) >= _SAMPLE_MS:
+            self.add_sample(newest.sample, {})
+        self._sample = newest.sample
+        position = acknowledged(sampled(position, self._sample), end_lsn)
+        position = position.with_polling(poll=newest.id)
+        position = self._stream.missed.annotate(position)
+        self._metrics.show_losses(position.losses)
+        return position

@@ -1,0 +1,157 @@
+"""Reads the server's statistics for the outbox, to detect what polling cannot see.
+
+They reveal rows that were deleted before they were polled (see
+:mod:`cdc.sources.polling.streaming.tally`).
+"""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Final, Self
+
+from psycopg import sql
+
+from cdc.position.record import TIMELINE_STEP, Tally, WriteCounters
+from cdc.sources.polling.streaming.tally import tallied, with_copies, with_loss
+
+if TYPE_CHECKING:
+    from cdc.position import DeletedRows, Position
+    from cdc.sources.polling.queries.poll import Poll
+    from cdc.sources.polling.verification.state import PollState
+
+_INTERVAL_S: Final = 1.0
+_PAUSE_FACTOR: Final = 50
+"""With many tables, wait this many times the query's duration before repeating it."""
+
+_FIRST_CREDIT: Final = 100_000
+"""When loss detection starts, up to this many existing rows count as polled.
+
+The server's statistics may report their inserts late, and those would otherwise look
+like lost rows.
+"""
+
+_READ: Final = """
+SELECT md5(concat_ws(' ', string_agg(oid::text, ',' ORDER BY oid),
+           pg_postmaster_start_time(),
+           (SELECT pg_stat_get_db_stat_reset_time(d.oid) FROM pg_database d
+             WHERE datname = current_database()))),
+       coalesce(sum(pg_stat_get_tuples_inserted(oid)), 0)::int8,
+       coalesce(sum(pg_stat_get_tuples_updated(oid)), 0)::int8,
+       coalesce(sum(pg_stat_get_tuples_deleted(oid)), 0)::int8,
+       coalesce(sum(pg_stat_get_mod_since_analyze(oid)), 0)::int8
+  FROM pg_class
+ WHERE oid = ANY ({plain}::oid[] || ARRAY(
+           SELECT relid::oid FROM unnest({partitioned}::oid[]) AS root,
+                  pg_partition_tree(root) WHERE isleaf))
+"""
+_DIGEST_LENGTH: Final = 8
+
+
+class StatisticsReader:
+    """Reads the statistics of a relay's tables."""
+
+    def __init__(self, state: PollState) -> None:
+        self._connection = state.connection
+        tables = state.outbox.tables
+        self._query = (
+            sql.SQL(_READ)
+            .format(
+                plain=[one.oid for one in tables if not one.is_partitioned],
+                partitioned=[one.oid for one in tables if one.is_partitioned],
+            )
+            .as_bytes(state.connection)
+        )
+        self._due = 0.0
+
+    async def read(self) -> WriteCounters:
+        """Return the current write counters, summed over the outbox tables."""
+        ((scope, *counts),) = await self._connection.script(self._query)
+        return WriteCounters(scope[:_DIGEST_LENGTH], *counts)
+
+    async def read_if_due(self) -> WriteCounters | None:
+        """Return the write counters; None if this method has read them recently."""
+        began = time.monotonic()
+        if began < self._due:
+            return None
+        reading = await self.read()
+        ended = time.monotonic()
+        self._due = ended + max(_INTERVAL_S, _PAUSE_FACTOR * (ended - began))
+        return reading
+
+
+class DeletionWatch:
+    """Detects rows that were deleted before a poll saw them.
+
+    Attributes:
+        rows: the loss that is known so far, if any.
+
+    """
+
+    def __init__(self, tally: Tally, polled: int, rows: DeletedRows | None) -> None:
+        self._tally = tally
+        self._polled = polled
+        self.rows = rows
+
+    @classmethod
+    async def resume(
+        cls, state: PollState, position: Position, newest: Poll, reading: WriteCounters
+    ) -> Self:
+        """Continue from the position's tally, or start one at the counters given."""
+        tally = position.polling.tally
+        if tally is None or not 0 <= newest.end - tally.number < TIMELINE_STEP // 2:
+            credit = await _count_rows(state)
+            tally = Tally(reading, int(newest.end), credit, 0, _now_ms())
+        return cls(tally, newest.end - tally.number, position.losses.deleted_rows)
+
+    def note_poll(self, poll: Poll) -> None:
+        """Count the rows of a new poll."""
+        self._polled += poll.events
+
+    def note_copies(self, rows: int) -> None:
+        """Note how many rows have a copied ``txid``, so that they do not seem lost."""
+        self._tally = with_copies(self._tally, rows)
+
+    def suspects_loss(self, reading: WriteCounters, newest: Poll) -> bool:
+        """Return whether :meth:`compare` would report a loss."""
+        return self._tallied(reading, newest)[1] > 0
+
+    def compare(self, reading: WriteCounters, newest: Poll) -> bool:
+        """Compare the counted inserts with the polled rows; return True on a new loss.
+
+        ``reading`` must have been taken before the latest poll.
+        """
+        self._tally, lost = self._tallied(reading, newest)
+        self._polled = 0
+        self.rows = with_loss(self.rows, lost, _now_ms())
+        return lost > 0
+
+    def annotate(self, position: Position) -> Position:
+        """Return the position with the current tally and loss."""
+        position = position.with_polling(tally=self._tally)
+        return position.with_losses(deleted_rows=self.rows)
+
+    def _tallied(self, reading: WriteCounters, newest: Poll) -> tuple[Tally, int]:
+        return tallied(
+            self._tally,
+            reading,
+            polled=self._polled,
+            number=int(newest.end),
+            now_ms=_now_ms(),
+        )
+
+
+async def _count_rows(state: PollState) -> int:
+    """Count the existing rows, which the statistics may not include yet.
+
+    Even rows that predate the ``txid`` column may be only seconds old.
+    """
+    rows = sql.SQL(" UNION ALL ").join(
+        sql.SQL("SELECT FROM {}").format(table.source) for table in state.outbox.tables
+    )
+    query = sql.SQL("SELECT count(*) FROM ({} LIMIT {}) AS existing")
+    ((count,),) = await state.connection.rows(query.format(rows, _FIRST_CREDIT))
+    return int(count)
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000

@@ -1,0 +1,405 @@
+"""Polls the outbox at an interval, and presents the rows as a replication stream.
+
+Each poll is recorded in a table, so that its events can be read again after a restart.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from contextlib import aclosing, closing, suppress
+from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
+
+from cdc.errors import CdcError, PollMismatch, StreamLost
+from cdc.sources.polling.queries.messages import (
+    Framer,
+    Rows,
+    relation_message,
+    rows_changed,
+)
+from cdc.sources.polling.queries.order import Order
+from cdc.sources.polling.queries.outbox import CURRENT_SNAPSHOT, rows_between
+from cdc.sources.polling.queries.pages import Page, Pages
+from cdc.sources.polling.queries.partitions import selections
+from cdc.sources.polling.streaming.reader import PollReader
+from cdc.sources.polling.streaming.spool import spooled
+from cdc.sources.polling.verification.receipt_upkeep import raise_unless_locked
+from cdc.table.catalog.partition_trees import read_partition_trees
+from cdc.wal.frames import Frame, Keepalive
+from slots.errors import SlotError
+from slots.postgres.connection import SCAN_LIMIT_S, client_limit, configured
+from slots.postgres.steps import SHORT_TRANSACTIONS, is_timeout
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Sequence
+
+    from cdc.position import PartitionTrees
+    from cdc.position.record import WriteCounters
+    from cdc.sources.polling.queries.outbox import PolledTable
+    from cdc.sources.polling.queries.poll import Poll
+    from cdc.sources.polling.streaming.missed_rows import MissedRows
+    from cdc.sources.polling.verification.lease import PollLease
+    from slots.lsn import Lsn
+
+QUERY_S: Final = 2.0
+"""How long a query may wait for a slow sink before its rows go to a temporary file.
+
+An open query holds back VACUUM, migrations and a pooler's PAUSE.
+"""
+
+_CONFIRM_S: Final = 1.0
+_READER_IDLE_S: Final = 10.0
+"""An unused connection is closed before a proxy or an idle timeout drops it."""
+
+_SCAN_PAUSE_S: Final = 0.003
+"""The pause between two polls, per table; about ten times what scanning one takes."""
+
+_QUIET_FACTOR: Final = 10
+
+_SNAPSHOT: Final = b"SELECT pg_current_snapshot()::text"
+_PROBE: Final = "SELECT EXISTS ({}), pg_snapshot_xmin(pg_current_snapshot()) >= {}"
+
+
+class PollStream:
+    """A :class:`cdc.relay.source.FrameStream`, fed by :meth:`run` in another task.
+
+    Args:
+        lease: the leader's lease.
+        start: events below this number are acknowledged and stored.
+        newest: the last poll in the table.
+        missed: detects rows that polling misses; it is notified of every poll.
+        interval_s: the time between polls; None reads only the recorded polls.
+
+    Attributes:
+        on_finding: called when ``missed`` needs the position to be stored, for example
+            after it has detected a loss.
+        on_partitions: called with the outbox's partitions each time they are read.
+
+    """
+
+    def __init__(
+        self,
+        lease: PollLease,
+        start: Lsn,
+        newest: Poll,
+        missed: MissedRows,
+        interval_s: float | None,
+    ) -> None:
+        self.missed = missed
+        self.on_finding: Callable[[], None] = lambda: None
+        self.on_partitions: Callable[[PartitionTrees | None], None] = lambda _: None
+        self._must_store = False
+        self._lease = lease
+        self._state = state = lease.state
+        self._reader = PollReader(state.config.target, state.receipts)
+        self._order = Order(state.connection)
+        self._interval_s = interval_s
+        self.newest = newest
+        self.confirmed = self._recorded = start
+        self._recorded_at = self._read_at = time.monotonic()
+        self._probe = b""
+        self._scan_pause_s = _SCAN_PAUSE_S * (len(state.outbox.tables) - 1)
+        self._scanned: tuple[float, str] = (-math.inf, "")
+        self._frames: list[Frame] = [
+            relation_message(table.oid, table.name, table.columns)
+            for table in state.outbox.tables
+        ]
+        self._arrived, self._taken = asyncio.Event(), asyncio.Event()
+        self._taken.set()
+        self.ended = asyncio.Event()
+        self.failure: CdcError | None = None
+
+    async def read(self) -> list[Frame]:
+        """Wait for messages and return them all; :meth:`interrupt` ends the wait."""
+        await self._arrived.wait()
+        if self.failure is None:
+            self._arrived.clear()
+        elif not self._frames:
+            raise self.failure
+        frames, self._frames = self._frames, []
+        self._taken.set()
+        return frames
+
+    def interrupt(self) -> None:
+        """Make a waiting :meth:`read` return."""
+        self._arrived.set()
+
+    def received(self, position: Lsn) -> None:
+        """Do nothing: this stream assigns its own positions."""
+
+    def confirm(self, position: Lsn) -> None:
+        """Allow the polls before a stored position to be deleted."""
+        self.confirmed = max(self.confirmed, position)
+
+    def check_held(self) -> None:
+        """Raise StreamLost if another relay may have taken over."""
+        self._lease.lock.check()
+
+    async def finish(self, *, limit_s: float) -> None:
+        """Record the confirmed event number in the poll table, within ``limit_s``.
+
+        If that fails, the next start records it.
+        """
+        with suppress(SlotError, TimeoutError):
+            async with asyncio.timeout(limit_s):
+                await self._record_confirmed()
+
+    async def run(self) -> None:
+        """Re-emit the stored polls that are not yet confirmed, then keep polling.
+
+        An error ends the stream, and is raised by :meth:`read`.
+        """
+        try:
+            async with configured(self._state.connection, SHORT_TRANSACTIONS):
+                async with aclosing(
+                    self._state.polls.after(self.confirmed)
+                ) as recorded:
+                    async for poll in recorded:
+                        await self._emit(poll)
+                if self._interval_s is not None:
+                    await self._keep_polling(self._interval_s)
+        except (CdcError, SlotError) as exc:
+            # If the cause persists, the checks on reconnecting report it with a remedy.
+            self.failure = (
+                exc
+                if isinstance(exc, CdcError)
+                else StreamLost(f"polling failed: {exc}")
+            )
+            self.ended.set()
+            self._arrived.set()
+        finally:
+            self._order.close()
+            await self._reader.close()
+
+    async def _keep_polling(self, interval_s: float) -> None:
+        while True:
+            began = time.monotonic()
+            self.check_held()
+            poll = reading = None
+            try:
+                if await self._is_scan_due(interval_s):
+                    poll, reading = await self._poll_with_statistics()
+            except SlotError as exc:
+                raise_unless_locked(exc)
+            if poll is not None:
+                await self._emit(poll)
+            elif began - self._read_at > _READER_IDLE_S:
+                await self._reader.close()
+            if reading is not None:
+                await self._check_for_missed_rows(reading)
+            if poll is None or began - self._recorded_at > _CONFIRM_S:
+                await self._record_confirmed()
+            await asyncio.sleep(max(0.0, began + interval_s - time.monotonic()))
+
+    async def _is_scan_due(self, interval_s: float) -> bool:
+        """Return whether to poll now; with many tables, some intervals are skipped.
+
+        While the snapshot stays the same, no transaction has ended. The tables are then
+        scanned only occasionally, for the comparison with the server's statistics.
+        """
+        if self._scan_pause_s <= interval_s:
+            return True
+        scanned_at, before = self._scanned
+        waited_s = time.monotonic() - scanned_at
+        if waited_s < self._scan_pause_s:
+            return False
+        ((now,),) = await self._state.connection.script(_SNAPSHOT)
+        if now == before and waited_s < _QUIET_FACTOR * self._scan_pause_s:
+            return False
+        self._scanned = time.monotonic(), now
+        return True
+
+    async def _poll_with_statistics(self) -> tuple[Poll | None, WriteCounters | None]:
+        """Poll; now and then, read the server's statistics first."""
+        reading = await self.missed.statistics.read_if_due()
+        if reading is not None:
+            await self._read_partitions()
+        poll = await self._poll()
+        if poll is not None:
+            self.newest, self._must_store = poll, False
+            self.missed.deleted.note_poll(poll)
+        return poll, reading
+
+    async def _check_for_missed_rows(self, reading: WriteCounters) -> None:
+        try:
+            has_loss = await self.missed.compare(reading, self.newest)
+        except SlotError as exc:
+            raise_unless_locked(exc)
+            return
+        if await self.missed.maintain(reading) or has_loss:
+            # An idle relay stores no position, so force an empty poll.
+            self._must_store = True
+            self.on_finding()
+
+    async def _read_partitions(self) -> None:
+        state = self._state
+        if roots := [one.oid for one in state.outbox.tables if one.is_partitioned]:
+            self.on_partitions(await read_partition_trees(state.connection, roots))
+
+    async def _poll(self) -> Poll | None:
+        """Record a poll if there are new rows; while idle, check read-only first."""
+        state, last, settles = self._state, self.newest, self._must_store
+        if self._probe and not settles:
+            has_rows, have_ended = await self._probed()
+            # Events that overlapped with other transactions are not below their poll's
+            # xmin. One empty poll fixes that, so that retention and audits count them
+            # as published.
+            settles = have_ended and not last.is_settled
+            if not has_rows and not settles:
+                return None
+        poll = await state.polls.append(
+            last,
+            state.outbox,
+            state.server.timeline,
+            even_empty=settles,
+            count=self._order.count,
+        )
+        self._probe = b""
+        if poll is None:
+            rows = rows_between(state.outbox.tables, last.now, CURRENT_SNAPSHOT)
+            probe = sql.SQL(_PROBE).format(rows, str(last.now.xmax))
+            self._probe = probe.as_bytes(state.connection)
+        return poll
+
+    async def _probed(self) -> tuple[bool, bool]:
+        """Run the read-only check of an idle relay, and return two flags.
+
+        They say whether there may be new rows, and whether all transactions that were
+        open at the last poll have ended.
+        """
+        try:
+            ((has_rows, have_ended),) = await self._state.connection.script(self._probe)
+        except SlotError as exc:
+            if not is_timeout(exc):
+                raise
+            return True, False
+        return has_rows, have_ended
+
+    async def _emit(self, poll: Poll) -> None:
+        framer, state = Framer(poll, self.confirmed), self._state
+        candidates = selections(state.connection, state.outbox.of(poll), poll)
+        mismatches: list[PollMismatch] = []
+        async with aclosing(candidates):
+            async for tables in candidates:
+                try:
+                    await self._emit_from(tables, poll, framer)
+                except PollMismatch as exc:
+                    mismatches.append(exc)
+                else:
+                    break
+            else:
+                raise mismatches[0]
+        self._read_at = time.monotonic()
+        if not poll.events:
+            self._frames.append(Keepalive(poll.end, 0, reply_requested=False))
+            self._arrived.set()
+
+    async def _emit_from(
+        self, tables: Sequence[PolledTable], poll: Poll, framer: Framer
+    ) -> None:
+        """Emit a poll's remaining events; raise PollMismatch if the count differs."""
+        with closing(Pages(self._state.connection, poll, tables, self._order)) as pages:
+            while framer.done < poll.events:
+                await self._taken.wait()
+                try:
+                    await self._emit_page(poll, pages, framer)
+                except SlotError as exc:
+                    raise_unless_locked(exc)
+
+    async def _emit_page(self, poll: Poll, pages: Pages, framer: Framer) -> None:
+        """Emit the next page; if it times out before a new row, try a smaller one."""
+        done = framer.done
+        page = await pages.after(done)
+        try:
+            await self._read_and_prepare(poll, pages, page, framer)
+        except SlotError as exc:
+            if not is_timeout(exc):
+                raise
+            if framer.done > done:
+                return
+            if min(page.span.events, pages.steps.size) > 1:
+                pages.shrink(page)
+                return
+            # One event cannot be divided, so it gets the time that it needs.
+            await self._read(poll, page, framer, is_slow=True)
+        pages.steps.grow()
+
+    async def _read_and_prepare(
+        self, poll: Poll, pages: Pages, page: Page, framer: Framer
+    ) -> None:
+        """Read a page, and meanwhile write the receipts of the following one."""
+        following = pages.following(page)
+        if following is None or following.has_receipts:
+            await self._read(poll, page, framer)
+            return
+        preparing = asyncio.create_task(self._prepare(pages, following))
+        try:
+            await self._read(poll, page, framer)
+        except asyncio.CancelledError:
+            preparing.cancel()
+            raise
+        finally:
+            await preparing
+
+    async def _prepare(self, pages: Pages, page: Page) -> None:
+        connection = self._state.connection
+        # After a failure, the reader tries again and reports the error. The commit may
+        # wait for a synchronous standby.
+        with suppress(SlotError), client_limit(connection, SCAN_LIMIT_S):
+            if await self._state.receipts.add(connection, page):
+                pages.with_receipts = page.span
+
+    async def _read(
+        self, poll: Poll, page: Page, framer: Framer, *, is_slow: bool = False
+    ) -> None:
+        """Emit a page's remaining rows, or as many as one short query returns."""
+        span = page.span
+        framer.restart(span)
+        if page.tables:
+            reading = self._reader.rows(page, framer.done, is_slow=is_slow)
+            async with aclosing(reading) as pieces:
+                if not await self._stream_directly(pieces, framer):
+                    async with aclosing(spooled(pieces)) as rest:
+                        async for rows in rest:
+                            await self._taken.wait()
+                            self._enqueue_rows(rows, framer)
+                    return
+        if framer.done < span.end:
+            raise rows_changed(poll, poll.events - span.events)
+
+    async def _stream_directly(
+        self, pieces: AsyncIterator[Rows], framer: Framer
+    ) -> bool:
+        """Pass rows on at the sink's pace; return False if ``QUERY_S`` runs out."""
+        deadline, done = None, framer.done
+        async for rows in pieces:
+            # Time counts from the first new row, so that every query makes progress.
+            if deadline is None and framer.done > done:
+                deadline = asyncio.get_running_loop().time() + QUERY_S
+            is_late = False
+            try:
+                async with asyncio.timeout_at(deadline):
+                    await self._taken.wait()
+            except TimeoutError:
+                is_late = True
+            self._enqueue_rows(rows, framer)
+            if is_late or (deadline and asyncio.get_running_loop().time() > deadline):
+                return False
+        return True
+
+    def _enqueue_rows(self, rows: Rows, framer: Framer) -> None:
+        self._frames += framer.frames(rows)
+        rows.inserts.clear()
+        # Make the reader wait only if there are new frames. While it has read only
+        # duplicates, _stream_directly has no deadline to end that wait.
+        if self._frames:
+            self._taken.clear()
+            self._arrived.set()
+
+    async def _record_confirmed(self) -> None:
+        if (confirmed := self.confirmed) > self._recorded:
+            await self._state.polls.confirm(confirmed)
+            self._recorded, self._recorded_at = confirmed, time.monotonic()

@@ -1,0 +1,1 @@
+"""Takes the leader lock, and checks the position against the server. See ``lease``."""

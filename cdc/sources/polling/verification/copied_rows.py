@@ -1,0 +1,86 @@
+"""Scans the outbox for rows with a copied ``txid``, which polling never reads.
+
+Such a row was inserted with the ``txid`` of an earlier transaction, for example by
+``INSERT ... SELECT *``.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
+
+from cdc.position.gaps import MAX_GAPS, with_gaps, without_horizon
+from cdc.position.record import Gap
+from cdc.position.record.coverage import COPIED
+from cdc.sources.polling.queries.outbox import snapshot, union_all
+from cdc.table.catalog.row_transactions import ROW_XID, TXID
+from cdc.table.published.receipts import is_unpolled
+from slots.postgres import SCAN_LIMIT_S, statement_limit
+
+if TYPE_CHECKING:
+    from cdc.position import Position
+    from cdc.sources.polling.queries.outbox import PolledTable
+    from cdc.sources.polling.queries.poll import Visibility
+    from cdc.sources.polling.verification.state import PollState
+
+_COPIES: Final = sql.SQL("""
+SELECT {xid} AS xid, {txid} AS txid, seq FROM {table}
+ WHERE {is_unpolled} AND (pg_visible_in_snapshot(txid, {polled}) OR {txid} > {xid})
+""")
+# Rows that predate the column seq have no receipt either, but are not counted because
+# they were not inserted recently.
+_COUNT: Final = sql.SQL("SELECT count(*) FROM ({}) AS copies WHERE seq <> 0")
+# Builds the gaps (xid ranges) that contain these rows. A row is matched to a gap by its
+# txid, or by its xmin if the txid is below 2 or above xmin. In that case both ids are
+# included, because an UPDATE can raise xmin above the txid.
+_RANGES: Final = sql.SQL("""
+SELECT min(id)::int8, max(id)::int8 + 1
+  FROM (SELECT id, ntile({most}) OVER (ORDER BY id) AS part
+          FROM (SELECT DISTINCT id FROM ({copies}) AS copies, unnest(ARRAY[
+                       txid, CASE WHEN txid NOT BETWEEN 2 AND xid THEN xid END]) AS id
+                 WHERE id >= 2) AS ids) AS parts
+ GROUP BY part
+""")
+
+
+async def count_copies(state: PollState, position: Position, polled: Visibility) -> int:
+    """Count the outbox rows that polling has missed because of a copied ``txid``.
+
+    They are recognized by their missing receipts, so the relay must have read all polls
+    up to the snapshot ``polled``.
+    """
+    copies = union_all([_copies(one, position, polled) for one in state.outbox.tables])
+    query = _COUNT.format(copies)
+    ((count,),) = await state.connection.rows(query)
+    return int(count)
+
+
+async def with_copies_in_gaps(
+    state: PollState, position: Position, polled: Visibility
+) -> Position:
+    """Return the position with gaps that contain the rows with a copied ``txid``.
+
+    ``cdc switch slot`` deletes the receipts by which those rows are recognized. A gap,
+    which is a range of transaction ids, keeps them marked as possibly unpublished.
+    """
+    gaps = {}
+    async with statement_limit(state.connection, SCAN_LIMIT_S):
+        for table in state.outbox.tables:
+            copies = _copies(table, position, polled)
+            query = _RANGES.format(most=MAX_GAPS, copies=copies)
+            gaps[table.oid] = [
+                Gap(first, end, COPIED)
+                for first, end in await state.connection.rows(query)
+            ]
+    return with_gaps(position, gaps)
+
+
+def _copies(table: PolledTable, position: Position, polled: Visibility) -> sql.Composed:
+    return _COPIES.format(
+        xid=ROW_XID,
+        txid=TXID,
+        table=table.source,
+        is_unpolled=is_unpolled(without_horizon(position), table.id_column),
+        polled=snapshot(polled),
+    )

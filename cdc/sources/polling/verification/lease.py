@@ -1,0 +1,211 @@
+"""Makes a polling relay the leader, and computes the position that it starts from."""
+
+from __future__ import annotations
+
+import time
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+import structlog
+
+from cdc.errors import PollMismatch
+from cdc.outbox.event_position import EventPosition
+from cdc.position.identity import Verdict
+from cdc.position.record import Covered, DeletedRows
+from cdc.relay.leadership import RelayConfig, acquire, store_position
+from cdc.relay.lease import LeaderLease
+from cdc.relay.lock import alongside
+from cdc.sources.polling.queries.outbox import count_between, has_rows_in, oids_by_name
+from cdc.sources.polling.queries.poll import BEFORE_ALL, Poll
+from cdc.sources.polling.verification.lock import TransactionLock
+from cdc.sources.polling.verification.restored_rows import refuse_restored_rows
+from cdc.sources.polling.verification.sequences import split_at_new_sequence
+from cdc.sources.polling.verification.state import (
+    LOST_HISTORY,
+    PollState,
+    load_state,
+    open_connection,
+)
+from cdc.table.published.coverage import cover
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from cdc.position import Position
+    from cdc.relay.leadership import StandBy
+    from cdc.sinks import PositionStore
+    from slots.postgres.pooled import PooledConnection
+
+_log = structlog.get_logger("cdc.relay")
+
+
+@dataclass(frozen=True, slots=True)
+class PollLease(LeaderLease):
+    """The leader's hold on the relay's advisory lock, and the state read under it.
+
+    While it is held, no other relay of this name polls, publishes or stores a position.
+    """
+
+    state: PollState
+    lock: TransactionLock
+    positions: PositionStore
+
+    @property
+    def history(self) -> str:
+        """A token that changes whenever event numbers may be reused."""
+        server, stored = self.state.server, self.state.stored
+        start = f"{server.system_id}.{server.timeline}.{server.started_us}"
+        return f"polling {start} {stored.polling.recounts if stored else 0}"
+
+    async def confirm(self) -> None:
+        """Renew the lock; raise if another relay may have acquired it."""
+        await self.lock.confirm()
+
+    async def write(self, position: Position) -> Position:
+        """Store a position if the lock is still ours; return it as stored."""
+        await self.confirm()
+        return await store_position(self.positions, position)
+
+    async def verify(self) -> tuple[Poll, Poll]:
+        """Check the poll table against the stored position and the sink.
+
+        Returns the oldest and the newest poll, or raises PollMismatch.
+        """
+        stored, server = self.state.stored, self.state.server
+        oldest, newest = await self.state.verify(is_leader=True)
+        # A relay that crashed together with its primary may have published events
+        # beyond its stored position.
+        if (
+            stored is not None
+            and stored.identity.server_started_us != server.started_us
+        ):
+            unused = str(EventPosition(stored.epoch, newest.end, 0))
+            if await self.positions.newest_published() >= unused:
+                raise PollMismatch(LOST_HISTORY)
+        return oldest, newest
+
+    async def next_position(self) -> tuple[Position, Poll]:
+        """Return the position to begin with, not yet stored, and the newest poll."""
+        state = self.state
+        oldest, last = await self.verify()
+        if state.stored is None:
+            await refuse_restored_rows(state.connection, state.config.source.tables)
+        start = (
+            state.stored.end_lsn
+            if state.stored
+            else max(oldest.first, oldest.confirmed)
+        )
+        # This commit also waits for a synchronous standby to have the recorded polls.
+        await state.polls.confirm(start)
+        newest = await split_at_new_sequence(state, await self._add_tables(last))
+        position = self._with_dropped_tables(state.position_at(start, newest), last)
+        known = {covered.table for covered in position.coverage.covered}
+        for table in state.outbox.tables:
+            since = (
+                oldest.now if last.covers(str(table.name), table.oid) else BEFORE_ALL
+            )
+            if table.oid not in known and not await has_rows_in(
+                state.connection, table, since
+            ):
+                # An open transaction may yet attach a partition.
+                first = newest.now.xmin if table.is_partitioned else newest.now.xmax
+                whole = Covered(table.oid, first, ())
+                # The table's undelivered rows may be below the horizon, so reset it.
+                position = position.with_coverage(
+                    covered=(*position.coverage.covered, whole),
+                    horizon=None,
+                    samples=(),
+                )
+        column = state.config.source.time_column
+        position = await cover(
+            state.connection, position, state.outbox.oids, column, is_quiet=True
+        )
+        return position, newest
+
+    def _with_dropped_tables(self, position: Position, last: Poll) -> Position:
+        """Record a possible loss if an outbox table was replaced and then dropped."""
+        found, names = self.state.comparison, self.state.catalog.names
+        if found.verdict is not Verdict.REPLACED or all(
+            table.oid in names for table in found.tables
+        ):
+            return position
+        _log.warning(
+            "rows_not_in_stream",
+            reason=f"{found.reason}; unpublished rows that were not copied are lost",
+            remedy="for rows that were copied: cdc replay --unproven --yes",
+        )
+        now_ms = time.time_ns() // 1_000_000
+        known = position.losses.deleted_rows or DeletedRows(0, last.at_us // 1000, 0)
+        return position.with_losses(deleted_rows=known._replace(until_ms=now_ms))
+
+    async def _add_tables(self, last: Poll) -> Poll:
+        """Record a poll for the existing rows of newly configured tables."""
+        state = self.state
+        polled = set(state.outbox.of(last))
+        added = [table for table in state.outbox.tables if table not in polled]
+        if not added:
+            return last
+        await refuse_restored_rows(state.connection, [table.name for table in added])
+        events, max_seq = await count_between(
+            state.connection, added, BEFORE_ALL, last.now
+        )
+        backfill = replace(
+            last,
+            first=last.next_number(state.server.timeline),
+            timeline=state.server.timeline,
+            events=events,
+            prev=BEFORE_ALL,
+            tables=oids_by_name(added),
+            max_seq=max(max_seq, last.max_seq),
+        )
+        tables = oids_by_name(state.outbox.tables)
+        async with state.connection.within(None), state.connection.transaction():
+            await state.polls.insert(backfill)
+            return await state.polls.insert(
+                replace(
+                    backfill, first=backfill.end, events=0, prev=last.now, tables=tables
+                )
+            )
+
+
+@asynccontextmanager
+async def locked(
+    config: RelayConfig,
+    positions: PositionStore,
+    stand_by: StandBy | None = None,
+) -> AsyncIterator[tuple[PooledConnection, TransactionLock]]:
+    """Hold a relay's lock and open its store; the block ends if the lock is lost.
+
+    A relay passes ``stand_by`` and waits as a standby. A command gets SlotBusy.
+    """
+    async with (
+        open_connection(config) as connection,
+        open_connection(config) as one,
+        open_connection(config) as other,
+    ):
+        lock = TransactionLock(one, other, config.name, config.polling.lease_s)
+
+        async def require() -> None:
+            async with positions:
+                await load_state(connection, config, positions, is_leader=False)
+
+        if stand_by is None:
+            await acquire(config.name, lock.take, connection)
+        else:
+            await stand_by(lock.take, connection, require)
+        async with alongside(lock.keep()), positions:
+            yield connection, lock
+
+
+@asynccontextmanager
+async def lead(
+    config: RelayConfig,
+    positions: PositionStore,
+    stand_by: StandBy | None = None,
+) -> AsyncIterator[PollLease]:
+    """Become the leader, as :func:`locked` does, and read the relay's state."""
+    async with locked(config, positions, stand_by) as (connection, lock):
+        yield PollLease(
+            await load_state(connection, config, positions), lock, positions
+        )

@@ -1,0 +1,110 @@
+"""Maintains the receipts in small steps between polls, since the outbox may be large.
+
+A receipt is a hash that proves that the relay has read a row. The *backfill* writes
+receipts for rows that were published without one: before an upgrade or a switch to
+polling, or by a replay. The *sweep* deletes the receipts of deleted rows.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from typing import TYPE_CHECKING, Final
+
+from psycopg import errors as pg_errors
+
+from slots.errors import SlotError
+from slots.postgres import SCAN_LIMIT_S
+from slots.postgres.connection import client_limit
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from cdc.position import Position
+    from cdc.position.record import WriteCounters
+    from cdc.sources.polling.queries.poll import Poll
+    from cdc.sources.polling.verification.state import PollState
+
+ROWS_AT_START: Final = 50_000
+"""How many rows get their receipts at startup; the rest get them between polls."""
+
+_ROWS_PER_TURN: Final = 10_000
+_QUERY_COST_ROWS: Final = 100
+"""A query takes about as long as backfilling this many rows."""
+
+_SWEEP_INTERVAL_S: Final = 3600.0
+"""Sweep at least this often, as the statistics miss deletions such as a TRUNCATE."""
+
+
+class ReceiptUpkeep:
+    """Writes missing receipts and deletes obsolete ones during one session."""
+
+    def __init__(self, state: PollState, position: Position, newest: Poll) -> None:
+        self._state = state
+        self._polled = newest.now
+        self._receipts = position.polling.receipts
+        self._backfill: AsyncIterator[int] | None = None
+        self._sweep: AsyncIterator[None] | None = None
+        self._swept_deletes: tuple[str, int] | None = None
+        self._sweep_due = 0.0
+
+    def annotate(self, position: Position) -> Position:
+        """Return the position with the current state of the backfill."""
+        return position.with_polling(receipts=self._receipts)
+
+    async def backfill(self, rows: float = _ROWS_PER_TURN) -> bool:
+        """Write receipts for about ``rows`` rows; return True if that ends the job."""
+        state, receipts = self._state, self._receipts
+        if receipts is None or receipts.is_backfilled:
+            return False
+        self._backfill = self._backfill or state.receipts.backfill(
+            state.connection, state.outbox.tables, receipts, self._polled
+        )
+        try:
+            # The commits may wait for a synchronous standby.
+            with client_limit(state.connection, SCAN_LIMIT_S):
+                async for done in self._backfill:
+                    rows -= _QUERY_COST_ROWS + done
+                    if rows <= 0:
+                        return False
+        except SlotError as exc:
+            self._backfill = None
+            raise_unless_locked(exc)
+            return False
+        self._receipts = receipts._replace(is_backfilled=True)
+        return True
+
+    async def sweep(self, counters: WriteCounters) -> None:
+        """Take one step of a sweep, if outbox rows may have been deleted."""
+        state, deletes = self._state, (counters.scope, counters.deleted)
+        if self._sweep is None:
+            if deletes == self._swept_deletes and time.monotonic() < self._sweep_due:
+                return
+            self._swept_deletes = deletes
+            self._sweep_due = time.monotonic() + _SWEEP_INTERVAL_S
+            self._sweep = state.receipts.sweep(state.connection, state.outbox.tables)
+        try:
+            await anext(self._sweep)
+        except StopAsyncIteration:
+            self._sweep = None
+        except SlotError as exc:
+            self._sweep = self._swept_deletes = None
+            raise_unless_locked(exc)
+
+
+async def backfilled(
+    state: PollState, position: Position, newest: Poll, rows: float = math.inf
+) -> Position:
+    """Write missing receipts for a CLI command; return the updated position.
+
+    This stops after about ``rows`` rows, and the relay does the rest when it runs.
+    """
+    upkeep = ReceiptUpkeep(state, position, newest)
+    await upkeep.backfill(rows)
+    return upkeep.annotate(position)
+
+
+def raise_unless_locked(exc: SlotError) -> None:
+    """Re-raise an error, unless it is a lock timeout, as a migration can cause."""
+    if exc.sqlstate != pg_errors.LockNotAvailable.sqlstate:
+        raise exc

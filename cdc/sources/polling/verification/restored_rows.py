@@ -1,0 +1,67 @@
+"""Detects rows of a polled table that have another cluster's ``txid``."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
+
+from cdc.errors import RequirementMissing
+from cdc.sources.polling.queries.outbox import PolledTable, identifier
+from cdc.table.catalog.row_transactions import ROW_XID, TXID
+from slots.postgres import SCAN_LIMIT_S, statement_limit
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from cdc.outbox import TableName
+    from slots.postgres import Connection
+
+_IN_FUTURE: Final = sql.SQL("txid >= (SELECT pg_snapshot_xmax(pg_current_snapshot()))")
+
+
+# pg_upgrade keeps the rows, so they are older than the table's catalog entries. After a
+# restore, they are not.
+_RESTORED: Final = sql.SQL("""
+SELECT FROM {table}
+ WHERE txid >= {since} AND {txid} > {xid} AND age(xmin) <= (
+       SELECT age(a.xmin) FROM pg_attribute a
+        WHERE attrelid = {oid}::oid AND attname = 'ctid')
+ LIMIT 1
+""")
+
+
+async def has_restored_rows(
+    connection: Connection, table: PolledTable, since: int
+) -> bool:
+    """Return whether a table has a row that was restored from another cluster.
+
+    The sign is a ``txid`` above the id of the transaction that wrote the row. Only rows
+    with a ``txid`` of at least ``since`` are examined.
+    """
+    query = _RESTORED.format(
+        table=table.source, oid=table.oid, since=str(since), txid=TXID, xid=ROW_XID
+    )
+    async with statement_limit(connection, SCAN_LIMIT_S):
+        return bool(await connection.rows(query))
+
+
+async def refuse_restored_rows(
+    connection: Connection, tables: Iterable[TableName]
+) -> None:
+    """Raise RequirementMissing for rows whose txid this cluster has yet to assign.
+
+    Polling would select them once the cluster's xid counter reaches their txid, however
+    much later that is. Until then, neither a replay nor a gap can include them.
+    """
+    for table in tables:
+        name = identifier(table)
+        query = sql.SQL("SELECT FROM {} WHERE {} LIMIT 1").format(name, _IN_FUTURE)
+        if await connection.rows(query):
+            reset = sql.SQL("UPDATE {} SET txid = '0' WHERE {};")
+            raise RequirementMissing(
+                f"{table} has restored rows with the txid of another cluster: polling"
+                " would publish them again",
+                hint="run this, then repeat the command:"
+                f" {reset.format(name, _IN_FUTURE).as_string()}",
+            )

@@ -1,0 +1,414 @@
+"""Reads the stored position and the poll table, and checks that they match."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
+
+from cdc.errors import PollMismatch, RequirementMissing
+from cdc.position import Identity, Position
+from cdc.position.identity import (
+    Catalog,
+    Comparison,
+    Verdict,
+    compare,
+    identified,
+    recorded_tables,
+)
+from cdc.position.record import Receipts, TableIdentity
+from cdc.relay.leadership import RelayConfig, WrongSource, stored_position
+from cdc.relay.ownership import require_own_tables, unused_names
+from cdc.sources.polling.queries import poll_table
+from cdc.sources.polling.queries.messages import rows_changed
+from cdc.sources.polling.queries.outbox import (
+    CURRENT_SNAPSHOT,
+    DURABLE,
+    PLANNER,
+    Outbox,
+    PolledTable,
+    committed_between,
+    describe,
+    identifier,
+    oids_by_name,
+    rows_between,
+    snapshot,
+    transactions_after,
+)
+from cdc.sources.polling.queries.partitions import as_counted
+from cdc.sources.polling.queries.poll import Poll, Visibility
+from cdc.sources.polling.queries.poll_table import PollTable
+from cdc.sources.polling.queries.receipt_store import ReceiptStore
+from cdc.sources.polling.verification.ownership import require_own_polls
+from cdc.sources.polling.verification.requirements import (
+    ServerIdentity,
+    check_polling,
+    has_slot,
+    identify,
+)
+from cdc.sources.polling.verification.restored_rows import has_restored_rows
+from cdc.table.catalog.identity import read_catalog, read_names
+from cdc.table.requirements.require import refuse_failures, require_outbox
+from slots.errors import PermissionDenied, ServerRefused
+from slots.lsn import Lsn
+from slots.postgres import SCAN_LIMIT_S, Connection, statement_limit
+from slots.postgres.connecting import connect_pooled
+from slots.text import counted, shell_command
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from cdc.outbox import TableName
+    from cdc.sinks import PositionStore
+    from slots.postgres.pooled import PooledConnection
+
+LOST_HISTORY: Final = (
+    "this server lacks polls whose events were published: it was promoted or restored"
+    " from an older state, or is another database. Consumers may have events that it"
+    " never committed"
+)
+_OWN_NAME: Final = (
+    "if this is another relay (a copy for staging, another shard), set CDC_NAME and run"
+    " `cdc init`; otherwise, "
+)
+# The remedy for unpublished rows in a replaced table: insert them into the new table,
+# and advance its sequence past their seq.
+_COPY: Final = (
+    "INSERT INTO {table} OVERRIDING SYSTEM VALUE SELECT old.* {left};"
+    " SELECT setval(s, greatest(nextval(s), (SELECT max(seq) FROM {table})))"
+    " FROM pg_get_serial_sequence({name}, 'seq') AS s;"
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PollState:
+    """What a polling relay finds in the database and position store when it connects.
+
+    ``stored`` is the stored position, or None if there is none or it was not read.
+    """
+
+    config: RelayConfig
+    connection: PooledConnection
+    server: ServerIdentity
+    outbox: Outbox
+    polls: PollTable
+    stored: Position | None
+    catalog: Catalog
+
+    @property
+    def receipts(self) -> ReceiptStore:
+        """The relay's receipts."""
+        return ReceiptStore(self.polls.table, self.config.name)
+
+    @property
+    def comparison(self) -> Comparison:
+        """Whether the stored position describes this database and these tables."""
+        if self.stored is None:
+            return Comparison(Verdict.SAME)
+        return compare(
+            self.stored,
+            self.catalog,
+            system_id=self.server.system_id,
+            database=self.server.database,
+        )
+
+    async def ends(self) -> tuple[Poll, Poll] | None:
+        """Return the oldest and the newest poll; None if there is none.
+
+        The newest poll's ``is_restored`` says whether the database was restored from a
+        dump. The poll's own row normally shows that, by an ``xmin`` other than its
+        ``txid``. If the restoring transaction happens to have the same id, the restore
+        looks like a ``pg_upgrade``. Polling can then continue, unless the new cluster
+        may assign the ``txid`` of a waiting row again, so the outbox is checked for
+        such rows.
+        """
+        ends = await self.polls.ends()
+        if ends and self.comparison.verdict is Verdict.OTHER_CLUSTER:
+            for table in self.outbox.tables:
+                if await has_restored_rows(self.connection, table, ends[1].now.xmin):
+                    return ends[0], replace(ends[1], is_restored=True)
+        return ends
+
+    async def verify(self, *, is_leader: bool) -> tuple[Poll, Poll]:
+        """Check the polls recorded in ``walferry_poll``; return the oldest and newest.
+
+        Unless ``is_leader``, a running relay may have advanced since the position was
+        read, so the poll table is allowed to be ahead.
+
+        Raises PollMismatch, or RequirementMissing before ``cdc init``.
+        """
+        stored, name = self.stored, self.config.name
+        known = stored and stored.polling.poll
+        anchor = known and await self.polls.at(known.first)
+        ends = await self.ends()
+        own_name = _OWN_NAME if self.comparison.is_elsewhere else ""
+        adopt = own_name + PollMismatch.hint
+        if ends is None:
+            missing = f"table {self.polls.table} has no poll of relay {name}"
+            if stored is None:
+                remedies = [*await self.renamed(), "for a new relay: cdc init"]
+                raise RequirementMissing(missing, hint="; ".join(remedies))
+            raise PollMismatch(f"{missing}, although it has run before", hint=adopt)
+        oldest, newest = ends
+        if newest.is_restored:
+            raise PollMismatch(
+                "the database was restored from a dump or copied, so the transaction"
+                " ids in the outbox are not this server's",
+                hint=f"{own_name}as a role that may UPDATE the outbox tables:"
+                " cdc adopt",
+            )
+        if stored is None:
+            polled = [TableIdentity(*one, 0) for one in newest.tables.items()]
+            await require_own_tables(self.connection, self.config, polled)
+            return ends
+        if oldest.confirmed > stored.end_lsn:
+            if is_leader or stored.identity.server_started_us != self.server.started_us:
+                raise PollMismatch(
+                    f"events up to number {oldest.confirmed} are acknowledged, but the"
+                    f" stored position is {stored.end_lsn:d}: it was restored, or a"
+                    f" relay with another sink also uses the name {name}",
+                    hint=adopt,
+                )
+        elif not anchor or anchor.id != known:
+            raise PollMismatch(LOST_HISTORY, hint=adopt)
+        await self._verify_tables(oldest, newest)
+        return ends
+
+    async def _verify_tables(self, oldest: Poll, newest: Poll) -> None:
+        """Raise PollMismatch if a migration has hidden pending rows from polling."""
+        found = self.comparison
+        if found.verdict is Verdict.UNORDERED:
+            raise PollMismatch(
+                f"{found.reason}: polling cannot select the rows that were unpublished"
+                " when it was added again",
+                hint="to continue, and to get the command that publishes them:"
+                " cdc adopt",
+            )
+        if found.verdict is not Verdict.REPLACED:
+            return
+        waiting = await self.unacknowledged(oldest)
+        since = next((poll.prev for poll in waiting if poll.events), newest.now)
+        old_names = await read_names(self.connection, found.tables)
+        new_tables = {str(table.name): table for table in self.outbox.tables}
+        for table in found.tables:
+            if table.oid in old_names:
+                await self._refuse_rows_left_behind(
+                    found, old_names[table.oid], new_tables[table.name], since
+                )
+
+    async def _refuse_rows_left_behind(
+        self, found: Comparison, old: TableName, new: PolledTable, since: Visibility
+    ) -> None:
+        left = sql.SQL(
+            "FROM {} AS old WHERE {} AND NOT EXISTS"
+            " (SELECT FROM {} AS new WHERE (new.txid, new.seq) = (old.txid, old.seq))"
+        ).format(
+            identifier(old), committed_between(since, CURRENT_SNAPSHOT), new.source
+        )
+        try:
+            async with statement_limit(self.connection, SCAN_LIMIT_S):
+                ((rows,),) = await self.connection.rows(
+                    sql.SQL("SELECT count(*) {}").format(left)
+                )
+        except (PermissionDenied, ServerRefused) as exc:
+            raise PollMismatch(
+                f"{found.reason}, and it may have unpublished rows: {exc}"
+            ) from exc
+        if rows:
+            table = identifier(new.name)
+            copy = sql.SQL(_COPY).format(table=table, left=left, name=table.as_string())
+            raise PollMismatch(
+                f"{found.reason}, which has {counted(rows, 'unpublished row')}",
+                hint="copy them with their txid and seq:"
+                f" {copy.as_string()} or, to skip them: cdc adopt",
+            )
+
+    async def renamed(self) -> list[str]:
+        """Return hints for resuming a relay whose default name has changed.
+
+        The default name changes when the database is renamed.
+        """
+        return [
+            f"to continue relay {name} and its backlog, set"
+            f" CDC_NAME={shell_command(name)}"
+            for name in await self.polls.other_relays(self.outbox)
+        ]
+
+    async def verify_counts(self, oldest: Poll) -> None:
+        """Raise PollMismatch if rows of an unacknowledged poll were deleted."""
+        for poll in await self.unacknowledged(oldest):
+            found = await self.recounted(poll)
+            # A running relay may have acknowledged and pruned them meanwhile.
+            if found != poll and await self.polls.at(poll.first) == poll:
+                raise rows_changed(poll, found.events)
+
+    async def unacknowledged(self, oldest: Poll) -> list[Poll]:
+        """Return the polls whose events may not all be published.
+
+        A poll is omitted if the poll table or the stored position shows it as
+        acknowledged.
+        """
+        polls = [poll async for poll in self.polls.after(oldest.confirmed)]
+        stored = self.stored
+        if stored is None or stored.polling.poll is None:
+            return polls
+        end, at_us = stored.end_lsn, stored.polling.poll.at_us
+        return [poll for poll in polls if poll.end > end or poll.at_us > at_us]
+
+    async def acknowledged_in(self, poll: Poll, oldest: Poll) -> Visibility:
+        """Return a snapshot that shows only the transactions known to be published.
+
+        ``poll`` is the first poll that is not fully acknowledged. The snapshot shows
+        all transactions of earlier polls, and the acknowledged ones of ``poll``. If the
+        number of rows in ``poll`` has changed, event numbers no longer identify its
+        transactions, so none of them is included.
+        """
+        number, stored = oldest.confirmed, self.stored
+        if stored and stored.polling.poll and poll.at_us <= stored.polling.poll.at_us:
+            number = max(number, stored.end_lsn)
+        tables = self.outbox.of(poll)
+        if number <= poll.first or not tables:
+            return poll.prev
+        # After a restore, new rows may have the same txids, but a higher seq.
+        rows = sql.SQL("SELECT * FROM ({}) AS polled WHERE seq <= {}").format(
+            rows_between(tables, poll.prev, snapshot(poll.now)), poll.max_seq
+        )
+        count = sql.SQL("SELECT count(*) FROM ({}) AS counted").format(rows)
+        if await self.connection.row(count) != (poll.events,):
+            return poll.prev
+        done = number - poll.first
+        return poll.now.excluding(await transactions_after(self.connection, rows, done))
+
+    async def recounted(self, poll: Poll) -> Poll:
+        """Return a poll with the number of its rows that the outbox has now."""
+        _, events = await as_counted(self.connection, self.outbox.of(poll), poll)
+        return replace(poll, events=events)
+
+    async def present(self) -> Poll:
+        """Return an empty poll at the current snapshot, from which to start polling."""
+        tables = self.outbox.tables
+        highest = sql.SQL(", (SELECT max(seq) FROM {})")
+        query = sql.SQL("SELECT pg_current_snapshot()::text, greatest(0{})").format(
+            sql.Composed([highest.format(table.source) for table in tables])
+        )
+        async with statement_limit(self.connection, SCAN_LIMIT_S):
+            ((text, max_seq),) = await self.connection.rows(query)
+        now = Visibility.parse(text)
+        return Poll(
+            first=1,  # 0 is for rows that a replay parks before the first poll
+            events=0,
+            prev=now,
+            now=now,
+            tables=oids_by_name(tables),
+            max_seq=max_seq,
+            timeline=self.server.timeline,
+        )
+
+    def position_at(self, number: int, newest: Poll) -> Position:
+        """Return the position for a new leader that starts at an event number."""
+        server, stored = self.server, self.stored
+        identity = Identity(
+            system_id=server.system_id,
+            timeline=server.timeline,
+            database=server.database,
+            server_started_us=server.started_us,
+            slot=self.config.source.slot,
+            plugin=self.config.source.plugin,
+        )
+        base = stored or Position(
+            name=self.config.name, term=0, epoch=0, end_lsn=Lsn(0), identity=identity
+        )
+        position = replace(
+            base, term=base.term + 1, identity=identity, end_lsn=Lsn(number)
+        ).with_polling(poll=newest.id, receipts=self._receipts_at(newest))
+        return identified(self.with_current_schema(position), self.catalog)
+
+    def _receipts_at(self, newest: Poll) -> Receipts:
+        stored, (_, xmax, running) = self.stored, newest.now
+        if stored is None or (known := stored.polling.receipts) is None:
+            return Receipts(self.polls.table.schema, xmax, running)
+        if stored.identity.server_started_us == self.server.started_us:
+            return known
+        # A promoted or restored server may assign the later transaction ids again.
+        return known._replace(since=min(known.since, xmax))
+
+    def with_current_schema(self, position: Position) -> Position:
+        """Return the position with the poll table's schema, which may be renamed."""
+        receipts, schema = position.polling.receipts, self.polls.table.schema
+        return position.with_polling(
+            receipts=receipts and receipts._replace(schema=schema)
+        )
+
+
+@asynccontextmanager
+async def open_connection(config: RelayConfig) -> AsyncIterator[PooledConnection]:
+    """Connect with the settings that polling needs."""
+    connection = await connect_pooled(config.target)
+    try:
+        await connection.configure(PLANNER | DURABLE)
+        yield connection
+    finally:
+        await connection.close()
+
+
+async def refuse_slot_relay(
+    connection: Connection, config: RelayConfig, stored: Position | None
+) -> None:
+    """Raise WrongSource if a slot holds this relay's events, even if it never ran."""
+    if stored.polling.poll is None if stored else await has_slot(connection, config):
+        error = WrongSource(config.name, stored="slot", configured="polling")
+        if stored is None:  # only its name connects the slot with this relay
+            error.hint = (
+                f"if slot {config.source.slot} is another relay's, set"
+                f" {await unused_names(connection, config)} and run `cdc init`;"
+                f" otherwise {error.hint}"
+            )
+        raise error
+
+
+async def read_state(
+    connection: PooledConnection, config: RelayConfig, stored: Position | None
+) -> PollState:
+    """Describe the database; raise RequirementMissing if it cannot be polled."""
+    server = await identify(connection)
+    tables = await require_outbox(connection, config.source)
+    refuse_failures(await check_polling(connection, config))
+    table = await poll_table.find(connection, config) or poll_table.default_name(config)
+    return PollState(
+        config=config,
+        connection=connection,
+        server=server,
+        outbox=await describe(connection, tables, config.mapping.columns.id),
+        polls=PollTable(connection, table, config.name),
+        stored=stored,
+        catalog=await read_catalog(
+            connection, config.source, recorded_tables(stored) if stored else ()
+        ),
+    )
+
+
+async def load_state(
+    connection: PooledConnection,
+    config: RelayConfig,
+    positions: PositionStore,
+    *,
+    is_leader: bool = True,
+) -> PollState:
+    """Read the state of a polling relay from an open position store."""
+    stored = await stored_position(positions, config.name)
+    await refuse_slot_relay(connection, config, stored)
+    state = await read_state(connection, config, stored)
+    if stored is not None and state.comparison.verdict is Verdict.FOREIGN:
+        await require_own_polls(connection, config, stored, is_leader=is_leader)
+    return state
+
+
+@asynccontextmanager
+async def inspect(
+    config: RelayConfig, positions: PositionStore
+) -> AsyncIterator[PollState]:
+    """Read the state of a relay that may be running."""
+    async with open_connection(config) as connection, positions:
+        yield await load_state(connection, config, positions, is_leader=False)

@@ -1,0 +1,1 @@
+"""Reads what a slot still holds, without streaming it."""

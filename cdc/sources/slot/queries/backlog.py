@@ -1,0 +1,139 @@
+"""Finds the rows that a slot has yet to deliver.
+
+The table alone cannot show this, because an UPDATE gives an old row a new xid. The slot
+is therefore decoded without being advanced.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing, suppress
+from functools import lru_cache
+from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
+
+from cdc.errors import ColumnMissing
+from cdc.outbox import TableName
+from cdc.sources.slot.queries.former_tables import FormerTables, read_former_tables
+from cdc.table.catalog.partitions import read_partitions
+from cdc.table.snapshot.row_cursor import pieces
+from cdc.wal import pgoutput, wal2json
+from cdc.wal.changes import Begin, Insert
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator
+
+    from cdc.outbox import RowMapper
+    from cdc.position import Position
+    from cdc.recovery.disk_set import DiskSet
+    from cdc.relay.leadership import RelayConfig
+    from cdc.table.catalog.source_config import SourceInfo
+    from cdc.wal.changes import Change, Relation
+    from slots.postgres import Connection
+
+_PEEK: Final = sql.SQL(
+    "SELECT pg_catalog.encode(data, 'hex')"
+    " FROM pg_catalog.pg_logical_slot_peek_binary_changes("
+    "{}, NULL, NULL, VARIADIC {}::text[])"
+)
+# An asynchronous commit is visible up to three wal_writer_delay before it is decodable.
+_UNFLUSHED_S: Final = """
+SELECT CASE WHEN pg_catalog.pg_is_in_recovery() THEN 0
+            WHEN pg_catalog.pg_current_wal_flush_lsn()
+                 >= pg_catalog.pg_current_wal_insert_lsn() THEN 0
+            ELSE 3 * setting::float8 / 1000 END
+  FROM pg_catalog.pg_settings WHERE name = 'wal_writer_delay'
+"""
+
+
+async def read_backlog(
+    connection: Connection,
+    config: RelayConfig,
+    info: SourceInfo,
+    position: Position,
+    backlog: DiskSet,
+) -> None:
+    """Add each of the :func:`pending_rows` to a set."""
+    async with aclosing(pending_rows(connection, config, info, position)) as rows:
+        async for row in rows:
+            backlog.add([row])
+
+
+async def pending_rows(
+    connection: Connection,
+    config: RelayConfig,
+    info: SourceInfo,
+    position: Position | None,
+) -> AsyncGenerator[tuple[str, str, bytes | None], None]:
+    """Yield table, id and key of each row that the slot has yet to deliver.
+
+    The connection must be in a transaction, and the slot must not be in use.
+    """
+    async with aclosing(pending_inserts(connection, config, info, position)) as inserts:
+        async for _, mapper, insert in inserts:
+            yield str(mapper.table), *mapper.id_and_key(insert.values)
+
+
+async def pending_inserts(
+    connection: Connection,
+    config: RelayConfig,
+    info: SourceInfo,
+    position: Position | None,
+) -> AsyncGenerator[tuple[Begin, RowMapper, Insert], None]:
+    """Yield each of the :func:`pending_rows` with its transaction and its mapper."""
+    former = await read_former_tables(connection, config, position)
+    by_oid = {oid: table for table, oid in info.tables.items()}
+    by_name = dict(former.replaced) | {
+        partition.table_name: table
+        for table, oid in info.tables.items()
+        for partition in await read_partitions(connection, oid)
+    }
+
+    @lru_cache
+    def mapper_of(relation: Relation) -> RowMapper | None:
+        name = TableName(relation.schema, relation.name)
+        table = by_oid.get(relation.oid or 0) or by_name.get(name)
+        with suppress(ColumnMissing):
+            return config.mapping.bind(relation, table) if table else None
+        return None
+
+    due: Begin | None = None
+    async with aclosing(_changes(connection, former, info)) as changes:
+        async for change in changes:
+            if isinstance(change, Begin):
+                due = change if position is None or _is_due(change, position) else None
+            elif (
+                due
+                and isinstance(change, Insert)
+                and (mapper := mapper_of(change.relation))
+            ):
+                yield due, mapper, change
+
+
+def _is_due(begun: Begin, position: Position) -> bool:
+    lsn, overlap = begun.commit_lsn, position.recovery.overlap
+    if overlap is not None and lsn < overlap.until and overlap.shows(begun.xid):
+        return False
+    return lsn >= position.end_lsn and lsn not in position.recovery.skipped
+
+
+async def _changes(
+    connection: Connection, former: FormerTables, info: SourceInfo
+) -> AsyncGenerator[Change, None]:
+    source = former.config.source
+    if source.uses_publication:
+        decode = pgoutput.Decoder(info.base_types).decode
+        options = pgoutput.options(source.publication)
+    else:
+        decode = wal2json.Decoder(info.base_types).decode
+        options = former.wal2json_options(info)
+    ((wait_s,),) = await connection.rows(_UNFLUSHED_S)
+    await asyncio.sleep(wait_s)
+    query = _PEEK.format(
+        source.slot, [part for pair in options.items() for part in pair]
+    )
+    async with aclosing(pieces(connection, query.as_bytes(connection))) as read:
+        async for rows in read:
+            for (data,) in rows:
+                yield decode(bytes.fromhex((data or b"").decode()))

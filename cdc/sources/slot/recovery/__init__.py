@@ -1,0 +1,1 @@
+"""Continues after a lost slot, or on another server: resnapshot, adopt and replay."""

@@ -1,0 +1,322 @@
+"""``cdc adopt`` for a relay with a slot: accept another server, or skip a gap.
+
+To *adopt* is to make the stored position agree with the server as it is now, without
+publishing what the relay has missed. Both uses can lose events, so an operator has to
+run the command each time; no setting automates it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from cdc.errors import OperatorNeeded, RequirementMissing
+from cdc.position import MismatchCause, SourceMismatch, history_end, interrupted, verify
+from cdc.position.losses import inherit_losses
+from cdc.position.publication_changes import complete_until
+from cdc.position.resume import after_lossy_failover
+from cdc.relay.leadership import PREPARED, UnreadablePosition, begun_position
+from cdc.relay.ownership import confirmed_move
+from cdc.sources.slot.recovery.copied_rows import skip_copies
+from cdc.sources.slot.verification.history_check import check_history, find_mismatch
+from cdc.sources.slot.verification.lease import lead, slot_in_use
+from cdc.sources.slot.verification.ownership import (
+    SlotTaken,
+    epoch_of_slot,
+    refuse_successors_slot,
+)
+from cdc.sources.slot.verification.requirements import require_tables
+from slots.catalog import advance_slot, create_slot, drop_slot, has_failover_slots
+from slots.lsn import Lsn
+
+if TYPE_CHECKING:
+    from cdc.position import FailedTransaction, Position
+    from cdc.relay.leadership import RelayConfig
+    from cdc.sinks import PositionStore
+    from cdc.sources.slot.verification.lease import Lease
+
+_SLOT_TIMEOUT_S: Final = 60.0
+
+
+async def adopt(
+    config: RelayConfig, positions: PositionStore, *, accept_gap: Lsn | None
+) -> list[str]:
+    """Make the stored position agree with the server; return what was done.
+
+    Args:
+        config: the relay's configuration.
+        positions: the position store, which this function opens and closes.
+        accept_gap: what to accept. An LSN is valid only on the same WAL history.
+
+            - None: accept another cluster or WAL history, and start a new epoch.
+            - The LSN in the relay's error message: accept the gap that it reports.
+              This is the slot's LSN or, if the slot must be recreated, the relay's
+              stored position.
+            - The LSN of a transaction at which the relay failed: skip only that
+              transaction.
+            - Any other LSN ahead of the slot: skip everything that commits before it.
+
+    Raises:
+        OperatorNeeded: the request does not fit the situation; the hint has the
+            right command.
+        RequirementMissing: no position is stored, or there is no usable slot.
+        SlotBusy: a relay with this name is running.
+
+    """
+    async with lead(config, positions) as lease:
+        if accept_gap is None and lease.refusal is not None:
+            position, done = await _claim(lease)
+            await lease.write(position)
+            return done
+        try:
+            known = lease.position()
+        except UnreadablePosition as exc:
+            if accept_gap is not None:
+                raise
+            position = _new_epoch(lease, term=exc.term, epoch=exc.epoch)
+            done = [
+                f"the stored position is discarded: {exc}",
+                *_new_epoch_lines(position),
+            ]
+        else:
+            if known is None:
+                raise RequirementMissing(
+                    f"no position is stored for relay {config.name}: there is nothing"
+                    " to adopt",
+                    hint="`cdc run` begins where its slot is",
+                )
+            # Refuse while a table is missing from the publication: its new rows would
+            # be lost as well.
+            await require_tables(lease.connection, config.source)
+            await refuse_successors_slot(lease.connection, config, positions, known)
+            found = await _mismatch(lease, known)
+            if accept_gap is None:
+                position, done = _other_server(lease, known, found)
+            else:
+                position, done = await _gap(lease, known, found, accept_gap)
+        await lease.write(position.with_recovery(recovered=()))
+        return done
+
+
+async def _claim(lease: Lease) -> tuple[Position, list[str]]:
+    """Take over a position or slot that was refused because it may be another's.
+
+    Returns the position to store, and the lines to print.
+    """
+    known = begun_position(lease.stored)
+    if isinstance(lease.refusal, SlotTaken) and (lease.refusal.is_running or known):
+        raise lease.refusal
+    slot = lease.server.slot
+    if slot is not None and slot.active:
+        raise slot_in_use(slot)
+    if known is not None:
+        return confirmed_move(known)
+    # Keep the epoch of the relay that this one replaces: consumers compare event
+    # positions, so those must keep increasing.
+    epoch = await epoch_of_slot(lease.connection, lease.config, lease.positions)
+    first = replace(lease.first_position(), term=PREPARED, epoch=epoch)
+    # Clear the publication's fingerprint, so that the first start still checks for rows
+    # that are missing from the slot.
+    first = first.with_identity(fingerprint={})
+    return first, [f"slot {first.identity.slot} now belongs to relay {first.name}"]
+
+
+async def _mismatch(lease: Lease, known: Position) -> SourceMismatch | None:
+    """Return how the server disagrees with the stored position, if it does.
+
+    A restored backup that has since been written to looks like a server whose slot was
+    dropped, so a slot mismatch also triggers a check of the WAL history.
+    """
+    try:
+        verify(known, lease.server)
+    except SourceMismatch as exc:
+        why = exc.is_same_history and await find_mismatch(lease.connection, known)
+        if not why:
+            return exc
+        return SourceMismatch(
+            why,
+            cause=MismatchCause.DOUBT,
+            position=known,
+            resumes_at=exc.resumes_at,
+        )
+    return None
+
+
+def _other_server(
+    lease: Lease, known: Position, found: SourceMismatch | None
+) -> tuple[Position, list[str]]:
+    """Start a new epoch on a server whose WAL history differs from the stored one."""
+    names = {table.name for table in known.identity.tables}
+    if found is None and any(t.name not in names for t in known.identity.former_tables):
+        return confirmed_move(known)
+    if found is None:
+        raise OperatorNeeded(
+            f"server and stored position agree ({known.end_lsn}): nothing to adopt",
+            hint="to skip everything that commits before a later LSN:"
+            " cdc adopt --accept-gap LSN",
+        )
+    if found.is_same_history:
+        raise found
+    if _has_shared_history(lease, known, found):
+        position = after_lossy_failover(known, lease.server)
+        switch = f"{position.epoch_starts[-1]} on timeline {position.identity.timeline}"
+        return position, [
+            f"epoch {known.epoch} ended with timeline {known.identity.timeline}",
+            f"epoch {position.epoch} begins at {switch}",
+            "events that the old primary committed after that remain at the broker",
+        ]
+    position = _new_epoch(lease, term=known.term, epoch=known.epoch)
+    cluster = known.identity.system_id
+    ended = f"epoch {known.epoch} ended at {known.end_lsn} on cluster {cluster}"
+    return inherit_losses(position, known), [ended, *_new_epoch_lines(position)]
+
+
+def _has_shared_history(lease: Lease, known: Position, found: SourceMismatch) -> bool:
+    """Return whether this is a promoted standby whose slot has all unsent events."""
+    server = lease.server
+    return (
+        found.cause is MismatchCause.TIMELINE
+        and known.identity.timeline in server.switches
+        and server.slot_at is not None
+        and server.slot_at <= history_end(known, server)
+    )
+
+
+def _new_epoch(lease: Lease, *, term: int, epoch: int) -> Position:
+    """Return a position that starts a new epoch at this server's slot."""
+    source, slot = lease.config.source, lease.server.slot
+    if slot is None or slot.is_lost:
+        raise RequirementMissing(
+            f"slot {source.slot} is missing or invalidated",
+            hint=f"create it, then adopt: slots create {source.slot} --plugin"
+            f" {source.plugin} --yes",
+        )
+    return replace(lease.first_position(), term=term + 1, epoch=epoch + 1)
+
+
+def _new_epoch_lines(position: Position) -> list[str]:
+    now = (
+        f"cluster {position.identity.system_id}, timeline {position.identity.timeline}"
+    )
+    return [
+        f"epoch {position.epoch} begins at {position.end_lsn} on {now}",
+        "rows committed before that are not in the stream: cdc replay --since TIME",
+    ]
+
+
+async def _gap(
+    lease: Lease, known: Position, found: SourceMismatch | None, lsn: Lsn
+) -> tuple[Position, list[str]]:
+    """Skip the events before ``lsn``, on a server with the same WAL history."""
+    if found is not None and not found.is_same_history:
+        raise found
+    if found is None:
+        is_written = lsn <= lease.server.wal_position
+        named = _named(lease.resumed(known), lsn) if is_written else None
+        if named is not None:
+            return named
+        lsn = _past_failed_commit(known.recovery.failed, lsn)
+    # This can fail, so it runs before anything is changed.
+    position, doubt = await check_history(lease, known)
+    if doubt:
+        # The WAL history cannot be verified, so the stored xids cannot be trusted.
+        position = lease.resumed(known.with_coverage(horizon=None, samples=()))
+    position, copies = await skip_copies(lease, known, position)
+    begins, how = await _move_slot(lease, known, lsn)
+    position = replace(position, end_lsn=begins).with_recovery(
+        given_up=begins, failed=None, unfinished=None
+    )
+    return interrupted(position), [how, *_given_up(known, found, begins), *copies]
+
+
+def _given_up(known: Position, found: SourceMismatch | None, begins: Lsn) -> list[str]:
+    """Describe the events that will not be published."""
+    lines = []
+    if found is not None and found.cause is MismatchCause.PUBLICATION:
+        lines = [
+            (
+                f"rows that the publication omitted since {complete_until(known)} are"
+                " skipped"
+            )
+        ]
+    if begins > known.end_lsn or not lines:
+        window = f"after {known.end_lsn} and before {begins}"
+        lines.append(f"events committed {window} are skipped")
+    return lines
+
+
+def _named(position: Position, lsn: Lsn) -> tuple[Position, list[str]] | None:
+    """Accept the outage or failed transaction that ``lsn`` identifies, if any.
+
+    The slot is not moved.
+    """
+    outage = position.losses.outage
+    if outage is not None and lsn == outage.until_lsn:
+        return position.with_losses(outage=None), [f"accepted: {outage.text}"]
+    commit_lsn = _identified_commit(position, lsn)
+    if commit_lsn is None:
+        return None
+    transaction = f"the transaction that commits at {commit_lsn}"
+    if commit_lsn in position.recovery.skipped:
+        return position, [f"{transaction} is already skipped: nothing to do"]
+    ahead = [one for one in position.recovery.skipped if one >= position.end_lsn]
+    position = position.with_recovery(failed=None, skipped=(*ahead, commit_lsn))
+    return interrupted(position), [f"{transaction} is skipped, and nothing else"]
+
+
+def _identified_commit(position: Position, lsn: Lsn) -> Lsn | None:
+    """Return the commit LSN of the single transaction that ``lsn`` identifies.
+
+    The relay may have failed at another transaction since. A printed command must still
+    skip only the one it was printed for, however late or often it is run.
+    """
+    failed = position.recovery.failed
+    if failed is not None and _past_failed_commit(failed, lsn) == failed.commit_lsn + 1:
+        return failed.commit_lsn if failed.is_decodable else None
+    if lsn in position.recovery.skipped:
+        return lsn
+    # WAL records are aligned, so an odd LSN can only come from our own message, which
+    # prints the commit LSN plus one.
+    is_ours = lsn % 2 == 1 and lsn > position.end_lsn
+    return Lsn(lsn - 1) if is_ours else None
+
+
+def _past_failed_commit(failed: FailedTransaction | None, lsn: Lsn) -> Lsn:
+    """Return ``lsn + 1`` if the failed transaction commits at ``lsn``, else ``lsn``."""
+    is_its_place = failed is not None and lsn == failed.commit_lsn
+    return Lsn(lsn + 1) if is_its_place else lsn
+
+
+async def _move_slot(lease: Lease, known: Position, lsn: Lsn) -> tuple[Lsn, str]:
+    """Recreate or advance the slot; return its new LSN and a line for the report."""
+    source, server, connection = lease.config.source, lease.server, lease.connection
+    await lease.confirm()
+    if server.slot_at is None:
+        _expect(lsn, known.end_lsn, "this relay left the slot")
+        if server.slot is not None:
+            await drop_slot(connection, source.slot)
+        begins = await create_slot(
+            connection,
+            source.slot,
+            plugin=source.plugin,
+            failover=has_failover_slots(connection),
+            timeout_s=_SLOT_TIMEOUT_S,
+        )
+        return begins, f"new slot {source.slot} created at {begins}"
+    if lsn < server.slot_at:
+        _expect(lsn, server.slot_at, f"slot {source.slot} is")
+    if lsn > server.wal_position:
+        raise OperatorNeeded(
+            f"{lsn} is beyond the end of the WAL, {server.wal_position}",
+            hint="use an LSN that the server has reached",
+        )
+    begins = max(server.slot_at, await advance_slot(connection, source.slot, lsn))
+    return begins, f"slot {source.slot} resumes at {begins}"
+
+
+def _expect(lsn: Lsn, right: Lsn, what: str) -> None:
+    if lsn != right:
+        raise OperatorNeeded(
+            f"{what} at {right}, not at {lsn}",
+            hint=f"if that is the gap you mean: cdc adopt --accept-gap {right}",
+        )

@@ -1,0 +1,101 @@
+"""Decides when a resnapshot runs automatically, and formats a resnapshot's report."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from cdc.errors import FirstStart
+from cdc.position import MismatchCause, SlotGone, SourceMismatch
+from cdc.sources.slot.recovery.resnapshot import ResnapshotRequest
+from cdc.sources.slot.recovery.resnapshot_plan import FIRST
+from slots.text import counted
+
+if TYPE_CHECKING:
+    from cdc.position import Position
+    from cdc.recovery.progress import Progress
+    from cdc.settings import Settings
+    from cdc.sources.slot.recovery.resnapshot import Report
+
+_WITHHELD: Final = {
+    "parked": "parked: cdc parked list",
+    "skipped": "skipped: cdc parked list --skipped",
+    "discarded": "discarded, and so omitted",
+    "pending": "left to the relay, which has not streamed that far yet",
+    "absent": "not in the outbox, possibly pruned; see the log",
+    "rejected": "rejected, or blocked by an earlier event; see the log",
+}
+
+
+def automatic_request(settings: Settings, exc: Exception) -> ResnapshotRequest | None:
+    """Return the resnapshot that recovers from a failure, if the settings allow one.
+
+    A lost slot is recovered once per cause: if it is lost again for the same reason, an
+    operator has to raise a limit. A manual resnapshot resets that count. A slot that
+    was advanced or has another consumer does not count as lost, and nothing is
+    automatic on a different WAL history.
+    """
+    if isinstance(exc, FirstStart):
+        return ResnapshotRequest(bounds={FIRST: ""}, is_automatic=True)
+    if not isinstance(exc, SourceMismatch):
+        return None
+    if exc.cause is MismatchCause.UNFINISHED:
+        return _resuming_request(settings, exc.position)
+    if not isinstance(exc, SlotGone) or not exc.is_same_history:
+        return None
+    answers = f"{exc.cause}:{exc.reason}"
+    # Older servers give no invalidation reason; an empty one matches any.
+    is_repeated_cause = any(
+        one.startswith(answers) for one in exc.position.recovery.recovered
+    )
+    if settings.on_slot_loss != "resnapshot" or is_repeated_cause:
+        return None
+    return ResnapshotRequest(bounds={}, is_automatic=True, answers=answers)
+
+
+def _resuming_request(
+    settings: Settings, position: Position
+) -> ResnapshotRequest | None:
+    """Return the request that resumes an interrupted resnapshot, if allowed."""
+    begun = position.recovery.unfinished
+    is_first = begun is not None and FIRST in begun.bounds
+    if settings.on_slot_loss != "resnapshot" and not (
+        is_first and settings.snapshot == "outbox"
+    ):
+        return None
+    # The interrupted resnapshot recorded the cause of the slot loss when it began.
+    answers = "".join(position.recovery.recovered[-1:])
+    return ResnapshotRequest(bounds={}, is_automatic=True, answers=answers)
+
+
+def report_lines(report: Report) -> list[str]:
+    """Format a resnapshot's report for the terminal."""
+    progress, plan = report.progress, report.plan
+    rate = progress.rows / max(report.seconds, 1e-9)
+    published = "would be published" if report.begins_at is None else "published"
+    scanned = counted(progress.rows, "row")
+    size = f"{progress.size_bytes} bytes, {rate:.0f} rows/s"
+    lines = [
+        f"{scanned} scanned, {progress.present} already in the sink",
+        f"{progress.published} {published} ({size})",
+        *withheld_lines(progress),
+    ]
+    if report.begins_at is None:
+        return lines
+    lines.append(f"slot {plan.position.identity.slot} starts at {report.begins_at}")
+    if report.outage is not None:
+        lines += [f"not proven complete: {report.outage.text}", report.outage.remedy]
+    return lines
+
+
+def withheld_lines(progress: Progress) -> list[str]:
+    """Return report lines that say how many rows were withheld, and why.
+
+    A last line warns if the published rows may be out of order.
+    """
+    lines = [
+        f"{counted(rows, 'row is', 'rows are')} {_WITHHELD[why]}"
+        for why, rows in progress.withheld.items()
+    ]
+    if progress.disorder and progress.published > 1:
+        lines.append(f"the order is approximate: {progress.disorder}")
+    return lines

@@ -1,0 +1,102 @@
+"""Creates the new slot for a resnapshot, and exports the snapshot at its start."""
+
+from __future__ import annotations
+
+import secrets
+from typing import TYPE_CHECKING, Any, Final
+
+from cdc.position import (
+    Overlap,
+)
+from slots.catalog import (
+    create_slot,
+    create_slot_with_snapshot,
+    drop_slot,
+    has_failover_slots,
+    read,
+)
+from slots.errors import ServerRefused, SlotNotReady
+from slots.lsn import Lsn
+from slots.state.causes import describe_blocker
+
+if TYPE_CHECKING:
+    from cdc.sources.slot.verification.lease import Lease
+    from slots.postgres import Connection
+
+_TOO_LARGE: Final = "40001"
+_NO_SLOT_FREE: Final = "53400"
+
+# Every transaction visible in the snapshot has committed before this LSN.
+_SHOWN: Final = """
+SELECT pg_catalog.pg_current_snapshot()::text,
+       pg_catalog.pg_current_wal_insert_lsn()::text
+"""
+
+
+async def wait_for_transactions(lease: Lease, *, timeout_s: float) -> None:
+    """Wait out transactions that would block a new slot, before dropping the old one.
+
+    Raises SlotNotReady on timeout; the hint lists the transactions.
+    """
+    source, connection = lease.config.source, lease.connection
+    trial = f"cdc_trial_{secrets.token_hex(4)}"
+    try:
+        await create_slot(
+            connection,
+            trial,
+            plugin=source.plugin,
+            temporary=True,
+            timeout_s=timeout_s,
+        )
+        await drop_slot(connection, trial)
+    except SlotNotReady as exc:
+        open_ones = (await read(connection)).blockers
+        blockers = "; ".join(map(describe_blocker, open_ones)) or "they have just ended"
+        raise SlotNotReady(
+            f"slot {source.slot} is not dropped yet: a new one has to wait for open"
+            f" write transactions, and {timeout_s:g} s were not enough",
+            hint=f"{blockers}; end them, then try again",
+        ) from exc
+    except ServerRefused as exc:
+        # The old slot may be the last one that max_replication_slots allows.
+        if exc.sqlstate != _NO_SLOT_FREE:
+            raise
+
+
+async def create_new_slot(
+    exporter: Connection, lease: Lease, *, timeout_s: float
+) -> tuple[Lsn, str | None]:
+    """Create a slot; return its consistent point and its exported snapshot's name.
+
+    A server with very many open transactions and subtransactions cannot export a
+    snapshot (40001, "initial slot snapshot too large"). The name is then None, and any
+    snapshot taken after the consistent point will do: see :func:`overlap_of`.
+
+    ``exporter`` is a replication connection that must stay idle until the snapshot is
+    imported. Raises SlotNotReady on timeout; the hint lists the blockers.
+    """
+    source, connection = lease.config.source, lease.connection
+    options: dict[str, Any] = {
+        "plugin": source.plugin,
+        "failover": has_failover_slots(connection),
+        "timeout_s": timeout_s,
+    }
+    try:
+        return await create_slot_with_snapshot(
+            exporter, connection, source.slot, **options
+        )
+    except ServerRefused as exc:
+        if exc.sqlstate != _TOO_LARGE:
+            raise
+    return await create_slot(connection, source.slot, **options), None
+
+
+async def overlap_of(connection: Connection) -> Overlap:
+    """Return the transactions that the open snapshot shows and the slot will stream.
+
+    This applies if the slot could not export its snapshot, so that a later one is used.
+    The resnapshot publishes those transactions, and the relay drops them when the
+    stream repeats them.
+    """
+    ((shown, until),) = await connection.rows(_SHOWN)
+    return Overlap(shown, Lsn.parse(until))

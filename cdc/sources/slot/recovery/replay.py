@@ -1,0 +1,99 @@
+"""``cdc replay --unproven`` for a relay with a slot."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+import structlog
+
+from cdc.errors import OperatorNeeded, RequirementMissing
+from cdc.parking.store import ParkingLost
+from cdc.position import verify
+from cdc.recovery.unproven import publish_unproven
+from cdc.sources.slot.queries.backlog import read_backlog
+from cdc.sources.slot.recovery.older_backlog import CutoffAfter, last_older_commit
+from cdc.sources.slot.streaming.drain import SlotDrain
+from cdc.sources.slot.verification.history_check import START_TO_VERIFY, check_history
+from cdc.sources.slot.verification.lease import lead
+from cdc.sources.slot.verification.requirements import require
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from cdc.position import Position
+    from cdc.recovery.progress import Progress
+    from cdc.recovery.publisher import RowPublisher
+    from cdc.sources.slot.verification.lease import Lease
+    from cdc.table.catalog.source_config import SourceInfo
+    from slots.lsn import Lsn
+
+_log = structlog.get_logger("cdc.recovery")
+
+
+async def replay_unproven(run: RowPublisher) -> Progress:
+    """Publish possibly missed rows under the relay's lock, and mark them published.
+
+    Pending events that have to precede them are streamed first.
+    """
+    if not run.dry_run and (commit_lsn := await _older_backlog(run)):
+        _log.info(
+            "streaming_backlog",
+            reason=f"pending events up to {commit_lsn} are older than unproven rows of"
+            " their keys, and are published first",
+        )
+        await SlotDrain(run.config, run.sink, CutoffAfter(commit_lsn)).drain()
+    async with _leading(run) as (lease, info, position):
+        connection = lease.connection
+        backlog = partial(read_backlog, connection, run.config, info, position)
+        async with replace(run, leading=lease.leading) as leader:
+            proven, progress = await publish_unproven(
+                leader, connection, position, info.tables.values(), backlog=backlog
+            )
+            if not run.dry_run:
+                await lease.confirm()
+                await lease.write(proven)
+        return progress
+
+
+async def _older_backlog(run: RowPublisher) -> Lsn | None:
+    """Return the commit LSN up to which the slot has to be streamed first, if any."""
+    async with (
+        _leading(run) as (lease, info, position),
+        replace(run, dry_run=True) as reader,
+    ):
+        try:
+            reader.store.verify(position)
+        except ParkingLost:
+            return None  # nothing can be streamed until the lost rows are recovered
+        return await last_older_commit(reader, lease.connection, info, position)
+
+
+@asynccontextmanager
+async def _leading(
+    run: RowPublisher,
+) -> AsyncIterator[tuple[Lease, SourceInfo, Position]]:
+    """Hold the relay's lock; yield the verified position, with all tables recorded."""
+    async with lead(run.config, run.sink.positions) as lease:
+        position = await _verified(lease)
+        info = await require(lease.connection, run.config.source)
+        yield lease, info, await lease.cover(position, info.tables)
+
+
+async def _verified(lease: Lease) -> Position:
+    """Return the stored position, after verifying it against the server."""
+    known = lease.position()
+    if known is None:
+        raise RequirementMissing(
+            f"no position is stored for relay {lease.config.name}: its unproven rows"
+            " are unknown",
+            hint="start the relay once; with JSON lines on stdout nothing is stored:"
+            " delete such rows yourself",
+        )
+    verify(known, lease.server)
+    position, doubt = await check_history(lease, known)
+    if doubt:
+        raise OperatorNeeded(f"{doubt}; nothing is published", hint=START_TO_VERIFY)
+    return position

@@ -1,0 +1,427 @@
+"""Creates a new slot, and publishes the rows that the lost one may have missed.
+
+The new slot exports a snapshot. Rows committed before its consistent point are read
+from the table and later ones from the stream, with no gap or overlap. Only rows that
+the sink lacks are published, with a ``cdc.replay`` header. The position records the
+resnapshot before the first step, so after a crash the resnapshot is repeated and
+recognizes the slot that it created.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import AsyncExitStack
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from cdc.position import (
+    Outage,
+    PastResnapshot,
+    Position,
+    SourceMismatch,
+    TransactionSample,
+    Unfinished,
+    republished,
+    verify,
+    with_attachments,
+)
+from cdc.recovery.compaction.transactions import followed_by
+from cdc.recovery.publisher import RowPublisher, suggesting_park
+from cdc.recovery.triage import Handover
+from cdc.relay.leadership import LOCK_WAIT_S
+from cdc.sources.slot.recovery.completeness import (
+    first_concurrent_xid,
+    had_no_deletes,
+    tables_in_doubt,
+)
+from cdc.sources.slot.recovery.new_slot import (
+    create_new_slot,
+    overlap_of,
+    wait_for_transactions,
+)
+from cdc.sources.slot.recovery.resnapshot_plan import Plan, plan_resnapshot
+from cdc.sources.slot.verification.lease import lead
+from cdc.table.catalog.history import read_server_state
+from cdc.table.catalog.partition_trees import read_partition_trees
+from cdc.table.published.rows import unpublished_in
+from cdc.table.snapshot.reader import open_snapshot
+from slots.catalog import (
+    drop_slot,
+    get_slot,
+)
+from slots.errors import SlotBusy
+from slots.lsn import ZERO, Lsn
+from slots.postgres import connect
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from cdc.position import LeftOut
+    from cdc.recovery.progress import Progress
+    from cdc.relay.leadership import RelayConfig
+    from cdc.sinks import Sink
+    from cdc.sources.slot.verification.lease import Lease
+    from cdc.table.snapshot.reader import Snapshot
+    from cdc.table.snapshot.survey import Census, Survey
+    from slots.state import Slot
+
+_ANSWER_LIMIT_S: Final = 60.0
+_LONGEST_WAIT_S: Final = 3600.0
+_PAUSE_S: Final = 0.2
+_NS_PER_MS: Final = 1_000_000
+_MAX_PAST_RESNAPSHOTS: Final = 16
+"""Past resnapshots are part of the position, which is written often."""
+
+_log = structlog.get_logger("cdc.recovery")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ResnapshotRequest:
+    """The options of a resnapshot.
+
+    Attributes:
+        bounds: ``since`` (a time, an id or an LSN) or ``all``; empty to start at the
+            oldest xid that may be unpublished.
+        may_drop: the old slot may be dropped.
+        dry_run: only count the rows.
+        slot_timeout_s: how long slot creation may wait for open transactions.
+        is_automatic: no operator is involved, so only a lost slot may be dropped.
+        answers: the cause of the slot loss that an automatic run recovers from.
+
+    """
+
+    bounds: Mapping[str, str]
+    may_drop: bool = False
+    dry_run: bool = False
+    slot_timeout_s: float = 60.0
+    is_automatic: bool = False
+    answers: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Report:
+    """The result of a resnapshot.
+
+    Attributes:
+        progress: row and byte counts.
+        plan: the plan that it followed.
+        begins_at: where the new slot begins; None for a dry run.
+        seconds: how long publishing took.
+        outage: the period without a slot; None if no deleted row can be missing.
+
+    """
+
+    progress: Progress
+    plan: Plan
+    begins_at: Lsn | None
+    seconds: float
+    outage: Outage | None = None
+
+    def facts(self) -> dict[str, object]:
+        """Return the report's fields for JSON output."""
+        return {
+            "looked_at": self.progress.rows,
+            **self.progress.facts(),
+            "seconds": round(self.seconds, 3),
+            "begins_at": self.begins_at and str(self.begins_at),
+            "lost_from": self.plan.lost_from and str(self.plan.lost_from),
+            "window": self.outage and str(self.outage),
+        }
+
+
+class Resnapshot:
+    """One resnapshot, from acquiring the lock to storing the position.
+
+    It opens and closes the sink itself.
+
+    Attributes:
+        term: its leader term, once it has stored a position with it.
+
+    """
+
+    def __init__(
+        self,
+        config: RelayConfig,
+        sink: Sink,
+        request: ResnapshotRequest,
+        on_progress: Callable[[Progress], None],
+    ) -> None:
+        self._config = config
+        self._sink = sink
+        self._request = request
+        self._on_progress = on_progress
+        self.term: int | None = None
+
+    async def run(self) -> Report:
+        """Run the resnapshot. If it is interrupted, the next run repeats it.
+
+        Raises:
+            SlotBusy: a relay with this name is running, or the slot is in use.
+            OperatorNeeded: a confirmation or bound is missing; the hint says which.
+            SlotNotReady: open transactions block the new slot; the hint lists them.
+            SourceMismatch: the slot or the publication changed during publishing.
+
+        """
+        async with AsyncExitStack() as stack:
+            lease = await self._lead(stack)
+            plan = await self._plan(lease)
+            run = RowPublisher(
+                config=self._config,
+                sink=self._sink,
+                on_progress=self._on_progress,
+                leading=lease.leading,
+                dry_run=self._request.dry_run,
+            )
+            await stack.enter_async_context(run)
+            plan = plan.with_lower_horizon(run.accounted(plan.position))
+            stack.enter_context(suggesting_park(plan.command))
+            if run.dry_run:
+                async with open_snapshot(lease.connection, None) as snapshot:
+                    return await _publish(
+                        run, plan, lease, snapshot, plan.position.end_lsn
+                    )
+            return await self._replace_slot(run, plan, lease)
+
+    async def _lead(self, stack: AsyncExitStack) -> Lease:
+        is_automatic = self._request.is_automatic
+        # Do not wait: the lock's holder may be recovering from the same loss, which
+        # would leave nothing to do.
+        wait_s = 0.0 if is_automatic else LOCK_WAIT_S
+        try:
+            return await stack.enter_async_context(
+                lead(self._config, self._sink.positions, wait_s=wait_s)
+            )
+        except SlotBusy as exc:
+            if is_automatic:
+                exc.hint = "that relay will recover the slot"
+            raise
+
+    async def _plan(self, lease: Lease) -> Plan:
+        try:
+            return await plan_resnapshot(
+                lease, self._request.bounds, is_automatic=self._request.is_automatic
+            )
+        except SourceMismatch as exc:
+            if self._request.is_automatic:
+                # Store the mismatch, so that later starts ask for an operator too.
+                known = exc.position
+                await lease.write(
+                    replace(known, term=known.term + 1).with_recovery(doubt=str(exc))
+                )
+            raise
+
+    async def _check_first(self, plan: Plan, lease: Lease) -> Slot | None:
+        """Run the checks that precede any change; return the slot to be dropped.
+
+        These checks must pass before the resnapshot is marked as unfinished, because an
+        unfinished one may drop a slot without confirmation. They include the bounds, so
+        that a typo in a bound does not cost the slot.
+        """
+        slot = await self._wait_until_unused(plan, lease)
+        config = self._config
+        async with open_snapshot(lease.connection, None) as trial:
+            await trial.check_bounds(config.source, config.mapping, plan.bounds)
+        is_whole = slot is not None and not slot.is_lost
+        if is_whole and plan.position.recovery.unfinished is None:
+            await wait_for_transactions(lease, timeout_s=self._request.slot_timeout_s)
+        return slot
+
+    async def _replace_slot(
+        self, run: RowPublisher, plan: Plan, lease: Lease
+    ) -> Report:
+        slot = await self._check_first(plan, lease)
+        position, begun = self._marked_unfinished(plan, run.run_id)
+        run.run_id = begun.run_id
+        position = await lease.write(position)
+        self.term = position.term
+        await lease.confirm()
+        if slot is not None:
+            await drop_slot(lease.connection, position.identity.slot)
+        async with await connect(self._config.target, replication=True) as exporter:
+            begins_at, name = await create_new_slot(
+                exporter, lease, timeout_s=self._slot_timeout_s(position)
+            )
+            # Lets a resumed attempt recognize the slot as its own.
+            begun = replace(begun, slot_at=begins_at)
+            await lease.write(position.with_recovery(unfinished=begun))
+            async with open_snapshot(lease.connection, name) as snapshot:
+                overlap = None if name else await overlap_of(lease.connection)
+                census = await snapshot.census(
+                    self._config.source,
+                    self._config.mapping,
+                    plan.bounds,
+                    recent_xid=first_concurrent_xid(position),
+                )
+                report = await _publish(
+                    run, plan, lease, snapshot, begins_at, survey=census.survey
+                )
+                trees = await read_partition_trees(lease.connection, plan.tables)
+                past = await _with_this_run(run, plan, lease, snapshot, census)
+                left_out, doubts = census.left_out, None
+                if _covers_outage(lease, plan, position, left_out):
+                    doubts = await tables_in_doubt(lease.connection, census)
+        shown_until = begins_at if overlap is None else overlap.until
+        taken = TransactionSample(
+            snapshot.xmin, snapshot.xmax, shown_until, snapshot.at_ms
+        )
+        outage = position.losses.outage and position.losses.outage._replace(
+            until_lsn=begins_at, until_ms=taken.at_ms
+        )
+        if outage is not None and doubts is not None:
+            period = {"since_ms": outage.since_ms, "until_ms": outage.until_ms}
+            if await had_no_deletes(lease.connection, doubts, **period):
+                outage = None
+        position = republished(position, left_out, next_xid=taken.xmax)
+        position = (
+            replace(with_attachments(position, trees), end_lsn=begins_at)
+            .with_recovery(overlap=overlap, unfinished=None, doubt="")
+            .with_losses(outage=outage)
+            .with_coverage(
+                horizon=taken.xmin,
+                samples=(*position.coverage.samples, taken),
+                resnapshots=past,
+            )
+        )
+        await lease.confirm()
+        position = await lease.write(run.annotate(position))
+        # During publishing, the new slot may have been lost or a table removed from the
+        # publication. The stream would then miss later rows.
+        async with lease.connection.within(_ANSWER_LIMIT_S):
+            verify(
+                position,
+                await read_server_state(
+                    lease.connection, lease.replication, self._config.source
+                ),
+            )
+        if outage is not None:
+            _log.warning("outage_left", window=str(outage), remedy=outage.remedy)
+        return replace(report, begins_at=begins_at, outage=outage)
+
+    def _slot_timeout_s(self, position: Position) -> float:
+        """Return how long slot creation may wait for open transactions.
+
+        An automatic resnapshot logs its blockers and retries, each time waiting as long
+        as all earlier attempts took together. With a fixed timeout it would never
+        succeed on a server whose transactions are always longer.
+        """
+        limit_s = self._request.slot_timeout_s
+        begun = position.recovery.unfinished
+        if not self._request.is_automatic or begun is None:
+            return limit_s
+        since_s = (time.time_ns() // _NS_PER_MS - begun.began_at_ms) / 1000
+        return min(max(limit_s, since_s), _LONGEST_WAIT_S)
+
+    def _marked_unfinished(
+        self, plan: Plan, run_id: str
+    ) -> tuple[Position, Unfinished]:
+        """Return the position with this resnapshot marked unfinished, and that mark."""
+        known, request = plan.position, self._request
+        begun = known.recovery.unfinished or Unfinished(
+            run_id=run_id,
+            bounds=plan.bounds_given,
+            began_at_ms=time.time_ns() // _NS_PER_MS,
+        )
+        begun = begun.resumed(plan.bounds_given)
+        answered = dict.fromkeys((*known.recovery.recovered, request.answers))
+        outage = known.losses.outage
+        if outage is None and plan.left_at_ms:
+            left = plan.lost_from
+            outage = Outage(left, left or ZERO, plan.left_at_ms, begun.began_at_ms)
+        position = known.with_losses(outage=outage).with_recovery(
+            unfinished=begun,
+            # A manual resnapshot resets the record of automatic ones.
+            recovered=tuple(filter(None, answered)) if request.is_automatic else (),
+        )
+        return position, begun
+
+    async def _wait_until_unused(self, plan: Plan, lease: Lease) -> Slot | None:
+        """Return the slot to be dropped, once it is inactive.
+
+        A slot that a killed attempt was creating stays active until the server notices
+        the disconnect, which it does not while waiting for open transactions.
+
+        Raises OperatorNeeded if dropping the slot was not confirmed.
+        """
+        name, request = self._config.source.slot, self._request
+        is_begun = plan.position.recovery.unfinished is not None
+        wait_s = request.slot_timeout_s if is_begun else LOCK_WAIT_S
+        deadline = time.monotonic() + wait_s
+        while (slot := await get_slot(lease.connection, name)) is not None:
+            is_dead = request.is_automatic and slot.is_lost
+            plan.refuse_drop(slot, may_drop=request.may_drop or is_dead)
+            if not slot.active:
+                return slot
+            if time.monotonic() >= deadline:
+                raise SlotBusy(
+                    f"slot {name} is in use by pid {slot.active_pid}",
+                    hint=f"stop its consumer, then: {plan.command}",
+                )
+            await asyncio.sleep(_PAUSE_S)
+        return None
+
+
+async def _publish(
+    run: RowPublisher,
+    plan: Plan,
+    lease: Lease,
+    snapshot: Snapshot,
+    stream_at: Lsn,
+    *,
+    survey: Survey | None = None,
+) -> Report:
+    began_at, gaps = time.monotonic(), None
+    if plan.bounds.horizon is not None:
+        gaps = await unpublished_in(lease.connection, plan.position, plan.tables)
+    handover = Handover(plan.position, stream_at, gaps, plan.read_back_from_ms)
+    progress = await run.publish(snapshot, plan.bounds, handover, survey=survey)
+    seconds = time.monotonic() - began_at
+    return Report(progress=progress, plan=plan, begins_at=None, seconds=seconds)
+
+
+async def _with_this_run(
+    run: RowPublisher,
+    plan: Plan,
+    lease: Lease,
+    snapshot: Snapshot,
+    census: Census,
+) -> tuple[PastResnapshot, ...]:
+    """Return the list of past resnapshots to store, with this run added if needed.
+
+    The list keeps a later replay of older rows from overwriting a resnapshot's newer
+    values in a compacted topic. It is empty if no unpublished or skipped rows remain.
+    """
+    position, left_out = plan.position, census.left_out
+    covered = republished(position, left_out, next_xid=snapshot.xmax).coverage.covered
+    if not run.store.log.skipped and not any(table.gaps for table in covered):
+        return ()
+    unfinished = position.recovery.unfinished
+    if unfinished and unfinished.resumed(plan.bounds_given).had_other_bounds:
+        return position.coverage.resnapshots  # the run id is on older rows, too
+    gaps = await unpublished_in(lease.connection, position, plan.tables)
+    follows = await followed_by(lease.connection, snapshot, census, position, gaps=gaps)
+    this = PastResnapshot(run.run_id, position.epoch, follows)
+    return (*position.coverage.resnapshots, this)[-_MAX_PAST_RESNAPSHOTS:]
+
+
+def _covers_outage(
+    lease: Lease, plan: Plan, position: Position, left_out: Mapping[int, LeftOut]
+) -> bool:
+    """Return whether the resnapshot read all rows written while there was no slot.
+
+    This concerns only the rows that are still in the table. It also requires the server
+    to be on the same timeline as before.
+    """
+    known, outage = lease.position(), position.losses.outage
+    return (
+        known is not None
+        and known.identity.timeline == position.identity.timeline
+        and outage is not None
+        and plan.lost_from is not None
+        and outage.since_lsn == plan.lost_from
+        and all(
+            one.end <= (position.coverage.horizon or 0) for one in left_out.values()
+        )
+    )

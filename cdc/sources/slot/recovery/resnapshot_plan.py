@@ -1,0 +1,189 @@
+"""Plans a resnapshot: which rows to scan, and whether to trust the stored position."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from cdc.errors import OperatorNeeded, RequirementMissing
+from cdc.position import MismatchCause, Position, SourceMismatch, read_back_from_ms
+from cdc.position.identity import Verdict
+from cdc.position.losses import inherit_losses
+from cdc.recovery.replay import horizon_since
+from cdc.sources.slot.verification.history_check import check_history, missing_proof
+from cdc.sources.slot.verification.ownership import refuse_successors_slot
+from cdc.sources.slot.verification.requirements import require_tables
+from cdc.table.snapshot.bounds import Bounds, parse_since
+from slots.lsn import Lsn
+from slots.text import shell_command
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from cdc.sources.slot.verification.lease import RelayState
+    from slots.state import Slot
+
+FIRST: Final = "first"
+"""The key in ``bounds`` that marks a relay's first snapshot, which reads every row."""
+
+_log = structlog.get_logger("cdc.recovery")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """The inputs of a resnapshot.
+
+    Attributes:
+        position: the position to resume from, with its term incremented.
+        bounds: the rows to scan.
+        bounds_given: the bounds as they were requested.
+        read_back_from_ms: older records in the sink need not be read back.
+        lost_from: the last LSN reached on the old slot. None on another WAL history or
+            if a table was replaced; lost events cannot be ruled out then.
+        left_at_ms: the Unix time at which that LSN was stored; 0 for a first start and
+            for a resumed resnapshot.
+        tables: the oids of the outbox tables.
+
+    """
+
+    position: Position
+    bounds: Bounds
+    bounds_given: Mapping[str, str]
+    read_back_from_ms: int
+    lost_from: Lsn | None
+    left_at_ms: int
+    tables: tuple[int, ...] = ()
+
+    @property
+    def command(self) -> str:
+        """The equivalent command line, with the requested bounds."""
+        words = ["cdc", "resnapshot"]
+        for name, value in self.bounds_given.items():
+            # A first snapshot is marked in the stored position, and resumes without a
+            # flag.
+            if name != FIRST:
+                words += [f"--{name}", value] if value else [f"--{name}"]
+        return shell_command(*words, "--yes")
+
+    def with_lower_horizon(self, position: Position) -> Plan:
+        """Return the plan with a new position, and scan from its horizon if lower.
+
+        The horizon is the xid from which rows may be unpublished. It is lowered when
+        the parking store was lost, so that the parked events are read from the table
+        again.
+        """
+        horizon = self.bounds.horizon
+        if (
+            horizon is not None
+            and position.coverage.horizon != self.position.coverage.horizon
+        ):
+            horizon = min(horizon, position.coverage.horizon or 0)
+        return replace(
+            self, position=position, bounds=replace(self.bounds, horizon=horizon)
+        )
+
+    def refuse_drop(self, slot: Slot, *, may_drop: bool) -> None:
+        """Raise OperatorNeeded when the slot may not be dropped."""
+        begun = self.position.recovery.unfinished
+        # A slot that a killed attempt is still creating counts as ours. A finished one
+        # does only if its LSN was stored and it has not moved since.
+        is_ours = begun is not None and (
+            slot.is_being_created or slot.confirmed_flush_lsn == begun.slot_at
+        )
+        if not may_drop and not is_ours:
+            raise OperatorNeeded(
+                f"slot {slot.name} exists; only a new one has a snapshot",
+                hint=f"to drop it and create a new one: {self.command}",
+            )
+
+
+async def plan_resnapshot(
+    state: RelayState, bounds_given: Mapping[str, str], *, is_automatic: bool = False
+) -> Plan:
+    """Plan a resnapshot. An automatic one needs proof of the same WAL history.
+
+    Raises:
+        SourceMismatch: the stored position does not apply to this history, so
+            explicit bounds are required.
+        RequirementMissing: there is neither a stored position nor bounds, or a table
+            is missing from the publication.
+
+    """
+    # Rows committed after the new slot's start, but before the table rejoins the
+    # publication, would be in neither the snapshot nor the stream.
+    tables = await require_tables(state.connection, state.config.source)
+    known = state.position()
+    if known is None:
+        if not bounds_given:
+            raise RequirementMissing(
+                f"no position is stored for relay {state.config.name}: the missing"
+                " range is unknown",
+                hint="choose the range: cdc resnapshot --since TIME, or --all",
+            )
+        return _plan(state.first_position(), bounds_given)
+    await refuse_successors_slot(state.connection, state.config, state.positions, known)
+    if known.recovery.unfinished is not None:
+        bounds_given = bounds_given or known.recovery.unfinished.bounds
+    position, doubt = await check_history(state, known)
+    if is_automatic and not doubt and not bounds_given:
+        doubt = await missing_proof(state, known)
+    if doubt and not bounds_given:
+        raise _unbounded(known, doubt, state)
+    found = state.server.compared_with(known)
+    is_replaced = found.verdict is Verdict.REPLACED
+    if is_replaced:
+        _log.warning(
+            "rows_not_in_stream",
+            reason=f"{found.reason}; a resnapshot reads only the new one",
+            remedy="insert the old table's unpublished rows into the new one",
+        )
+    return replace(
+        _plan(_on_another_history(known, state) if doubt else position, bounds_given),
+        lost_from=None if doubt or is_replaced else known.end_lsn,
+        left_at_ms=0 if known.recovery.unfinished else known.stored_at_ms,
+        tables=tuple(table.oid or 0 for table in tables),
+    )
+
+
+def _unbounded(known: Position, doubt: str, state: RelayState) -> SourceMismatch:
+    found = SourceMismatch(doubt, cause=MismatchCause.DOUBT, position=known)
+    found.hint = (
+        "choose the rows to read: cdc resnapshot --since TIME, or --all; use a time"
+        " shortly before the backup or failover"
+    )
+    if state.server.compared_with(known).is_elsewhere:
+        found.hint = f"if this is another relay, set CDC_NAME; otherwise {found.hint}"
+    return found
+
+
+def _on_another_history(known: Position, state: RelayState) -> Position:
+    return replace(
+        inherit_losses(state.first_position(), known),
+        term=known.term + 1,
+        epoch=known.epoch + (known.recovery.unfinished is None),
+    ).with_recovery(unfinished=known.recovery.unfinished)
+
+
+def _plan(position: Position, bounds_given: Mapping[str, str]) -> Plan:
+    horizon, since, since_ms = position.coverage.horizon, None, 0
+    if "all" in bounds_given or FIRST in bounds_given:
+        horizon = None
+    elif "since" in bounds_given:
+        horizon, since = None, parse_since(bounds_given["since"])
+        if isinstance(since.value, Lsn):
+            horizon = horizon_since(position, since.value, "cdc resnapshot")
+            since = None
+    if horizon is not None:
+        since_ms = read_back_from_ms(position, horizon)
+    elif since is not None:
+        since_ms = since.at_ms or 0
+    return Plan(
+        position=position,
+        bounds=Bounds(horizon=horizon, since=since, any_zone=True),
+        bounds_given=bounds_given,
+        read_back_from_ms=since_ms,
+        lost_from=None,
+        left_at_ms=0,
+    )

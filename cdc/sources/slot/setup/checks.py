@@ -1,0 +1,252 @@
+"""Checks of logical replication that need a server connection.
+
+Privileges are tested by using them, not derived from the catalogs: managed services
+grant replication through their own roles and patches, and any role that the server
+accepts must pass.
+"""
+
+from __future__ import annotations
+
+import secrets
+from typing import TYPE_CHECKING, Final
+
+from psycopg import errors as pg_errors
+
+from cdc.check_result import CheckResult, Status, failure, ok, warning
+from cdc.sources.slot.verification.publication_coverage import replication_coverage
+from cdc.sources.slot.verification.server_checks import (
+    OR_POLLING,
+    capacity,
+    decoding_requirements,
+    plugin_not_allowed,
+    raise_limit,
+    slot_in_use,
+    slot_requirements,
+    warnings,
+)
+from cdc.table.catalog.statements import grant_replication, identifier
+from cdc.table.catalog.tables import read_tables
+from cdc.table.requirements.check import CONNECT_TIMEOUT_S
+from cdc.table.requirements.upgrade import is_upgraded
+from slots.catalog import create_slot, drop_slot, get_slot, read
+from slots.errors import (
+    PermissionDenied,
+    QueryInterrupted,
+    SlotBusy,
+    SlotError,
+    SlotMissing,
+    SlotNotReady,
+)
+from slots.postgres import connect
+from slots.state.causes import absent_standbys, waits_for_standbys
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from psycopg.errors import Diagnostic
+
+    from cdc.table.catalog.server import ServerInfo
+    from cdc.table.catalog.source_config import SourceConfig
+    from slots.postgres import Connection, Target
+    from slots.state import Reading, Slot
+
+PUBLICATION_AGE: Final = "publication.age"
+
+_TRIAL_TIMEOUT_S: Final = 2.0
+"""Slot creation waits for open write transactions, but loads the plugin first."""
+
+# The age of the transaction that created or last altered the publication.
+_PUBLICATION_AGE: Final = """
+SELECT pg_catalog.age(xmin) FROM pg_catalog.pg_publication WHERE pubname = %s
+"""
+
+# Without a timeout, the peek would decode to the end of the WAL if nothing is
+# published, and would wait for standbys on a failover slot.
+_PEEK_LIMIT: Final = "SET LOCAL statement_timeout = '3s'"
+
+_PEEK: Final = """
+SELECT count(*) FROM pg_catalog.pg_logical_slot_peek_binary_changes(
+    %s, NULL, 1, 'proto_version', '1', 'publication_names', %s)
+"""
+
+_OBJECT_NOT_IN_STATE: Final = "55000"
+
+
+async def check_replication(
+    target: Target, config: SourceConfig, connection: Connection, server: ServerInfo
+) -> AsyncIterator[CheckResult]:
+    """Check the server, the replication privilege, the slot and the publication.
+
+    Nothing is consumed from the slot. A temporary slot is created and dropped to prove
+    that the plugin loads.
+    """
+    results = [_pooler(connection, server), *decoding_requirements(server, config)]
+    results.append(await _replication_privilege(target, server))
+    may_decode = all(each.status is not Status.FAILURE for each in results)
+
+    slot = await get_slot(connection, config.slot)
+    is_free = slot is None or not slot.active
+    results += capacity(server, needs_slot=slot is None, needs_wal_sender=is_free)
+    results += slot_requirements(slot, server, config)
+    if slot is not None:
+        ours = connection.info.parameter_status("application_name")
+        results.append(slot_in_use(slot, ours or ""))
+    if slot is not None and slot.failover:
+        results.append(_standbys(await read(connection), slot))
+    # Reported now: the next query may time out on a locked table.
+    for result in results:
+        yield result
+
+    tables = await read_tables(
+        connection, config.tables, config.publication, row_filters=True
+    )
+    for result in (
+        *replication_coverage(tables, config, server.version),
+        *warnings(server, are_rows_ordered=await is_upgraded(connection, config)),
+    ):
+        yield result
+
+    # On a standby, slot creation waits for a WAL record from the primary.
+    if may_decode and is_free and not server.is_standby:
+        yield await _plugin_loads(connection, config)
+        if slot is not None and config.uses_publication and not slot.is_lost:
+            yield await publication_age(connection, config, slot)
+
+
+def _standbys(reading: Reading, slot: Slot) -> CheckResult:
+    """Warn if the slot is waiting for an unavailable standby."""
+    name = "slot.standbys"
+    if absent := absent_standbys(reading, slot):
+        text, remedy = waits_for_standbys(reading, absent)
+        return warning(name, f"slot {slot.name}: {text}", remedy)
+    return ok(name, f"slot {slot.name} is not waiting for an unavailable standby")
+
+
+def _pooler(connection: Connection, server: ServerInfo) -> CheckResult:
+    """Warn if the connection goes through a pooler or proxy.
+
+    A pooler reports a made-up backend pid at connection startup.
+    """
+    name, info = "postgres.direct", connection.info
+    if info.backend_pid == server.backend_pid:
+        return ok(name, "connected directly to the server")
+    return warning(
+        name,
+        f"a proxy or connection pooler answers at {info.host}:{info.port}; it may not"
+        " forward replication or session settings",
+        f"if it is a pooler, use the direct address in CDC_POSTGRES__DSN; {OR_POLLING}",
+    )
+
+
+async def _replication_privilege(target: Target, server: ServerInfo) -> CheckResult:
+    """Test the replication privilege by opening a replication connection."""
+    name = "postgres.replication"
+    try:
+        async with await connect(
+            target, replication=True, timeout_s=CONNECT_TIMEOUT_S
+        ) as connection:
+            await connection.run("IDENTIFY_SYSTEM")
+    except SlotError as exc:
+        if exc.sqlstate == pg_errors.TooManyConnections.sqlstate:
+            remedy = raise_limit("max_wal_senders", server.max_wal_senders)
+            return failure(name, f"no walsender is free: {exc}", remedy)
+        if exc.hint and not isinstance(exc, PermissionDenied):
+            detail = f"no replication connection for role {server.role}: {exc}"
+            return failure(name, detail, exc.hint)
+        # The same role has just opened an ordinary connection, so the privilege must be
+        # missing. The error text is localized and cannot be matched.
+        detail = f"role {server.role} may not replicate: {exc}"
+        return failure(name, detail, replication_grant(server))
+    return ok(name, f"role {server.role} may replicate")
+
+
+def replication_grant(server: ServerInfo) -> str:
+    """Return the statement that grants our role the replication privilege."""
+    return (
+        grant_replication(server.role, has_rds_role=server.has_rds_role)
+        + " (managed servers: GRANT rds_replication on Amazon RDS and Aurora,"
+        f" ALTER ROLE ... REPLICATION by the administrator elsewhere); {OR_POLLING}"
+    )
+
+
+async def _plugin_loads(connection: Connection, config: SourceConfig) -> CheckResult:
+    """Test that the plugin loads by creating and dropping a temporary slot."""
+    detail = f"the server loads {config.plugin}"
+    trial = f"cdc_check_{secrets.token_hex(6)}"
+    try:
+        await create_slot(
+            connection,
+            trial,
+            plugin=config.plugin,
+            temporary=True,
+            timeout_s=_TRIAL_TIMEOUT_S,
+        )
+        await drop_slot(connection, trial)
+    except SlotNotReady:
+        detail += " (write transactions are open)"
+    except SlotError as exc:
+        return plugin_refused(exc, config.plugin, connection.info.server_version)
+    return ok("plugin.loads", detail)
+
+
+def plugin_refused(exc: SlotError, plugin: str, server_version: int) -> CheckResult:
+    """Explain why a slot with this plugin could not be created."""
+    name = "plugin.loads"
+    if exc.sqlstate == pg_errors.UndefinedFile.sqlstate:
+        major = server_version // 10_000
+        return failure(
+            name,
+            f"{plugin} is not installed on the server: {exc}",
+            f"install it there (Debian: apt-get install postgresql-{major}-{plugin}),"
+            " or CDC_SLOT__PLUGIN=pgoutput, which is built in",
+        )
+    if isinstance(exc, PermissionDenied) and plugin in str(exc):
+        return plugin_not_allowed(plugin)
+    return warning(
+        name,
+        f"could not check whether the server loads {plugin}: {exc}",
+        "run `cdc check` again when a replication slot is free",
+    )
+
+
+async def publication_age(
+    connection: Connection, config: SourceConfig, slot: Slot
+) -> CheckResult:
+    """Check that the publication existed at the time of the slot's next change.
+
+    Each change is decoded with the catalog of its own time. A change that predates the
+    publication ends the stream or, from Postgres 18 on, is skipped with a warning.
+    Nothing is consumed from the slot.
+    """
+    name = PUBLICATION_AGE
+    publication = f"publication {config.publication}"
+    older = ok(
+        name, f"{publication} predates the changes that slot {slot.name} retains"
+    )
+    row = await connection.row(_PUBLICATION_AGE, [config.publication])
+    if row is None or row[0] > (slot.catalog_xmin_age or 0):
+        return older
+    warned: list[str | None] = []
+
+    def on_notice(notice: Diagnostic) -> None:
+        warned.append(notice.sqlstate)
+
+    connection.add_notice_handler(on_notice)
+    try:
+        async with connection.within(None), connection.transaction():
+            await connection.execute(_PEEK_LIMIT)
+            await connection.execute(_PEEK, [slot.name, identifier(config.publication)])
+    except SlotMissing:  # SQLSTATE 42704, here for the publication
+        warned.append(_OBJECT_NOT_IN_STATE)
+    except (QueryInterrupted, SlotBusy, PermissionDenied):
+        return ok(name, f"could not check whether {publication} is older than the slot")
+    finally:
+        connection.remove_notice_handler(on_notice)
+    if _OBJECT_NOT_IN_STATE not in warned:
+        return older
+    return failure(
+        name,
+        f"slot {slot.name} holds changes from before {publication} existed: they cannot"
+        " be decoded",
+        "recreate the slot and publish the existing rows: cdc resnapshot --all --yes",
+    )

@@ -1,0 +1,236 @@
+"""``cdc check`` and ``cdc init`` for a relay that reads a replication slot."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from cdc.check_result import Status, failure, ok, warning
+from cdc.errors import CdcError
+from cdc.position import MismatchCause, SlotGone, verify
+from cdc.position.verification import verify_database
+from cdc.relay.leadership import (
+    WrongSource,
+    begun_position,
+    stored_position,
+)
+from cdc.retention import REMEDY
+from cdc.sources.slot.setup.checks import PUBLICATION_AGE, check_replication
+from cdc.sources.slot.setup.init import init, plan
+from cdc.sources.slot.setup.premade_slot import skip_undecodable
+from cdc.sources.slot.verification.added_tables import record_additions
+from cdc.sources.slot.verification.lease import inspect, prepare
+from cdc.sources.slot.verification.ownership import require_own_slot
+from cdc.sources.slot.verification.requirements import require
+from cdc.sources.slot.verification.server_checks import (
+    SLOT_EXISTS,
+    missing_slot,
+    requirements,
+)
+from cdc.table.catalog.statements import ensure_replication
+from cdc.table.catalog.tables import read_tables
+from cdc.table.requirements.plan import Step
+from slots.catalog import get_slot
+from slots.errors import SlotError
+from slots.postgres import connect
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from cdc.check_result import CheckResult
+    from cdc.position import Position
+    from cdc.relay.leadership import RelayConfig
+    from cdc.sinks import PositionStore
+    from cdc.sources.slot.verification.lease import RelayState
+    from cdc.table.catalog.server import ServerInfo
+    from cdc.table.requirements.plan import Catalog, Plan
+    from slots.postgres import Connection
+
+
+class ReplicationSetup:
+    """The :class:`~cdc.relay.source_setup.SourceSetup` of a replication slot."""
+
+    def __init__(self, config: RelayConfig) -> None:
+        self._config = config
+
+    def check(
+        self, connection: Connection, server: ServerInfo
+    ) -> AsyncIterator[CheckResult]:
+        """Check server, privilege, slot and publication."""
+        config = self._config
+        return check_replication(config.target, config.source, connection, server)
+
+    async def check_position(
+        self, results: list[CheckResult], positions: PositionStore | None
+    ) -> list[CheckResult]:
+        """Compare the slot with the stored position."""
+        config = self._config
+        failures = [one for one in results if one.status is Status.FAILURE]
+        if positions is None or any(one.name != SLOT_EXISTS for one in failures):
+            # Skip the comparison, since a mismatch may only be a symptom of these
+            # failures. Still, their remedies must not suggest creating a slot when a
+            # position is stored.
+            return [await _with_position(config, positions, one) for one in results]
+        agreement = await _check_stored_position(config, positions)
+        if not failures:
+            return [*results, agreement]
+        (missing,) = failures
+        if agreement.status is Status.FAILURE:
+            # A new slot would skip what was committed since.
+            judged = replace(agreement, name=missing.name)
+        elif config.first_snapshot:
+            text = f"the first `cdc run` creates slot {config.source.slot}"
+            judged = ok(missing.name, text)
+        else:
+            judged = missing
+        return [judged if one is missing else one for one in results]
+
+    async def init(self, positions: PositionStore, approved: Plan | None) -> list[str]:
+        """Create outbox tables, publication and slot.
+
+        Raises SlotGone if the slot is missing while a position is stored: a new one
+        would skip events. The slot of a first snapshot is left to ``cdc run``.
+        """
+        config = self._config
+        source = config.source
+        async with positions, await connect(config.target) as connection:
+            stored = await positions.read(config.name)
+            known = begun_position(stored)
+            await require_own_slot(connection, config, positions, stored)
+            slot = await get_slot(connection, source.slot)
+            first, *_ = await read_tables(
+                connection, source.tables[:1], source.publication
+            )
+        if known is not None and slot is None:
+            if known.polling.poll is None:
+                # Create the tables and the publication, which any recovery needs.
+                await init(config.target, source, with_slot=False, approved=approved)
+                async with inspect(config, positions) as state:
+                    verify_database(known, state.server)
+            raise _slot_gone(config, known)
+        with_slot = slot is not None or not config.first_snapshot
+        done = await init(config.target, source, with_slot=with_slot, approved=approved)
+        is_new = slot is None and with_slot
+        if slot and not known and source.uses_publication:
+            advanced = await skip_undecodable(
+                config.target, source, is_publication_new=not first.has_publication
+            )
+            done, is_new = done + advanced, bool(advanced)
+        if is_new:
+            # Best effort: without this record, retention merely keeps more rows.
+            with suppress(CdcError, SlotError):
+                async with inspect(config, positions) as state:
+                    await prepare(state)
+        if known is not None:
+            done += await record_additions(config, positions, known)
+        if not with_slot:
+            done.append("the slot is left to `cdc run`, which publishes its snapshot")
+        return done
+
+    async def plan(self, catalog: Catalog | None, role: str, *, upgrade: bool) -> Plan:
+        """Return the steps for the tables, publication, slot and privilege."""
+        source = self._config.source
+        steps = await plan(catalog, source, upgrade=upgrade)
+        if self._config.first_snapshot:
+            note = "-- The first `cdc run` creates the slot, with its snapshot."
+            steps = steps._replace(start=[Step([note])])
+        server = Step(
+            ["-- The slot requires wal_level = logical, which takes a restart to set."],
+            obstacles=[
+                f"{one.detail}: {one.remedy}"
+                for one in (requirements(catalog.server, source) if catalog else ())
+                if one.status is Status.FAILURE
+            ],
+        )
+        return steps._replace(access=[server, Step([ensure_replication(role)])])
+
+
+async def _with_position(
+    config: RelayConfig, positions: PositionStore | None, found: CheckResult
+) -> CheckResult:
+    """Adjust a result's remedy for a relay that may have run before."""
+    if found == missing_slot(config.source):
+        return await _missing_slot_failure(config, positions, found)
+    if found.name == PUBLICATION_AGE and found.status is Status.FAILURE and positions:
+        with suppress(CdcError, SlotError):  # reported by another check
+            async with positions:
+                if await stored_position(positions, config.name) is not None:
+                    remedy = "publish what is missing: cdc resnapshot --yes"
+                    return replace(found, remedy=remedy)
+    return found
+
+
+async def _missing_slot_failure(
+    config: RelayConfig, positions: PositionStore | None, missing: CheckResult
+) -> CheckResult:
+    """Return the failure for a missing slot; the remedy depends on the position.
+
+    If the position cannot be read, both remedies are given.
+    """
+    try:
+        if positions is not None:
+            async with positions:
+                known = await stored_position(positions, config.name)
+            if known is None:
+                return missing
+            gone = _slot_gone(config, known)
+            return failure(missing.name, str(gone), gone.hint)
+    except (CdcError, SlotError):
+        pass  # reported by another check, or the next run
+    return failure(
+        missing.name,
+        missing.detail,
+        "`cdc init` for a relay that has never run; otherwise `cdc resnapshot`",
+    )
+
+
+def _slot_gone(config: RelayConfig, known: Position) -> SlotGone | WrongSource:
+    if known.polling.poll is not None:
+        return WrongSource(config.name, stored="polling", configured="slot")
+    return SlotGone(
+        f"slot {config.source.slot} is gone, and relay {config.name} was at"
+        f" {known.end_lsn}: a new slot would skip the events committed since",
+        cause=MismatchCause.DROPPED,
+        position=known,
+    )
+
+
+async def _check_stored_position(
+    config: RelayConfig, positions: PositionStore
+) -> CheckResult:
+    """Compare the server with the stored position, as the next start will."""
+    name = "position.agreement"
+    try:
+        async with inspect(config, positions) as state:
+            known = state.position()
+            if known is None:
+                return await _first_start(state, name)
+            verify(known, state.server)
+    except (CdcError, SlotError) as exc:
+        return failure(name, str(exc), exc.hint)
+    if (
+        known.recovery.failed is not None
+        and known.end_lsn <= known.recovery.failed.commit_lsn
+    ):
+        return warning(
+            name,
+            f"relay {config.name} stopped at the transaction that commits at"
+            f" {known.recovery.failed.commit_lsn}, and has not passed it since",
+            "see its log for the reason and the recovery options, or rerun `cdc run` to"
+            " print them",
+        )
+    return ok(name, f"relay {config.name} is at {known.end_lsn}; the server agrees")
+
+
+async def _first_start(state: RelayState, name: str) -> CheckResult:
+    """Check that a first start will see every row written since slot creation."""
+    if state.server.slot_at is not None:
+        tables = (await require(state.connection, state.config.source)).tables
+        if left_out := await state.left_out(tables):
+            return warning(name, left_out, f"start the relay; {REMEDY}")
+    return ok(
+        name,
+        f"relay {state.config.name} has no stored position yet: this is its first"
+        " start",
+    )

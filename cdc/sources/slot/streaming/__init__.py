@@ -1,0 +1,1 @@
+"""Streams the slot. Start at ``session``, which reads the WAL through ``stream``."""

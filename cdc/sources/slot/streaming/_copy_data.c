@@ -1,0 +1,53 @@
+/* python_drain of copy_data.py, calling libpq directly.
+ *
+ * libpq is not linked: Python passes the addresses from the copy that psycopg loaded.
+ */
+#define PY_SSIZE_T_CLEAN
+#include <Python.h>
+#include <stdint.h>
+
+#define WAL_DATA_HEADER 25
+
+typedef int (*GetCopyData)(void *connection, char **buffer, int is_async);
+typedef void (*FreeMem)(void *buffer);
+
+static PyObject *
+drain(PyObject *Py_UNUSED(module), PyObject *arguments)
+{
+    unsigned long long get, release, connection;
+    PyObject *frames;
+    Py_ssize_t room;
+    if (!PyArg_ParseTuple(arguments, "(KK)KO!n", &get, &release, &connection,
+                          &PyList_Type, &frames, &room))
+        return NULL;
+    while (room > 0) {
+        char *data;
+        int size = ((GetCopyData)(uintptr_t)get)((void *)(uintptr_t)connection, &data, 1);
+        if (size <= 0)
+            return Py_BuildValue("ni", room, size);
+        int header = data[0] == 'w' && size >= WAL_DATA_HEADER ? WAL_DATA_HEADER : 0;
+        PyObject *frame = PyBytes_FromStringAndSize(data + header, size - header);
+        ((FreeMem)(uintptr_t)release)(data);
+        room -= size;
+        if (frame == NULL || header == 0)
+            return Py_BuildValue("nN", room, frame);
+        int failed = PyList_Append(frames, frame);
+        Py_DECREF(frame);
+        if (failed)
+            return NULL;
+    }
+    return Py_BuildValue("ni", room, 0);
+}
+
+static struct PyModuleDef module = {
+    PyModuleDef_HEAD_INIT,
+    .m_name = "cdc.sources.slot.streaming._copy_data",
+    .m_size = -1,
+    .m_methods = (PyMethodDef[]){{"drain", drain, METH_VARARGS, NULL}, {0}},
+};
+
+PyMODINIT_FUNC
+PyInit__copy_data(void)
+{
+    return PyModule_Create(&module);
+}

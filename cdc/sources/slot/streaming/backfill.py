@@ -1,0 +1,122 @@
+"""Publishes rows written to an added table between ``cdc init`` and the restart."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+import structlog
+
+from cdc.position import Gap
+from cdc.position.gaps import NO_END
+from cdc.recovery.progress import ProgressLog
+from cdc.recovery.publisher import RowPublisher, suggesting_park
+from cdc.recovery.unproven import publish_before_backlog
+from cdc.sources.slot.queries.backlog import read_backlog
+from cdc.sources.slot.verification.added_tables import (
+    new_tables,
+    read_additions,
+    warn_of_earlier_rows,
+)
+from cdc.sources.slot.verification.history_check import check_history
+from cdc.table.catalog.partitions import read_partitions
+from cdc.table.snapshot.bounds import Bounds
+from cdc.table.snapshot.reader import open_snapshot
+from slots.errors import PermissionDenied
+
+if TYPE_CHECKING:
+    from cdc.position import Position
+    from cdc.relay.attempt import StartRecovery
+    from cdc.relay.leadership import RelayConfig
+    from cdc.sinks import Sink
+    from cdc.sources.slot.verification.lease import Lease
+    from cdc.table.catalog.source_config import SourceInfo
+
+_log = structlog.get_logger("cdc.recovery")
+
+
+class Backfill:
+    """Publishes the rows that newly added tables received before the relay's restart.
+
+    It runs before streaming starts, so that each key stays in order. If the backfill is
+    not possible, the rows stay marked as possibly unpublished, and a warning is logged.
+    """
+
+    def __init__(
+        self, config: RelayConfig, sink: Sink, on_start: StartRecovery
+    ) -> None:
+        self._config = config
+        self._sink = sink
+        self._on_start = on_start
+
+    async def run(self, lease: Lease, info: SourceInfo) -> Lease:
+        """Publish the rows of added tables; return the lease with the new position."""
+        known = lease.position()
+        new = new_tables(known, info.tables)
+        if known is None or not new:
+            return lease
+        added = await read_additions(lease.positions, known)
+        # A position store keeps state for the key that it read last, so read ours
+        # again.
+        lease = await lease.refreshed()
+        covered = tuple(
+            one for one in added.coverage.covered if one.table in new.values()
+        )
+        if not covered:
+            return lease
+        try:
+            await self._publish(
+                lease, info, known, added.with_coverage(covered=covered)
+            )
+        except PermissionDenied as exc:
+            _log.warning("rows_not_in_stream", reason=str(exc), remedy=exc.hint)
+        return await lease.refreshed()
+
+    async def _publish(
+        self, lease: Lease, info: SourceInfo, known: Position, added: Position
+    ) -> None:
+        position, doubt = await check_history(lease, known)
+        if doubt:
+            return
+        connection = lease.connection
+        oids = {one.table for one in added.coverage.covered}
+        tables = {name: oid for name, oid in info.tables.items() if oid in oids}
+        source = replace(self._config.source, tables=tuple(tables))
+        since_init = {
+            partition.oid: (Gap(max((gap.end for gap in gaps), default=0), NO_END),)
+            for table, _, gaps in added.coverage.covered
+            for partition in await read_partitions(connection, table)
+        }
+        run = RowPublisher(
+            config=replace(self._config, source=source),
+            sink=self._sink,
+            on_progress=ProgressLog(),
+            leading=lease.leading,
+        )
+        backlog = partial(read_backlog, connection, self._config, info, position)
+        with suggesting_park("cdc replay --unproven --yes"):
+            async with run, open_snapshot(connection, None) as snapshot:
+                run.store.verify(position)
+                # Report the start only after the checks, because a relay that is paused
+                # for an operator would otherwise seem to have resumed. Only the term of
+                # the stored position changes, so after a crash the tables are still new
+                # to the relay.
+                await self._on_start(
+                    lease,
+                    replace(known, term=position.term),
+                    "publishing the rows of added tables",
+                )
+                await publish_before_backlog(
+                    run, snapshot, Bounds(gaps=since_init), position, backlog
+                )
+                position = position.with_coverage(
+                    covered=(*position.coverage.covered, *added.coverage.covered),
+                    additions_at_ms=added.stored_at_ms,
+                ).with_recovery(
+                    # A slot that lags behind the position resends some of these rows.
+                    given_up=position.end_lsn
+                )
+                await lease.confirm()
+                await lease.write(run.annotate(position))
+        warn_of_earlier_rows(position, tables)

@@ -1,0 +1,54 @@
+"""Streams a slot up to a cutoff and then stops, for commands that publish."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Protocol
+
+from cdc.errors import EventRefused
+from cdc.metrics import RelayMetrics
+from cdc.relay.draining import Draining
+from cdc.relay.leadership import LOCK_WAIT_S, STOP_ALL
+from cdc.relay_states import State
+from cdc.sources.slot.streaming.session import Cutoff, Session
+from slots.errors import SlotBusy
+
+if TYPE_CHECKING:
+    from cdc.position.resume import UntilFilter
+    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.pump import Relay
+    from cdc.sinks import Sink
+
+
+class DrainCutoff(Cutoff, Protocol):
+    """A cutoff that keeps its filter, which shows how far the stream has come."""
+
+    @property
+    def filter(self) -> UntilFilter:
+        """The filter of the current session."""
+
+
+class SlotDrain(Draining, Session):
+    """Takes the relay's lock, and publishes the events before a cutoff."""
+
+    def __init__(self, config: RelayConfig, sink: Sink, cutoff: DrainCutoff) -> None:
+        super().__init__(config, sink, RelayMetrics(), on_state=self._refuse_standby)
+        self._lock_deadline = 0.0
+        self.cutoff = self._cutoff = cutoff
+
+    async def drain(self) -> None:
+        """Return once all events before the cutoff are published, parked or skipped."""
+        while True:
+            self._lock_deadline = time.monotonic() + LOCK_WAIT_S
+            with suppress(EventRefused):  # the next round parks or skips that event
+                return await self.run()
+
+    def _refuse_standby(self, state: State, reason: str) -> None:
+        is_waiting = state in (State.WAITING, State.STANDBY)
+        if is_waiting and time.monotonic() > self._lock_deadline:
+            raise SlotBusy(reason, hint=STOP_ALL)
+
+    def _is_done(self, relay: Relay) -> bool:
+        passed = self._cutoff.filter
+        return passed.is_reached and relay.confirmed > passed.last_commit

@@ -1,0 +1,165 @@
+"""Polls the publication while the relay runs, to detect rows missing from the stream.
+
+Postgres 15 and later send no notice when a table leaves the publication, and no version
+sends one when it returns. Rows committed in between never arrive.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from cdc.position import SourceMismatch, verify_publication
+from cdc.sources.slot.queries.former_tables import require_same_tables
+from cdc.sources.slot.verification.requirements import still_covered
+from cdc.table.catalog.history import read_publication, sample
+from cdc.table.catalog.partition_trees import read_partition_trees
+from cdc.table.catalog.server import has_walsender
+from slots.errors import SlotError
+from slots.postgres import connect
+
+if TYPE_CHECKING:
+    from cdc.outbox import TableName
+    from cdc.position import Publication, TransactionSample
+    from cdc.relay.checkpoint import Checkpointer
+    from cdc.sources.slot.streaming.stream import ReplicationStream
+    from cdc.table.catalog.server import Walsender
+    from cdc.table.catalog.source_config import SourceConfig, SourceInfo
+    from slots.postgres import Connection, Target
+
+_SAMPLE_S: Final = 2.0
+"""How often the server's snapshot is sampled, unless the status interval is shorter.
+
+After a slot is lost, rows from about this long before the loss are examined again.
+"""
+
+_ANSWER_LIMIT_S: Final = 5.0
+
+_MISSED_POLLS: Final = 2
+"""The walsender counts as gone once this many consecutive checks do not find it."""
+
+_log = structlog.get_logger("cdc.relay")
+
+
+class PublicationMonitor:
+    """Detects changes to the publication since the relay last recorded its state.
+
+    ``info`` describes the source at the start of the session. Tables and columns are
+    checked about every ``interval_s``.
+    """
+
+    def __init__(
+        self,
+        target: Target,
+        source: SourceConfig,
+        info: SourceInfo,
+        checkpointer: Checkpointer,
+        *,
+        interval_s: float,
+    ) -> None:
+        self._target = target
+        self._source = source
+        self._info = info
+        self._checkpointer = checkpointer
+        self._interval_s = interval_s
+        self._connection: Connection | None = None
+        self._polled_at = time.monotonic()
+        self._missing = 0
+        self._previous: TransactionSample | None = None
+        self._may_have_partitions = True
+
+    async def check(
+        self, connection: Connection, only: TableName | None = None
+    ) -> Publication:
+        """Read and verify the publication, for all tables or ``only`` one.
+
+        Raises SourceMismatch if rows may have been omitted since the last sample.
+        """
+        source = replace(self._source, tables=(only,)) if only else self._source
+        now = await read_publication(connection, source)
+        position = self._checkpointer.position
+        try:
+            verify_publication(position, now, resumes_at=position.end_lsn)
+        except SourceMismatch:
+            # A replaced table has another remedy, which keeps the slot.
+            await require_same_tables(connection, source, self._info)
+            raise
+        return now
+
+    async def poll(self, stream: ReplicationStream, walsender: Walsender) -> None:
+        """Check the publication and sample transactions until cancelled.
+
+        A check that cannot run proves nothing, so it is logged once and retried. The
+        stream is notified if the server is unreachable or the walsender has exited.
+
+        Raises RequirementMissing if rows or columns are no longer published, and
+        OperatorNeeded if some may have been omitted.
+        """
+        logged, answered_at = "", time.monotonic()
+        try:
+            while True:
+                try:
+                    await self._poll(stream, walsender)
+                    answered_at = time.monotonic()
+                except SlotError as exc:
+                    if _is_from_running_server(exc):
+                        answered_at = time.monotonic()
+                    else:
+                        stream.note_unresponsive(
+                            time.monotonic() - answered_at,
+                            is_stopping=exc.sqlstate is not None,
+                        )
+                    if str(exc) != logged:
+                        logged = str(exc)
+                        _log.warning("catalog_not_read", reason=logged, remedy=exc.hint)
+                await asyncio.sleep(min(_SAMPLE_S, self._interval_s))
+        finally:
+            if self._connection is not None:
+                await self._connection.close()
+
+    async def _poll(self, stream: ReplicationStream, walsender: Walsender) -> None:
+        if self._connection is None or self._connection.closed:
+            self._connection = await connect(self._target, timeout_s=_ANSWER_LIMIT_S)
+        connection = self._connection
+        async with connection.within(_ANSWER_LIMIT_S):
+            is_there = await has_walsender(connection, self._source.slot, walsender)
+        self._missing = 0 if is_there is not False else self._missing + 1
+        if self._missing >= _MISSED_POLLS:
+            stream.abandoned()
+        if not is_there:
+            # A new connection may lead to a promoted standby, or to one that lags: its
+            # transactions and its publication are not those of the stream.
+            await connection.close()
+            return
+        async with connection.within(_ANSWER_LIMIT_S):
+            await self._sample(connection)
+        if time.monotonic() - self._polled_at >= self._interval_s:
+            async with connection.within(_ANSWER_LIMIT_S):
+                await still_covered(connection, self._source, self._info)
+            self._polled_at = time.monotonic()
+
+    async def _sample(self, connection: Connection) -> None:
+        # Take the snapshot before checking the publication. Rows below the snapshot's
+        # xmin may count as published only if a later check shows that the publication
+        # was still complete.
+        taken = self._previous = await sample(connection, self._previous)
+        if self._may_have_partitions:
+            trees = await read_partition_trees(connection, self._info.tables.values())
+            self._may_have_partitions = trees is not None
+            self._checkpointer.note_partitions(trees)
+        now = await self.check(connection)
+        if now.outside:
+            # Raises, with the statement that fixes the publication.
+            await still_covered(connection, self._source, self._info)
+        elif taken is not None:
+            self._checkpointer.add_sample(taken, now.parts)
+
+
+def _is_from_running_server(exc: SlotError) -> bool:
+    """Return whether the error came from a server that is up and not shutting down."""
+    is_stopping = (exc.sqlstate or "").startswith("57P")
+    return exc.sqlstate is not None and not is_stopping

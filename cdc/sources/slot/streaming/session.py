@@ -1,0 +1,331 @@
+"""One attempt to stream a slot: acquire the lock, verify, stream, and shut down."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Final, Protocol
+
+import structlog
+
+from cdc.errors import (
+    CdcError,
+    ColumnMissing,
+    DecodeError,
+    DecodingFailed,
+    EventRefused,
+    MappingError,
+    RecordRefused,
+)
+from cdc.outbox.event import commit_lsn_in
+from cdc.position import FailedTransaction, ResumeFilter, SourceMismatch
+from cdc.relay.assembler import Assembler
+from cdc.relay.attempt import Attempt
+from cdc.relay.batching import ReplicationSource
+from cdc.relay.checkpoint import Checkpointer
+from cdc.relay.leadership import QUERY_TIMEOUT_S
+from cdc.relay.ownership import NameTaken
+from cdc.relay_states import State
+from cdc.sinks import remedies_of
+from cdc.sources.slot.queries.former_tables import (
+    read_former_tables,
+    require_same_tables,
+)
+from cdc.sources.slot.streaming.backfill import Backfill
+from cdc.sources.slot.streaming.publication_monitor import PublicationMonitor
+from cdc.sources.slot.streaming.relations import RelationCache
+from cdc.sources.slot.streaming.stream import ReplicationStream
+from cdc.sources.slot.verification.lease import hold_leadership, slot_in_use
+from cdc.sources.slot.verification.ownership import SlotTaken
+from cdc.sources.slot.verification.requirements import require
+from cdc.table.catalog.server import own_walsender
+from cdc.wal import pgoutput, wal2json
+from slots.catalog import advance_slot
+from slots.errors import ServerUnavailable, SlotError
+from slots.lsn import Lsn
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Coroutine
+    from typing import Any
+
+    from cdc.position import Position
+    from cdc.relay.pump import Relay
+    from cdc.sources.slot.verification.lease import Lease
+    from cdc.table.catalog.source_config import SourceInfo
+    from cdc.wal.frames import Frame
+
+_MIN_UPDATES_PER_TIMEOUT: Final = 3
+"""The minimum number of status updates per ``wal_sender_timeout``."""
+
+_log = structlog.get_logger("cdc.relay")
+
+
+class Cutoff(Protocol):
+    """The point in the WAL at which the relay stops publishing."""
+
+    async def choose(self, lease: Lease) -> None:
+        """Choose the cutoff, once the relay has the lock."""
+
+    def filter_for(
+        self, lease: Lease, position: Position, info: SourceInfo
+    ) -> ResumeFilter:
+        """Return the filter that passes only the transactions before the cutoff."""
+
+
+class _CheckedStream(ReplicationStream):
+    """Runs a check between receiving wal2json's rows and handing them on.
+
+    Unlike pgoutput, wal2json gives no sign that a name now refers to another table.
+    """
+
+    before_rows: Callable[[list[Frame]], Awaitable[None]] | None = None
+
+    async def read(self) -> list[Frame]:
+        frames = await super().read()
+        if self.before_rows is not None and any(
+            isinstance(frame, bytes) and frame.startswith(b'{"action":"I"')
+            for frame in frames
+        ):
+            await self.before_rows(frames)
+        return frames
+
+
+class RefusalMemory:
+    """Remembers across sessions that another relay was streaming from the slot.
+
+    The slot is inactive while that relay restarts. If we cannot see its position,
+    nothing else shows that the slot is in use.
+    """
+
+    _refusal: SlotTaken | None = None
+
+    def check(self, lease: Lease) -> None:
+        """Refuse the slot again if an earlier session saw another relay stream from it.
+
+        The refusal is forgotten once the slot is gone, this relay has a position, or
+        the other relay's position is visible.
+        """
+        if isinstance(lease.refusal, SlotTaken):
+            self._refusal = None if lease.refusal.owner else lease.refusal
+        elif lease.position() is not None or lease.server.slot is None:
+            self._refusal = None
+        elif self._refusal is not None:
+            raise NameTaken(str(self._refusal), hint=self._refusal.hint)
+
+
+class Session(Attempt):
+    """One attempt to stream from the slot, up to ``cutoff`` if that is set."""
+
+    cutoff: Cutoff | None = None
+    refusals: RefusalMemory | None = None
+    stream: ReplicationStream | None = None
+    _assembler: Assembler
+
+    @property
+    def place(self) -> str:
+        """The current location in the WAL, for error messages."""
+        if self._relay is None:
+            return ""
+        begun = self._assembler.transaction
+        if begun is not None:
+            return f"transaction {begun.xid} that commits at {begun.commit_lsn}"
+        return f"the WAL after {self._relay.confirmed}"
+
+    @property
+    def trusted_position(self) -> Position | None:
+        """The position, once the stream has verified the server's WAL history."""
+        if self._relay is None or not self._assembler.is_on_our_history:
+            return None
+        return self._relay.position
+
+    @property
+    def server_notice(self) -> str:
+        """The server's last notice on the stream."""
+        return self.stream.server_notice if self.stream else ""
+
+    @property
+    def standby_notice(self) -> str:
+        """The server's notice while it holds back the stream for a standby."""
+        return self.stream.standby_notice if self.stream else ""
+
+    async def run(self) -> None:
+        """Relay events until stopped, or raise the error that ends the attempt."""
+        self.stream = None  # a drain runs the same session again
+        async with (
+            remedies_of(self._sink),
+            hold_leadership(
+                self._config, self._sink.positions, self._stand_by
+            ) as lease,
+        ):
+            connection, source = lease.connection, self._config.source
+            if self.refusals is not None:
+                self.refusals.check(lease)
+            position = lease.next_position()
+            async with connection.within(QUERY_TIMEOUT_S):
+                info = await require(connection, source)
+            if position is None:
+                # The slot appeared between two queries.
+                raise ServerUnavailable(f"slot {info.slot.name} was just created")
+            self._metrics.show_losses(position.losses)
+            if info.slot.active:
+                raise slot_in_use(info.slot)
+            backfill = Backfill(self._config, self._sink, self._start_recovery)
+            leader = await backfill.run(lease, info)
+            self._on_state(State.STARTING, "")
+            position = leader.next_position() or position
+            # Open the sink before the slot. If the broker is unavailable, the slot is
+            # never acquired, and another relay can take the lock during the backoff.
+            async with (
+                lease.leading(self._sink, self._check_held),
+                self._parking.for_history(lease.history),
+            ):
+                await self._stream(leader, position, info)
+
+    def _check_held(self) -> None:
+        """Raise StreamLost if another relay may have the slot by now.
+
+        The sink is opened before the stream, and gets no event until that has started.
+        """
+        if self.stream is not None:
+            self.stream.check_held()
+
+    async def _stream(self, lease: Lease, position: Position, info: SourceInfo) -> None:
+        config, source = self._config, self._config.source
+        if self.cutoff is not None:
+            await self.cutoff.choose(lease)
+        former = await read_former_tables(lease.connection, config, position)
+        options = (
+            pgoutput.options(source.publication)
+            if source.uses_publication
+            else former.wal2json_options(info)
+        )
+        replication = await lease.hand_over()
+        async with _CheckedStream(
+            replication,
+            publication=source.publication if source.uses_publication else None,
+            status_interval_s=self._status_interval_s(info),
+            sender_timeout_s=info.wal_sender_timeout_s,
+        ) as stream:
+            if not source.uses_publication:
+                stream.before_rows = partial(
+                    require_same_tables, lease.connection, source, info
+                )
+            self._parking.check_before_writing(stream.check_held)
+            async with replication.within(QUERY_TIMEOUT_S):
+                walsender = await own_walsender(replication)
+                await stream.start(source.slot, options, at=lease.start)
+            position = await lease.begin(self._with_sink(position), info.tables)
+            self.stream = stream
+            self._metrics.sessions.inc()
+            self._metrics.confirmed(lease.start)
+            relations = RelationCache(
+                replace(config.mapping, epoch=position.epoch),
+                info,
+                lease.connection,
+                lambda table: monitor.check(lease.connection, table),
+                former.replaced,
+            )
+            plugin = pgoutput if source.uses_publication else wal2json
+            assembler = self._assembler = Assembler(
+                plugin.Decoder(info.base_types),
+                relations,
+                lease.resume_filter(info.tables.values())
+                if self.cutoff is None
+                else self.cutoff.filter_for(lease, position, info),
+                refusals=self._parking.refusals(lease.start, position),
+                batch_bytes=self._sink.preferred_batch_bytes,
+                on_foreign_insert=former.check_insert if former.left else None,
+            )
+            batches = ReplicationSource(stream, assembler, relations, self._metrics)
+            checkpointer = Checkpointer(
+                lease.positions, position, batches, self._metrics
+            )
+            if lease.is_server_new:
+                assembler.when_verified(checkpointer.store_proof)
+            monitor = PublicationMonitor(
+                config.target,
+                source,
+                info,
+                checkpointer,
+                interval_s=config.status_interval_s,
+            )
+            relay = self._start(batches, checkpointer)
+            if not self._is_stopping:
+                async with self._recording_stop(checkpointer):
+                    await self._carry(lease, relay, monitor.poll(stream, walsender))
+
+    async def _carry(
+        self, lease: Lease, relay: Relay, polling: Coroutine[Any, Any, None]
+    ) -> None:
+        """Run the relay; on failure, store what the next start or an operator needs."""
+        try:
+            await self._run_with_monitors(relay, polling)
+        except (DecodeError, DecodingFailed, MappingError, RecordRefused) as exc:
+            if isinstance(exc, RecordRefused) and self._parking.learn(exc):
+                raise EventRefused(str(exc)) from exc
+            if isinstance(exc, DecodingFailed):
+                await _advance_slot(lease, relay.confirmed)
+            await self._name_transaction(exc, lease, relay)
+            raise
+        except SourceMismatch as exc:
+            if not exc.is_same_history:
+                # Only the stream shows this mismatch; store it for the next start.
+                doubted = relay.position.with_recovery(doubt=str(exc))
+                await self._save(lease.unverified(doubted))
+            raise exc.at(relay.position) from exc
+
+    async def _name_transaction(
+        self, exc: CdcError, lease: Lease, relay: Relay
+    ) -> None:
+        """Add a hint on how to skip the event or transaction that caused an error.
+
+        Its commit LSN is stored, so that `cdc adopt` skips that one and no other.
+        """
+        begun = self._assembler.transaction
+        commit_lsn = None if begun is None else begun.commit_lsn
+        if isinstance(exc, RecordRefused):
+            commit_lsn = (
+                commit_lsn_in(exc.event_position) if exc.event_position else None
+            )
+        if commit_lsn is None or isinstance(exc, ColumnMissing):
+            return
+        if isinstance(exc, DecodingFailed):
+            exc.commit_lsn = commit_lsn
+        is_decodable = isinstance(exc, MappingError | RecordRefused)
+        if not is_decodable and (relay.unacknowledged or self._assembler.transactions):
+            # Skipping it advances the slot, which would skip unacknowledged events too.
+            exc.hint = f"{exc.hint}; earlier events are not acknowledged yet"
+            return
+        adopt = (
+            f"to skip the transaction that commits at {commit_lsn}, with all of its"
+            f" events: cdc adopt --accept-gap {Lsn(commit_lsn + 1)}"
+        )
+        park = self._parking.remedy(exc.event_position)
+        exc.hint = "; ".join(filter(None, (exc.hint, park, adopt)))
+        failed = FailedTransaction(commit_lsn, is_decodable)
+        position = self.trusted_position or lease.unverified(relay.position)
+        await self._save(position.with_recovery(failed=failed))
+
+    def _status_interval_s(self, info: SourceInfo) -> float:
+        interval_s, timeout_s = (
+            self._config.status_interval_s,
+            info.wal_sender_timeout_s,
+        )
+        return (
+            min(interval_s, timeout_s / _MIN_UPDATES_PER_TIMEOUT)
+            if timeout_s
+            else interval_s
+        )
+
+
+async def _advance_slot(lease: Lease, confirmed: Lsn) -> None:
+    """Advance the slot to the acknowledged LSN after a decoding error.
+
+    The server fails at the same transaction on every retry. The stream is gone and
+    cannot confirm the earlier events, which would otherwise be resent each time.
+    """
+    try:
+        # Reuse the connection: with several hosts, a new one may reach another server.
+        await advance_slot(lease.connection, lease.config.source.slot, confirmed)
+    except SlotError as exc:
+        _log.warning("slot_advance_failed", reason=str(exc))

@@ -1,0 +1,511 @@
+"""The replication stream and its connection.
+
+These pitfalls shape the module:
+
+- Cancelling psycopg's own wait sends a query cancel, which ends the walsender. The
+  socket is therefore watched with ``add_reader``.
+- The server drops a client that sends no status for ``wal_sender_timeout``, even one
+  that is busy reading. Status updates run on their own timer, and continue while
+  backpressure pauses reading.
+- Silence does not mean failure: a walsender may decode for half a minute without
+  output, and sends no keepalives while it receives status updates. After some silence
+  the status requests a reply. A dead connection is detected by TCP keepalive and, much
+  later, by ``silence_timeout_s``.
+- A server that is shutting down keeps requesting replies until everything it sent is
+  confirmed. We disconnect after ``shutdown_grace_s`` so that it can stop. While
+  reading is paused those requests go unseen, so a shutdown is detected on a second
+  connection instead.
+
+``frame_buffer`` takes the frames from libpq, and ``stream_errors`` interprets errors
+and notices. See "Streaming Replication Protocol" in the Postgres manual.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import structlog
+from psycopg import OperationalError, sql
+
+from cdc.errors import CdcError, StreamLost
+from cdc.relay.liveness import HeldSlot
+from cdc.relay.source import TICK_S
+from cdc.sources.slot.streaming.copy_data import set_wake_threshold, tcp_buffer_bytes
+from cdc.sources.slot.streaming.frame_buffer import FrameBuffer
+from cdc.sources.slot.streaming.stream_errors import (
+    awaits_standby,
+    one_line,
+    skipped_publication,
+    without_standby,
+)
+from cdc.wal import frames
+from cdc.wal.frames import Keepalive, StatusSchedule
+from cdc.wal.pacing import ReadPacing
+from slots.lsn import ZERO, Lsn
+from slots.postgres import translated
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+    from types import TracebackType
+    from typing import Self
+
+    from psycopg.errors import Diagnostic
+
+    from cdc.wal.frames import Frame
+    from slots.postgres import Connection
+
+_LARGE_READ_BYTES: Final = 4 << 10
+"""After a larger read, GSSAPI may hold bytes that the socket does not report."""
+
+_IDLE_READ_S: Final = 0.1
+"""Frames that complete no transaction are read and passed on at least this often."""
+
+_IDLE_READS: Final = 3
+_SMALLEST_EVENT_BYTES: Final = 150
+"""The socket's wake-up threshold (SO_RCVLOWAT) while only keepalives arrive.
+
+The server sends a keepalive of 23 bytes for each commit of another table. A transaction
+with a row exceeds the threshold, so it is not delayed: its Begin and Commit alone take
+107 bytes.
+"""
+
+_COMMITS: Final = (b"C", b'{"action":"C')
+_BOUNDARIES: Final = (*_COMMITS, b"B", b'{"action":"B')
+
+_REPLY_REQUESTS_PER_TIMEOUT: Final = 10
+"""A silent server is asked for a reply after this fraction (1/n) of the timeout."""
+
+UNREACHABLE_AFTER_S: Final = 30.0
+"""A server that is silent this long on both connections is considered unreachable."""
+
+_REPEATED: Final = 1.5
+"""For how many status intervals a notice of waiting for a standby stays current.
+
+The server repeats that notice after each status update for as long as it waits.
+"""
+
+_log = structlog.get_logger("cdc.relay")
+
+
+class ReplicationStream:
+    """Receives a slot's frames and sends status updates.
+
+    An async context manager around a connection opened with ``replication=True``, which
+    it closes on exit.
+
+    Args:
+        connection: for the exclusive use of the stream.
+        publication: its name; None for a plugin without one. A notice that it was
+            skipped (Postgres 18) ends the stream, since rows would be missing.
+        status_interval_s: the longest time between status updates.
+        sender_timeout_s: the server's ``wal_sender_timeout``; 0 means none.
+        silence_timeout_s: the connection counts as dead after this much silence.
+        shutdown_grace_s: how long the stream may delay a server shutdown.
+
+    Attributes:
+        ended: set once no more frames will arrive.
+        failure: why it ended; None while it runs and after :meth:`finish`.
+        server_notice: the server's last notice, as one line.
+
+    """
+
+    def __init__(
+        self,
+        connection: Connection,
+        *,
+        publication: str | None,
+        status_interval_s: float = 10.0,
+        sender_timeout_s: float = 0.0,
+        silence_timeout_s: float = 300.0,
+        shutdown_grace_s: float = 5.0,
+    ) -> None:
+        self._connection = connection
+        self._pgconn = connection.pgconn
+        self._descriptor = connection.pgconn.socket
+        self._publication = publication
+        self._silence_timeout_s = silence_timeout_s
+        self._shutdown_grace_s = shutdown_grace_s
+        self._sender_timeout_s = sender_timeout_s
+        self._slot = ""
+        self._held_slot: HeldSlot | None = None
+        self._status_interval_s = status_interval_s
+        self._schedule = StatusSchedule(status_interval_s, now=time.monotonic())
+        self._received_at = time.monotonic()
+        self._buffer = FrameBuffer(connection.pgconn, self._note_keepalive)
+        self._arrived = asyncio.Event()
+        self._wake = asyncio.Event()
+        self._pacing = ReadPacing(partial(tcp_buffer_bytes, self._descriptor))
+        self._read_at = math.inf  # when to read without waiting for the socket
+        self._is_paused = False  # whether reading is paused until _read_at
+        self._wakes_at = math.inf  # when the task's timer fires
+        self._idle_reads = 0  # consecutive reads without a WAL message
+        self._read_error: Exception | None = None  # for the task to raise
+        self._is_watched = False
+        self._is_registered = False
+        self._is_readable = False
+        self._is_finishing = False
+        self.failure: CdcError | None = None
+        self.ended = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+        self._received = ZERO
+        self._confirmed = ZERO
+        self.server_notice = ""
+        self._standby_notice = ("", 0.0)
+
+    @property
+    def standby_notice(self) -> str:
+        """The server's notice while it waits for a standby; otherwise empty."""
+        text, received_at = self._standby_notice
+        age_s = time.monotonic() - received_at
+        return text if age_s < _REPEATED * self._status_interval_s + 1 else ""
+
+    @property
+    def confirmed(self) -> Lsn:
+        """The LSN confirmed to the server, or due with the next status update."""
+        return self._confirmed
+
+    def check_held(self) -> None:
+        """Raise StreamLost if another relay may have acquired the slot by now.
+
+        Never blocks, and detects a disconnect before the reading task does.
+        """
+        if self._connection.closed or self._held_slot is None:
+            raise StreamLost("the replication connection is closed")
+        self._held_slot.check()
+
+    async def __aenter__(self) -> Self:
+        self._connection.add_notice_handler(self._on_notice)
+        return self
+
+    async def __aexit__(
+        self,
+        exc_type: type[BaseException] | None,
+        exc: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        task, self._task = self._task, None
+        if task is not None:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+        await self._connection.close()
+
+    async def start(self, slot: str, options: Mapping[str, str], *, at: Lsn) -> None:
+        """Start streaming at the slot's confirmed LSN, with the plugin's options.
+
+        Raises SlotError like any other query.
+        """
+        statement = sql.SQL("START_REPLICATION SLOT {} LOGICAL {} ({})").format(
+            sql.Identifier(slot),
+            sql.SQL(str(at)),
+            sql.SQL(", ").join(
+                sql.SQL("{} {}").format(sql.Identifier(name), _literal(value))
+                for name, value in options.items()
+            ),
+        )
+        with translated():
+            await self._connection.execute(statement)
+        self._slot = slot
+        self._held_slot = HeldSlot(self._descriptor, self._sender_timeout_s)
+        self._confirmed = self._received = at
+        # The server may have filled libpq's buffer together with its answer.
+        self._buffer.has_leftover = True
+        self._wake.set()
+        self._task = asyncio.create_task(self._run(), name="replication-stream")
+
+    async def read(self) -> list[Frame]:
+        """Wait for frames, and return all that have arrived, in order.
+
+        An empty list means that :meth:`interrupt` was called.
+
+        Raises:
+            StreamLost: the connection broke, or the server ended the stream.
+            DecodingFailed: the server cannot decode the next change.
+            RequirementMissing: the publication, the plugin or a privilege is gone.
+            DecodeError: the data is not a valid replication frame.
+
+        """
+        await self._arrived.wait()
+        if not self._buffer.frames and self.failure is not None:
+            raise self.failure
+        taken = self._buffer.take()
+        if self.failure is None:
+            self._arrived.clear()
+        if self._buffer.has_leftover:
+            self._wake.set()
+        return taken
+
+    def interrupt(self) -> None:
+        """Make a waiting :meth:`read` return."""
+        self._arrived.set()
+
+    def confirm(self, position: Lsn) -> None:
+        """Let the server release the WAL before an LSN; never moves backwards.
+
+        Raises ValueError for an LSN that has not been received: the server accepts any
+        future LSN, and would then never send the changes before it.
+        """
+        if position > self._received:
+            raise ValueError(
+                f"{position} is beyond {self._received}, the last received"
+            )
+        if position > self._confirmed:
+            self._confirmed = position
+            self._schedule.moved()
+            self._wake.set()
+
+    def note_unresponsive(self, seconds: float, *, is_stopping: bool) -> None:
+        """Report that the server has not answered another connection for ``seconds``.
+
+        If this connection is being read, the stream ends only if it is silent too. If
+        reading is paused, the stream ends regardless, because a server that is shutting
+        down would wait for us forever.
+        """
+        if not self._is_watched:
+            why = "this connection is not read because the sink is stalled"
+            limit_s = self._shutdown_grace_s if is_stopping else UNREACHABLE_AFTER_S
+        else:
+            why = "no data arrives on this connection"
+            limit_s = UNREACHABLE_AFTER_S
+            seconds = min(seconds, self._silent_s(time.monotonic()))
+        if seconds > limit_s:
+            self._end_stream(
+                f"no answer from the server for {seconds:.0f} s, and {why}"
+            )
+
+    def abandoned(self) -> None:
+        """End the stream because its walsender no longer exists."""
+        self._end_stream(
+            "the server has ended this stream, and the connection did not show it"
+        )
+
+    def _end_stream(self, reason: str) -> None:
+        if not self._is_finishing:
+            self.failure = self._buffer.failure = self.failure or StreamLost(reason)
+            self._wake.set()
+
+    def received(self, position: Lsn) -> None:
+        """Record a commit's LSN, which raises the limit for :meth:`confirm`."""
+        self._received = max(self._received, position)
+
+    async def finish(self, *, limit_s: float) -> None:
+        """Send the final status and end the stream cleanly, within ``limit_s``.
+
+        A connection that breaks meanwhile is not an error.
+        """
+        if self._task is None or self._task.done():
+            return
+        self._is_finishing = True
+        self._wake.set()
+        try:
+            async with asyncio.timeout(limit_s):
+                await asyncio.shield(self._task)
+        except TimeoutError:
+            return
+
+    async def _run(self) -> None:
+        """Read frames and send status updates until the stream ends or fails."""
+        loop = asyncio.get_running_loop()
+        try:
+            while self.failure is None and not self._is_finishing:
+                self._watch(is_reading=not self._buffer.is_full)
+                sleep_s = self._sleep_s()
+                self._wakes_at = time.monotonic() + sleep_s
+                timer = loop.call_later(sleep_s, self._wake.set)
+                await self._wake.wait()
+                timer.cancel()
+                self._wake.clear()
+                if self._read_error is not None:
+                    raise self._read_error  # noqa: TRY301 - as if read here
+                is_due = self._read_at < time.monotonic() + TICK_S
+                if self._is_readable or self._buffer.has_leftover or is_due:
+                    self._read_all()
+                self._send_status_if_due()
+            if self._is_finishing:
+                await self._end()
+        except OperationalError as exc:
+            self.failure = StreamLost(f"replication connection lost: {one_line(exc)}")
+        except CdcError as exc:
+            self.failure = exc
+        except Exception as exc:  # noqa: BLE001 - a bug, or no memory: it must not hang
+            self.failure = StreamLost(
+                f"the replication stream was interrupted: {exc!r}"
+            )
+        finally:
+            self._watch(is_reading=False)
+            self._arrived.set()
+            self.ended.set()
+
+    def _sleep_s(self) -> float:
+        """Return the time until the next status update, or the next timed read."""
+        now = time.monotonic()
+        due_s = min(self._schedule.wait_s(now=now), self._read_at - now)
+        # uvloop would round less than a tick down to no wait at all.
+        return max(due_s, TICK_S) if due_s > 0 else 0.0
+
+    def _watch(self, *, is_reading: bool) -> None:
+        """Start or stop watching the socket for incoming data.
+
+        Watching must stop while the frame buffer is full. Readiness is level-triggered,
+        so unread data would invoke the callback continuously.
+        """
+        if is_reading and not self._is_watched:
+            # Time spent not reading does not count as silence.
+            self._received_at = time.monotonic()
+        self._is_watched = is_reading
+        is_wanted = is_reading and not self._is_paused
+        if is_wanted != self._is_registered:
+            self._is_registered = is_wanted
+            loop = asyncio.get_running_loop()
+            if is_wanted:
+                loop.add_reader(self._descriptor, self._on_readable)
+            else:
+                loop.remove_reader(self._descriptor)
+
+    def _on_readable(self) -> None:
+        """Read at once, and wake the task only if its schedule has changed."""
+        self._is_readable = True
+        if not (self._is_finishing or self.failure or self._read_error):
+            try:
+                if self._idle_reads >= _IDLE_READS and self._buffer.skim_keepalives():
+                    return
+                self._read_all()
+            except Exception as exc:  # noqa: BLE001 - raised by the task
+                self._read_error = exc
+                # libpq may have closed the socket. By the time the task runs, another
+                # connection can have its descriptor, which uvloop would refuse to
+                # unregister.
+                self._watch(is_reading=False)
+            else:
+                is_on_time = (
+                    time.monotonic() + self._sleep_s() > self._wakes_at - TICK_S
+                )
+                if is_on_time and not (self._buffer.has_leftover or self._is_paused):
+                    return
+        self._wake.set()
+
+    def _read_all(self) -> None:
+        """Drain the socket, TLS and libpq buffers, unless the frame buffer fills up."""
+        now, buffer = time.monotonic(), self._buffer
+        first, buffered = len(buffer.frames), buffer.size_bytes
+        is_due = self._read_at < now + TICK_S
+        is_drained = buffer.fill()
+        new, size_bytes = buffer.frames[first:], buffer.size_bytes - buffered
+        if self._is_readable or new:
+            self._is_readable = False
+            self._received_at = now
+        is_large = size_bytes >= _LARGE_READ_BYTES or not is_drained
+        is_urgent = self._account_for(new, size_bytes, is_large=is_large)
+        if buffer.frames and (is_urgent or is_due or self._read_at == math.inf):
+            self._arrived.set()
+        due_at = self._pacing.drained(now=now) if is_drained and is_urgent else now
+        self._is_paused = due_at > now
+        if self._is_paused or (is_drained and is_large):
+            self._read_at = max(due_at, now + TICK_S)
+        elif is_due and not new:
+            self._read_at = math.inf
+        elif is_due or (new and self._read_at == math.inf):
+            self._read_at = now + _IDLE_READ_S
+
+    def _account_for(
+        self, new: list[Frame], size_bytes: int, *, is_large: bool
+    ) -> bool:
+        """Update the read pacing; return whether the relay needs these frames now."""
+        if is_large:
+            self._count_idle_read(is_idle=False)
+            self._pacing.count(len(new), size_bytes)
+            return True
+        messages = [frame for frame in new if isinstance(frame, bytes)]
+        self._count_idle_read(is_idle=bool(new) and not messages)
+        if not messages:
+            return False
+        has_rows = not all(one.startswith(_BOUNDARIES) for one in messages)
+        self._pacing.count(len(messages), size_bytes, has_rows=has_rows)
+        return any(one.startswith(_COMMITS) for one in messages)
+
+    def _count_idle_read(self, *, is_idle: bool) -> None:
+        was_raised = self._idle_reads >= _IDLE_READS
+        self._idle_reads = self._idle_reads + 1 if is_idle else 0
+        is_raised = self._idle_reads >= _IDLE_READS
+        if is_raised != was_raised:
+            set_wake_threshold(
+                self._descriptor, _SMALLEST_EVENT_BYTES if is_raised else 1
+            )
+
+    def _note_keepalive(self, frame: Frame) -> Frame:
+        """Record a keepalive's WAL end and reply request."""
+        if isinstance(frame, Keepalive):
+            self._received = max(self._received, frame.wal_end)
+            if frame.reply_requested:
+                self._schedule.asked(now=time.monotonic())
+        return frame
+
+    def _send_status_if_due(self) -> None:
+        now = time.monotonic()
+        if self._schedule.wait_s(now=now) <= 0:
+            self._send_status()
+        if self._schedule.reply_requested_for_s(now=now) > self._shutdown_grace_s:
+            raise StreamLost(
+                "the server is shutting down and waits for this relay to disconnect"
+            )
+        silent_s = self._silent_s(now)
+        if silent_s > self._silence_timeout_s:
+            raise StreamLost(f"no data from the server for {silent_s:.0f} s")
+
+    def _silent_s(self, now: float) -> float:
+        return now - self._received_at if self._is_watched else 0.0
+
+    def _send_status(self) -> None:
+        """Send a status update; if the socket is full, the next flush sends it."""
+        silent_s = self._silent_s(time.monotonic())
+        status = frames.status_update(
+            received=self._received,
+            confirmed=self._confirmed,
+            now_us=time.time_ns() // 1000,
+            asks=silent_s > self._silence_timeout_s / _REPLY_REQUESTS_PER_TIMEOUT,
+        )
+        self._pgconn.put_copy_data(status)
+        if self._pgconn.flush() == 0 and self._held_slot is not None:
+            self._held_slot.note_sent()
+        self._schedule.sent(now=time.monotonic())
+
+    async def _end(self) -> None:
+        """Send the last status and CopyDone, then wait for the server's own CopyDone.
+
+        The server handles both in order, so its CopyDone proves that it has processed
+        the status.
+        """
+        self._send_status()
+        self._pgconn.put_copy_end()
+        self._pgconn.flush()
+        self._is_paused = False
+        self._count_idle_read(is_idle=False)
+        self._watch(is_reading=True)
+        while True:
+            size, _data = self._pgconn.get_copy_data(1)
+            if size < 0:
+                return
+            if size == 0:
+                await self._wake.wait()
+                self._wake.clear()
+                self._pgconn.consume_input()
+
+    def _on_notice(self, notice: Diagnostic) -> None:
+        text = one_line(notice.message_primary or "")
+        self.server_notice = text
+        if awaits_standby(text):
+            if not self.standby_notice:
+                remedy = without_standby(self._slot)
+                _log.warning("standby_awaited", reason=text, remedy=remedy)
+            self._standby_notice = (text, time.monotonic())
+        if failure := skipped_publication(notice.sqlstate, text, self._publication):
+            self._buffer.mark_gap()
+            self.failure = self._buffer.failure = failure
+
+
+def _literal(text: str) -> sql.SQL:
+    """Quote for the replication grammar, which has '' but no backslash escapes."""
+    return sql.SQL("'" + text.replace("'", "''") + "'")

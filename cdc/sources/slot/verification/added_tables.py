@@ -1,0 +1,84 @@
+"""Records the tables that ``cdc init`` adds to a relay which has already run.
+
+A running relay ignores the rows of those tables until it is restarted with the new
+setting. It must then publish the rows written since ``cdc init``, so that starting
+point has to be stored. Only the leader may write the relay's position. ``cdc init``
+therefore stores a second position, under another key, that lists just the added tables.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import structlog
+
+from cdc.position import gaps_of
+from cdc.relay.leadership import PREPARED, parse_stored, store_position
+from cdc.retention import REMEDY
+from cdc.sources.slot.verification.requirements import require_tables
+from cdc.table.published.coverage import cover
+from slots.postgres import connect
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from cdc.outbox import TableName
+    from cdc.position import Position
+    from cdc.relay.leadership import RelayConfig
+    from cdc.sinks import PositionStore
+
+_log = structlog.get_logger("cdc.relay")
+
+
+def new_tables(
+    position: Position | None, tables: Mapping[TableName, int]
+) -> dict[TableName, int]:
+    """Return the tables that the stored position shows to be new to the relay."""
+    known = (
+        {covered.table for covered in position.coverage.covered} if position else set()
+    )
+    return {name: oid for name, oid in tables.items() if known and oid not in known}
+
+
+def additions_name(relay: str) -> str:
+    """Return the name under which a relay's added tables are stored."""
+    return f"{relay}+added"
+
+
+async def read_additions(positions: PositionStore, position: Position) -> Position:
+    """Return the added tables that the relay has not picked up yet, if any."""
+    name = additions_name(position.name)
+    if stored := await positions.read(name):
+        added = parse_stored(stored)
+        is_taken = added.stored_at_ms == position.coverage.additions_at_ms
+        if added.identity.system_id == position.identity.system_id and not is_taken:
+            return added
+    return replace(position, name=name, term=PREPARED).with_coverage(covered=())
+
+
+async def record_additions(
+    config: RelayConfig, positions: PositionStore, position: Position
+) -> list[str]:
+    """Record new tables for the next start to backfill; return a line for each."""
+    async with await connect(config.target) as connection:
+        tables = await require_tables(connection, config.source)
+        new = new_tables(position, {one.table_name: one.oid or 0 for one in tables})
+        if not new:
+            return []
+        async with positions:
+            added = await read_additions(positions, position)
+            added = await cover(connection, added, new, config.source.time_column)
+            await store_position(positions, added)
+    return [f"restart the relay to publish the new rows of {name}" for name in new]
+
+
+def warn_of_earlier_rows(position: Position, new: Mapping[TableName, int]) -> None:
+    """Warn if a table that is new to the relay has rows that it may never stream."""
+    for name, oid in new.items():
+        if gaps_of(position, oid):
+            reason = (
+                f"table {name} is new to this relay; rows that it already had may not"
+                " be in the stream"
+            )
+            _log.warning("rows_not_in_stream", reason=reason, remedy=REMEDY)

@@ -1,0 +1,203 @@
+"""Checks by queries, without streaming, for a restored or unrelated server.
+
+A server that was restored from a backup, and has been written to since, passes every
+LSN comparison. Its new rows may have xids below the stored horizon (the xid below which
+everything counts as published), where no recovery would look for them.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
+
+from cdc.parking.outcomes import is_unique
+from cdc.position import SourceMismatch, verify
+from cdc.position.horizon import rewound
+from cdc.sources.slot.verification.reused_xids import check_rows
+from cdc.table.catalog.tables import read_tables
+from cdc.wal import xids
+from slots.errors import ServerRefused
+from slots.postgres import SCAN_LIMIT_S, statement_limit
+from slots.text import counted
+
+if TYPE_CHECKING:
+    from cdc.position import LastTransaction, Position
+    from cdc.relay.leadership import RelayConfig
+    from cdc.sources.slot.verification.lease import RelayState
+    from slots.postgres import Connection
+
+START_TO_VERIFY: Final = (
+    "start the relay: it verifies the WAL history from the stream, and reports any"
+    " mismatch"
+)
+"""The remedy when the slot exists and only the WAL history is in doubt."""
+
+_TRANSACTION: Final = """
+SELECT pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::int8,
+       pg_catalog.current_setting('track_commit_timestamp')
+"""
+
+
+async def check_history(state: RelayState, known: Position) -> tuple[Position, str]:
+    """Check that this server has the WAL that the stored position refers to.
+
+    Returns:
+        The position to resume from, and the reason why its xid horizon cannot be
+        trusted; the reason is empty if it can.
+
+    """
+    try:
+        verify(known, state.server)
+    except SourceMismatch as exc:
+        if not exc.is_same_history:
+            return known, str(exc)
+    # Check the resumed position, not the stored one: a promoted standby reuses the xids
+    # that the old primary assigned after the timeline switch.
+    position = state.resumed(known)
+    mismatch = await find_mismatch(state.connection, position)
+    if mismatch:
+        return known, mismatch
+    started_us = state.server.started_us
+    position, doubt = await check_horizon(
+        state.connection, position, state.config, started_us=started_us
+    )
+    return position.with_identity(server_started_us=started_us), doubt
+
+
+async def missing_proof(state: RelayState, known: Position) -> str:
+    """Return why the server may lack published events; empty if it provably has them.
+
+    :func:`check_history` looks for evidence of divergence, which a restored backup need
+    not show. Recovering without an operator requires positive proof.
+    """
+    last, server = known.last_transaction, state.server
+    if (
+        last is None
+        or server.started_us == known.identity.server_started_us
+        # Already verified: the timeline switch came after the last event.
+        or known.identity.timeline in server.switches
+        or await _last_row_exists(state.connection, last, state.config)
+    ):
+        return ""
+    ((_, tracks),) = await state.connection.rows(_TRANSACTION)
+    if tracks == "on" and await _commit_time(state.connection, last) is not None:
+        return ""  # the commit time was compared by find_mismatch
+    return (
+        "cannot verify that this server's WAL history contains the last delivered"
+        " event: the server was restarted or replaced since, and no row proves that"
+        " it is not a restored backup"
+    )
+
+
+async def find_mismatch(connection: Connection, position: Position) -> str:
+    """Return evidence that the server's history has diverged; empty if there is none.
+
+    Relies on two facts: xids only grow, and a transaction has one commit timestamp,
+    which the server keeps until its rows are frozen.
+    """
+    ((next_xid, tracks),) = await connection.rows(_TRANSACTION)
+    highest = max(
+        [
+            position.coverage.horizon or 0,
+            *(sample.xmax for sample in position.coverage.samples),
+        ]
+    )
+    why = ""
+    if next_xid < highest:
+        why = f"its next transaction is {next_xid}, and {highest} has been seen before"
+    elif tracks == "on" and position.last_transaction is not None:
+        why = await _other_commit(connection, position.last_transaction)
+    return why and f"this server's WAL history has diverged: {why}"
+
+
+async def _commit_time(connection: Connection, last: LastTransaction) -> int | None:
+    row = await connection.row(
+        "SELECT (extract(epoch FROM pg_catalog.pg_xact_commit_timestamp("
+        "%s::text::xid)) * 1000000)::int8",
+        [str(last.xid)],
+    )
+    return None if row is None else row[0]
+
+
+async def _other_commit(connection: Connection, last: LastTransaction) -> str:
+    try:
+        at_us = await _commit_time(connection, last)
+    except ServerRefused as exc:
+        if exc.sqlstate != "22023":  # invalid_parameter_value
+            raise
+        return f"it does not know transaction {last.xid}, the last one delivered"
+    if at_us in (None, last.committed_at_us):
+        return ""  # None: the timestamp is no longer kept
+    return (
+        f"transaction {last.xid}, the last one delivered, is a different transaction on"
+        " this server"
+    )
+
+
+async def check_horizon(
+    connection: Connection, position: Position, config: RelayConfig, *, started_us: int
+) -> tuple[Position, str]:
+    """Check that the xid horizon of a resumed position is valid on this server.
+
+    Any one of these proves it. First, the server has not restarted since the position
+    was last confirmed. Second, the row of the last published event exists; this proves
+    the horizon only as it was at that event. Third, no transaction below the horizon is
+    open, and none of their rows has a timestamp later than the time by which they had
+    all ended.
+
+    Returns the same pair as :func:`check_history`.
+    """
+    horizon, last = position.coverage.horizon, position.last_transaction
+    if horizon is None or started_us == position.identity.server_started_us:
+        return position, ""
+    if last is not None and await _last_row_exists(connection, last, config):
+        # If the server's WAL has diverged, it did so after that event.
+        return rewound(position, last.end_lsn), ""
+    rows = await check_rows(connection, position, config, started_us=started_us)
+    if rows.undated and not rows.divergence:
+        return position, (
+            "cannot verify that this server's WAL history contains the last delivered"
+            " event: the server was restarted or replaced since, and"
+            f" {counted(rows.undated, 'row has', 'rows have')} no usable timestamp"
+        )
+    return position, rows.divergence and (
+        f"{rows.divergence}: this server's WAL history has diverged (a restored volume"
+        " or backup)"
+    )
+
+
+async def _last_row_exists(
+    connection: Connection, last: LastTransaction, config: RelayConfig
+) -> bool:
+    """Return whether the row of the last event is in one of the tables."""
+    if not is_unique(last.event_id):
+        return False
+    source = config.source
+    tables = await read_tables(connection, source.tables, source.publication)
+    # A row inserted in a subtransaction has a higher xid than its parent.
+    query = sql.SQL(
+        "SELECT EXISTS (SELECT FROM {table} WHERE {id} = {value}"
+        " AND (xmin::text::int8 - {xid}) & {mask} < {half})"
+    )
+    for table in tables:
+        for column in config.mapping.columns.id:
+            if column not in table.columns:
+                continue
+            lookup = query.format(
+                table=sql.Identifier(table.table_name.schema, table.table_name.name),
+                id=sql.Identifier(column),
+                value=sql.Literal(last.event_id),
+                xid=last.xid,
+                mask=xids.MASK,
+                half=xids.HALF,
+            )
+            try:
+                # There may be no index.
+                async with statement_limit(connection, SCAN_LIMIT_S):
+                    if await connection.row(lookup) == (True,):
+                        return True
+            except ServerRefused as exc:
+                if not (exc.sqlstate or "").startswith("22"):
+                    raise  # class 22 only means that the id has another type
+    return False

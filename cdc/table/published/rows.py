@@ -1,0 +1,56 @@
+"""Finds the rows that the relay has passed, but that nothing proves published."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from psycopg import sql
+
+from cdc.position import gaps_of
+from cdc.table.catalog.partitions import read_partitions
+from cdc.table.catalog.row_transactions import has_txid
+from cdc.table.published.gaps import is_in_a_gap
+from cdc.table.published.receipts import is_unpolled
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from cdc.position import Gap, Position
+    from cdc.table.catalog.partitions import Partition
+    from cdc.table.catalog.tables import Table
+    from slots.postgres import Connection
+
+
+async def unpublished_in(
+    connection: Connection, position: Position, tables: Iterable[int]
+) -> dict[int, tuple[Gap, ...]]:
+    """Return the xid ranges (gaps) whose rows may be unpublished, by partition oid.
+
+    Partitions without a gap are omitted.
+    """
+    found = {
+        partition.oid: gaps_of(position, partition.root, partition.lineage)
+        for table in tables
+        for partition in await read_partitions(connection, table)
+    }
+    return {partition: gaps for partition, gaps in found.items() if gaps}
+
+
+def is_unproven(
+    position: Position,
+    table: Table,
+    partition: Partition,
+    time_column: str | None,
+    zones: tuple[str, ...],
+    *,
+    id_column: str | None,
+) -> sql.Composable:
+    """Build the SQL condition for a partition's rows that may be unpublished."""
+    with_txid = has_txid(table)
+    gaps = gaps_of(position, partition.root, partition.lineage)
+    in_gap = is_in_a_gap(gaps, time_column, zones, with_txid=with_txid)
+    if position.polling.receipts is None:
+        return in_gap
+    if not with_txid or "seq" not in table.columns:
+        return sql.SQL("true")  # a migration has just dropped the evidence
+    return sql.SQL("({} OR {})").format(in_gap, is_unpolled(position, id_column))
