@@ -5,8 +5,7 @@ import asyncio
 import pytest
 
 from cdc.sinks.kafka.client.cluster import KafkaClient
-from cdc.sinks.kafka.replication import check_replicas
-from cdc.sinks.kafka.sink import KafkaSink
+from cdc.sinks.kafka.sink import KafkaSink, check_replicas
 from tests.conftest import KAFKA_VERSION
 from tests.faults.once import scene_on
 from tests.integration.sinks.kafka.events import batch, event, options

@@ -39,7 +39,7 @@ def python_drain(pgconn: Any, rows: Rows, room: int) -> tuple[int, int]:
 
 def _fastest_drain() -> Callable[[Any, Rows, int], tuple[int, int]]:
     try:
-        from cdc.sources.polling import _copy_data  # noqa: PLC0415 - it is optional
+        from cdc.sources.polling.streaming import _copy_data  # noqa: PLC0415 - it is optional
     except ImportError:
         return python_drain
     libpq = copy_functions()

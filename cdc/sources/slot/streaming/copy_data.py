@@ -44,7 +44,7 @@ def python_drain(
 
 def _fastest_drain() -> Callable[[Any, list[Frame], int], tuple[int, bytes | int]]:
     try:
-        from cdc.sources.slot import _copy_data  # noqa: PLC0415 - it is optional
+        from cdc.sources.slot.streaming import _copy_data  # noqa: PLC0415 - it is optional
     except ImportError:
         return python_drain
     libpq = copy_functions()

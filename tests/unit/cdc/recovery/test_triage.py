@@ -11,8 +11,7 @@ from cdc.parking.outcomes import Outcomes
 from cdc.parking.policy import ParkingSettings
 from cdc.parking.store import ParkingStore
 from cdc.position import Covered
-from cdc.recovery.triage import Handover, Triage
-from cdc.recovery.unread_events import UnreadEvents
+from cdc.recovery.triage import Handover, Triage, UnreadEvents
 from cdc.testing import MemorySink
 from slots.lsn import Lsn
 from tests.unit.cdc.recovery.test_publisher import piece_of
