@@ -1,10 +1,11 @@
-"""Generates deploy/kubernetes/ from the Helm chart: ``make manifests``."""
+"""``make manifests``: generates the chart's files/, then deploy/kubernetes/ from it."""
 
 from __future__ import annotations
 
 import re
 from pathlib import Path
 
+from deploy.helm.chart_files import chart_files
 from tests.servers.helm import render
 
 VALUES = Path(__file__).with_name("plain-values.yaml")
@@ -49,5 +50,6 @@ def manifests() -> dict[Path, str]:
 
 
 if __name__ == "__main__":
-    for path, text in manifests().items():
-        path.write_text(text, "utf-8")
+    for generate in chart_files, manifests:
+        for path, text in generate().items():
+            path.write_text(text, "utf-8")

@@ -18,7 +18,8 @@ imagePullPolicy: ""
 imagePullSecrets: []
 
 # Environment variables; docs/settings.md lists walferry's. A list is joined with commas,
-# a map becomes JSON, and null in an entry removes an inherited setting.
+# a map becomes JSON, and null in an entry removes an inherited setting. They are stored in
+# a ConfigMap, so the chart refuses secrets here.
 settings:
   # Also determines the port of the probes. For IPv6: "[::]:8080".
   CDC_HTTP__LISTEN: 0.0.0.0:8080

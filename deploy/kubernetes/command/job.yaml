@@ -10,6 +10,10 @@ metadata:
     app.kubernetes.io/name: walferry
     app.kubernetes.io/instance: "walferry"
     walferry/relay: "walferry"
+  annotations:
+    # Argo CD may track by the instance label, and would then prune the running Job.
+    argocd.argoproj.io/compare-options: IgnoreExtraneous
+    argocd.argoproj.io/sync-options: Prune=false
 spec:
   backoffLimit: 0
   ttlSecondsAfterFinished: 86400

@@ -7,8 +7,10 @@ import shutil
 import kubernetes_validate
 import pytest
 import yaml
+from pydantic import BaseModel, SecretStr
 
 from cdc.settings.loading import unknown_names, validated
+from deploy.helm.chart_files import chart_files, secret_settings
 from deploy.helm.plain_manifests import FOLDER, manifests
 from tests.integration.kubernetes.pods import (
     arguments,
@@ -16,7 +18,16 @@ from tests.integration.kubernetes.pods import (
     destroy_job,
     variables,
 )
-from tests.servers.helm import CHART, HelmFailed, helm, objects, of_relay, render
+from tests.servers.helm import (
+    CHART,
+    HELM_3,
+    HELM_4,
+    HelmFailed,
+    helm,
+    objects,
+    of_relay,
+    render,
+)
 
 DEPLOY = CHART.parents[1]
 VALUES = """
@@ -152,15 +163,89 @@ def test_packaged_chart_ships_the_alert_rules_and_every_dashboard(tmp_path):
     assert {name: json.loads(text) for name, text in dashboards["data"].items()} == {
         f"walferry-{path.name}": json.loads(path.read_bytes())
         for path in DEPLOY.glob("grafana-*.json")
-    }, f"link each dashboard from {CHART / 'files'}"
+    }
 
 
-def test_symlinks_checked_out_as_text_files_are_refused(tmp_path):
-    chart = shutil.copytree(CHART, tmp_path / "chart")
-    (chart / "files/grafana-slots.json").write_text("../../../grafana-slots.json")
+def test_files_in_the_chart_are_up_to_date():
+    committed = {path: path.read_text("utf-8") for path in CHART.glob("files/*")}
 
-    with pytest.raises(HelmFailed, match="symbolic link: clone"):
-        render(chart=chart, values={"dashboards": {"enabled": True}})
+    assert committed == chart_files(), "run `make manifests` and commit what it changes"
+
+
+def test_secret_settings_are_found_by_their_type():
+    class Sink(BaseModel):
+        token: SecretStr | None = None
+        headers: dict[str, SecretStr] = {}
+        token_file: str = ""
+
+    class Model(BaseModel):
+        sink: Sink = Sink()
+
+    assert list(secret_settings(Model)) == ["CDC_SINK__TOKEN", "CDC_SINK__HEADERS"]
+
+
+@pytest.fixture
+def parent(tmp_path):
+    """An application's chart that has ours as a dependency."""
+    shutil.copytree(CHART, tmp_path / "charts" / "walferry")
+    ours = {"name": "walferry", "version": "*", "condition": "walferry.enabled"}
+    chart = {"apiVersion": "v2", "name": "shop", "version": "1.0.0"}
+    (tmp_path / "Chart.yaml").write_text(json.dumps(chart | {"dependencies": [ours]}))
+    return tmp_path
+
+
+@pytest.mark.parametrize("version", [HELM_3, HELM_4])
+def test_dependency_renders_the_same_objects(parent, rendered, version):
+    values = {"walferry": yaml.safe_load(VALUES) | {"enabled": True}}
+
+    assert objects(render(chart=parent, values=values, version=version)) == rendered
+
+
+def test_dependency_can_be_disabled(parent):
+    values = {"walferry": MINIMAL | {"enabled": False}}
+
+    assert objects(render(chart=parent, values=values)) == []
+
+
+def test_dependency_leaves_the_releases_name_to_its_parent(parent):
+    parts = {name: {"enabled": True} for name in ("podMonitor", "prometheusRule")}
+
+    def names(**options):
+        return [one["metadata"]["name"] for one in objects(render(**options))]
+
+    assert names(values=parts) == ["walferry"] * 2
+    assert names(chart=parent, values={"walferry": parts}) == ["walferry-walferry"] * 2
+
+
+def test_argo_cd_prunes_nothing_that_drops_a_slot_or_runs_a_command(rendered):
+    def options(one):
+        return one["metadata"]["annotations"]["argocd.argoproj.io/sync-options"]
+
+    (kept,) = (
+        one for one in of_relay(rendered, "ConfigMap", "2024") if "job" in one["data"]
+    )
+
+    assert set(options(kept).split(",")) == {"Prune=false", "Delete=false"}
+    for one in destroy_job(rendered, "2024"), job(rendered, "trace"):
+        assert options(one) == "Prune=false"
+
+
+def test_addresses_commands_and_paths_without_credentials_are_accepted():
+    settings = {
+        "CDC_HTTP_SINK__URL": "https://shop.example/hooks/{key}?source=outbox",
+        "CDC_HTTP_SINK__AUTHORIZATION": "",
+        "CDC_HTTP_SINK__AUTHORIZATION_FILE": "/run/token",
+        "CDC_POSTGRES__DSN": "postgresql://relay@db/shop?sslkey=/tls/key",
+        "CDC_POSTGRES__PASSWORD_COMMAND": "fetch-password --secret=db",
+        "CDC_RABBITMQ__URL": "amqp://relay@rabbit/shop",
+        "CDC_REDIS__URL": "redis://redis:6379/0",
+    }
+
+    maps = of_relay(
+        objects(render(values=MINIMAL | {"settings": settings})), "ConfigMap", "orders"
+    )
+
+    assert any(settings.items() <= one["data"].items() for one in maps)
 
 
 def test_values_in_the_manual_render():
@@ -235,6 +320,20 @@ def test_relays_may_share_a_setting_that_does_not_collide(values):
             {"settings": {"CDC_POSTGRES__DSN": "user=u password=hunter2"}},
             "secretSettings",
         ),
+        *(
+            ({"settings": {name: value}}, f"{name} .*secretSettings")
+            for name, value in {
+                "CDC_HTTP_SINK__AUTHORIZATION": "Bearer hunter2",
+                "CDC_HTTP_SINK__SIGNING_SECRETS": ["hunter2"],
+                "CDC_ALARMS__NOTIFY": "https://chat.example/hunter2",
+                "CDC_HTTP_SINK__URL": "https://shop.example/?access_token=hunter2",
+                "CDC_POSTGRES__DSN": "host=db sslpassword=hunter2",
+                "AWS_SECRET_ACCESS_KEY": "hunter2",
+            }.items()
+        ),
+        ({"init": {"settings": {"PGPASSWORD": "hunter2"}}}, "secretSettings"),
+        ({"secretFiles": {"CDC_HTTP_SINK__AUTHORIZATION": SECRET}}, "secretSettings"),
+        ({"enabled": False}, "condition: walferry.enabled"),
         ({"secretSettings": {"CDC_RABBITMQ__URL": {"name": "a"}}}, "key"),
         ({"command": {"relay": "ordres"}}, "have: orders"),
     ],

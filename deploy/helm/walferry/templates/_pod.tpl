@@ -122,6 +122,10 @@ kind: Job
 metadata:
   generateName: {{ .relay.fullname }}-{{ .kind }}-
   labels: {{- include "walferry.labels" .relay | nindent 4 }}
+  annotations:
+    # Argo CD may track by the instance label, and would then prune the running Job.
+    argocd.argoproj.io/compare-options: IgnoreExtraneous
+    argocd.argoproj.io/sync-options: Prune=false
 spec:
   backoffLimit: 0
   ttlSecondsAfterFinished: 86400

@@ -3,7 +3,11 @@ A JSON list with the effective values of each relay. Other templates read this l
 instead of .Values.relays, so that inheritance and validation are in one place.
 */}}
 {{- define "walferry.relays" -}}
-{{- $shared := omit .Values "relays" "command" "podMonitor" "prometheusRule" "dashboards" "global" -}}
+{{- $shared := omit .Values "relays" "command" "podMonitor" "prometheusRule" "dashboards" "global" "enabled" -}}
+{{- if eq (toString .Values.enabled) "false" -}}
+  {{- fail (printf "`enabled: false` needs `condition: %s.enabled` in the parent chart's dependency" .Chart.Name) -}}
+{{- end -}}
+{{- $sensitive := .Files.Get "files/sensitive.json" | mustFromJson -}}
 {{- range $name := list "CDC_NAME" "CDC_SLOT__NAME" "CDC_SLOT__PUBLICATION" -}}
   {{- range $kind := list "settings" "secretSettings" -}}
     {{- if hasKey (get $shared $kind | default dict) $name -}}
@@ -22,6 +26,8 @@ instead of .Values.relays, so that inheritance and validation are in one place.
   {{- $initLayers := concat $layers (list $shared.init ($entry.init | default dict)) -}}
   {{- $_ := set $relay "env" (include "walferry.environment" $layers | fromJson) -}}
   {{- $_ := set $relay "initEnv" (include "walferry.environment" $initLayers | fromJson) -}}
+  {{- include "walferry.refuseSecrets" (list $sensitive $relay.env) -}}
+  {{- include "walferry.refuseSecrets" (list $sensitive $relay.initEnv) -}}
   {{- $_ := set $relay "fullname" $fullname -}}
   {{- $_ := set $relay "release" $.Release.Name -}}
 
@@ -116,9 +122,6 @@ names a variable wins, whichever of the three maps it uses.
   {{- /* YAML reads an unquoted on or off as a boolean. */ -}}
   {{- if and (hasPrefix "CDC_ALARMS__" $name) (kindIs "bool" $value) -}}
     {{- $text = ternary "on" "off" $value -}}
-  {{- end -}}
-  {{- if and $text (or (hasSuffix "PASSWORD" $name) (regexMatch "://[^/@:\\s]*:[^/@\\s]+@|(^|[\\s?&])password\\s*=" $text)) -}}
-    {{- fail (printf "%s contains a password, which would be stored in a ConfigMap; put it into a Secret, and name that in `secretSettings`" $name) -}}
   {{- end -}}
   {{- $_ := set $merged.settings $name $text -}}
 {{- end -}}

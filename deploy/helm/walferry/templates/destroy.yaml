@@ -13,6 +13,10 @@ metadata:
     {{- include "walferry.labels" . | nindent 4 }}
   annotations:
     helm.sh/resource-policy: keep
+    # Argo CD prunes regardless of Helm's policy. It then shows the application as out of
+    # sync until this ConfigMap is deleted, which stands in for the warning in NOTES.txt.
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    kustomize.toolkit.fluxcd.io/prune: disabled
     kubernetes.io/description: >-
       After relay {{ .name }} is removed, create the Job in this ConfigMap. It runs
       `cdc destroy`, which drops the relay's slot. Then delete this ConfigMap.

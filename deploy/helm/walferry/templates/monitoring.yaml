@@ -1,10 +1,12 @@
 {{- $labels := include "walferry.releaseLabels" .Release.Name | fromYaml }}
+{{- /* A parent chart's own monitor and rules are usually named after the release. */}}
+{{- $name := ternary .Release.Name (printf "%s-%s" .Release.Name .Chart.Name | lower | replace "_" "-") .Chart.IsRoot }}
 {{- if .Values.podMonitor.enabled }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  name: {{ quote .Release.Name }}
+  name: {{ quote $name }}
   labels: {{- merge dict $labels .Values.podMonitor.labels | toYaml | nindent 4 }}
 spec:
   selector:
@@ -25,31 +27,22 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  name: {{ quote .Release.Name }}
+  name: {{ quote $name }}
   labels: {{- merge dict $labels .Values.prometheusRule.labels | toYaml | nindent 4 }}
-spec: {{- include "walferry.file" (list . "files/prometheus-alerts.yml") | nindent 2 }}
+spec: {{- .Files.Get "files/prometheus-alerts.yml" | nindent 2 }}
 {{- end }}
 {{- if .Values.dashboards.enabled }}
 ---
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ .Release.Name }}.dashboards
+  name: {{ $name }}.dashboards
   labels: {{- merge dict $labels .Values.dashboards.labels | toYaml | nindent 4 }}
   {{- with .Values.dashboards.annotations }}
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
 data:
-  {{- range $path, $_ := .Files.Glob "files/*.json" }}
-  walferry-{{ base $path }}: {{ include "walferry.file" (list $ $path) | toJson }}
+  {{- range $path, $_ := .Files.Glob "files/grafana-*.json" }}
+  walferry-{{ base $path }}: {{ $.Files.Get $path | toJson }}
   {{- end }}
-{{- end }}
-
-{{- /* files/ has symbolic links, which Git may check out as text files. */}}
-{{- define "walferry.file" -}}
-{{- $content := (first .).Files.Get (last .) -}}
-{{- if hasPrefix "../" $content -}}
-  {{- fail (printf "%s should be a symbolic link: clone with `git clone -c core.symlinks=true`" (last .)) -}}
-{{- end -}}
-{{- $content -}}
 {{- end }}
