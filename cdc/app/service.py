@@ -85,9 +85,19 @@ async def run_relay(settings: Settings) -> ExitCode:
 
 
 class Service:
-    """A supervisor with its HTTP endpoint and background tasks."""
+    """A supervisor with its HTTP endpoint and background tasks.
 
-    def __init__(self, settings: Settings, sink: Sink, metrics: RelayMetrics) -> None:
+    With an endpoint, or with ``parks``, it waits for an operator instead of ending.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        sink: Sink,
+        metrics: RelayMetrics,
+        *,
+        parks: bool = False,
+    ) -> None:
         self._settings = settings
         self._sink = sink
         self._metrics = metrics
@@ -111,7 +121,7 @@ class Service:
                 slot_wait_s=settings.slot.wait_s,
                 backoff_initial_s=settings.backoff.initial_s,
                 backoff_max_s=settings.backoff.max_s,
-                parks=settings.http.listen is not None,
+                parks=parks or settings.http.listen is not None,
             ),
             metrics,
             recovery=self._automatic_recovery,
