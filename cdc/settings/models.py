@@ -388,6 +388,11 @@ class Settings(BaseSettings, _SinkGroups):
     http: HttpSettings = HttpSettings()
     alarms: AlarmSettings = AlarmSettings()
     log: LogSettings = LogSettings()
+    embedded: Literal["on", "off"] = Field(
+        "on",
+        description="`off`: an application's `EmbeddedRelay` does not start, for"
+        " example while a command needs every relay stopped",
+    )
     status_interval_s: PositiveSeconds = Field(
         10.0,
         description="interval of status messages to Postgres; capped at a third of"
