@@ -1,14 +1,14 @@
 """Raises and clears alarms from successive readings, with hysteresis.
 
 A *reading* is one query of a server's slots. Each change of an alarm is reported once.
-A failed reading raises an alarm of its own, and existing alarms stay active until a
-reading shows that they are resolved. ``notify`` sends the changes.
+Readings that keep failing raise an alarm of their own, and existing alarms stay active
+until a reading shows that they are resolved. ``notify`` sends the changes.
 """
 
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 from slots.state import (
@@ -31,10 +31,12 @@ if TYPE_CHECKING:
 
     from slots.state import Reading, Slot
 
-READING_FAILED: Final = Threshold(0.0, 5 * MINUTE_S)
-"""How long readings may fail before a warning and a critical alarm. One failure may be
-a restart or a dropped connection; five minutes is an outage.
+READING_FAILED: Final = Threshold(2 * MINUTE_S, 5 * MINUTE_S)
+"""How long readings may fail before a warning and a critical alarm. A restart or a
+failover ends sooner; five minutes is an outage.
 """
+
+_SLOT_GONE: Final = (Kind.LOST, Kind.MISSING)
 
 _ONE_OFF_ALARM_S: Final = 1 * HOUR_S
 """How long the alarm for a one-off event, such as a dropped slot, stays active."""
@@ -128,19 +130,22 @@ class Alarms:
         *,
         consumer: Collection[tuple[str, Finding]] = (),
         may_lack: bool = False,
+        is_recovering: bool = False,
     ) -> tuple[Change, ...]:
         """Evaluate a reading, add it to the history, and return the alarm changes.
 
         ``consumer`` holds the findings that consumers report about themselves, each
         with its slot name. With ``may_lack``, a named slot that has never been seen
-        does not count as missing.
+        does not count as missing. With ``is_recovering``, a lost or missing slot is
+        only a warning, because its consumer is about to replace it.
 
         A recreated slot starts a new history. Raised alarms precede cleared ones:
         losing a slot clears its lag alarm, which must not look like a recovery.
         """
         now = reading.server.at
-        self._failing_since = None
         self._compare(reading, history)
+        self._expire(reading)
+        self._failing_since = None
         history.observe(reading)
         found = {
             (name, finding.kind): (finding, slot)
@@ -149,6 +154,9 @@ class Alarms:
             )
             if not self._names or name in {_SERVER, *self._names}
         }
+        for key, (finding, slot) in found.items():
+            if is_recovering and finding.kind in _SLOT_GONE:
+                found[key] = replace(finding, level=Level.WARNING), slot
         for name, finding in consumer:
             found[name, finding.kind] = (finding, reading.slot(name))
         return self._update(found, now)
@@ -183,13 +191,18 @@ class Alarms:
             f"the slots have been unreadable for {show_seconds(failing_s)}: {reason}",
             "check that the server is up; until then, WAL retention is not monitored",
         )
+        if not finding.level:
+            return ()
         change = self._raise((_SERVER, finding.kind), finding, None, now)
         return () if change is None else (change,)
 
     def _compare(self, reading: Reading, history: History) -> None:
         """Record which slots were dropped or recreated since the last reading."""
         now, started_at = reading.server.at, reading.server.started_at
-        has_restarted = self._started_at not in {None, started_at}
+        # When a backend crashes, the server ends all sessions and recovers as after a
+        # restart, but keeps its start time. Our failed reading is the only sign.
+        was_cut_off = self._failing_since is not None
+        has_restarted = was_cut_off or self._started_at not in {None, started_at}
         self._started_at = started_at
         present = {slot.name: slot for slot in reading.slots if not slot.temporary}
         for name, before in self._known.items():
@@ -203,6 +216,15 @@ class Alarms:
                 history.forget(name)
                 self._events[name, Kind.REPLACED] = (now, slot, _replaced(before, slot))
         self._known |= present
+
+    def _expire(self, reading: Reading) -> None:
+        """Forget the drops and replacements that no longer need an alarm."""
+        now = reading.server.at
+        for slot in reading.slots:
+            if slot.active and slot.is_walferry:
+                # A relay streams from a new slot only after a recovery, and reports
+                # itself what that could not publish.
+                self._events.pop((slot.name, Kind.REPLACED), None)
         for (name, kind), (happened_at, _, _) in list(self._events.items()):
             if (now - happened_at).total_seconds() >= _ONE_OFF_ALARM_S:
                 del self._events[name, kind]

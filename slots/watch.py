@@ -59,6 +59,8 @@ class Watch:
         consumer: called at each poll for the findings that consumers report about
             themselves.
         may_lack: called at each poll; true if the named slots need not exist yet.
+        is_recovering: called at each poll; true if their consumer replaces a lost slot
+            without an operator.
 
     """
 
@@ -74,6 +76,7 @@ class Watch:
         metrics: SlotMetrics | None = None,
         consumer: Callable[[], Collection[tuple[str, Finding]]] = tuple,
         may_lack: Callable[[], bool] = lambda: False,
+        is_recovering: Callable[[], bool] = lambda: False,
     ) -> None:
         self._target = replace(target, application_name=_APPLICATION)
         self._interval_s = interval_s
@@ -81,6 +84,7 @@ class Watch:
         self._metrics = metrics
         self._consumer = consumer
         self._may_lack = may_lack
+        self._is_recovering = is_recovering
         self._relay_slots = set(relay_slots)
         self._new_alarms = partial(
             Alarms, limits, names=names, relay_slots=self._relay_slots
@@ -93,7 +97,7 @@ class Watch:
         self.latest: View | None = None
 
     async def run(self) -> NoReturn:
-        """Poll until cancelled; a failed poll raises an alarm and polling continues."""
+        """Poll until cancelled; polling continues after a failure."""
         try:
             while True:
                 await self.poll()
@@ -125,6 +129,7 @@ class Watch:
                 self._history,
                 consumer=self._consumer(),
                 may_lack=self._may_lack(),
+                is_recovering=self._is_recovering(),
             )
         alarms = self._alarms.up
         if self._metrics is not None:

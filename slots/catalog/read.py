@@ -130,6 +130,8 @@ SELECT pg_catalog.jsonb_build_object(
             )::int,
         'synchronized_standby_slots',
             pg_catalog.current_setting('synchronized_standby_slots', true),
+        'synchronous_standby_names',
+            pg_catalog.current_setting('synchronous_standby_names'),
         'sees_sessions', pg_catalog.pg_has_role('pg_read_all_stats', 'USAGE')),
     'blockers', COALESCE((SELECT pg_catalog.jsonb_agg(pg_catalog.to_jsonb(b)
                                  ORDER BY b.age_transactions DESC)

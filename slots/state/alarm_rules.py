@@ -18,6 +18,7 @@ from slots.state.limits import (
     show_share,
 )
 from slots.state.slot import WalStatus
+from slots.state.synchronous import synchronous_risk
 from slots.state.trend import DISK, budget, time_to_loss_s
 from slots.text import alter_system
 
@@ -34,7 +35,7 @@ class Kind(enum.StrEnum):
 
     A kind that is raised by a threshold has the same name as that threshold. Only
     ``slots check --failover`` reports ``failover``. A relay reports ``consumer``,
-    ``outage`` and ``parked`` about itself.
+    ``outage``, ``parked`` and those up to ``retention_stalled`` about itself.
     """
 
     LOST = "lost"
@@ -58,6 +59,8 @@ class Kind(enum.StrEnum):
     BACKLOG = "backlog"
     ROWS_DELETED = "rows_deleted"
     TOPIC_LOST = "topic_lost"
+    RETENTION_STALLED = "retention_stalled"
+    SYNCHRONOUS_STANDBY = "synchronous_standby"
     SLOT_COUNT = "slot_count"
     NO_WAL_LIMIT = "no_wal_limit"
     READING_FAILED = "reading_failed"
@@ -72,6 +75,8 @@ class Kind(enum.StrEnum):
             Kind.BACKLOG,
             Kind.ROWS_DELETED,
             Kind.TOPIC_LOST,
+            Kind.RETENTION_STALLED,
+            Kind.SYNCHRONOUS_STANDBY,
         }
         words = "".join(word.capitalize() for word in self.split("_"))
         return f"Walferry{'' if is_of_server else 'Slot'}{words}"
@@ -98,6 +103,12 @@ _Measured = tuple[Kind, float | None, str, str]
 
 WAL_LIMIT: Final = "50GB"
 """The suggested max_slot_wal_keep_size: a starting point for a 100 GB disk."""
+
+_FORECAST_SHARE: Final = 0.1
+"""A forecast raises an alarm only once the slot has used this share of its budget.
+
+Below that, it would project the few minutes of a batch job over hours.
+"""
 
 _NO_PREVIOUS_LEVELS: Final[Mapping[Kind, Level]] = {}
 _RELAY_PLUGINS: Final = ("pgoutput", "wal2json")
@@ -321,8 +332,14 @@ def _states(found: Diagnosis, limits: Limits) -> Iterator[Finding]:
     is_inactive = found.reading.lacks_consumer(slot) and trend.inactive_s is None
     if is_inactive and not limits.inactive.is_off:
         yield Finding(Kind.INACTIVE, Level.WARNING, *inactivity(slot, trend))
+    server = found.reading.server
+    # The walsenders of a standby are always asynchronous.
+    if slot.active and slot.is_walferry and not server.is_in_recovery:
+        names, relay = server.synchronous_standby_names, slot.active_application or ""
+        if risk := synchronous_risk(names, relay):
+            yield Finding(Kind.SYNCHRONOUS_STANDBY, Level.WARNING, *risk)
     is_uncertain = trend.may_be_stuck_longer and not trend.is_settled
-    seconds = found.time_to_loss_s
+    seconds = _alarming_forecast_s(found)
     if is_uncertain and seconds and limits.time_to_loss.level(seconds):
         yield Finding(
             Kind.TIME_TO_LOSS,
@@ -333,6 +350,11 @@ def _states(found: Diagnosis, limits: Limits) -> Iterator[Finding]:
         )
 
 
+def _alarming_forecast_s(found: Diagnosis) -> float | None:
+    is_used = found.budget is not None and found.budget.share >= _FORECAST_SHARE
+    return found.time_to_loss_s if is_used else None
+
+
 def _sizes(found: Diagnosis) -> Iterator[_Measured]:
     why = f"`slots why {found.slot.name}`"
     retained, lag = found.retained_bytes, found.lag_bytes
@@ -340,7 +362,7 @@ def _sizes(found: Diagnosis) -> Iterator[_Measured]:
     yield Kind.RETAINED, retained, f"{show_bytes(retained)} of WAL retained", remedy
     text = f"its consumer has not confirmed {show_bytes(lag)} of WAL"
     yield Kind.LAG, lag, text, remedy
-    left, seconds = found.budget, found.time_to_loss_s
+    left, seconds = found.budget, _alarming_forecast_s(found)
     if left is None:
         return
     more = "free up disk space" if left.source == DISK else f"raise {left.source}"

@@ -150,6 +150,7 @@ class Server:
         max_slot_wal_keep_bytes: None if there is no limit.
         idle_replication_slot_timeout_s: 0 if disabled (18 and later).
         synchronized_standby_slots: what failover slots wait for (17 and later).
+        synchronous_standby_names: the setting's text; see :mod:`.synchronous`.
         sees_sessions: whether the role can see other roles' sessions (pg_monitor).
         free_disk_bytes: free space on the WAL's disk; None if the server is on another
             machine.
@@ -170,6 +171,7 @@ class Server:
     idle_replication_slot_timeout_s: int | None
     synchronized_standby_slots: tuple[str, ...] | None
     sees_sessions: bool
+    synchronous_standby_names: str = ""
     role_needs_quotes: bool = False
     free_disk_bytes: int | None = None
 

@@ -149,7 +149,7 @@ async def test_alarms_are_posted_and_shown_when_raised_and_cleared(
     assert SECRET not in out + err
 
 
-async def test_outage_raises_alarm_and_removes_stale_metrics(
+async def test_restart_removes_stale_metrics_and_raises_no_alarm(
     stage: Stage, receiver: WebhookReceiver
 ) -> None:
     await catalog.create_slot(stage.admin, "orders")
@@ -173,14 +173,10 @@ async def test_outage_raises_alarm_and_removes_stale_metrics(
 
         await asyncio.to_thread(stage.server.start)
         await eventually(lambda: shows(1))
-        await eventually(lambda: len(receiver.bodies) == 2)
         _, err = await watch.end(signal.SIGINT)
 
     assert watch.process.returncode == 0
-    assert posted(receiver) == [
-        ("raised", "reading_failed", "warning", None),
-        ("cleared", "reading_failed", "warning", None),
-    ]
+    assert posted(receiver) == []
     assert err.count("slots_not_read") == 1
     assert "Traceback" not in err
 

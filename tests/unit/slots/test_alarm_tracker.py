@@ -106,10 +106,11 @@ def test_failed_reading_raises_alarm_and_keeps_the_others() -> None:
     stand = Stand(Limits.of({"no_progress": "off"}))
     stand.look(lagging(1 * GB, 0))
 
-    first = stand.alarms.failed("connection refused", at(10))
+    assert stand.alarms.failed("connection refused", at(10)) == ()
+    first = stand.alarms.failed("connection refused", at(130))
     assert told(first) == [(RAISED, Kind.READING_FAILED, Level.WARNING)]
     assert "connection refused" in first[0].alarm.text
-    assert stand.alarms.failed("connection refused", at(20)) == ()
+    assert stand.alarms.failed("connection refused", at(140)) == ()
     later = stand.alarms.failed("connection refused", at(311))
     assert told(later) == [(RAISED, Kind.READING_FAILED, Level.CRITICAL)]
     assert stand.up() == [
@@ -120,8 +121,7 @@ def test_failed_reading_raises_alarm_and_keeps_the_others() -> None:
     assert stand.look(lagging(1 * GB, 320)) == [
         (CLEARED, Kind.READING_FAILED, Level.CRITICAL)
     ]
-    again = stand.alarms.failed("connection refused", at(400))
-    assert told(again) == [(RAISED, Kind.READING_FAILED, Level.WARNING)]
+    assert stand.alarms.failed("connection refused", at(400)) == ()
 
 
 def test_clock_moving_backwards_during_failure_is_tolerated() -> None:
@@ -181,6 +181,30 @@ def test_statistics_cleared_by_restart_are_not_a_replacement() -> None:
     after = reading(slot(decoded_transactions=0), seconds=10, started_at=at(5))
 
     assert stand.look(after) == []
+
+
+def test_statistics_cleared_by_a_backend_crash_are_not_a_replacement() -> None:
+    """The server's start time stays the same, but it ends our session."""
+    stand = Stand()
+    stand.look(reading(slot(decoded_transactions=9)))
+    stand.alarms.failed("server closed the connection", at(10))
+
+    assert stand.look(reading(slot(decoded_transactions=0), seconds=20)) == []
+
+
+def test_recovery_of_a_relay_is_only_a_warning_and_leaves_no_alarm() -> None:
+    alarms, history = Alarms(Limits(), names=("a",)), History()
+    streaming = slot(is_walferry=True)
+    lost = idle(is_walferry=True, wal_status=WalStatus.LOST)
+    seen = set()
+
+    for slots in [streaming], [lost], [], [idle(is_walferry=True)], [streaming]:
+        alarms.observe(reading(*slots), history, is_recovering=True)
+        seen |= {(one.kind, one.level) for one in alarms.up}
+
+    kinds = Kind.LOST, Kind.MISSING, Kind.REPLACED
+    assert seen == {(kind, Level.WARNING) for kind in kinds}
+    assert alarms.up == ()
 
 
 def test_named_slot_that_need_not_exist_yet_raises_no_alarm() -> None:

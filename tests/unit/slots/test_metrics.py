@@ -125,6 +125,7 @@ def test_failed_reading_exports_no_stale_values() -> None:
     shown.look(reading(slot()))
 
     shown.alarms.failed("away", at(10))
+    shown.alarms.failed("away", at(130))
     shown.metrics.update(None, History(), shown.alarms.up)
 
     assert shown.registry.get_sample_value("walferry_slots_poll_success") == 0

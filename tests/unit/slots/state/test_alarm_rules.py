@@ -155,6 +155,35 @@ def test_time_to_loss_follows_the_growth_rate() -> None:
     assert Kind.TIME_TO_LOSS not in found(one)
 
 
+@pytest.mark.parametrize("is_still", [False, True])
+def test_batch_job_that_uses_little_of_the_budget_raises_no_alarm(is_still) -> None:
+    assert found(behind(0, 10 * MB), replace(GROWING, is_still=is_still)) == {}
+
+
+@pytest.mark.parametrize(
+    ("names", "is_matched"),
+    [
+        ("", False),
+        ("*", True),
+        ('"*"', True),
+        ("one, *", True),
+        ("ANY 1 (*)", True),
+        ('first 2(one,"Walferry Shop")', True),
+        ("2 (one, two)", False),
+        ('walferry, shop, "a,*"', False),
+    ],
+)
+def test_relay_that_can_be_a_synchronous_standby_raises_an_alarm(names, is_matched):
+    def kinds(one, **server):
+        look = reading(one, synchronous_standby_names=names, **server)
+        return set(found(one, look=look))
+
+    relay = slot(active_application="walferry shop", is_walferry=True)
+
+    assert kinds(relay) == ({Kind.SYNCHRONOUS_STANDBY} if is_matched else set())
+    assert kinds(relay, is_in_recovery=True) == kinds(slot()) == set()
+
+
 def test_slot_that_nears_the_configured_disk_size_is_critical() -> None:
     one = replace(behind(900 * MB), safe_wal_bytes=None)
 

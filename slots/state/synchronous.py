@@ -1,0 +1,42 @@
+"""Decides whether Postgres can choose a relay as a synchronous standby.
+
+A walsender's ``sync_state`` is ``async`` unless synchronous_standby_names matches its
+application name, even if it is a logical one. Only pg_monitor may read that state, but
+every role may read the setting, so the match is repeated here.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+_METHOD: Final = re.compile(r"\s*(?:FIRST|ANY)?\s*\d+\s*\(", re.IGNORECASE)
+_NAME: Final = re.compile(r'"((?:[^"]|"")*)"|([^\s,"()]+)')
+
+PHYSICAL_STANDBYS: Final = (
+    "SELECT application_name FROM pg_stat_activity JOIN pg_stat_replication"
+    " USING (pid, application_name) WHERE datid IS NULL;"
+)
+
+
+def synchronous_risk(setting: str, application: str) -> tuple[str, str] | None:
+    """Return a text and a remedy if synchronous_standby_names matches a relay."""
+    method = _METHOD.match(setting)
+    names = {
+        (quoted.replace('""', '"') or plain).lower()
+        for quoted, plain in _NAME.findall(setting, method.end() if method else 0)
+    }
+    if names.isdisjoint({"*", application.lower()}):
+        return None
+    return (
+        (
+            f"synchronous_standby_names is {setting!r}, so Postgres can choose the"
+            " relay as a synchronous standby: commits then wait for the sink, and"
+            " succeed without reaching a replica"
+        ),
+        (
+            "list only the physical standbys in synchronous_standby_names, or run"
+            " without replication (`cdc switch polling`); this shows their names:"
+            f" {PHYSICAL_STANDBYS}"
+        ),
+    )
