@@ -28,6 +28,11 @@ pytestmark = pytest.mark.postgres
 
 RULES = Path(__file__).parents[3] / "deploy" / "prometheus-alerts.yml"
 INSTANCE = "watch:9187"
+PAGING = {
+    *(Kind.LOST, Kind.AHEAD, Kind.MISSING, Kind.ROWS_DELETED, Kind.TOPIC_LOST),
+    *(Kind.UNRESERVED, Kind.RETAINED, Kind.BUDGET, Kind.TIME_TO_LOSS),
+}
+"""The alarms that mean a loss, or a WAL limit that is near."""
 
 
 @pytest.fixture(scope="module")
@@ -75,10 +80,10 @@ class Recorder:
         ]
 
     def expectations(self) -> list[dict[str, Any]]:
-        """Return the alerts that must fire after each poll: the watch's alarms."""
+        """Return the alerts that are pending or firing after each poll."""
         return [
             {
-                "expr": 'ALERTS{alertstate="firing"}',
+                "expr": "max without (alertstate) (ALERTS)",
                 "eval_time": f"{number}m",
                 "exp_samples": [
                     {"labels": _alert(alarm), "value": 1} for alarm in alarms
@@ -99,17 +104,17 @@ def _value(value: float | None) -> str:
 
 
 def _alert(alarm: Alarm) -> str:
+    level = alarm.level.word if alarm.kind in PAGING else ""
     labels = {
         "alertname": alarm.kind.alert,
-        "alertstate": "firing",
-        "severity": alarm.level.word,
+        "severity": level or "warning",
         "alarm": alarm.kind.value,
-        "level": alarm.level.word,
+        "level": level,
         "slot_name": alarm.slot_name,
         "slot_type": alarm.slot_type,
         "database": alarm.database,
     }
-    return _series("ALERTS", {key: value for key, value in labels.items() if value})
+    return _series("", {key: value for key, value in labels.items() if value})
 
 
 def run_promtool(promtool: str, folder: Path, tests: list[dict[str, Any]]) -> None:
@@ -188,7 +193,6 @@ async def test_alerts_match_the_alarms_of_a_real_run(
         Kind.REPLACED,
         Kind.MISSING,
         Kind.SLOT_COUNT,
-        Kind.READING_FAILED,
     }
     await asyncio.to_thread(
         run_promtool,
@@ -209,7 +213,8 @@ def test_alert_names_slot_server_amount_and_remedy(
     labels = {"slot_name": "orders", "slot_type": "logical", "database": "shop"}
     alarm = labels | {"alarm": "lag", "level": "warning"}
     alert = {
-        "exp_labels": alarm | {"severity": "warning", "instance": INSTANCE},
+        "exp_labels": labels
+        | {"alarm": "lag", "severity": "warning", "instance": INSTANCE},
         "exp_annotations": {
             "summary": "Slot orders has a lagging consumer",
             "description": "Slot orders (logical, database shop) at watch:9187 has a"
@@ -218,9 +223,11 @@ def test_alert_names_slot_server_amount_and_remedy(
         },
     }
     series = {
-        _series("walferry_slot_alarm", alarm): "1x5",
-        _series("walferry_slot_lag_bytes", labels): f"{2 << 30}x5",
-        _series("walferry_slots_poll_success", {}): "1x5",
+        # The escalation must not restart the wait.
+        _series("walferry_slot_alarm", alarm): "1x20 stale",
+        _series("walferry_slot_alarm", alarm | {"level": "critical"}): "_x21 1x20",
+        _series("walferry_slot_lag_bytes", labels): f"{2 << 30}x40",
+        _series("walferry_slots_poll_success", {}): "1x40",
     }
 
     run_promtool(
@@ -234,7 +241,7 @@ def test_alert_names_slot_server_amount_and_remedy(
                 ],
                 "alert_rule_test": [
                     {
-                        "eval_time": "2m",
+                        "eval_time": "30m",
                         "alertname": "WalferrySlotLag",
                         "exp_alerts": [alert],
                     }
@@ -283,7 +290,7 @@ def test_watch_that_is_down_fires_an_alert(promtool: str, tmp_path: Path) -> Non
 def test_relay_that_publishes_nothing_fires_an_alert(
     promtool: str, tmp_path: Path, alert: str, series: str, bad: str
 ) -> None:
-    """A brief pause does not."""
+    """A pause as long as a failover does not."""
     firing = f'count(ALERTS{{alertname="{alert}",alertstate="firing"}})'
     good = {"walferry_leader": "1"}.get(series, "0")
 
@@ -294,7 +301,7 @@ def test_relay_that_publishes_nothing_fires_an_alert(
             {
                 "input_series": [{"series": series, "values": f"{good} {bad}"}],
                 "promql_expr_test": [
-                    {"expr": firing, "eval_time": "1m", "exp_samples": []},
+                    {"expr": firing, "eval_time": "3m", "exp_samples": []},
                     {
                         "expr": firing,
                         "eval_time": "4m",
@@ -304,3 +311,51 @@ def test_relay_that_publishes_nothing_fires_an_alert(
             }
         ],
     )
+
+
+def firing_at(minute: int, selector: str, label: str, *values: str) -> dict[str, Any]:
+    """Expect these values of a label among the firing alerts that match."""
+    return {
+        "expr": f'group by ({label}) (ALERTS{{alertstate="firing",{selector}}})',
+        "eval_time": f"{minute}m",
+        "exp_samples": [{"labels": f'{{{label}="{v}"}}', "value": 1} for v in values],
+    }
+
+
+def test_only_losses_and_the_wal_limit_page_among_the_alarms(promtool, tmp_path):
+    kinds = set(Kind) - {Kind.FAILOVER}
+    series = {"walferry_slots_poll_success": "1x70"} | {
+        f'walferry_slot_alarm{{alarm="{kind}",level="critical"}}': "1x70"
+        for kind in kinds
+    }
+    at_once = Kind.UNRESERVED, Kind.AHEAD, Kind.ROWS_DELETED, Kind.TOPIC_LOST
+    test = {
+        "input_series": [{"series": k, "values": v} for k, v in series.items()],
+        "promql_expr_test": [
+            firing_at(2, "", "alarm", *at_once),
+            firing_at(70, 'severity="critical"', "alarm", *PAGING),
+            firing_at(70, 'severity="warning"', "alarm", *(kinds - PAGING)),
+        ],
+    }
+
+    run_promtool(promtool, tmp_path, [test])
+
+
+def test_job_whose_relays_are_all_down_pages_unless_it_was_removed(promtool, tmp_path):
+    gone, down = "1 1 stale", "1 1 0x10"
+    series = {
+        'walferry_leader{job="crashed"}': gone,
+        'up{job="crashed"}': down,
+        'walferry_leader{job="removed"}': gone,
+        'up{job="removed"}': gone,
+        'walferry_leader{job="pair",instance="a"}': "1x12",
+        'up{job="pair",instance="b"}': down,
+        'up{job="no relay"}': down,
+    }
+    no_leader = 'alertname="WalferryNoLeader"'
+    test = {
+        "input_series": [{"series": k, "values": v} for k, v in series.items()],
+        "promql_expr_test": [firing_at(10, no_leader, "job", "crashed")],
+    }
+
+    run_promtool(promtool, tmp_path, [test])
