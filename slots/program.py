@@ -24,8 +24,10 @@ _STREAMS: Final = (("stdin", "r"), ("stdout", "w"), ("stderr", "w"))
 
 # Each of our processes serves its own metrics. An application that shares its
 # environment with us may set this variable, which would put prometheus_client in
-# multiprocess mode.
-os.environ.pop("PROMETHEUS_MULTIPROC_DIR", None)
+# multiprocess mode. Once that library is imported, as in an application that embeds
+# the relay, the mode is chosen and needs the variable.
+if "prometheus_client" not in sys.modules:
+    os.environ.pop("PROMETHEUS_MULTIPROC_DIR", None)
 
 
 class _Program(TyperGroup):
