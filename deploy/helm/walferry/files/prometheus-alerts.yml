@@ -1,1 +1,256 @@
-../../../prometheus-alerts.yml
+# Alerts on what `slots watch --listen` and `cdc run` expose.
+#
+# Slot thresholds, durations and hysteresis are set in walferry (SLOTS_*, CDC_ALARMS__*):
+# these rules only forward its alarms. Every alert has a section in docs/runbook.md.
+groups:
+  - name: walferry-relay
+    rules:
+      - alert: WalferryEventsWait
+        expr: walferry_oldest_unacked_seconds > 60
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'Event delivery is delayed'
+          description: 'The oldest event of the relay at {{ $labels.instance }} has been unacknowledged for {{ $value | humanizeDuration }}. Its /readyz shows the reason.'
+          runbook: docs/runbook.md#walferryeventswait
+      - alert: WalferryNoLeader
+        expr: max by (job) (walferry_leader) < 1
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'No relay is publishing events'
+          description: 'Relays of {{ $labels.job }} are up, but none is the leader. Their /status shows what they are waiting for.'
+          runbook: docs/runbook.md#walferrynoleader
+      - alert: WalferryDecisionNeeded
+        expr: walferry_state{state=~"parked|stuck"} == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'A relay needs operator intervention'
+          description: 'The relay at {{ $labels.instance }} is {{ $labels.state }} and is not publishing. Its /status has the reason and the command.'
+          runbook: docs/runbook.md#walferrydecisionneeded
+  - name: walferry-slots
+    rules:
+      - alert: WalferrySlotLost
+        expr: walferry_slot_alarm{alarm="lost"} == 1
+        labels:
+          severity: '{{ $labels.level }}'
+        annotations:
+          summary: 'Slot {{ $labels.slot_name }} is invalidated: its consumer cannot resume'
+          description: 'Slot {{ $labels.slot_name }} ({{ $labels.slot_type }}, database {{ $labels.database }}) at {{ $labels.instance }} is invalidated: its consumer cannot resume. slots why {{ $labels.slot_name }} shows the cause.'
+          runbook: docs/runbook.md#walferryslotlost
+      - alert: WalferrySlotUnreserved
+        expr: walferry_slot_alarm{alarm="unreserved"} == 1
+        labels:
+          severity: '{{ $labels.level }}'
+        annotations:
+          summary: 'Slot {{ $labels.slot_name }} will lose its WAL at the next checkpoint'
+          description: 'Slot {{ $labels.slot_name }} ({{ $labels.slot_type }}, database {{ $labels.database }}) at {{ $labels.instance }} will lose its WAL at the next checkpoint ({{ with printf `walferry_slot_retained_bytes{slot_name="%s",instance="%s"}` $labels.slot_name $labels.instance | query }}{{ . | first | value | humanize1024 }}B{{ end }}). slots why {{ $labels.slot_name }} shows the cause.'
+          runbook: docs/runbook.md#walferryslotunreserved
+      - alert: WalferrySlotAhead
+        expr: walferry_slot_alarm{alarm="ahead"} == 1
+        labels:
+          severity: '{{ $labels.level }}'
+        annotations:
+          summary: 'Slot {{ $labels.slot_name }} is ahead of its server: new commits would be skipped'
+          description: 'Slot {{ $labels.slot_name }} ({{ $labels.slot_type }}, database {{ $labels.database }}) at {{ $labels.instance }} is ahead of its server: new commits would be skipped. slots why {{ $labels.slot_name }} shows the cause.'
+          runbook: docs/runbook.md#walferryslotahead
+      - alert: WalferrySlotRetained
+        expr: walferry_slot_alarm{alarm="retained"} == 1
+        labels:
+          severity: '{{ $labels.level }}'
+        annotations:
+          summary: 'Slot {{ $labels.slot_name }} retains too much WAL'
+          description: 'Slot {{ $labels.slot_name }} ({{ $labels.slot_type }}, database {{ $labels.database }}) at {{ $labels.instance }} retains too much WAL ({{ with printf `walferry_slot_retained_bytes{slot_name="%s",instance="%s"}` $labels.slot_name $labels.instance | query }}{{ . | first | value | humanize1024 }}B{{ end }}). slots why {{ $labels.slot_name }} shows the cause.'
+          runbook: docs/runbook.md#walferryslotretained
+      - alert: WalferrySlotLag
+        expr: walferry_slot_alarm{alarm="lag"} == 1
+        labels:
+          severity: '{{ $labels.level }}'
+        annotations:
+          summary: 'Slot {{ $labels.slot_name }} has a lagging consumer'
+          description: 'Slot {{ $labels.slot_name }} ({{ $labels.slot_type }}, database {{ $labels.database }}) at {{ $labels.instance }} has a lagging consumer ({{ with printf `walferry_slot_lag_bytes{slot_name="%s",instance="%s"}` $labels.slot_name $labels.instance | query }}{{ . | first | value | humanize1024 }}B{{ end }}). slots why {{ $labels.slot_name }} shows the cause.'
+          runbook: docs/runbook.md#walferryslotlag
+      - alert: WalferrySlotBudget
+        expr: walferry_slot_alarm{alarm="budget"} == 1
+        labels:
+          severity: '{{ $labels.level }}'
+        annotations:
+          summary: 'Slot {{ $labels.slot_name }} is approaching its WAL limit'
+          description: 'Slot {{ $labels.slot_name }} ({{ $labels.slot_type }}, database {{ $labels.database }}) at {{ $labels.instance }} is approaching its WAL limit ({{ with printf `walferry_slot_retained_bytes{slot_name="%s",instance="%s"}` $labels.slot_name $labels.instance | query }}{{ . | first | value | humanize1024 }}B{{ end }}). slots why {{ $labels.slot_name }} shows the cause.'
+          runbook: docs/runbook.md#walferryslotbudget
+      - alert: WalferrySlotTimeToLoss
+        expr: walferry_slot_alarm{alarm="time_to_loss"} == 1
+        labels:
+          severity: '{{ $labels.level }}'
+        annotations:
+          summary: 'Slot {{ $labels.slot_name }} will be lost soon at the current rate'
+          description: 'Slot {{ $labels.slot_name }} ({{ $labels.slot_type }}, database {{ $labels.database }}) at {{ $labels.instance }} will be lost soon at the current rate ({{ with printf `walferry_slot_time_to_loss_seconds{slot_name="%s",instance="%s"}` $labels.slot_name $labels.instance | query }}{{ . | first | value | humanizeDuration }}{{ end }}). slots why {{ $labels.slot_name }} shows the cause.'
+          runbook: docs/runbook.md#walferryslottimetoloss
+      - alert: WalferrySlotTransactionGap
+        expr: walferry_slot_alarm{alarm="transaction_gap"} == 1
+        labels:
+          severity: '{{ $labels.level }}'
+        annotations:
+          summary: 'Slot {{ $labels.slot_name }} retains WAL for an open write transaction'
+          description: 'Slot {{ $labels.slot_name }} ({{ $labels.slot_type }}, database {{ $labels.database }}) at {{ $labels.instance }} retains WAL for an open write transaction ({{ with printf `walferry_slot_transaction_gap_bytes{slot_name="%s",instance="%s"}` $labels.slot_name $labels.instance | query }}{{ . | first | value | humanize1024 }}B{{ end }}). slots why {{ $labels.slot_name }} shows the cause.'
+          runbook: docs/runbook.md#walferryslottransactiongap
+      - alert: WalferrySlotTransactionAge
+        expr: walferry_slot_alarm{alarm="transaction_age"} == 1
+        labels:
+          severity: '{{ $labels.level }}'
+        annotations:
+          summary: 'Slot {{ $labels.slot_name }} is held back by a long-running write transaction'
+          description: 'Slot {{ $labels.slot_name }} ({{ $labels.slot_type }}, database {{ $labels.database }}) at {{ $labels.instance }} is held back by a long-running write transaction. slots why {{ $labels.slot_name }} shows the cause.'
+          runbook: docs/runbook.md#walferryslottransactionage
+      - alert: WalferrySlotInactive
+        expr: walferry_slot_alarm{alarm="inactive"} == 1
+        labels:
+          severity: '{{ $labels.level }}'
+        annotations:
+          summary: 'Slot {{ $labels.slot_name }} has no consumer'
+          description: 'Slot {{ $labels.slot_name }} ({{ $labels.slot_type }}, database {{ $labels.database }}) at {{ $labels.instance }} has no consumer ({{ with printf `walferry_slot_retained_bytes{slot_name="%s",instance="%s"}` $labels.slot_name $labels.instance | query }}{{ . | first | value | humanize1024 }}B{{ end }}). slots why {{ $labels.slot_name }} shows the cause.'
+          runbook: docs/runbook.md#walferryslotinactive
+      - alert: WalferrySlotNoProgress
+        expr: walferry_slot_alarm{alarm="no_progress"} == 1
+        labels:
+          severity: '{{ $labels.level }}'
+        annotations:
+          summary: 'Slot {{ $labels.slot_name }} has a stalled consumer'
+          description: 'Slot {{ $labels.slot_name }} ({{ $labels.slot_type }}, database {{ $labels.database }}) at {{ $labels.instance }} has a stalled consumer ({{ with printf `walferry_slot_lag_bytes{slot_name="%s",instance="%s"}` $labels.slot_name $labels.instance | query }}{{ . | first | value | humanize1024 }}B{{ end }}). slots why {{ $labels.slot_name }} shows the cause.'
+          runbook: docs/runbook.md#walferryslotnoprogress
+      - alert: WalferrySlotXminAge
+        expr: walferry_slot_alarm{alarm="xmin_age"} == 1
+        labels:
+          severity: '{{ $labels.level }}'
+        annotations:
+          summary: 'Slot {{ $labels.slot_name }} prevents VACUUM from removing dead rows'
+          description: 'Slot {{ $labels.slot_name }} ({{ $labels.slot_type }}, database {{ $labels.database }}) at {{ $labels.instance }} prevents VACUUM from removing dead rows ({{ with printf `walferry_slot_catalog_xmin_age_transactions{slot_name="%s",instance="%s"}` $labels.slot_name $labels.instance | query }}{{ . | first | value | humanize }} transactions{{ end }}). slots why {{ $labels.slot_name }} shows the cause.'
+          runbook: docs/runbook.md#walferryslotxminage
+      - alert: WalferrySlotReplaced
+        expr: walferry_slot_alarm{alarm="replaced"} == 1
+        labels:
+          severity: '{{ $labels.level }}'
+        annotations:
+          summary: 'Slot {{ $labels.slot_name }} was dropped and recreated'
+          description: 'Slot {{ $labels.slot_name }} ({{ $labels.slot_type }}, database {{ $labels.database }}) at {{ $labels.instance }} was dropped and recreated. slots why {{ $labels.slot_name }} shows the cause.'
+          runbook: docs/runbook.md#walferryslotreplaced
+      - alert: WalferrySlotMissing
+        expr: walferry_slot_alarm{alarm="missing"} == 1
+        labels:
+          severity: '{{ $labels.level }}'
+        annotations:
+          summary: 'Slot {{ $labels.slot_name }} does not exist'
+          description: 'Slot {{ $labels.slot_name }} ({{ $labels.slot_type }}, database {{ $labels.database }}) at {{ $labels.instance }} does not exist. slots why {{ $labels.slot_name }} shows the cause.'
+          runbook: docs/runbook.md#walferryslotmissing
+      - alert: WalferrySlotConsumer
+        expr: walferry_slot_alarm{alarm="consumer"} == 1
+        labels:
+          severity: '{{ $labels.level }}'
+        annotations:
+          summary: 'The relay of slot {{ $labels.slot_name }} needs recovery'
+          description: 'The relay of slot {{ $labels.slot_name }} (database {{ $labels.database }}) at {{ $labels.instance }} has stopped publishing: the slot or server does not match its stored position. Its /status and its log show the range that may be missing and the recovery options.'
+          runbook: docs/runbook.md#walferryslotconsumer
+      - alert: WalferrySlotOutage
+        expr: walferry_slot_alarm{alarm="outage"} == 1
+        labels:
+          severity: '{{ $labels.level }}'
+        annotations:
+          summary: 'The relay of slot {{ $labels.slot_name }} may have missed events during a slot outage'
+          description: 'The relay of slot {{ $labels.slot_name }} (database {{ $labels.database }}) at {{ $labels.instance }} has recovered from a lost slot. Rows that were both inserted and deleted during the outage were not published; its /status shows the period and the positions.'
+          runbook: docs/runbook.md#walferryslotoutage
+      - alert: WalferrySlotParked
+        expr: walferry_slot_alarm{alarm="parked"} == 1
+        labels:
+          severity: '{{ $labels.level }}'
+        annotations:
+          summary: 'The relay of slot {{ $labels.slot_name }} has parked events'
+          description: 'The relay of slot {{ $labels.slot_name }} (database {{ $labels.database }}) at {{ $labels.instance }} has parked events that cannot be delivered, and later events with the same keys. cdc parked lists them with the reasons.'
+          runbook: docs/runbook.md#walferryslotparked
+      - alert: WalferryRowsDeleted
+        expr: walferry_slot_alarm{alarm="rows_deleted"} == 1
+        labels:
+          severity: '{{ $labels.level }}'
+        annotations:
+          summary: 'The polling relay at {{ $labels.instance }} is losing events'
+          description: 'Outbox rows were deleted before the relay at {{ $labels.instance }} polled them, and were never published. cdc status shows how many, and when.'
+          runbook: docs/runbook.md#walferryrowsdeleted
+      - alert: WalferryTopicLost
+        expr: walferry_slot_alarm{alarm="topic_lost"} == 1
+        labels:
+          severity: '{{ $labels.level }}'
+        annotations:
+          summary: 'Published events are gone from the broker'
+          description: 'The relay at {{ $labels.instance }} found a topic deleted, recreated or truncated. cdc status names it, and cdc audit lists the missing events.'
+          runbook: docs/runbook.md#walferrytopiclost
+      - alert: WalferryBacklog
+        expr: walferry_slot_alarm{alarm="backlog"} == 1
+        labels:
+          severity: '{{ $labels.level }}'
+        annotations:
+          summary: 'The polling relay at {{ $labels.instance }} is behind'
+          description: 'Committed events have waited for the polling relay at {{ $labels.instance }} for longer than CDC_POLLING__BACKLOG_AGE. cdc status shows what delays them.'
+          runbook: docs/runbook.md#walferrybacklog
+      - alert: WalferrySlotCount
+        expr: walferry_slot_alarm{alarm="slot_count"} == 1
+        labels:
+          severity: '{{ $labels.level }}'
+        annotations:
+          summary: 'max_replication_slots is nearly exhausted'
+          description: 'max_replication_slots is nearly exhausted (seen by {{ $labels.instance }}).'
+          runbook: docs/runbook.md#walferryslotcount
+      - alert: WalferryNoWalLimit
+        expr: walferry_slot_alarm{alarm="no_wal_limit"} == 1
+        labels:
+          severity: '{{ $labels.level }}'
+        annotations:
+          summary: 'max_slot_wal_keep_size is not set: a slot can fill the disk'
+          description: 'max_slot_wal_keep_size is not set: a slot can fill the disk (seen by {{ $labels.instance }}).'
+          runbook: docs/runbook.md#walferrynowallimit
+      - alert: WalferryReadingFailed
+        expr: walferry_slot_alarm{alarm="reading_failed"} == 1
+        labels:
+          severity: '{{ $labels.level }}'
+        annotations:
+          summary: 'Slots cannot be queried: WAL retention is not monitored'
+          description: 'Slots cannot be queried: WAL retention is not monitored (seen by {{ $labels.instance }}).'
+          runbook: docs/runbook.md#walferryreadingfailed
+      - alert: WalferrySlotsNotWatched
+        expr: absent(walferry_slots_poll_success)
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'Replication slots are not monitored'
+          description: 'No walferry_slots_poll_success for 5 minutes: the exporter is down, or Prometheus does not scrape it.'
+          runbook: docs/runbook.md#walferryslotsnotwatched
+  # From the metrics file of `cdc audit --metrics`.
+  - name: walferry-audit
+    rules:
+      - alert: WalferryAuditFindings
+        expr: walferry_audit_findings > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: 'The sink does not match the outbox'
+          description: 'Relay {{ $labels.relay }} has missing, duplicated, different or reordered events: {{ $value }} in all.'
+          runbook: docs/runbook.md#walferryauditfindings
+      - alert: WalferryAuditInconclusive
+        expr: walferry_audit_inconclusive == 1
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The audit cannot rule out lost events'
+          description: 'The last audit of relay {{ $labels.relay }} could not check rows that may hide a loss. Its first line says why.'
+          runbook: docs/runbook.md#walferryauditinconclusive
+      - alert: WalferryAuditStale
+        expr: time() - walferry_audit_finished_timestamp_seconds > 25 * 3600
+        labels:
+          severity: warning
+        annotations:
+          summary: 'No audit has finished for 25 hours'
+          description: 'The scheduled audit of relay {{ $labels.relay }} fails or does not run.'
+          runbook: docs/runbook.md#walferryauditstale
