@@ -155,6 +155,7 @@ def test_unreadable_slot_shows_no_stale_figures() -> None:
     refused = "db:5432: connection refused"
     alarms = Alarms(Limits())
     alarms.failed(refused, at(0))
+    alarms.failed(refused, at(120))
     view = View(error=ServerUnavailable(refused), history=History(), alarms=alarms.up)
 
     shown = page(view=view)
