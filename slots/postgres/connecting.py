@@ -18,6 +18,7 @@ from psycopg.types.string import TextLoader
 from slots.postgres.connect_errors import refusal, refusal_codes
 from slots.postgres.connection import LOCK_LIMIT_S, STATEMENT_LIMIT_S, Connection
 from slots.postgres.pooled import PooledConnection
+from slots.postgres.system_roots import system_roots
 from slots.postgres.target import (
     address,
     current_password,
@@ -153,6 +154,7 @@ async def connect(
     """
     parts = parse(target.dsn)
     elsewhere = defaults(parts)
+    parts |= system_roots(parts, elsewhere)
     password = await current_password(target)
     if password is not None:
         parts["password"] = password
