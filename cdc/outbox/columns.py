@@ -6,15 +6,17 @@ is a table's list of columns, with their order and types.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import re
+from dataclasses import dataclass, fields
 from typing import TYPE_CHECKING, Final
 
 from cdc.outbox.envelope import ROUTE
 from cdc.outbox.topic import DEFAULT_TOPIC, Template
 from cdc.wal.changes import Column, ColumnType
+from slots.text import shell_command
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
+    from collections.abc import Collection, Mapping, Sequence
 
 AUTO: Final = ("auto",)
 """A value for ``Columns.headers``: use a JSON column named ``headers`` if there is one.
@@ -152,6 +154,22 @@ class ColumnMapping:
         }
         return tuple(dict.fromkeys((name, *roles.get(name, ()))))
 
+    def rename_remedy(self, names: Sequence[str]) -> str:
+        """Return what to set if a table has none of a group of required columns."""
+        roles = {one.name: getattr(self.columns, one.name) for one in fields(Columns)}
+        settings = " ".join(
+            f"CDC_OUTBOX__COLUMNS__{role.upper()}="
+            + shell_command(",".join([*map(quoted_column, listed), "OTHER_NAME"]))
+            for role, listed in roles.items()
+            if listed and set(listed) <= set(names)
+        )
+        if settings:
+            return f"if it was renamed, list both of its names: {settings}"
+        return (
+            f"if it was renamed, replace {{{names[0]}}} in CDC_OUTBOX__TOPIC or in the"
+            " CDC_RECORD__ setting that uses it"
+        )
+
     def _placeholders(self) -> list[tuple[Template, str]]:
         named = (template for _, template in (*self.record_headers, *self.envelope))
         templates = [self.topic, *named, self.schema_route]
@@ -162,3 +180,9 @@ class ColumnMapping:
         """The columns that the default topic refers to; None for a custom topic."""
         is_default = self.topic.text == DEFAULT_TOPIC
         return self.columns.aggregate_type if is_default else None
+
+
+def quoted_column(column: str) -> str:
+    """Quote a column name for use in a column setting, if needed."""
+    escaped = column.replace('"', '""')
+    return f'"{escaped}"' if re.search('[",]', column) else column

@@ -233,6 +233,8 @@ class Binder:
         raise ColumnMissing(
             f"table {self._table} has no column {' or '.join(map(repr, names))}"
             f" in the WAL (it has {', '.join(self._places)})",
+            hint=f"{self._mapping.rename_remedy(names)}; if earlier rows in the WAL"
+            " still lack the column, publish them from the table: cdc resnapshot --yes",
         )
 
 

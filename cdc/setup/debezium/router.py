@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from cdc.errors import SettingsError
 from cdc.outbox import check_topic
+from cdc.outbox.columns import quoted_column
 from cdc.outbox.envelope import PAYLOAD
 from cdc.outbox.headers_column import is_reserved
 from cdc.outbox.topic import TABLE_FIELDS
@@ -276,9 +277,3 @@ def _field(report: Report, option: str, column: str) -> str:
     if column in TABLE_FIELDS or re.search(r"[{}!:\[]", column):
         report.reject(option, f"a template cannot refer to a column named {column}")
     return f"{{{column}}}"
-
-
-def quoted_column(column: str) -> str:
-    """Quote a column name for use in a column setting, if needed."""
-    escaped = column.replace('"', '""')
-    return f'"{escaped}"' if re.search('[",]', column) else column

@@ -115,7 +115,8 @@ def outbox_table(
                 return column
         raise ColumnMissing(
             f"table {name} has no column {' or '.join(map(repr, group))} that is"
-            f" streamed (it has {', '.join(streamed)})"
+            f" streamed (it has {', '.join(streamed)})",
+            hint=mapping.rename_remedy(group),
         )
 
     traits = traits or Traits(frozenset(table.columns))

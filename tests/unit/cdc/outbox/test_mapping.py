@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -172,6 +173,41 @@ def test_missing_column_error_lists_existing_columns() -> None:
 
     with pytest.raises(ColumnMissing, match=r"'aggregateid'.*\(it has id, .*agg, "):
         PLAIN.bind(relation, OUTBOX)
+
+
+@pytest.mark.parametrize(
+    ("column", "role"),
+    [
+        ("id", "id"),
+        ("aggregatetype", "aggregate_type"),
+        ("aggregateid", "key"),
+        ("type", "type"),
+        ("payload", "payload"),
+    ],
+)
+def test_remedy_for_a_renamed_column_maps_both_names(column: str, role: str) -> None:
+    old = dict.fromkeys(["id", "aggregatetype", "aggregateid", "type", "payload"], b"")
+    new = {"OTHER_NAME" if name == column else name: b"" for name in old}
+
+    with pytest.raises(ColumnMissing) as raised:
+        PLAIN.bind(columns(**new)[0], OUTBOX)
+
+    ((name, value),) = re.findall(
+        r"CDC_OUTBOX__COLUMNS__(\w+)=([\w,]+)", raised.value.hint
+    )
+    assert name == role.upper()
+    fixed = replace(PLAIN, columns=Columns(**{role: tuple(value.split(","))}))
+    for layout in old, new:
+        fixed.bind(columns(**layout)[0], OUTBOX)
+
+
+def test_remedy_for_a_renamed_placeholder_names_the_template() -> None:
+    mapping = replace(PLAIN, topic=Template.parse("events.{region}"))
+
+    remedy = mapping.rename_remedy(("region",))
+
+    assert "{region} in CDC_OUTBOX__TOPIC" in remedy
+    assert "COLUMNS" not in remedy
 
 
 def test_renamed_column_matches_either_name() -> None:
