@@ -60,7 +60,10 @@ async def trace_events(settings: Settings, request: TraceRequest) -> Trace:
     trace = Trace(relay_of(settings), request)
     await trace.run(sink_of(settings), probe_of(settings))
     if trace.has_undelivered and not trace.problems:
-        trace.relay_problems = (await relay_status(settings, request.limit_s)).problems
+        status = await relay_status(settings, request.limit_s)
+        trace.relay_problems = status.problems
+        if status.current_stop:
+            trace.explain_stop(status.current_stop)
     return trace
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 import uuid
 from contextlib import suppress
@@ -19,7 +20,7 @@ from cdc.audit.problems import Problem, reporting
 from cdc.audit.report import MEANINGS
 from cdc.audit.rows import RowReader
 from cdc.audit.search import Search, Start
-from cdc.errors import SettingsError
+from cdc.errors import MappingError, RecordRefused, SettingsError
 from cdc.outbox.times import time_text
 from cdc.parking.entry import Outcome
 from cdc.parking.load import load_outcomes
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
     from cdc.audit.rows import TableRow
     from cdc.audit.search import Scan
     from cdc.position import Position
+    from cdc.position.record import LastStop
     from cdc.relay.leadership import RelayConfig
     from cdc.relay.source_probe import SourceProbe
     from cdc.sinks import Record, RecordReader, Sink
@@ -48,6 +50,9 @@ if TYPE_CHECKING:
     from slots.postgres import Connection, Target
 
 NOT_FOUND: Final = "not_found"
+REJECTED: Final = "rejected"
+"""The state of the event at which the relay has stopped."""
+
 _MARGINS_MS: Final = (1, 10_000)
 """How long before a row's time to start searching. A record is normally not older than
 its row; the second margin allows for clock skew.
@@ -98,6 +103,7 @@ class TracedEvent:
     key: bytes | None
     state: str
     reason: str = ""
+    remedy: str = ""
     table: str | None = None
     topic: str | None = None
     partition_key: bytes | int | None = None
@@ -180,6 +186,19 @@ class Trace:
             async with reporting("an inbox database", problems, limit_s):
                 await self._add_consumers(target)
         self.problems = list(dict.fromkeys(problems))
+
+    def explain_stop(self, stop: LastStop) -> None:
+        """Mark the event at which the relay has stopped, and those that wait for it."""
+        if stop.kind == "requested":
+            return
+        for event in self.events:
+            if event.state != Outcome.PENDING:
+                continue
+            event.reason = f"the relay has stopped: {stop.reason}"
+            event.remedy = stop.remedy
+            if _is_named(event, stop):
+                event.state = REJECTED
+                event.reason = f"the relay has stopped at this event: {stop.reason}"
 
     async def _read_rows(self) -> None:
         config = self.config
@@ -431,6 +450,20 @@ def _of_row(
         earliest_ms=earliest_ms,
         column_ms=(row.event.timestamp_ms or None) if row.event else None,
     )
+
+
+def _is_named(event: TracedEvent, stop: LastStop) -> bool:
+    """Return whether a stop was a rejection of this event.
+
+    Every rejection begins with the event's id. A mapping error adds the table, and a
+    broker that does not say which event of a batch it rejects adds "or one of".
+    """
+    rest = ""
+    if stop.kind == MappingError.kind:
+        rest = re.escape(f" of {event.table}") + "[,:]"
+    elif stop.kind == RecordRefused.kind:
+        rest = "[ :]"
+    return bool(rest and re.match(f"event {re.escape(event.id)}{rest}", stop.reason))
 
 
 def _spellings(event_id: str) -> set[str]:

@@ -28,6 +28,7 @@ def trace_document(trace: Trace) -> dict[str, Any]:
                 "key": as_json(one.key),
                 "state": one.state,
                 "reason": one.reason,
+                "remedy": one.remedy,
                 "table": one.table,
                 "topic": one.topic,
                 "written_at": iso_time(one.written_ms) if one.written_ms else None,
@@ -73,8 +74,8 @@ def trace_lines(trace: Trace) -> Iterator[str]:
 
 def _event(event: TracedEvent) -> Iterator[str]:
     yield f"Event {event.id or '(no id)'}: {event.state.replace('_', ' ')}"
-    if event.reason:
-        yield field("reason", event.reason)
+    explanation = {"reason": event.reason, "remedy": event.remedy}
+    yield from (field(label, text) for label, text in explanation.items() if text)
     if event.state == Outcome.PARKED and event.id:
         options_end = ["--"] * event.id.startswith("-")
         retry = shell_command("cdc", "parked", "retry", *options_end, event.id)

@@ -110,6 +110,36 @@ async def test_trace_of_a_pending_event_shows_the_same_problems_as_status(shop):
     assert status["problems"][0]["remedy"] in (await shop.cdc("trace", event))[1]
 
 
+@pytest.mark.parametrize("source", ["slot", "polling"])
+async def test_trace_marks_the_event_that_stopped_the_relay(
+    source_of, tmp_path, source
+):
+    shop = FileRelay(source=await source_of("18", "pgoutput"), path=tmp_path / "events")
+    settings = {"CDC_SOURCE": source}
+    await run_as_printed(shop, "cdc init --yes", **settings)
+    bad = await shop.source.insert_event("not a topic", key="k")
+    behind = await shop.source.insert_event(key="k")
+    assert (await shop.cdc("run", **settings))[0] == 5
+
+    first, second = (await ask(shop, "trace", "--key", "k", **settings))["events"]
+
+    assert (first["id"], first["state"]) == (bad, "rejected")
+    assert "not a topic" in first["reason"]
+    assert (second["id"], second["state"]) == (behind, "pending")
+    assert bad in second["reason"]
+    text = (await shop.cdc("trace", bad, **settings))[1]
+    await run_as_printed(
+        shop, re.search(r"cdc parked park [\w-]+", text)[0], **settings
+    )
+    async with shop.process(**settings):
+
+        async def is_parked():
+            trace = await ask(shop, "trace", bad, **settings)
+            return trace["events"][0]["state"] == "parked"
+
+        await eventually(is_parked)
+
+
 async def test_stop_during_an_authentication_failure_is_recorded(shop):
     role, source = f"{shop.source.slot}_login", shop.source
     await shop.run_once()
