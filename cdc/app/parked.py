@@ -64,7 +64,9 @@ class ParkedEvents:
         """Return parked events in order, with payloads only if ``names`` is given."""
         found = {}
         async with self._opened() as outcomes:
-            wanted = {one.position for one in _chosen(outcomes, names, Outcome.PARKED)}
+            wanted = {
+                one.position: one for one in _chosen(outcomes, names, Outcome.PARKED)
+            }
             async for documents in self._store.documents():
                 for position, document in documents:
                     if position in wanted:
@@ -73,7 +75,7 @@ class ParkedEvents:
                             name: value
                             for name, value in members
                             if names or name not in _LARGE
-                        }
+                        } | {"type": wanted[position].event_type or None}
         return [found[position] for position in sorted(found)]
 
     async def skipped(self, names: Collection[str], *, discards: bool) -> list[Entry]:

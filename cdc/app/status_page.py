@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from cdc.app.console import show_precise_seconds
 from cdc.app.operator_report import facts
+from cdc.audit.layout import iso_time
+from cdc.parking.entry import label
 from cdc.relay.health import SERVER_KINDS, Readiness
 from cdc.relay_states import State
 from slots.errors import runbook
@@ -208,9 +210,16 @@ def _parked(events: Sequence[Entry], count: int) -> Table:
     return Table(
         title="Parked events",
         note=f"{_not_shown(more)}; cdc parked lists all" if more > 0 else "",
-        columns=["Event", "Topic", "Reason"],
+        columns=["Event", "Time", "Key", "Type", "Topic", "Reason"],
         rows=[
-            [one.event_id or one.position, one.topic or "unknown", plain(one.reason)]
+            [
+                one.event_id or one.position,
+                iso_time(one.at_ms),
+                label(one.key) or "-",
+                one.event_type or "-",
+                one.topic or "unknown",
+                plain(one.reason),
+            ]
             for one in events
         ],
         is_prose=True,

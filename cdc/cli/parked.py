@@ -138,7 +138,7 @@ def _skipped(
         print_json([one.facts() for one in found])
     elif found:
         for one in found:
-            echo(f"{one.position}  {one.event_id or '(no id)'}  {one.reason}")
+            echo(_line(one.facts(), one.at_ms))
         echo(
             "to publish one: cdc replay --id ID",
             "to let their rows be pruned: cdc parked discard --skipped --all --yes",
@@ -150,10 +150,28 @@ def _skipped(
 
 def _print(found: list[dict[str, Any]]) -> None:
     for one in found:
-        echo(f"{one['position']}  {one['id'] or '(no id)'}  {one['reason']}")
+        echo(_line(one, one["timestamp_ms"]))
     if not found:
         echo("no event is parked")
     _advise([one["position"] for one in found if not one["behind"]])
+
+
+def _line(event: dict[str, Any], at_ms: int) -> str:
+    from cdc.audit.layout import iso_time
+    from cdc.outbox.json_values import from_json
+    from cdc.parking.entry import label
+
+    key, event_type = label(from_json(event["key"])), event["type"]
+    return "  ".join(
+        [
+            event["position"],
+            event["id"] or "(no id)",
+            iso_time(at_ms),
+            f"key {key}" if key else "(no key)",
+            f"type {event_type}" if event_type else "(no type)",
+            event["reason"],
+        ]
+    )
 
 
 def _advise(refused: list[str]) -> None:

@@ -215,6 +215,11 @@ class RowMapper:
             key if isinstance(key, bytes) else None,
         )
 
+    def type_of(self, values: Sequence[Value]) -> bytes | None:
+        """Return the type of an unmappable row; None if it has none."""
+        value = self._pick((*values, None))[2]
+        return value if isinstance(value, bytes) else None
+
     def _event(
         self, values: Sequence[Value], ours: OurHeaders, timestamp_ms: int
     ) -> Event:

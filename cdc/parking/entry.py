@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 VERSION: Final = 1
 """The format version of every document in the parking store."""
 
+_LABEL_LENGTH: Final = 200
+
 _MAX_XID_LEAD: Final = 1 << 28
 """An upper bound on how far an event's xid is ahead of those in the stored position.
 
@@ -49,6 +51,7 @@ class Entry(NamedTuple):
         table: known for a row that could not be mapped, otherwise empty.
         checksum: the payload's checksum; None for a row that could not be mapped.
         is_recovered: a resnapshot or replay parked it, rather than the stream.
+        event_type: the start of its type; empty if it has none or that is unknown.
 
     """
 
@@ -64,6 +67,7 @@ class Entry(NamedTuple):
     table: str = ""
     checksum: int | None = None
     is_recovered: bool = False
+    event_type: str = ""
 
     def is_from(self, epoch: int) -> bool:
         """Return whether the event was read in ``epoch``, so its xid is valid there."""
@@ -78,6 +82,7 @@ class Entry(NamedTuple):
             "id": self.event_id or None,
             "topic": self.topic,
             "key": as_json(self.key),
+            "type": self.event_type or None,
             "reason": self.reason,
             "at_ms": self.at_ms,
             "xid": self.xid,
@@ -103,6 +108,7 @@ def settled_entry(members: dict[str, Any]) -> Entry:
         xid=members["xid"],
         table=members["table"],
         checksum=members["checksum"],
+        event_type=members.get("type") or "",
     )
 
 
@@ -126,7 +132,15 @@ def parked_entry(members: dict[str, Any]) -> Entry:
         table=str(TableName(*members["table"])) if is_row else "",
         checksum=checksum,
         is_recovered="cdc.replay" in headers,
+        # A row has no headers of its own.
+        event_type=members.get("type") or label(from_json(headers.get("type"))),
     )
+
+
+def label(value: bytes | None) -> str:
+    """Return a key or a type for display, shortened if it is long."""
+    text = (value or b"")[: 4 * _LABEL_LENGTH + 1].decode(errors="backslashreplace")
+    return text[:_LABEL_LENGTH] + "..." * (len(text) > _LABEL_LENGTH)
 
 
 def checksum_of(value: bytes | None) -> int:

@@ -24,6 +24,7 @@ from cdc.parking.entry import (
     checksum_of,
     epoch_of,
     including,
+    label,
     parked_entry,
     settled_entry,
 )
@@ -71,6 +72,7 @@ class Row(NamedTuple):
     table: TableName
     columns: tuple[Column, ...]
     values: tuple[Value, ...]
+    event_type: str = ""
 
 
 class RefusedEvent(Event):
@@ -116,6 +118,9 @@ class RefusedEvent(Event):
             xid=int(dict(self.headers).get("cdc.xid") or 0),
             table=str(self.row.table) if self.row else "",
             checksum=None if self.row else checksum_of(self.value),
+            event_type=self.row.event_type
+            if self.row
+            else label(dict(self.headers).get("type")),
         )
 
 
@@ -143,7 +148,8 @@ def refuse_row(
         event_id, "", key, None, [*ours], timestamp_ms, None, size_bytes
     )
     refused.reason = reason
-    refused.row = Row(mapper.table, mapper.columns, tuple(values))
+    event_type = label(mapper.type_of(values))
+    refused.row = Row(mapper.table, mapper.columns, tuple(values), event_type)
     return refused
 
 
@@ -362,6 +368,7 @@ def document_of(refused: RefusedEvent) -> bytes:
         members["value"] = event.value
         members["partition_key"] = as_json(event.partition_key)
     else:
+        members["type"] = row.event_type or None
         members["table"] = [row.table.schema, row.table.name]
         members["row"] = [
             [

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shlex
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -229,3 +230,32 @@ async def test_missing_parking_store_is_reported_at_startup(
     ) as relay:
         assert await relay.exited() == 2
     assert "CDC_ON_REFUSED=stop or skip" in relay.stderr
+
+
+async def test_list_and_page_show_key_type_and_time(
+    source_of: Any, tmp_path: Path
+) -> None:
+    """For a row that cannot be mapped, and for an event that waits behind it."""
+    source = await source_of("18", "pgoutput")
+    shop = await shop_of(source, tmp_path)
+    await source.execute(
+        f"{ROW} (gen_random_uuid(), 'a b', E'k\\x1b[1m', 'Placed', '1')"
+    )
+    await source.execute(
+        f"{ROW} (gen_random_uuid(), 'order', E'k\\x1b[1m', 'Paid', '2')"
+    )
+
+    async with shop.process(with_http=True, **PARK) as relay:
+        first, second = await has_parked(shop, 2)
+        await relay.shows("walferry_parked_events", 2)
+        page = json.loads((await relay.get("/page.json"))[1])
+
+    assert (first["type"], second["type"]) == ("Placed", "Paid")
+    at = datetime.fromtimestamp(first["timestamp_ms"] // 1000, UTC)
+    time = f"{at:%Y-%m-%dT%H:%M:%SZ}"
+    (table,) = (one for one in page["tables"] if "Key" in one["columns"])
+    row = dict(zip(table["columns"], table["rows"][0], strict=True))
+    assert (row["Key"], row["Type"], row["Time"]) == ("k\x1b[1m", "Placed", time)
+    lines = (await shop.cdc("parked", **PARK))[1].splitlines()
+    assert {time, r"k\x1b[1m", "Placed"} <= set(lines[0].split())
+    assert "Paid" in lines[1].split()
