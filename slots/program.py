@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import io
 import os
+import signal
 import sys
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -18,6 +19,9 @@ from slots.text import printable
 
 debugging: Final = {"on": False}
 """Whether to show tracebacks (--debug)."""
+
+_KILLED: Final = 128
+"""Plus a signal's number, the exit code of a process that it ended."""
 
 _STDOUT: Final = 1
 _STREAMS: Final = (("stdin", "r"), ("stdout", "w"), ("stderr", "w"))
@@ -85,6 +89,16 @@ def buffer_stdout() -> None:
     if is_raw and stdout.fileno() == _STDOUT:
         how = stdout.encoding, stdout.errors
         sys.stdout = os.fdopen(_STDOUT, "w", 1, *how, closefd=False)
+
+
+def exit_on_sigterm() -> None:
+    """Give SIGTERM its usual effect in a container, where the command is PID 1.
+
+    The kernel drops a signal to that process unless it has a handler. Commands that
+    stop gracefully replace this one.
+    """
+    if os.getpid() == 1:
+        signal.signal(signal.SIGTERM, lambda number, _: os._exit(_KILLED + number))
 
 
 def usage_error(exc: Exception) -> str | None:

@@ -22,7 +22,13 @@ from slots.cli import show, check, watch, change  # noqa: F401
 # isort: on
 from slots.cli.options import BadUsage, app
 from slots.errors import SlotError
-from slots.program import buffer_stdout, debugging, open_streams, usage_error
+from slots.program import (
+    buffer_stdout,
+    debugging,
+    exit_on_sigterm,
+    open_streams,
+    usage_error,
+)
 from slots.redaction import print_exception, redacted
 
 if TYPE_CHECKING:
@@ -37,6 +43,7 @@ USAGE = 2
 def main() -> None:
     """Set up the process, run the command and exit with its code."""
     sys.excepthook = print_exception
+    exit_on_sigterm()
     open_streams()
     buffer_stdout()
     sys.exit(run(sys.argv[1:]))
