@@ -8,6 +8,7 @@ RUN apt-get update \
     && apt-get install -y --no-install-recommends gcc libc6-dev \
     && rm -rf /var/lib/apt/lists/*
 COPY pyproject.toml constraints.txt hatch_build.py README.md LICENSE ./
+COPY docs/runbook.md ./docs/
 COPY cdc ./cdc
 COPY slots ./slots
 COPY walferry ./walferry
@@ -27,6 +28,7 @@ WORKDIR /etc/walferry
 USER 10001:10001
 EXPOSE 8080
 STOPSIGNAL SIGTERM
-HEALTHCHECK --interval=10s --timeout=3s --start-period=20s CMD ["python", "-c", "import os, urllib.request as u; u.urlopen('http://127.0.0.1:' + os.environ['CDC_HTTP__LISTEN'].rpartition(':')[2] + '/livez', timeout=2)"]
+# Unlike urllib, http.client ignores http_proxy. On Linux, 0.0.0.0 and [::] reach loopback.
+HEALTHCHECK --interval=10s --timeout=3s --start-period=20s CMD ["python", "-c", "import http.client, os; at = os.environ['CDC_HTTP__LISTEN'].strip(); c = http.client.HTTPConnection('127.0.0.1' * at.startswith(':') + at, timeout=2); c.request('GET', '/livez'); raise SystemExit(c.getresponse().status != 200)"]
 ENTRYPOINT ["cdc"]
 CMD ["run"]

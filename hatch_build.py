@@ -1,6 +1,6 @@
-"""A build hook that compiles the C extension modules, if a compiler is available.
+"""A build hook that adds the runbook to a wheel, and compiles the C extension modules.
 
-They are only accelerators. Without a compiler or Python's headers, or with
+Those are only accelerators. Without a compiler or Python's headers, or with
 ``WALFERRY_PURE=1``, walferry still installs and uses its Python implementations.
 """
 
@@ -40,6 +40,8 @@ class CompiledCore(BuildHookInterface):  # type: ignore[misc] # hatchling is not
         is_editable = version == "editable"
         if not is_editable:
             self._folder = tempfile.mkdtemp(prefix="walferry-build-")
+            runbook = Path(self.root) / "docs" / "runbook.md"
+            build_data["force_include"][str(runbook)] = "slots/runbook.md"
         for module in _MODULES:
             source = Path(self.root) / module
             name = source.stem + str(sysconfig.get_config_var("EXT_SUFFIX"))

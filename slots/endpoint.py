@@ -1,4 +1,4 @@
-"""A minimal HTTP server for /livez, /readyz, /metrics, /status and the status page.
+"""A minimal HTTP server for probes, /metrics, /status, the status page and the runbook.
 
 It serves one GET or HEAD request per connection and reads no body. It binds to loopback
 unless the address names another host.
@@ -43,6 +43,7 @@ block a health check.
 
 _PORT_LIMIT: Final = 1 << 16
 _REQUEST: Final = re.compile(rb"(\S+) ([^\s?]*)(?:\?\S*)? HTTP/1\.\S*\r\n")
+_PATHS: Final = "only /, /livez, /readyz, /metrics, /status, /runbook\n"
 _TEXT: Final = "text/plain; charset=utf-8"
 _JSON: Final = "application/json"
 _HTML: Final = "text/html; charset=utf-8"
@@ -184,8 +185,8 @@ class Endpoint:
     def _answer(self, path: str) -> bytes:
         try:
             match path:
-                case "/":
-                    html, policy = _html()
+                case "/" | "/runbook":
+                    html, policy = _html(path)
                     reply = _reply(200, html, _HTML, policy)
                 case "/page.json":
                     page = json.dumps(self._page(), default=vars)
@@ -203,7 +204,7 @@ class Endpoint:
                     text = json.dumps(document, default=str) + "\n"
                     reply = _reply(200, text, _JSON)
                 case _:
-                    reply = _reply(404, "only /, /livez, /readyz, /metrics, /status\n")
+                    reply = _reply(404, _PATHS)
         except Exception as exc:  # noqa: BLE001 - a handler must not stop the server
             # Log only the type: the message or traceback may contain secrets.
             _log.error("endpoint_failed", path=path, error=type(exc).__name__)
@@ -212,9 +213,14 @@ class Endpoint:
 
 
 @functools.cache
-def _html() -> tuple[bytes, str]:
-    """Return the page and a CSP header that allows only its own script and style."""
+def _html(path: str) -> tuple[bytes, str]:
+    """Return a page and a CSP header that allows only its own script and style."""
     html = resources.files("slots").joinpath("page.html").read_bytes()
+    if path == "/runbook":
+        from slots.runbook import as_html  # noqa: PLC0415 - most processes never need it
+
+        head = html.partition(b"</style>")[0]
+        html = b'%s</style><main class="runbook">%s</main>' % (head, as_html().encode())
     inline = []
     for tag in (b"style", b"script"):
         text = html.partition(b"<%s>" % tag)[2].partition(b"</%s>" % tag)[0]

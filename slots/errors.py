@@ -29,6 +29,11 @@ def runbook(section: str) -> str:
     return f"docs/runbook.md#{section}"
 
 
+def runbook_command(link: str) -> str:
+    """Return the command that prints the section of the runbook behind a link."""
+    return f"cdc runbook {link.rpartition('#')[2]}"
+
+
 class SlotError(Exception):
     """An operation on a replication slot or its server failed.
 

@@ -11,6 +11,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from cdc.sinks.registry import sink_kinds
+from slots.errors import runbook_command
 from slots.state.limits import show_bytes, show_seconds
 from slots.text import printable
 
@@ -168,7 +169,7 @@ class ConsoleLines:
                 f"{_INDENT}{self._coloured(_CYAN, '-> ' + remedy.replace('`', ''))}"
             )
         if event.get("runbook") and event.get("level") in _ERROR_LEVELS:
-            more = f"more: {_text(event['runbook'])}"
+            more = f"more: {runbook_command(_text(event['runbook']))}"
             lines.append(f"{_INDENT}{self._coloured(_DIM, more)}")
         if traceback := event.get("exception"):
             lines.append(str(traceback))

@@ -8,6 +8,7 @@ from cdc.audit.layout import field, iso_time, problem_lines
 from cdc.audit.report import SCHEMA_VERSION
 from cdc.audit.status import UNKNOWN
 from cdc.relay_states import State
+from slots.errors import runbook_command
 from slots.state.limits import show_bytes, show_seconds
 from slots.text import counted
 
@@ -105,4 +106,4 @@ def _last_stop(status: RelayStatus) -> Iterator[str]:
         yield field(label, f"{iso_time(stop.at_ms)}: {reason}")
         if status.current_stop and stop.remedy:
             yield field("remedy", stop.remedy)
-            yield field("runbook", stop.runbook)
+            yield field("runbook", runbook_command(stop.runbook))

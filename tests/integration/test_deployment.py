@@ -60,7 +60,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_wheel_contains_exactly_the_packages(wheel: Path) -> None:
-    """It has the type marker, SQL and licence, but no tests, benchmarks or caches."""
+    """It has the type marker, SQL, runbook and licence, but no tests or caches."""
     with zipfile.ZipFile(wheel) as archive:
         names = set(archive.namelist())
     ours = {
@@ -71,7 +71,7 @@ def test_wheel_contains_exactly_the_packages(wheel: Path) -> None:
     }
 
     packed = {name for name in names if ".dist-info/" not in name}
-    assert packed == ours
+    assert packed == ours | {"slots/runbook.md"}
     assert {"cdc/py.typed", "slots/py.typed", "walferry/py.typed"} <= packed
     assert any(name.endswith("/licenses/LICENSE") for name in names)
 
@@ -108,6 +108,8 @@ def test_installed_wheel_runs_the_demo(wheel: Path, tmp_path: Path) -> None:
         f"walferry {version}\n"
     )
     assert "watch" in checked(programs / "slots", "--help", cwd=tmp_path)
+    section = checked(programs / "cdc", "runbook", "WalferrySlotLost", cwd=tmp_path)
+    assert section.startswith("## WalferrySlotLost\n")
     closing = checked(programs / "cdc", "demo", "--sink", "jsonl", cwd=tmp_path)
     last = closing.splitlines()[-1]
     events = total_events()

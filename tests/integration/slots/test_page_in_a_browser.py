@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from prometheus_client import CollectorRegistry
 
 from slots.endpoint import Endpoint
+from slots.errors import runbook
 from slots.page import Advice, Figure, Page, Section, Table, curve
 from tests.waiting import eventually
 
@@ -48,6 +49,29 @@ PAGE = Page(
     ],
     tables=[Table(title=EVIL, note=EVIL, columns=[EVIL, EVIL], rows=[[EVIL, EVIL]])],
 )
+
+
+async def test_advice_links_to_its_section_of_the_runbook(browser: Browser) -> None:
+    advice = Advice(level="critical", remedies=[], runbook=runbook("walferryslotlost"))
+    page = Page(name="a", level="critical", sentence="a", advice=[advice], sections=[])
+    async with Endpoint(
+        "127.0.0.1:0",
+        registry=CollectorRegistry(),
+        ready=lambda: (True, ""),
+        status=dict,
+        page=lambda: page,
+    ) as endpoint:
+        host, port = endpoint.address
+        await browser.open(f"http://{host}:{port}/")
+        await eventually(lambda: browser.text("h1"), what="the page")
+
+        await browser.open(
+            await browser.run("document.querySelector('.advice a').href")
+        )
+
+        heading = await eventually(lambda: browser.text("section:has(:target) h2"))
+        assert heading == "WalferrySlotLost"
+        assert browser.problems == []
 
 
 async def test_text_is_escaped_and_commands_can_be_copied(browser: Browser) -> None:

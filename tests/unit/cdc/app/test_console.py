@@ -90,9 +90,9 @@ def test_fatal_error_links_to_the_runbook() -> None:
     assert shown("giving_up", level="error", **facts).splitlines() == [
         "error: Stopped: no slot",
         "         -> cdc init",
-        "         more: docs/x.md#y",
+        "         more: cdc runbook y",
     ]
-    assert "docs/x.md" not in shown("waiting", level="warning", **facts)
+    assert "runbook" not in shown("waiting", level="warning", **facts)
 
 
 def test_every_log_event_has_a_console_message() -> None:

@@ -1,0 +1,43 @@
+"""``cdc runbook``."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from cdc.errors import SettingsError
+from slots.program import echo
+
+commands = typer.Typer()
+
+
+@commands.command(epilog="Example: cdc runbook WalferryEventsWait")
+def runbook(
+    name: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="NAME",
+            help="An alert, a heading, or a reference such as docs/runbook.md#NAME.",
+        ),
+    ] = None,
+) -> None:
+    """Show what to do about an alert or an error; without a name, list the sections.
+
+    It needs no settings and no server.
+    """
+    from slots.runbook import find, sections, similar
+
+    if not name:
+        introduction, *others = sections()
+        echo(*introduction.lines(), "")
+        echo(*(f"cdc runbook {one.names[0]}" for one in others))
+        return
+    wanted = " ".join(name)
+    if (section := find(wanted)) is None:
+        near = " or ".join(f"`cdc runbook {one}`" for one in similar(wanted))
+        raise SettingsError(
+            f"the runbook has no section {wanted}",
+            hint=f"try {near}" if near else "`cdc runbook` lists them",
+        )
+    echo(*section.lines())

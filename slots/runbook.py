@@ -1,0 +1,96 @@
+"""Reads the runbook that ships with the package, for a terminal or a browser."""
+
+from __future__ import annotations
+
+import difflib
+import functools
+import re
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+from typing import Final
+
+from markdown_it import MarkdownIt
+
+_PLACES: Final = (
+    Path(__file__).with_name("runbook.md"),  # copied into a wheel by hatch_build.py
+    Path(__file__).parents[1] / "docs" / "runbook.md",  # in a checkout
+)
+_ANCHOR: Final = re.compile(r'<a id="([^"]+)"></a>\n*')
+"""An earlier name of the section that follows it."""
+
+_LINK: Final = re.compile(r"\[([^\]]+)\]\(([\w./-]+\.md)?(#[\w-]+)?\)")
+_HEADINGS: Final = ("h1", "h2")
+
+
+@dataclass(frozen=True, slots=True)
+class Section:
+    """One section; the first of its names is its heading's anchor."""
+
+    names: tuple[str, ...]
+    title: str
+    markdown: str
+
+    def lines(self) -> list[str]:
+        """Return the text for a terminal, where a link is a command or a path."""
+
+        def spelled_out(link: re.Match[str]) -> str:
+            if link[2]:
+                return _with_path(link)
+            return f"{link[1]} (`cdc runbook {link[3][1:]}`)"
+
+        return _LINK.sub(spelled_out, self.markdown).splitlines()
+
+
+@functools.cache
+def sections() -> tuple[Section, ...]:
+    """Return the introduction, followed by each section."""
+    text = next(filter(Path.exists, _PLACES), _PLACES[0]).read_text("utf-8")
+    lines = text.splitlines(keepends=True)
+    headings = [
+        (opening.map[0], inline.content)
+        for opening, inline in pairwise(MarkdownIt().parse(text))
+        if opening.type == "heading_open" and opening.tag in _HEADINGS and opening.map
+    ]
+    found: list[Section] = []
+    earlier_names: list[str] = []
+    for (start, title), (end, _) in pairwise([*headings, (len(lines), "")]):
+        body = "".join(lines[start:end])
+        names = (_anchor(title), *earlier_names)
+        found.append(Section(names, title, _ANCHOR.sub("", body).strip()))
+        earlier_names = _ANCHOR.findall(body)
+    return tuple(found)
+
+
+def find(name: str) -> Section | None:
+    """Return the section for an alert, a heading or a ``docs/runbook.md#`` link."""
+    return next((one for one in sections() if _anchor(name) in one.names), None)
+
+
+def similar(name: str) -> list[str]:
+    """Return the names of the sections that may have been meant."""
+    names, wanted = [one.names[0] for one in sections()], _anchor(name)
+    containing = [one for one in names if wanted.replace("_", "") in one]
+    return containing[:3] or difflib.get_close_matches(wanted, names)
+
+
+def as_html() -> str:
+    """Return the whole runbook as HTML elements, with an anchor for each name."""
+    markdown = MarkdownIt("commonmark", {"html": False}).enable("table")
+    parts = []
+    for one in sections():
+        # The manual's other pages are not installed, so links to them would be dead.
+        text = _LINK.sub(lambda m: _with_path(m) if m[2] else m[0], one.markdown)
+        anchors = "".join(f'<a id="{name}"></a>' for name in one.names)
+        parts.append(f"<section>{anchors}{markdown.render(text)}</section>")
+    return "\n".join(parts)
+
+
+def _with_path(link: re.Match[str]) -> str:
+    return f"{link[1]} (docs/{link[2]}{link[3] or ''})"
+
+
+def _anchor(name: str) -> str:
+    """Return the anchor in a link, or the one that GitHub gives a heading."""
+    words = re.sub(r"[^\w\- ]", "", name.rpartition("#")[2].lower())
+    return words.strip().replace(" ", "-")
