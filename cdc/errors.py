@@ -162,11 +162,7 @@ class ColumnMissing(MappingError):
     kind = "column_missing"
     section = "something-that-the-relay-needs-is-missing"
     exit_code = ExitCode.REQUIREMENT
-    hint = (
-        "map the column's current name; while rows written before a rename are still"
-        " in the WAL, list both: CDC_OUTBOX__COLUMNS__KEY=old,new; if it was dropped"
-        " and added again, publish those rows from the table: cdc resnapshot --yes"
-    )
+    hint = "map the column's current name; `cdc check` names the setting"
 
 
 class RecordRefused(CdcError):

@@ -12,13 +12,14 @@ from typing import NoReturn
 
 import typer
 
-from cdc.cli import destroy, diagnose, parked, recover, run, switch
+from cdc.cli import destroy, diagnose, parked, recover, run, runbook, switch
 from cdc.errors import CdcError, ExitCode, exit_code
 from slots.errors import SlotError
 from slots.program import (
     buffer_stdout,
     debugging,
     echo,
+    exit_on_sigterm,
     open_streams,
     program,
     usage_error,
@@ -32,6 +33,7 @@ app = program(
 )
 app.add_typer(run.commands)
 app.add_typer(diagnose.commands)
+app.add_typer(runbook.commands)
 app.add_typer(recover.commands)
 app.add_typer(parked.commands)
 app.add_typer(switch.commands)
@@ -43,6 +45,7 @@ def main() -> None:
     # Allow importing a custom sink or token provider from the working directory.
     sys.path.append("")
     sys.excepthook = print_exception
+    exit_on_sigterm()
     open_streams()
     buffer_stdout()
     given = sys.argv[1:]
