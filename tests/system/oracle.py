@@ -23,6 +23,7 @@ class Exemption(enum.StrEnum):
     INCOMPLETE_READ_BACK = "Incomplete read-back"
     APPROXIMATE_ORDER = "Approximate order"
     LATE_RECOVERY = "Late recovery"
+    STALE_VALUE = "Stale compacted value"
     REPLACED_TABLE = "Replaced table"
     DISCARDED = "Skipped or discarded"
     COMPACTION = "Compaction and retention"
@@ -300,7 +301,10 @@ def _inversion(history, late, early):
     was_passed = is_skipped or late.number in history.in_skipped_gap
     is_late = (late.run and was_passed) or late.run in history.late_recoveries
     if is_late and not _is_sorted_state(history, late, early):
-        return Exemption.LATE_RECOVERY
+        # `cdc replay --unproven` has to omit a value that it can know to be outdated.
+        is_unproven = late.run in history.late_recoveries
+        if not (is_unproven and _is_known_outdated(history, late, early)):
+            return Exemption.LATE_RECOVERY
     if any(
         late.number in rows and early.number not in earlier
         for rows, earlier in history.replaced_tables
@@ -323,6 +327,16 @@ def _is_sorted_state(history, late, early):
     )
 
 
+def _is_known_outdated(history, late, early):
+    """Tell if recovery can prove that ``early`` is a compacted key's newer value."""
+    if late.topic not in history.compacted_topics or early.is_erased:
+        return False
+    if history.committed[late.number].has_sequence:
+        return True
+    # Without txid, only xmin dates a row, and only a streamed record names an xid.
+    return not early.run and late.number not in history.unmatchable
+
+
 def _stale(history, records):
     """On a compacted topic the last record of a key has to be its newest event."""
     newest, last = {}, {}
@@ -334,4 +348,8 @@ def _stale(history, records):
     for key, record in last.items():
         if record is not newest[key] and newest[key].number in history.committed:
             exemption = _inversion(history, record, newest[key])
+            if exemption is Exemption.LATE_RECOVERY:
+                # That excuses the order of events, but not a wrong last value.
+                is_known = _is_known_outdated(history, record, newest[key])
+                exemption = None if is_known else Exemption.STALE_VALUE
             yield Anomaly("stale", record.number, exemption)

@@ -161,6 +161,46 @@ def test_stale_value_is_a_violation_if_one_recovery_misorders_its_own_events():
     assert ("stale", 1) in violations([record(2, "run"), record(1, "run")], **late)
 
 
+@pytest.mark.parametrize(
+    "late", [{"late_recoveries": {"run"}}, {"in_skipped_gap": {1}}]
+)
+@pytest.mark.parametrize("newer", [record(2), record(2, "resnapshot")])
+def test_late_recovery_excuses_the_order_but_no_stale_value(late, newer):
+    records = [newer, record(1, "run")]
+
+    assert violations(records, **late) == []
+    assert ("stale", 1) in violations(records, compacted_topics={"orders"}, **late)
+
+
+def test_outdated_unproven_row_is_a_violation_even_if_a_newer_value_follows():
+    late = {"compacted_topics": {"orders"}, "late_recoveries": {"run"}}
+
+    assert ("reordered", 1) in violations([2, record(1, "run"), 3], **late)
+
+
+@pytest.mark.parametrize(
+    ("rewritten", "expected"), [(set(), None), ({1}, Exemption.STALE_VALUE)]
+)
+def test_stale_value_without_txid_is_excused_only_if_its_row_was_rewritten(
+    rewritten, expected
+):
+    events = {
+        n: Event(n, "orders", "k", {"n": n}, id=str(n), has_sequence=False)
+        for n in (1, 2)
+    }
+    history = History(
+        Scenario.parse("sink=kafka").settings,
+        events,
+        compacted_topics={"orders"},
+        late_recoveries={"run"},
+        unmatchable=rewritten,
+    )
+
+    found = anomalies(history, [record(2), record(1, "run")], events, is_final=True)
+
+    assert [one.exemption for one in found if one.kind == "stale"] == [expected]
+
+
 def test_event_lost_in_a_failover_still_explains_compaction_of_earlier_events():
     lost = {"lost_in_failover": {3}, "reported_lost": {3}, "rows": []}
     state = {"compacted_topics": {"orders"}, **lost}
