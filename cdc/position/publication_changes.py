@@ -25,6 +25,16 @@ if TYPE_CHECKING:
 PUBLICATION_PART: Final = "publication "
 """The name prefix of the part for the publication itself."""
 
+OWNER: Final = "owner of "
+"""The name prefix of the part for the publication's owner; its part's name follows.
+
+The version is ``OWNER DIGEST``, with a digest of the publication's oid and options. A
+new owner gives the publication a new row version, but cannot affect the stream.
+"""
+
+ALL_TABLES: Final = "all tables"
+"""The part of a FOR ALL TABLES publication, which has the publication's version."""
+
 STORAGE: Final = "storage of "
 """The name prefix of the part for a table's storage; its name and columns follow.
 
@@ -77,6 +87,7 @@ def changed_parts(
             after another part was removed.
 
     """
+    before = with_current_owner(before, now.parts)
 
     def is_kept(part: str) -> bool:
         version = now.parts.get(part, "")
@@ -90,7 +101,7 @@ def changed_parts(
         part.rpartition(" ")[0] if part.startswith(STORAGE) else part
         for part in now.parts
         if part not in lists
-        and not part.startswith(NAME)
+        and not part.startswith((NAME, OWNER))
         and (part in before or (has_other and part.startswith(PUBLICATION_PART)))
         and not is_kept(part)
     ]
@@ -99,6 +110,25 @@ def changed_parts(
         if is_known and table not in now.outside and not any(map(is_kept, parts)):
             changed.append(f"table {table}")
     return [*renamed_tables(before, now), *changed]
+
+
+def with_current_owner(
+    before: Mapping[str, str], now: Mapping[str, str]
+) -> dict[str, str]:
+    """Return a fingerprint, updated for a change of the publication's owner.
+
+    A new owner explains a new row version only if it is the same publication, with the
+    same options. Releases before 0.4.0 recorded no owner, so theirs explains nothing.
+    """
+    updated = dict(before)
+    for part in filter(lambda one: one.startswith(OWNER), now):
+        updated[part] = now[part]
+        owner, options = now[part].split(" ", 1)
+        old_owner, _, old_options = before.get(part, "").partition(" ")
+        if old_owner != owner and old_options == options:
+            explained = {part.removeprefix(OWNER), ALL_TABLES} & before.keys()
+            updated |= {name: now[name] for name in explained}
+    return updated
 
 
 def renamed_tables(before: Mapping[str, str], now: Publication) -> list[str]:

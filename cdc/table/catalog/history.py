@@ -19,7 +19,7 @@ from cdc.position import (
     TransactionSample,
 )
 from cdc.position.identity import recorded_tables
-from cdc.position.publication_changes import NAME
+from cdc.position.publication_changes import ALL_TABLES, NAME, OWNER
 from cdc.position.record import Savepoints
 from cdc.table.catalog.identity import read_catalog
 from cdc.table.catalog.lookup import NAMED_TABLES, index_lookups, names_of
@@ -43,7 +43,8 @@ _SCHEMAS_SINCE: Final = 150000
 # publication, pg_publication_rel lists the excluded tables (Postgres 19).
 _TABLES: Final = f"""
 WITH published AS (
-    SELECT p.oid, p.xmin, p.pubname, p.puballtables
+    SELECT p.oid, p.xmin, p.pubname, p.puballtables, p.pubowner,
+           pg_catalog.md5((pg_catalog.to_jsonb(p) - 'pubowner')::text) AS options
       FROM pg_catalog.pg_publication p WHERE p.pubname = %(publication)s),
 named AS MATERIALIZED (
     SELECT w.schema || '.' || w.name AS shown, c.oid, c.relkind, c.relpersistence,
@@ -58,6 +59,9 @@ configured AS (SELECT * FROM named WHERE oid IS NOT NULL)
 # A partition is listed either directly or through an ancestor.
 _LISTED: Final = """
 SELECT 'publication ' || p.pubname, p.oid::text || ':' || p.xmin::text
+  FROM published p
+UNION ALL
+SELECT %(owner)s || 'publication ' || p.pubname, p.pubowner || ' ' || p.options
   FROM published p
 UNION ALL
 SELECT 'all tables', p.oid::text || ':' || p.xmin::text
@@ -247,6 +251,7 @@ async def read_publication(connection: Connection, config: SourceConfig) -> Publ
         "publication": config.publication if config.uses_publication else "",
         **names_of(config.tables),
         "name": NAME,
+        "owner": OWNER,
         "storage": STORAGE,
         "row_filter": ROW_FILTER,
     }
@@ -258,7 +263,7 @@ async def read_publication(connection: Connection, config: SourceConfig) -> Publ
         f"{table.schema}.{table.name}": (
             f"table {table.schema}.{table.name}",
             f"schema {table.schema}",
-            "all tables",
+            ALL_TABLES,
         )
         for table in config.tables
         if config.uses_publication

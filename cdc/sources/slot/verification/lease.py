@@ -29,7 +29,7 @@ from cdc.position import (
     waits_for_promotion,
 )
 from cdc.position.horizon import rewound
-from cdc.position.publication_changes import NAME, renamed_tables
+from cdc.position.publication_changes import NAME, renamed_tables, with_current_owner
 from cdc.relay.leadership import (
     LOCK_WAIT_S,
     PREPARED,
@@ -207,8 +207,9 @@ class RelayState:
         names = {
             k: v for k, v in first.identity.fingerprint.items() if k.startswith(NAME)
         }
+        recorded = {**names, **prepared.identity.fingerprint}
         prepared = prepared.with_identity(
-            fingerprint={**names, **prepared.identity.fingerprint}
+            fingerprint=with_current_owner(recorded, first.identity.fingerprint)
         )
         is_same = prepared.end_lsn == first.end_lsn and all(
             getattr(prepared.identity, part) == getattr(first.identity, part)

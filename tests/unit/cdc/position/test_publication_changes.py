@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from cdc.position.publication_changes import (
+    OWNER,
     ROW_FILTER,
     STORAGE,
     Publication,
@@ -121,3 +122,33 @@ def test_changed_row_filter_is_detected() -> None:
     assert not has_same_filters(filtered, now(BY_TABLE))
     assert not has_same_filters(BY_TABLE, now(filtered))
     assert has_same_filters({}, now(filtered))
+
+
+@pytest.mark.parametrize("listing", [TABLE, "all tables"])
+@pytest.mark.parametrize(
+    ("old_owner", "new_owner", "is_harmless"),
+    [
+        ("10 options", "11 options", True),
+        ("10 options", "10 options", False),
+        ("10 options", "11 others", False),
+        (None, "11 options", False),
+    ],
+)
+def test_only_a_new_owner_explains_a_new_version_of_the_publication(
+    listing, old_owner, new_owner, is_harmless
+):
+    owner = OWNER + PUBLICATION_PART
+    before = {PUBLICATION_PART: "1:2", listing: "1:2"}
+    after = before | dict.fromkeys({PUBLICATION_PART, listing} - {TABLE}, "1:9")
+    before |= {owner: old_owner} if old_owner else {}
+
+    changed = changed_parts(before, now(after | {owner: new_owner}))
+
+    assert (changed == []) is is_harmless
+
+
+def test_new_owner_does_not_hide_that_a_table_was_removed_and_added_again():
+    owner = OWNER + PUBLICATION_PART
+    after = {PUBLICATION_PART: "1:9", TABLE: "8:9", owner: "11 options"}
+
+    assert changed_parts(BY_TABLE | {owner: "10 options"}, now(after)) == [TABLE]
