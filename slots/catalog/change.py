@@ -17,6 +17,12 @@ from slots.errors import (
 )
 from slots.lsn import ZERO, Lsn
 from slots.postgres import SCAN_LIMIT_S, statement_limit
+from slots.state.failover import (
+    FAILOVER_SINCE,
+    HAS_PATRONI,
+    WANTS_FAILOVER_FLAG,
+    Standbys,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -24,12 +30,27 @@ if TYPE_CHECKING:
     from slots.postgres import Connection
     from slots.state import Slot
 
-_FAILOVER_SINCE: Final = 170000
 _REPLICATION: Final = (
     "ALTER ROLE ... REPLICATION lets a role manage slots (Amazon RDS and Aurora:"
     " GRANT rds_replication TO ...)"
 )
 _SIGNAL: Final = "GRANT pg_signal_backend TO ... lets a role terminate sessions"
+WAKE_STANDBY: Final = (
+    "a standby waits for the primary to log its running transactions: while it waits,"
+    " run SELECT pg_log_standby_snapshot(); on the primary, and end any long write"
+    " transaction there"
+)
+
+# A physical walsender is connected to no database.
+_STANDBYS: Final = f"""
+SELECT {WANTS_FAILOVER_FLAG} AS wants_flag, {HAS_PATRONI} AS has_patroni,
+       pg_catalog.count(*) > 0 OR EXISTS (
+           SELECT FROM pg_catalog.pg_stat_replication
+                  JOIN pg_catalog.pg_stat_activity a USING (pid)
+            WHERE a.datid IS NULL) AS exist,
+       pg_catalog.count(catalog_xmin) > 0 AS hold_slots
+  FROM pg_catalog.pg_replication_slots WHERE slot_type = 'physical' AND NOT temporary
+"""  # noqa: S608 - made of constants
 
 
 async def create_slot(  # noqa: PLR0913 - mirrors the server function's arguments
@@ -38,7 +59,7 @@ async def create_slot(  # noqa: PLR0913 - mirrors the server function's argument
     *,
     plugin: str | None = "pgoutput",
     two_phase: bool = False,
-    failover: bool = False,
+    failover: bool | None = None,
     temporary: bool = False,
     timeout_s: float = 0.0,
 ) -> Lsn:
@@ -48,10 +69,12 @@ async def create_slot(  # noqa: PLR0913 - mirrors the server function's argument
     the slot already retains WAL during that wait.
 
     ``plugin=None`` creates a physical slot that reserves WAL immediately. A failover
-    slot is synchronized to standbys (Postgres 17 and later). ``timeout_s=0`` waits
-    indefinitely. On timeout, raises SlotNotReady and leaves no slot behind.
+    slot is synchronized to standbys; by default, an ordinary logical slot is one where
+    that suits the server. ``timeout_s=0`` waits indefinitely. On timeout, raises
+    SlotNotReady and leaves no slot behind.
     """
-    refuse_failover(connection, wanted=failover)
+    if (plugin and not (temporary or two_phase)) or failover:
+        failover = await failover_flag(connection, wanted=failover)
     if plugin is None:
         function = "pg_create_physical_replication_slot"
         arguments: list[object] = [name, True, temporary]
@@ -65,7 +88,8 @@ async def create_slot(  # noqa: PLR0913 - mirrors the server function's argument
     except QueryInterrupted as exc:
         raise SlotNotReady(
             f"slot {name} was not ready within {timeout_s:g} s: it waits for every"
-            " write transaction that was open when its creation began"
+            " write transaction that was open when its creation began",
+            hint=WAKE_STANDBY if await is_standby(connection) else "",
         ) from exc
 
 
@@ -125,19 +149,39 @@ async def existing_slot(connection: Connection, name: str) -> Slot:
     return slot
 
 
-def has_failover_slots(connection: Connection) -> bool:
-    """Whether the server supports failover slots, which are harmless if unused."""
-    return connection.info.server_version >= _FAILOVER_SINCE
+async def read_standbys(connection: Connection) -> Standbys:
+    """Return what a server shows of its standbys; any role may read it."""
+    (standbys,) = await connection.records(Standbys, _STANDBYS.encode())
+    return standbys
 
 
-def refuse_failover(connection: Connection, *, wanted: bool) -> None:
-    """Raise ServerRefused for a failover slot on a server before 17."""
-    if wanted and not has_failover_slots(connection):
+async def is_standby(connection: Connection) -> bool:
+    """Return whether the server is in recovery."""
+    return await connection.row("SELECT pg_catalog.pg_is_in_recovery()") == (True,)
+
+
+async def failover_flag(connection: Connection, *, wanted: bool | None) -> bool:
+    """Return whether a new slot gets the failover flag; None lets the server decide.
+
+    Raises ServerRefused if it is wanted on a server before 17.
+    """
+    if connection.info.server_version >= FAILOVER_SINCE:
+        return (
+            (await read_standbys(connection)).wants_flag if wanted is None else wanted
+        )
+    if wanted:
         raise ServerRefused(
             "failover slots need Postgres 17 or later",
             hint="omit --failover; on older servers the high-availability tool"
             " copies slots (Patroni: permanent slots)",
         )
+    return False
+
+
+async def flag_for_failover(replication: Connection, name: str) -> None:
+    """Make an inactive slot a failover slot; this needs a replication connection."""
+    query = sql.SQL("ALTER_REPLICATION_SLOT {} (FAILOVER true)")
+    await replication.run(query.format(sql.Identifier(name)))
 
 
 @contextmanager

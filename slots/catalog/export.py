@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from psycopg import errors as pg_errors
 from psycopg import sql
 
-from slots.catalog.change import drop_slot, permitted, refuse_failover
+from slots.catalog.change import drop_slot, failover_flag, permitted
 from slots.catalog.read import read
 from slots.errors import ServerRefused, SlotError, SlotNotReady
 from slots.lsn import Lsn
@@ -54,13 +54,14 @@ async def create_slot_with_snapshot(
     name: str,
     *,
     plugin: str,
-    failover: bool = False,
+    failover: bool | None = None,
     timeout_s: float,
 ) -> Exported:
     """Create a logical slot and export the snapshot at its starting point.
 
     This waits for every open write transaction in the cluster, including prepared ones.
-    Cancellation or a timeout leaves no slot behind.
+    Cancellation or a timeout leaves no slot behind. By default, it is a failover slot
+    where that suits the server.
 
     Do not use ``replication`` until the snapshot has been imported. ``connection`` is
     an ordinary connection to the same server.
@@ -68,7 +69,7 @@ async def create_slot_with_snapshot(
     On timeout, raises SlotNotReady with a hint that lists the blocking transactions.
     Both connections remain usable.
     """
-    refuse_failover(replication, wanted=failover)
+    failover = await failover_flag(connection, wanted=failover)
     form = "CREATE_REPLICATION_SLOT {} LOGICAL {} EXPORT_SNAPSHOT"
     if replication.info.server_version >= _OPTIONS_SINCE:
         more = ", FAILOVER true" if failover else ""

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from slots import catalog
-from slots.catalog.change import terminate_consumer
+from slots.catalog.change import flag_for_failover, terminate_consumer
 from slots.cli.options import BadUsage, Name, Yes, command, read_seconds
 from slots.cli.show import existing
 from slots.errors import SlotBusy
@@ -49,11 +49,13 @@ def _create(
         ),
     ] = False,
     failover: Annotated[
-        bool,
+        bool | None,
         typer.Option(
-            "--failover", help="Synchronize it to standbys (Postgres 17 and later)."
+            "--failover/--no-failover",
+            help="Synchronize it to standbys. Default: on a primary of Postgres 17 or"
+            " later, unless Patroni copies its slots.",
         ),
-    ] = False,
+    ] = None,
     two_phase: Annotated[
         bool,
         typer.Option("--two-phase", help="Decode two-phase transactions at PREPARE."),
@@ -188,7 +190,13 @@ def _copy(
 
     async def make() -> Lsn:
         async with await connect(target) as connection:
-            return await catalog.copy_slot(connection, source, copy, plugin=plugin)
+            begins = await catalog.copy_slot(connection, source, copy, plugin=plugin)
+            original = await catalog.get_slot(connection, source)
+        # Postgres does not copy the flag.
+        if original and original.failover:
+            async with await connect(target, replication=True) as replication:
+                await flag_for_failover(replication, copy)
+        return begins
 
     echo(f"slot {copy} created at {asyncio.run(make())}")
 

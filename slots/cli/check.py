@@ -28,6 +28,7 @@ from slots.postgres import Target, address
 from slots.program import echo
 from slots.state import Finding, Kind, Level, diagnoses, server_health
 from slots.state.causes import standby_problem
+from slots.state.failover import SYNC_SETTINGS
 from slots.state.limits import parse_bytes, parse_share, show_bytes
 from slots.text import alter_system, counted
 
@@ -191,10 +192,6 @@ def _numbers(found: Diagnosis, limits: Limits) -> str:
 # standby lacks (synchronized_standby_slots).
 
 _SINCE: Final = 17
-_SET_UP: Final = (
-    "on the standby: sync_replication_slots = on, hot_standby_feedback = on,"
-    " primary_slot_name, and dbname in primary_conninfo"
-)
 
 
 async def _failover(
@@ -291,7 +288,7 @@ def _copy_problem(
     slot: Slot, copy: Slot | None, primary: Reading
 ) -> tuple[str, str] | None:
     if copy is None:
-        return "has no copy", _SET_UP
+        return "has no copy", SYNC_SETTINGS
     if not copy.synced:
         text = "cannot be synchronized: a local slot of the same name exists"
         return text, f"drop it there: `slots drop {slot.name} --dsn <standby>`"

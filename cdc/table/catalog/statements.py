@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 from psycopg import sql
 
 from cdc.outbox import TableName
+from slots.state.failover import WANTS_FAILOVER_FLAG
 from slots.text import alter_system, printable, sql_literal
 
 if TYPE_CHECKING:
@@ -123,7 +124,7 @@ def ensure_publication(publication: str, tables: Sequence[TableName]) -> str:
 
 
 def create_slot(slot: str, plugin: str, *, if_missing: bool = False) -> str:
-    """Return the statement for the slot: a failover slot on Postgres 17 and later."""
+    """Return the statement for the slot, with the failover flag where that suits."""
     create = statement(
         "PERFORM pg_catalog.pg_create_logical_replication_slot({}, {}", slot, plugin
     )
@@ -134,7 +135,7 @@ def create_slot(slot: str, plugin: str, *, if_missing: bool = False) -> str:
     )
     return _block(
         f"BEGIN {guard if if_missing else ''}"
-        "IF pg_catalog.current_setting('server_version_num')::int >= 170000"
+        f"IF {WANTS_FAILOVER_FLAG}"
         f" THEN {create}, failover => true); ELSE {create}); END IF; END"
     )
 

@@ -32,7 +32,7 @@ from cdc.sources.slot.verification.ownership import (
 )
 from cdc.sources.slot.verification.requirements import require, require_tables
 from cdc.table.catalog.identity import read_names
-from slots.catalog import advance_slot, create_slot, drop_slot, has_failover_slots
+from slots.catalog import advance_slot, create_slot, drop_slot
 from slots.errors import PermissionDenied, ServerRefused
 from slots.lsn import Lsn
 from slots.postgres import SCAN_LIMIT_S, statement_limit
@@ -310,7 +310,6 @@ async def _move_slot(lease: Lease, known: Position, lsn: Lsn) -> tuple[Lsn, str]
             connection,
             source.slot,
             plugin=source.plugin,
-            failover=has_failover_slots(connection),
             timeout_s=_SLOT_TIMEOUT_S,
         )
         return begins, f"new slot {source.slot} created at {begins}"

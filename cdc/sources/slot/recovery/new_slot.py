@@ -12,7 +12,6 @@ from slots.catalog import (
     create_slot,
     create_slot_with_snapshot,
     drop_slot,
-    has_failover_slots,
     read,
 )
 from slots.errors import ServerRefused, SlotNotReady
@@ -78,7 +77,6 @@ async def create_new_slot(
     source, connection = lease.config.source, lease.connection
     options: dict[str, Any] = {
         "plugin": source.plugin,
-        "failover": has_failover_slots(connection),
         "timeout_s": timeout_s,
     }
     try:

@@ -32,10 +32,11 @@ from cdc.table.requirements.check import CONNECT_TIMEOUT_S
 from cdc.table.requirements.init import refuse_unsuitable_tables, run_ddl, table_steps
 from cdc.table.requirements.plan import Plan, Step, execute, read_catalog
 from cdc.table.requirements.require import refuse_failures
-from slots.catalog import create_slot, get_slot, has_failover_slots, read
+from slots.catalog import create_slot, get_slot, read, read_standbys
 from slots.errors import PermissionDenied, SlotError, SlotNotReady
 from slots.postgres import connect
 from slots.state.causes import describe_blocker
+from slots.state.failover import list_in_patroni
 from slots.text import counted
 
 if TYPE_CHECKING:
@@ -116,6 +117,15 @@ async def init(
         if not with_slot:
             steps = steps._replace(start=())
         steps.require_within(approved)
+        if server.is_standby and (missing := steps._replace(start=()).pending):
+            in_order = [
+                one for step in steps.steps for one in step.sql if one in missing
+            ]
+            raise RequirementMissing(
+                "the server is a standby, on which only the slot can be created",
+                hint="run this on the primary, then `cdc init` again: "
+                + " ".join(" ".join(in_order).split()),
+            )
         done = await execute(connection, [*steps.tables, *steps.objects])
         tables = await read_tables(connection, config.tables, config.publication)
         refuse_failures(coverage(tables, config, server.version))
@@ -188,8 +198,12 @@ async def _slot_step(
     async def run(connection: Connection) -> list[str]:
         older = [table for table in config.tables if await has_rows(connection, table)]
         await _create_slot(connection, config, server, timeout_s)
+        created = f"slot {config.slot} created ({config.plugin})"
+        if (await read_standbys(connection)).rely_on_patroni:
+            listing = list_in_patroni(config.slot, server.database, config.plugin)
+            created += f"; Patroni drops a slot that it does not know, so {listing}"
         return [
-            f"slot {config.slot} created ({config.plugin})",
+            created,
             *(
                 f"{table} has rows from before the slot: `cdc run` skips them,"
                 " `cdc resnapshot --all` publishes them"
@@ -211,10 +225,14 @@ async def _create_slot(
             connection,
             config.slot,
             plugin=config.plugin,
-            failover=has_failover_slots(connection),
             timeout_s=timeout_s,
         )
     except SlotNotReady as exc:
+        if server.is_standby:
+            raise RequirementMissing(
+                f"slot {config.slot} was not ready within {timeout_s:g} s",
+                hint=f"run `cdc init` again: {exc.hint}",
+            ) from exc
         reading = await read(connection)
         blockers = (
             "; ".join(map(describe_blocker, reading.blockers)) or "ended just now"

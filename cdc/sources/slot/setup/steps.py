@@ -37,10 +37,11 @@ from cdc.table.catalog.server import read_server
 from cdc.table.catalog.statements import ensure_replication, statement
 from cdc.table.catalog.tables import read_tables
 from cdc.table.requirements.plan import Step
-from slots.catalog import advance_slot, get_slot
+from slots.catalog import advance_slot, get_slot, read_standbys
 from slots.errors import ServerRefused, SlotError, SlotMissing
 from slots.lsn import Lsn
 from slots.postgres import connect
+from slots.state.failover import failover_risk
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -54,6 +55,8 @@ if TYPE_CHECKING:
     from cdc.table.catalog.source_config import SourceConfig
     from cdc.table.requirements.plan import Catalog, Plan
     from slots.postgres import Connection, Target
+    from slots.state import Slot
+    from slots.state.failover import Standbys
 
 
 class ReplicationSetup:
@@ -62,12 +65,19 @@ class ReplicationSetup:
     def __init__(self, config: RelayConfig) -> None:
         self._config = config
 
-    def check(
+    async def check(
         self, connection: Connection, server: ServerInfo
     ) -> AsyncIterator[CheckResult]:
         """Check server, privilege, slot and publication."""
         config = self._config
-        return check_replication(config.target, config.source, connection, server)
+        source = config.source
+        async for result in check_replication(
+            config.target, source, connection, server
+        ):
+            yield result
+        slot = await get_slot(connection, source.slot)
+        if slot is not None and slot.is_logical and not server.is_standby:
+            yield _check_failover(slot, await read_standbys(connection))
 
     async def check_position(
         self, results: list[CheckResult], positions: PositionStore | None
@@ -152,6 +162,21 @@ class ReplicationSetup:
             ],
         )
         return steps._replace(access=[server, Step([ensure_replication(role)])])
+
+
+def _check_failover(slot: Slot, standbys: Standbys) -> CheckResult:
+    """Warn if a promoted standby would lack the slot."""
+    name = "slot.failover"
+    if risk := failover_risk(slot, standbys):
+        return warning(
+            name,
+            f"slot {slot.name} will not survive a failover: {risk.reason}",
+            f"{risk.remedy}; or let the relay recover by itself:"
+            " CDC_ON_SLOT_LOSS=resnapshot",
+        )
+    if not standbys.exist:
+        return ok(name, "the server has no standby")
+    return ok(name, "a standby reports that it holds a logical slot")
 
 
 async def _with_position(
