@@ -86,6 +86,11 @@ class SlotSettings(Group):
     publication: Annotated[str, Field(min_length=1, max_length=63)] = Field(
         "walferry", description="the publication that `pgoutput` reads"
     )
+    takeover: bool = Field(
+        default=False,
+        description="at the first start on another publisher's slot, count the rows"
+        " before the slot's position as published. `cdc init --from-debezium` sets it",
+    )
     wait_s: Seconds = Field(
         0.0,
         description="how long to wait for a slot that is in use, or for leadership,"
