@@ -19,7 +19,7 @@ from cdc.settings.redacted import secrets_of
 from slots.redaction import redacted
 
 if TYPE_CHECKING:
-    from collections.abc import MutableMapping
+    from collections.abc import Sequence
 
     from cdc.settings import Settings
 
@@ -61,13 +61,14 @@ def set_up_logs(settings: Settings, *, name: str, only_errors: bool = False) -> 
         logger_factory=structlog.stdlib.LoggerFactory(),
         cache_logger_on_first_use=True,
     )
+    secrets = secrets_of(settings)
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(
         structlog.stdlib.ProcessorFormatter(
             foreign_pre_chain=[structlog.stdlib.add_logger_name, *shared],
             processors=[
                 structlog.stdlib.ProcessorFormatter.remove_processors_meta,
-                _SecretMask(secrets_of(settings)),
+                lambda _logger, _method, event: masked(event, secrets),
                 final,
             ],
         )
@@ -84,24 +85,13 @@ def set_up_logs(settings: Settings, *, name: str, only_errors: bool = False) -> 
     structlog.contextvars.bind_contextvars(relay=name, slot=settings.slot.name)
 
 
-class _SecretMask:
-    """Masks secrets in every string of a log event, including nested values."""
-
-    def __init__(self, secrets: list[str]) -> None:
-        self._secrets = secrets
-
-    def __call__(
-        self, _logger: object, _method: str, event: MutableMapping[str, Any]
-    ) -> MutableMapping[str, Any]:
-        return {name: self._masked(value) for name, value in event.items()}
-
-    def _masked(self, value: Any) -> Any:
-        match value:
-            case None | bool() | int() | float():
-                return value
-            case dict():
-                return {str(name): self._masked(inner) for name, inner in value.items()}
-            case list() | tuple():
-                return [self._masked(inner) for inner in value]
-        text = value if isinstance(value, str) else repr(value)
-        return redacted(text, self._secrets)
+def masked(value: Any, secrets: Sequence[str]) -> Any:
+    """Mask secrets in every string of a log event, including nested values."""
+    match value:
+        case None | bool() | int() | float():
+            return value
+        case dict():
+            return {str(name): masked(inner, secrets) for name, inner in value.items()}
+        case list() | tuple():
+            return [masked(inner, secrets) for inner in value]
+    return redacted(value if isinstance(value, str) else repr(value), secrets)

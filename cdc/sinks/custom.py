@@ -43,7 +43,31 @@ def naming(factory: str, outbox: OutboxNaming) -> Naming:
     return Naming(outbox.topic, rule)
 
 
+class SinkObject(str):
+    """A value of ``CDC_SINK`` that carries an existing sink, and is its factory.
+
+    Its text is ``module:Class``, so that the processes that embed a relay, and the
+    commands that are given that name, agree on the destination.
+    """
+
+    __slots__ = ("_sink", "naming_rule")
+    _sink: object
+    naming_rule: object
+
+    def __new__(cls, sink: object) -> Self:
+        """Name the sink after its class."""
+        self = super().__new__(cls, f"{type(sink).__module__}:{type(sink).__name__}")
+        self._sink, self.naming_rule = sink, getattr(sink, "naming_rule", any_name)
+        return self
+
+    def __call__(self) -> object:
+        """Return the sink."""
+        return self._sink
+
+
 def _factory(name: str) -> Any:
+    if isinstance(name, SinkObject):
+        return name
     module, _, attribute = name.partition(":")
     return getattr(importlib.import_module(module), attribute)
 

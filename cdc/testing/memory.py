@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -83,7 +84,7 @@ class MemorySink(Sink):
         self._waiting: list[tuple[asyncio.Future[None], list[Event]]] = []
         self._count = 0
         self._held: deque[tuple[asyncio.Future[None], list[Event]]] = deque()
-        self._grown = asyncio.Event()
+        self._watchers: dict[asyncio.Event, asyncio.AbstractEventLoop] = {}
         self.events: list[Event] = []
         self.entered = 0
         self.positions: MemoryPositions = MemoryPositions()
@@ -132,11 +133,19 @@ class MemorySink(Sink):
             self._deliver(delivery, events)
 
     async def wait_for(self, count: int, *, limit_s: float = 10.0) -> list[Event]:
-        """Wait until ``count`` events are delivered, or raise TimeoutError."""
-        async with asyncio.timeout(limit_s):
-            while len(self.events) < count:
-                self._grown.clear()
-                await self._grown.wait()
+        """Wait until ``count`` events are delivered, or raise TimeoutError.
+
+        The relay may run in another thread.
+        """
+        grown = asyncio.Event()
+        self._watchers[grown] = asyncio.get_running_loop()
+        try:
+            async with asyncio.timeout(limit_s):
+                while len(self.events) < count:
+                    await grown.wait()
+                    grown.clear()
+        finally:
+            del self._watchers[grown]
         return self.events
 
     async def ids(self, topic: str, *, since_ms: int) -> AsyncIterator[list[str]]:
@@ -180,7 +189,9 @@ class MemorySink(Sink):
 
     def _keep(self, events: Iterable[Event]) -> None:
         self.events.extend(events)
-        self._grown.set()
+        for grown, loop in self._watchers.copy().items():
+            with suppress(RuntimeError):  # the watcher has left, and closed its loop
+                loop.call_soon_threadsafe(grown.set)
 
 
 class _MemoryReader(RecordReader):

@@ -117,7 +117,10 @@ CREATE TABLE IF NOT EXISTS {} (
             with _as_sink():
                 made = await super().make()
                 if not made:
-                    await self._ask(_FORGET)
+                    try:
+                        await self._ask(_FORGET)
+                    finally:
+                        await self._disconnect()
                 return made
 
     async def _next(self, start: int) -> ParkedRecords:

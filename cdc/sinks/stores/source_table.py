@@ -178,13 +178,16 @@ class SourceTable:
 
     async def make(self) -> list[str]:
         """Create the table if it is missing; return what was created."""
-        if await self._find():
-            return []
         try:
-            await self._create()
-        except PermissionDenied as exc:
-            exc.hint = _CREATE_REMEDY
-            raise
+            if await self._find():
+                return []
+            try:
+                await self._create()
+            except PermissionDenied as exc:
+                exc.hint = _CREATE_REMEDY
+                raise
+        finally:
+            await self._disconnect()
         return [f"table {self._place} created"]
 
     async def place(self) -> Place:

@@ -1,0 +1,95 @@
+"""Sets up a relay whose user does not run ``cdc init``."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import TYPE_CHECKING, Final
+
+import structlog
+
+from cdc.errors import CdcError, ExitCode, RequirementMissing, exit_code
+from cdc.relay.lock import key_of
+from cdc.setup.init import create_missing_objects
+from cdc.source_names import SourceName
+from cdc.sources.polling.queries import poll_table
+from cdc.sources.polling.verification.requirements import has_slot
+from cdc.sources.polling.verification.state import open_connection
+from cdc.sources.registry import source_named
+from slots.errors import SlotError
+
+if TYPE_CHECKING:
+    from cdc.relay.leadership import RelayConfig
+    from cdc.settings import Settings
+    from slots.postgres.pooled import PooledConnection
+
+_LOCK_WAIT_S: Final = 120.0
+_RETRY_S: Final = 0.1
+# The lock belongs to a transaction, so that it also works through a pooler. Waiting for
+# it, or passing a parameter, would hold a snapshot, which blocks the holder's CREATE
+# INDEX CONCURRENTLY.
+_BEGIN: Final = b"BEGIN ISOLATION LEVEL READ COMMITTED"
+_TRY_LOCK: Final = b"SELECT pg_try_advisory_xact_lock(%d)" % key_of("first start")
+_PUBLICATION: Final = "SELECT FROM pg_publication WHERE pubname = %s"
+
+_log = structlog.get_logger("cdc.app")
+
+
+async def set_up_once(settings: Settings) -> None:
+    """Do what ``cdc init`` does, unless the relay has a slot or polls already.
+
+    Workers that start together take turns.
+    """
+    config = _config(settings)
+    async with open_connection(config) as connection:
+        if await _source_in_use(connection, config):
+            return
+        await _lock(connection)
+        try:
+            for done in await create_missing_objects(settings):
+                _log.info("set_up", reason=done)
+        except (CdcError, SlotError) as exc:
+            # For example, a lost slot. The relay reports it, or recovers by itself.
+            if exit_code(exc, has_streamed=False) is not ExitCode.OPERATOR:
+                raise
+
+
+async def existing_source(settings: Settings) -> SourceName | None:
+    """Return the source that the relay was set up with; None if it never was."""
+    config = _config(settings)
+    async with open_connection(config) as connection:
+        if found := await _source_in_use(connection, config):
+            return found
+        # A failover or an upgrade may lose the slot, but keeps the publication.
+        published = await connection.rows(_PUBLICATION, [settings.slot.publication])
+        return SourceName.SLOT if published else None
+
+
+def _config(settings: Settings) -> RelayConfig:
+    """Return a configuration whose connections may go through a pooler."""
+    return source_named(SourceName.POLLING, settings).config
+
+
+async def _source_in_use(
+    connection: PooledConnection, config: RelayConfig
+) -> SourceName | None:
+    # A relay with a slot may lack the privilege to read the poll table.
+    if await has_slot(connection, config):
+        return SourceName.SLOT
+    table = await poll_table.find(connection, config)
+    if table and await poll_table.PollTable(connection, table, config.name).ends():
+        return SourceName.POLLING
+    return None
+
+
+async def _lock(connection: PooledConnection) -> None:
+    deadline = time.monotonic() + _LOCK_WAIT_S
+    await connection.configure({"idle_in_transaction_session_timeout": "10min"})
+    await connection.run(_BEGIN)
+    while await connection.row(_TRY_LOCK) != (True,):
+        if time.monotonic() > deadline:
+            raise RequirementMissing(
+                f"another process has been setting up a relay for {_LOCK_WAIT_S:g} s",
+                hint="see its log, or run `cdc init`",
+            )
+        await asyncio.sleep(_RETRY_S)

@@ -1,0 +1,304 @@
+"""The relay in a thread of the application, with an event loop of its own.
+
+On the application's loop, a handler that blocks would delay every event. A child
+process would outlive a killed application, and keep the slot.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import random
+import threading
+import time
+from contextlib import suppress
+from contextvars import Context, copy_context
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+
+import structlog
+from prometheus_client import generate_latest
+
+from cdc.app.logs import masked
+from cdc.app.service import Service
+from cdc.embedded.first_start import set_up_once
+from cdc.embedded.logs import log_to_application, logger
+from cdc.errors import SettingsError
+from cdc.metrics import RelayMetrics
+from cdc.relay.retry import delays
+from cdc.relay_states import State
+from cdc.settings.loading import no_such_setting, read_raw_settings, validated
+from cdc.settings.models import all_names
+from cdc.settings.redacted import secrets_of
+from cdc.sinks.custom import SinkObject
+from cdc.wiring import relay_name, sink_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from prometheus_client import Metric
+
+    from cdc.settings import Settings
+
+T = TypeVar("T")
+
+_RESTART_S: Final = (1.0, 60.0)
+"""The first and the longest delay before a relay that has ended starts again."""
+
+_ANSWER_S: Final = 2.0
+"""How long a question waits for the relay's thread."""
+
+_CLOSE_S: Final = 5.0
+"""The time for closing connections, after the wait for acknowledgements."""
+
+_log = structlog.get_logger("cdc.app")
+
+
+class EmbeddedRelay:
+    """Runs a relay during a ``with`` or ``async with`` block.
+
+    Every worker may run one: they elect a leader, like separate relays. The relay logs
+    to the standard logger ``cdc``, handles no signals and opens no port. Where ``cdc
+    run`` would exit, it logs an error, reports it in :meth:`status`, and starts again
+    after a delay.
+
+    Args:
+        settings: values by variable name, such as ``{"CDC_SOURCE": "polling"}``. They
+            take precedence over the environment, ``.env`` and ``cdc.toml``.
+        sink: a sink to use instead of ``CDC_SINK``. It runs on the relay's event loop.
+        init: on the first start, create what ``cdc init`` would.
+
+    Raises:
+        SettingsError: a setting is wrong or unknown.
+
+    """
+
+    def __init__(
+        self,
+        settings: Mapping[str, Any] | None = None,
+        *,
+        sink: object | None = None,
+        init: bool = False,
+    ) -> None:
+        self.settings = _settings_of(settings or {}, sink)
+        self._inits = init
+        self._secrets = secrets_of(self.settings)
+        self._run: _Run | None = None
+
+    def __enter__(self) -> Self:
+        self.start()
+        return self
+
+    def __exit__(self, *_exc: object) -> None:
+        self.stop()
+
+    async def __aenter__(self) -> Self:
+        try:
+            await asyncio.wrap_future(self._begin())
+        except BaseException:
+            await asyncio.to_thread(self.stop)
+            raise
+        return self
+
+    async def __aexit__(self, *_exc: object) -> None:
+        await asyncio.to_thread(self.stop)
+
+    def start(self) -> None:
+        """Start the relay's thread.
+
+        This waits only for ``init``, and raises its errors. The relay connects in the
+        background, so that a broker's outage does not keep the application down.
+        """
+        try:
+            self._begin().result()
+        except BaseException:
+            self.stop()
+            raise
+
+    def stop(self) -> None:
+        """Stop the relay, waiting up to ``CDC_GRACE_S`` for acknowledgements."""
+        if (run := self._run) is None:
+            return
+        # As with signals, the second request does not wait for the broker.
+        for limit_s in (self.settings.grace_s + _CLOSE_S, _CLOSE_S):
+            run.request_stop()
+            run.join(limit_s)
+        if run.is_alive():
+            logger.error("The relay has not stopped, because its thread is blocked")
+
+    @property
+    def failure(self) -> BaseException | None:
+        """The error that ended or paused the relay; None once it works again."""
+        return self._run.failure if self._run else None
+
+    def status(self) -> dict[str, Any]:
+        """Return what ``cdc run`` serves at /status, for this worker's relay."""
+        run, state = self._run, State.STOPPED
+        if run is None or not run.is_alive():
+            reason = "the relay is not running in this process"
+        else:
+            try:
+                return dict(masked(run.ask(run.status), self._secrets))
+            except TimeoutError:
+                state, reason = State.STUCK, "the relay's thread does not respond"
+        # A relay that is switched off must not take its application out of service.
+        is_off = self.settings.embedded == "off"
+        return {
+            "name": relay_name(self.settings),
+            "state": state.value,
+            "ready": is_off,
+            "healthy": False,
+            "reason": "CDC_EMBEDDED is off" if is_off else reason,
+            "remedy": "",
+        }
+
+    def metrics(self) -> bytes:
+        """Return what ``cdc run`` serves at /metrics, for this worker's relay."""
+        return generate_latest(self)
+
+    def collect(self) -> list[Metric]:
+        """Return the metrics, so that a Prometheus registry can register the relay."""
+        if (run := self._run) and run.is_alive():
+            with suppress(TimeoutError):
+                return run.ask(lambda: list(run.metrics.registry.collect()))
+        return []
+
+    def _begin(self) -> concurrent.futures.Future[None]:
+        started: concurrent.futures.Future[None] = concurrent.futures.Future()
+        started.set_running_or_notify_cancel()
+        if self.settings.embedded == "off":
+            logger.warning("The relay does not run here, because CDC_EMBEDDED is off")
+            started.set_result(None)
+        elif self._run and self._run.is_alive():
+            started.set_result(None)
+        else:
+            self._run = _Run(self.settings, started, inits=self._inits)
+            self._run.start()
+        return started
+
+
+class _Run(threading.Thread):
+    """Runs one service after another, as a process manager would."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        started: concurrent.futures.Future[None],
+        *,
+        inits: bool,
+    ) -> None:
+        # A daemon, because the relay loses nothing when its process just ends.
+        super().__init__(name="walferry relay", daemon=True)
+        self._settings, self._has_started, self._inits = settings, started, inits
+        self._new_service()
+        self._last_failure: BaseException | None = None
+        self._stopping = asyncio.Event()
+        self._context_of_log: Context | None = None
+        # Not the application's loop policy, which may be set for its main thread only.
+        self._loop = asyncio.SelectorEventLoop()
+
+    def run(self) -> None:
+        log_to_application(self._settings)
+        self._context_of_log = copy_context()
+        try:
+            with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
+                runner.run(self._serve())
+        except BaseException as exc:  # noqa: BLE001 - such as a sink's SystemExit
+            self._last_failure = exc
+            if self._has_started.done():
+                _log.critical("relay_thread_ended", exc_info=exc)
+            else:
+                self._has_started.set_exception(exc)
+
+    @property
+    def failure(self) -> BaseException | None:
+        supervisor = self._service.supervisor
+        if supervisor.state in (State.STREAMING, State.STANDBY):
+            return None
+        return supervisor.failure or self._last_failure
+
+    def status(self) -> dict[str, object]:
+        status = self._service.status()
+        if failure := self.failure:
+            # The next attempt starts without a reason of its own.
+            status |= {"ready": False, "healthy": False, "reason": str(failure)}
+            status["remedy"] = status["remedy"] or getattr(failure, "hint", "")
+        return status
+
+    def ask(self, question: Callable[[], T]) -> T:
+        """Call a function on the relay's loop, whose state is not thread-safe."""
+        if threading.current_thread() is self:
+            return question()
+        answer: concurrent.futures.Future[T] = concurrent.futures.Future()
+
+        def reply() -> None:
+            try:
+                answer.set_result(question())
+            except Exception as exc:  # noqa: BLE001 - raised in the caller's thread
+                answer.set_exception(exc)
+
+        self._call(reply)
+        return answer.result(_ANSWER_S)
+
+    def request_stop(self) -> None:
+        def stop() -> None:
+            self._stopping.set()
+            self._service.stop()
+
+        if self.is_alive():  # after a fork, the loop is the parent's
+            self._call(stop)
+
+    def _call(self, function: Callable[[], None]) -> None:
+        with suppress(RuntimeError):  # the loop has just closed
+            self._loop.call_soon_threadsafe(function, context=self._context_of_log)
+
+    def _new_service(self) -> None:
+        self.metrics = RelayMetrics()
+        sink = sink_of(self._settings)
+        self._service = Service(self._settings, sink, self.metrics, parks=True)
+
+    async def _serve(self) -> None:
+        if self._inits:
+            await set_up_once(self._settings)
+        self._has_started.set_result(None)
+        pauses = delays(*_RESTART_S, chance=random.random)
+        while not self._stopping.is_set():
+            began_at = time.monotonic()
+            await self._run_service()
+            if self._stopping.is_set():
+                return
+            if time.monotonic() - began_at > _RESTART_S[1]:
+                pauses = delays(*_RESTART_S, chance=random.random)
+            pause_s = next(pauses)
+            _log.warning("restarting", retry_in_s=round(pause_s, 2))
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._stopping.wait(), pause_s)
+                return
+            self._new_service()
+
+    async def _run_service(self) -> None:
+        try:
+            await self._service.run()
+        except Exception as exc:  # noqa: BLE001 - logged, and the relay starts again
+            _log.error("relay_failed", exc_info=exc)
+            self._service.supervisor.state = State.STOPPED
+            self._last_failure = exc
+        else:
+            self._last_failure = self._service.supervisor.failure
+
+
+def _settings_of(given: Mapping[str, Any], sink: object | None) -> Settings:
+    given, known = {name.upper(): value for name, value in given.items()}, all_names()
+    if unknown := [name for name in given if name not in known]:
+        raise SettingsError(
+            "\n".join(no_such_setting(name, "EmbeddedRelay") for name in unknown)
+        )
+    raw = read_raw_settings()
+    # Workers cannot share a port, and the console's progress lines are for a terminal.
+    fixed = {"CDC_HTTP__LISTEN": "", "CDC_LOG__FORMAT": "json"}
+    if "CDC_POSTGRES__DSN" not in given:
+        for text in raw.warnings:
+            logger.warning("%s", text)
+    settings = validated(raw.values | given | fixed)
+    if sink is None:
+        return settings
+    return settings.model_copy(update={"sink": SinkObject(sink)})

@@ -1,0 +1,163 @@
+"""A pytest plugin whose ``relay`` fixture runs a real relay into memory.
+
+Enable it with ``pytest_plugins = ["cdc.testing.pytest"]`` in ``conftest.py``. A relay
+sees only committed rows; for tests that roll back, use the ``outbox`` fixture.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+
+import pytest
+from psycopg import sql
+
+from cdc.embedded import EmbeddedRelay
+from cdc.sources.polling.queries import poll_table
+from cdc.sources.polling.verification.state import open_connection
+from cdc.testing.memory import MemorySink
+from cdc.wiring import relay_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Iterator, Mapping
+
+    from cdc.outbox import Event
+
+T = TypeVar("T")
+
+_DSN: Final = "CDC_POSTGRES__DSN"
+_PAUSE_S: Final = 0.01
+_DEFAULTS: Final = {
+    # Polling works on any server, and leaves no slot that would block DROP DATABASE.
+    "CDC_SOURCE": "polling",
+    "CDC_POLLING__INTERVAL_S": 0.02,
+    # The project's settings describe its tables and records. These ones would reach
+    # beyond the test, or hide events from it.
+    "CDC_POSTGRES__PASSWORD_FILE": "",
+    "CDC_POSTGRES__PASSWORD_COMMAND": "",
+    "CDC_ALARMS__NOTIFY": "",
+    "CDC_RETENTION__KEEP_S": "",
+    "CDC_SNAPSHOT": "never",
+    "CDC_ON_REFUSED": "stop",
+    "CDC_EMBEDDED": "on",
+}
+_COUNT: Final = sql.SQL(
+    "SELECT count(*) FROM {} WHERE NOT pg_visible_in_snapshot(txid, %s::pg_snapshot)"
+)
+
+
+class MemoryRelay:
+    """A polling relay that publishes the rows committed during a ``with`` block.
+
+    Args:
+        settings: values by variable name, including the test database's DSN.
+
+    """
+
+    def __init__(self, settings: Mapping[str, Any]) -> None:
+        if not settings.get(_DSN):
+            raise ValueError(f"the settings must name the test database in {_DSN}")
+        # With a name of its own, the relay knows nothing of earlier tests.
+        name = f"test_{uuid.uuid4().hex}"
+        own = {"CDC_NAME": name, "CDC_SLOT__NAME": name}
+        self._sink = MemorySink()
+        self._relay = EmbeddedRelay(
+            {**_DEFAULTS, **settings, **own}, sink=self._sink, init=True
+        )
+        self._config = relay_of(self._relay.settings)
+        self._start = ""
+
+    def __enter__(self) -> Self:
+        self._relay.start()
+        try:
+            self._wait(lambda: self._relay.status()["ready"], 30.0, "start")
+            self._start = _run(self._snapshot())
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_exc: object) -> None:
+        self._relay.stop()
+        _run(self._remove_polls())
+
+    def published(self, *, limit_s: float = 10.0) -> list[Event]:
+        """Wait for every row that has committed so far, and return all events."""
+        __tracebackhide__ = True
+        return self.wait_for(_run(self._committed()), limit_s=limit_s)
+
+    def wait_for(self, count: int, *, limit_s: float = 10.0) -> list[Event]:
+        """Wait for at least ``count`` events, and return all events."""
+        __tracebackhide__ = True
+        events = self._sink.events
+        self._wait(lambda: len(events) >= count, limit_s, f"publish event {count}")
+        return list(events)
+
+    def _wait(self, is_done: Callable[[], object], limit_s: float, what: str) -> None:
+        __tracebackhide__ = True
+        deadline = time.monotonic() + limit_s
+        while not is_done():
+            if self._relay.failure or time.monotonic() > deadline:
+                status = self._relay.status()
+                facts = [status[name] for name in ("state", "reason", "remedy")]
+                raise AssertionError(
+                    f"the relay did not {what}; it has published"
+                    f" {len(self._sink.events)}: {'; '.join(filter(None, facts))}"
+                ) from self._relay.failure
+            time.sleep(_PAUSE_S)
+
+    async def _snapshot(self) -> str:
+        async with open_connection(self._config) as connection:
+            ((snapshot,),) = await connection.rows("SELECT pg_current_snapshot()::text")
+            return str(snapshot)
+
+    async def _committed(self) -> int:
+        total = 0
+        async with open_connection(self._config) as connection:
+            for table in self._config.source.tables:
+                query = _COUNT.format(sql.Identifier(table.schema, table.name))
+                ((count,),) = await connection.rows(query, [self._start])
+                total += count
+        return total
+
+    async def _remove_polls(self) -> None:
+        config = self._config
+        async with open_connection(config) as connection:
+            if table := await poll_table.find(connection, config):
+                polls = poll_table.PollTable(connection, table, config.name)
+                await polls.remove_relay()
+
+
+def _run(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine in another thread, since the test's may have a running loop."""
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(asyncio.run, coroutine).result()
+
+
+@pytest.fixture
+def relay_settings(request: pytest.FixtureRequest) -> dict[str, Any]:
+    """Return the relay's settings, by default those for Django's test database.
+
+    A project without Django overrides this fixture.
+    """
+    try:
+        request.getfixturevalue("transactional_db")  # from pytest-django
+    except pytest.FixtureLookupError:
+        pytest.fail(
+            "the relay fixture needs a fixture named relay_settings that returns"
+            f' {{"{_DSN}": ...}} for the test database: define it in conftest.py',
+            pytrace=False,
+        )
+    from walferry.django.management.project import database_settings  # noqa: PLC0415
+
+    return database_settings()
+
+
+@pytest.fixture
+def relay(relay_settings: Mapping[str, Any]) -> Iterator[MemoryRelay]:
+    """Run a relay that publishes the test's committed events and tasks into memory."""
+    with MemoryRelay(relay_settings) as running:
+        yield running

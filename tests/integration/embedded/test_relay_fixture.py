@@ -1,0 +1,72 @@
+"""The ``relay`` fixture, in a project's own test run."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+
+import pytest
+
+pytestmark = pytest.mark.postgres
+
+CONFTEST = """
+import os, pytest
+
+pytest_plugins = ["cdc.testing.pytest"]
+
+@pytest.fixture
+def relay_settings():
+    return {"CDC_POSTGRES__DSN": os.environ["TEST_DSN"]}
+"""
+TESTS = """
+import asyncio, os, psycopg, pytest
+from walferry import emit
+
+def order(key):
+    connection = psycopg.connect(os.environ["TEST_DSN"])
+    emit(connection, "order", key, "OrderPlaced", {"id": key})
+    return connection
+
+def test_committed_events_only(relay):
+    with order("1"), order("2") as abandoned:
+        abandoned.rollback()
+    assert [(one.topic, one.key) for one in relay.published()] == [("shop.order", b"1")]
+
+def test_earlier_tests_are_not_seen_even_from_a_coroutine(relay):
+    async def main():
+        assert relay.published() == []
+        with order("3"):
+            pass
+        assert [one.key for one in relay.wait_for(1)] == [b"3"]
+    asyncio.run(main())
+
+def test_missing_event_fails(relay):
+    with pytest.raises(AssertionError):
+        relay.wait_for(1, limit_s=0.1)
+"""
+
+
+async def test_each_test_sees_what_it_commits(source_of, tmp_path):
+    source = await source_of()
+    (tmp_path / "conftest.py").write_text(CONFTEST)
+    (tmp_path / "test_shop.py").write_text(TESTS)
+    (tmp_path / ".env").write_text(
+        f"CDC_POSTGRES__DSN='{source.server.dsn('development')}'\n"
+        "CDC_OUTBOX__TOPIC=shop.{aggregatetype}\nCDC_SOURCE=slot\nCDC_SINK=redis\n"
+    )
+
+    done = await asyncio.to_thread(
+        subprocess.run,
+        [sys.executable, "-m", "pytest", "-q", "-W", "error"],
+        cwd=tmp_path,
+        env=os.environ
+        | {"TEST_DSN": source.dsn, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        capture_output=True,
+        text=True,
+        timeout=120,
+    )
+
+    assert "3 passed" in done.stdout, done.stdout + done.stderr
+    assert await source.value("SELECT count(*) FROM walferry_poll") == 0

@@ -1,0 +1,152 @@
+"""``manage.py runrelay`` in a Django project that has no CDC_ settings."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager
+
+import pytest
+import redis
+from celery import Celery, current_app
+from psycopg.conninfo import conninfo_to_dict
+
+from cdc.local import LocalRedis
+from tests.waiting import eventually
+from walferry.django.management.project import broker_settings
+
+MANAGE = """
+import sys
+from celery import Celery
+from django.conf import settings
+from django.core.management import execute_from_command_line
+
+settings.configure(
+    DEBUG=True, INSTALLED_APPS=["walferry.django"], DATABASES={{"default": {database}}}
+)
+app = Celery("shop", broker={broker!r}, amqp={amqp!r})
+execute_from_command_line(sys.argv)
+"""
+SEND = """
+from celery import current_app
+from django.db import transaction
+with transaction.atomic():
+    current_app.send_task("send_mail")
+"""
+
+
+class Project:
+    def __init__(self, folder, dsn, broker, amqp="walferry.celery:OutboxAMQP"):
+        parts = conninfo_to_dict(dsn)
+        database = {
+            "ENGINE": "django.db.backends.postgresql",
+            "NAME": parts.pop("dbname"),
+            "PASSWORD": "it's a \\ secret",
+            "OPTIONS": parts | {"isolation_level": 2, "server_side_binding": True},
+        }
+        self._folder = folder
+        text = MANAGE.format(database=database, broker=broker, amqp=amqp)
+        (folder / "manage.py").write_text(text)
+
+    def manage(self, *arguments):
+        return asyncio.to_thread(
+            subprocess.run,
+            [sys.executable, "manage.py", *arguments],
+            cwd=self._folder,
+            capture_output=True,
+            text=True,
+            timeout=120,
+        )
+
+    @contextmanager
+    def relay(self):
+        command = [sys.executable, "manage.py", "runrelay"]
+        with subprocess.Popen(command, cwd=self._folder) as process:
+            try:
+                yield
+            finally:
+                process.send_signal(signal.SIGINT)
+        assert process.returncode == 0
+
+
+@pytest.mark.slow
+@pytest.mark.postgres
+@pytest.mark.redis
+async def test_warning_leads_to_a_relay_that_delivers_waiting_tasks(
+    private_postgres, tmp_path
+):
+    server = private_postgres(settings={"wal_level": "replica"})
+    with LocalRedis() as broker, redis.Redis.from_url(broker.url) as client:
+        project = Project(tmp_path, server.dsn(), broker.url)
+        assert (await project.manage("migrate")).returncode == 0
+
+        early = await project.manage("shell", "-c", SEND)
+        assert "manage.py runrelay" in early.stderr
+
+        with project.relay():
+            await eventually(lambda: client.llen("celery") == 1, 60)
+            late = await project.manage("shell", "-c", SEND)
+            await eventually(lambda: client.llen("celery") == 2)
+        assert (late.returncode, late.stderr) == (0, "")
+
+        await project.manage("shell", "-c", SEND)
+        with project.relay():
+            await eventually(lambda: client.llen("celery") >= 3, 60)
+        assert client.llen("celery") == 3
+
+
+@pytest.mark.postgres
+async def test_own_settings_and_an_existing_slot_take_precedence(source_of, tmp_path):
+    source = await source_of()
+    await source.create_outbox()
+    project = Project(tmp_path, source.dsn, "redis://cache/1")
+    (tmp_path / ".env").write_text(f"CDC_SLOT__NAME={source.slot}\nCDC_SINK=jsonl\n")
+
+    shown = json.loads((await project.manage("cdc", "config", "--json")).stdout)
+
+    assert (shown["CDC_SOURCE"], shown["CDC_SINK"]) == ("slot", "jsonl")
+    assert source.database in shown["CDC_POSTGRES__DSN"]
+
+
+async def test_project_without_an_outbox_broker_is_told_what_to_set(tmp_path):
+    project = Project(tmp_path, "dbname=shop", "redis://cache/1", amqp=None)
+
+    done = await project.manage("runrelay")
+
+    assert done.returncode == 2
+    assert "OutboxAMQP" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({"broker_url": "redis://cache"}, {"REDIS__URL": "redis://cache/"}),
+        (
+            {"broker_url": "rediss://:p%40ss@cache:6380/2?ssl_ca_certs=/ca.pem"},
+            {"REDIS__URL": "rediss://:p%40ss@cache:6380/2", "REDIS__CAFILE": "/ca.pem"},
+        ),
+        (
+            {"broker_url": "pyamqp://shop:p%2Fw@one//;pyamqp://shop:p%2Fw@two:5673//"},
+            {"RABBITMQ__URL": "amqp://shop:p%2Fw@one,two:5673/%2F"},
+        ),
+        (
+            {"broker_url": "amqp://mq/shop", "broker_use_ssl": {"certfile": "/c.pem"}},
+            {"RABBITMQ__URL": "amqps://mq/shop", "RABBITMQ__CERTFILE": "/c.pem"},
+        ),
+        ({"broker_url": "amqp://guest@mq"}, {"RABBITMQ__URL": "amqp://guest@mq/%2F"}),
+    ],
+)
+def test_celery_broker_becomes_the_sink(options, expected):
+    before = current_app._get_current_object()
+    Celery(amqp="walferry.celery:OutboxAMQP").conf.update(options)
+    try:
+        found = broker_settings()
+    finally:
+        before.set_current()
+
+    sink = found.pop("CDC_SINK")
+    assert found == {f"CDC_{name}": value for name, value in expected.items()}
+    assert f"CDC_{sink.upper()}__URL" in found

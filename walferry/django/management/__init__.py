@@ -1,0 +1,1 @@
+"""The management commands, which run the relay with the project's settings."""

@@ -1,0 +1,1 @@
+"""``manage.py runrelay`` and ``manage.py cdc``."""

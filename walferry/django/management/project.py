@@ -1,0 +1,119 @@
+"""Translates a project's database and Celery broker into the relay's settings."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any, Final
+from urllib.parse import quote
+
+from django.db import DEFAULT_DB_ALIAS, connections
+
+from walferry.errors import UsageError
+
+_DRIVER_OPTIONS: Final = {
+    "autocommit",
+    "client_encoding",
+    "connection_factory",
+    "context",
+    "cursor_factory",
+    "prepare_threshold",
+    "row_factory",
+}
+"""Connection parameters that are the driver's own, or that the relay sets itself."""
+
+# By the names of py-amqp and of redis-py.
+_TLS_FILES: Final = {
+    "ca_certs": "CAFILE",
+    "certfile": "CERTFILE",
+    "keyfile": "KEYFILE",
+}
+_BROKERS: Final = {
+    "amqp": ("rabbitmq", "amqp"),
+    "amqps": ("rabbitmq", "amqp"),
+    "pyamqp": ("rabbitmq", "amqp"),
+    "librabbitmq": ("rabbitmq", "amqp"),
+    "redis": ("redis", "redis"),
+    "rediss": ("redis", "redis"),
+}
+"""The sink and its URL scheme, by kombu's transport."""
+
+
+def database_settings(alias: str | None = None) -> dict[str, Any]:
+    """Return the settings for a database, by default the one that holds the tasks."""
+    amqp = _outbox_amqp()
+    alias = alias or (amqp and amqp.using) or DEFAULT_DB_ALIAS
+    if alias not in connections:
+        raise UsageError(f"DATABASES has no {alias!r}, only {', '.join(connections)}")
+    connection = connections[alias]
+    if connection.vendor != "postgresql":
+        raise UsageError(
+            f"the relay needs PostgreSQL, but DATABASES[{alias!r}] is"
+            f" {connection.display_name}"
+        )
+    parts = connection.get_connection_params()
+    if role := connection.settings_dict["OPTIONS"].get("assume_role"):
+        role = role.replace("\\", "\\\\").replace(" ", "\\ ")
+        parts["options"] = f"{parts.get('options', '')} -c role={role}"
+    dsn = " ".join(
+        f"{name}={_quoted(value)}"
+        for name, value in parts.items()
+        if name not in _DRIVER_OPTIONS and value not in (None, "")
+    )
+    tables = {"CDC_OUTBOX__TABLES": amqp.table} if amqp else {}
+    return {"CDC_POSTGRES__DSN": dsn, **tables}
+
+
+def broker_settings() -> dict[str, str]:
+    """Return the settings for the Celery app's broker; none without such an app."""
+    if (amqp := _outbox_amqp()) is None:
+        return {}
+    broker = amqp.app.connection_for_write()
+    # Celery's other URLs are failover addresses.
+    nodes = [amqp.app.connection_for_write(url) for url in broker.alt] or [broker]
+    if broker.transport_cls not in _BROKERS or broker.uri_prefix:
+        return {}
+    sink, scheme = _BROKERS[broker.transport_cls]
+    is_tls = broker.ssl or broker.transport_cls in {"amqps", "rediss"}
+    password = f":{_escaped(broker.password)}" if broker.password else ""
+    login = f"{_escaped(broker.userid)}{password}@"
+    hosts = ",".join(map(_host, nodes if sink == "rabbitmq" else [broker]))
+    path = broker.virtual_host or ""
+    url = (
+        f"{scheme}{'s' if is_tls else ''}://"
+        f"{login if broker.userid or broker.password else ''}{hosts}"
+        f"/{_escaped(path if sink == 'rabbitmq' else path.strip('/'))}"
+    )
+    group = f"CDC_{sink.upper()}__"
+    tls = broker.ssl if isinstance(broker.ssl, dict) else {}
+    files = {
+        group + ours: str(file)
+        for name, ours in _TLS_FILES.items()
+        if (file := tls.get(name) or tls.get(f"ssl_{name}"))
+    }
+    return {"CDC_SINK": sink, f"{group}URL": url, **files}
+
+
+def _outbox_amqp() -> Any:
+    """Return the ``amqp`` of the project's Celery app, if that uses the outbox."""
+    if "celery" not in sys.modules:
+        return None
+    from celery import current_app
+
+    from walferry.celery import OutboxAMQP
+
+    return current_app.amqp if isinstance(current_app.amqp, OutboxAMQP) else None
+
+
+def _host(broker: Any) -> str:
+    name = broker.hostname or "localhost"
+    name = f"[{name}]" if ":" in name else name
+    return f"{name}:{broker.port}" if broker.port else name
+
+
+def _escaped(part: str | None) -> str:
+    return quote(part or "", safe="")
+
+
+def _quoted(value: object) -> str:
+    text = str(value).replace("\\", "\\\\").replace("'", "\\'")
+    return f"'{text}'"

@@ -1,0 +1,54 @@
+"""Tells a Django developer that a committed task waits, because no relay is running."""
+
+from __future__ import annotations
+
+import logging
+import time
+from functools import partial
+from typing import Any, Final
+
+REPEAT_S: Final = 30.0
+"""The check costs a query, so each process makes it at most this often."""
+
+# Every role may read these columns. A relay names its connections "walferry NAME".
+_RELAYS: Final = """
+SELECT EXISTS (SELECT FROM pg_catalog.pg_stat_activity
+                WHERE datname = pg_catalog.current_database()
+                  AND pid <> pg_catalog.pg_backend_pid()
+                  AND pg_catalog.starts_with(application_name, 'walferry '))
+"""
+
+_log = logging.getLogger("walferry")
+_due_at: dict[str, float] = {}
+
+
+def warn_without_relay(connection: Any) -> None:
+    """With DEBUG, look for a relay once the task in this transaction has committed."""
+    if not getattr(connection, "in_atomic_block", False):  # only Django's have it
+        return
+    from django.conf import settings
+
+    if settings.DEBUG and connection.vendor == "postgresql":
+        connection.on_commit(partial(_check, connection))
+
+
+def _check(connection: Any) -> None:
+    from django.db import Error
+
+    alias, now = connection.alias, time.monotonic()
+    if now < _due_at.get(alias, now):
+        return
+    _due_at[alias] = now + REPEAT_S
+    try:
+        # The driver's cursor keeps the query out of the application's query log.
+        with connection.wrap_database_errors, connection.connection.cursor() as cursor:
+            cursor.execute(_RELAYS)
+            (is_running,) = cursor.fetchone()
+    except Error:  # the task is committed, and this is only advice
+        return
+    if not is_running:
+        _log.warning(
+            "tasks are waiting in the outbox, and no relay is running. Start one:"
+            " python manage.py runrelay%s",
+            "" if alias == "default" else f" --database {alias}",
+        )
