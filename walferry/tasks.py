@@ -16,6 +16,7 @@ from walferry.callers import is_entered_by_thread_pool
 from walferry.close_guard import watch_request, watch_row, watch_scope
 from walferry.connections import IDLE, run
 from walferry.errors import NoTransaction, UsageError
+from walferry.no_relay import warn_without_relay
 from walferry.outbox import TABLE, insert, quoted
 
 if TYPE_CHECKING:
@@ -164,6 +165,7 @@ def write_task(connection: Any, row: OutboxRow, table: str = TABLE) -> None:
     else:
         _insert_now(connection, row, table)
     watch_row(connection, quoted(table))
+    warn_without_relay(connection)
 
 
 def _insert_now(connection: Any, row: OutboxRow, table: str) -> None:
