@@ -3,13 +3,28 @@
 from __future__ import annotations
 
 import inspect
-from typing import TYPE_CHECKING, Final
+import sys
+import warnings
+from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from types import CodeType
+    from collections.abc import Container, Iterator
+    from types import FrameType
 
 _THREAD_POOLS: Final = ("anyio.", "trio.", "asgiref.", "concurrent.futures.")
+_TEST_RUNNERS: Final = (
+    "_pytest.",
+    "django.test.runner",
+    "unittest.case",
+    "unittest.suite",
+)
+_LIBRARIES: Final = (
+    "celery.",
+    "django.tasks.",
+    "django_tasks.",
+    "dramatiq.",
+    "walferry.",
+)
 
 
 def is_entered_by_thread_pool() -> bool:
@@ -17,7 +32,8 @@ def is_entered_by_thread_pool() -> bool:
 
     Context variables set in the pool's thread are invisible to the ``with`` block.
     """
-    for module, code in _stack():
+    for module, frame in _stack():
+        code = frame.f_code
         is_entering = (
             code.co_flags & inspect.CO_GENERATOR or code.co_name == "__enter__"
         )
@@ -26,21 +42,74 @@ def is_entered_by_thread_pool() -> bool:
     return False
 
 
-def is_called_by(modules: tuple[str, ...], *, unless_inside: object) -> bool:
+def is_called_by(modules: tuple[str, ...], *, unless_inside: object = None) -> bool:
     """Return whether code from one of ``modules`` is on the call stack.
 
     The search stops at the function ``unless_inside``, so its callers do not count.
     """
     boundary = getattr(unless_inside, "__code__", None)
-    for module, code in _stack():
+    for module, frame in _stack():
         if module.startswith(modules):
             return True
-        if code is boundary:
+        if frame.f_code is boundary:
             break
     return False
 
 
-def _stack() -> Iterator[tuple[str, CodeType]]:
-    frame = inspect.currentframe()
-    while frame is not None and (frame := frame.f_back) is not None:
-        yield frame.f_globals.get("__name__", ""), frame.f_code
+def calling_object(module: str, methods: Container[str]) -> Any:
+    """Return ``self`` of the nearest call to one of a module's methods, or None."""
+    for own, frame in _stack():
+        if own == module and frame.f_code.co_name in methods:
+            return frame.f_locals.get("self")
+    return None
+
+
+def is_after_error_handlers() -> bool:
+    """Return whether the caller is a Starlette middleware or a Flask teardown function.
+
+    They run after the framework has turned the view's exception into a response.
+    """
+    for module, frame in _stack():
+        if module == "flask.app":
+            return frame.f_code.co_name.startswith("do_teardown_")
+        if module.startswith(("starlette.", "fastapi.")):
+            # Some FastAPI releases end dependencies in a middleware of this name.
+            return ".middleware." in module and not module.endswith("asyncexitstack")
+    return False
+
+
+def is_in_test() -> bool:
+    """Return whether pytest or unittest is running a test in this process.
+
+    The test may be in another thread, as with a live server, or in a parent greenlet,
+    as with SQLAlchemy's asyncio extension.
+    """
+    tops = list(sys._current_frames().values())  # noqa: SLF001 - documented
+    if (greenlet := sys.modules.get("greenlet")) is not None:
+        current = greenlet.getcurrent()
+        while (current := current.parent) is not None:
+            tops.append(current.gr_frame)
+    return any(
+        module.startswith(_TEST_RUNNERS) for top in tops for module, _ in _from(top)
+    )
+
+
+def warn(warning: Warning) -> None:
+    """Issue a warning at the service's own line, however deep the call is."""
+    outside = (
+        level
+        for level, (module, _) in enumerate(_stack(), 1)
+        if not module.startswith(_LIBRARIES)
+    )
+    warnings.warn(warning, stacklevel=next(outside, 1))
+
+
+def _stack() -> Iterator[tuple[str, FrameType]]:
+    """Return the frames from the caller's outwards, each with its module's name."""
+    return _from(sys._getframe(1))  # noqa: SLF001 - documented
+
+
+def _from(frame: FrameType | None) -> Iterator[tuple[str, FrameType]]:
+    while frame is not None:
+        yield frame.f_globals.get("__name__", ""), frame
+        frame = frame.f_back

@@ -9,9 +9,11 @@ publishes it as Celery would have. Outside one, the task goes directly to the br
 from __future__ import annotations
 
 import inspect
+from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
+from celery import __version__ as celery_version
 from celery.app.amqp import AMQP
 from kombu import Producer, pools
 from kombu.exceptions import OperationalError
@@ -22,7 +24,7 @@ from walferry.callers import is_called_by
 from walferry.celery_redis import redis_route, refuse_broadcast
 from walferry.errors import UsageError
 from walferry.outbox import TABLE
-from walferry.tasks import outside_transaction, task_connection, tasks_in, write_task
+from walferry.tasks import task_connection, tasks_in, write_task
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -47,9 +49,29 @@ _CELERY_SENDERS: Final = (
 
 
 def check_broker(app: Any) -> None:
-    """Raise UsageError if the relay cannot deliver to a Celery app's broker."""
+    """Raise UsageError if the app's broker or this Celery release is unsupported."""
+    _require_hooks()
     if not app.conf.task_always_eager:
         _require_supported(app)
+
+
+def _require_hooks() -> None:
+    """Check that Celery still uses the private names that OutboxAMQP overrides.
+
+    An override that nothing calls would send every task directly, without an error.
+    """
+    names = "_create_task_sender", "_producer_pool", "send_task_message"
+    missing = [name for name in names if not hasattr(AMQP, name)]
+    if not missing:
+        sender = object()
+        probe: Any = type("Probe", (AMQP,), {"_create_task_sender": lambda _: sender})
+        with suppress(AttributeError):  # the probe has no app
+            if object.__new__(probe).send_task_message is sender:
+                return
+    raise UsageError(
+        f"Celery {celery_version} does not use AMQP.{(missing or names)[0]}, so tasks"
+        " could bypass the outbox: upgrade walferry, or install 'celery>=5.3,<5.8'"
+    )
 
 
 def _require_supported(app: Any) -> None:
@@ -125,7 +147,9 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
             task_id = properties["correlation_id"]
             given, connection = options.pop("outbox", None), None
             if not self._ends_running_task(task_id, body):
-                connection = self._connection(name, given)
+                connection = task_connection(
+                    self.using, given, task=name, is_required=self._is_required
+                )
             if connection is None:
                 options.setdefault("timeout", CONFIRM_TIMEOUT_S)
                 try:
@@ -156,14 +180,12 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
 
         return send_task
 
-    def _connection(self, task: str, given: Any) -> Any:
-        connection = task_connection(self.using, given)
-        if self.strict and connection is None and given is None:
-            running = self.app.current_worker_task
-            body = running and inspect.unwrap(running.run)
-            if not is_called_by(_CELERY_SENDERS, unless_inside=body):
-                raise outside_transaction(task)
-        return connection
+    def _is_required(self) -> bool:
+        if not self.strict:
+            return False
+        running = self.app.current_worker_task
+        body = running and inspect.unwrap(running.run)
+        return not is_called_by(_CELERY_SENDERS, unless_inside=body)
 
     @cached_property
     def _brokers(self) -> set[tuple[str, str, int, str]]:

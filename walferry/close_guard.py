@@ -7,9 +7,11 @@ because the caller could still commit or roll back. The loss is only certain whe
 connection is closed. No driver has a hook for that, so a guard replaces ``close`` on
 the connection object.
 
-The guard raises, and never commits. It cannot tell a forgotten commit from a task that
-was sent before a write which the caller then abandoned, and such a task must not be
-delivered.
+The guard never commits. It cannot tell a forgotten commit from a task that was sent
+before a write which the caller then abandoned, and such a task must not be delivered.
+It raises only if ``tasks_in()`` has ended without an exception. Otherwise it logs an
+error, because a framework may have handled an exception that walferry never saw, and
+raising would replace that response with a crash.
 """
 
 from __future__ import annotations
@@ -23,8 +25,10 @@ from contextvars import ContextVar
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
+from walferry.callers import is_after_error_handlers
 from walferry.connections import Query
 from walferry.errors import NoTransaction
+from walferry.session_hooks import is_session, resolved, sync_session
 from walferry.transactions import ask, complete, is_open
 
 if TYPE_CHECKING:
@@ -69,17 +73,18 @@ class _Guard:
         # A reference cycle would keep a dropped session's connection out of the pool.
         self._connection = weakref.ref(connection)
         self.tables: set[str] = set()
+        self.has_scope_succeeded = False
         # Only the exception's id is kept, because its traceback refers to the
         # connection.
         self.handled_error_id: int | None = None
         self.is_installed = "close" not in getattr(connection, "__dict__", ["close"])
         if self.is_installed:
             connection.close = self
-        if _is_session(connection):
+        if is_session(connection):
             from sqlalchemy import event
 
             _watch_commits()
-            event.listen(_sync_session(connection), "after_commit", self._after_commit)
+            event.listen(sync_session(connection), "after_commit", self._after_commit)
 
     def __call__(self) -> Any:
         connection = self._connection()
@@ -89,15 +94,18 @@ class _Guard:
         error = sys.exc_info()[1]
         if error is not None and id(error) != self.handled_error_id:
             self.tables.clear()
-        return complete(connection, self._close(connection))
+        may_raise = self.has_scope_succeeded and not is_after_error_handlers()
+        return complete(connection, self._close(connection, may_raise=may_raise))
 
-    async def _close(self, connection: Any) -> None:
+    async def _close(self, connection: Any, *, may_raise: bool) -> None:
         try:
             if await self.would_lose_rows(connection):
-                raise NoTransaction(_DISCARDED)
+                if may_raise:
+                    raise NoTransaction(_DISCARDED)
+                _log.error(_DISCARDED)
         finally:
             self.tables.clear()
-            _committed_sessions.discard(_sync_session(connection))
+            _committed_sessions.discard(sync_session(connection))
             closing = type(connection).close(connection)
             if inspect.isawaitable(closing):
                 await closing
@@ -113,7 +121,7 @@ class _Guard:
             if self.tables and is_open(connection):
                 written = await ask(connection, _written_tables(self.tables))
                 written |= _unflushed(connection)
-                if _sync_session(connection) in _committed_sessions:
+                if sync_session(connection) in _committed_sessions:
                     written.discard("other")
                 return written == {"outbox"}
         return False
@@ -129,11 +137,12 @@ def watch_row(connection: Any, table: str) -> None:
     if _owns_transaction(connection):
         guard = _guard(connection)
         guard.tables.add(table)
+        guard.has_scope_succeeded = False
         guard.handled_error_id = id(sys.exc_info()[1])
 
 
 def unwatch(connection: Any) -> None:
-    """Let ``close()`` discard the uncommitted rows written so far without raising.
+    """Let ``close()`` discard the uncommitted rows written so far without an error.
 
     :mod:`walferry.testing` calls this, because a test need not commit its events.
     """
@@ -144,20 +153,22 @@ def unwatch(connection: Any) -> None:
 @contextmanager
 def watch_scope(connection: Any) -> Iterator[None]:
     """Watch a connection for the duration of a ``tasks_in()`` block."""
-    # Resolving a scoped session too early could create one in the wrong thread.
-    is_unresolved = hasattr(connection, "registry") and not connection.registry.has()
-    if is_unresolved or not hasattr(connection, "commit"):
-        yield
-        return
-    connection = _unwrapped(connection)
-    guard = _guard(connection)
+    _scope_guard(connection)
     try:
         yield
     except BaseException:
-        guard.tables.clear()
+        if guard := _scope_guard(connection):
+            guard.tables.clear()
         raise
-    if not guard.is_installed and hasattr(connection, "get_dsn_parameters"):
-        _leave_psycopg2_scope(connection, guard)
+    if guard := _scope_guard(connection):
+        guard.has_scope_succeeded = True
+        if not guard.is_installed and hasattr(connection, "get_dsn_parameters"):
+            _leave_psycopg2_scope(connection, guard)
+
+
+def _scope_guard(connection: Any) -> _Guard | None:
+    connection = resolved(connection)
+    return _guard(_unwrapped(connection)) if hasattr(connection, "commit") else None
 
 
 @contextmanager
@@ -223,19 +234,11 @@ def _unwrapped(connection: Any) -> Any:
     return connection
 
 
-def _is_session(connection: Any) -> bool:
-    return hasattr(connection, "identity_map")
-
-
-def _sync_session(connection: Any) -> Any:
-    return getattr(connection, "sync_session", connection)
-
-
 def _owns_transaction(connection: Any) -> bool:
     """Return whether closing the connection is what would end its transaction."""
     if hasattr(connection, "in_atomic_block"):
         return not connection.in_atomic_block and not connection.autocommit
-    if _is_session(connection):
+    if is_session(connection):
         # A session that is bound to a connection leaves the commit to that connection.
         return not hasattr(connection.bind, "in_transaction")
     return hasattr(connection, "commit")
@@ -249,10 +252,10 @@ def _written_tables(outboxes: set[str]) -> Steps[set[str]]:
 
 def _unflushed(connection: Any) -> set[str]:
     """Return the kinds of table that a session's next flush would write to."""
-    if not _is_session(connection):
+    if not is_session(connection):
         return set()
     # `dirty` includes objects whose attributes were set to the values they had.
-    session = _sync_session(connection)
+    session = sync_session(connection)
     modified = filter(session.is_modified, session.dirty)
     changed = [*session.new, *modified, *session.deleted]
     return {"outbox" if isinstance(one, PendingRow) else "other" for one in changed}

@@ -15,12 +15,16 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
-from walferry.errors import NoTransaction, UsageError
+from walferry.callers import is_in_test, warn
+from walferry.errors import NoTransaction, NoTransactionWarning, UsageError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping, Sequence
 
 T = TypeVar("T")
+
+POSTGRES: Final = "postgresql"
+SQLITE: Final = "sqlite"
 
 
 class Query(NamedTuple):
@@ -28,19 +32,24 @@ class Query(NamedTuple):
 
     ``has_rows`` is explicit because a psycopg pipeline would have to wait for the
     result to find out, and a plain INSERT need not wait. ``is_cached`` is for catalog
-    lookups: once the query has returned rows, the connection reuses them.
+    lookups: once the query has returned rows, the connection reuses them. Django's
+    query log omits those and any query without ``is_logged``, so that the count in
+    ``assertNumQueries`` does not depend on the order of tests.
     """
 
     sql: str
     values: tuple[object, ...] = ()
     has_rows: bool = True
     is_cached: bool = False
+    is_logged: bool = True
+    dialect: str = POSTGRES
 
 
 Rows = list[tuple[Any, ...]]
 Steps = Generator[Query, Rows, T]
 
 _CACHED: Final[WeakKeyDictionary[Any, dict[Query, Rows]]] = WeakKeyDictionary()
+_IS_SQLITE: Final = Query("")
 _PARAMETER: Final = re.compile(r"\$(\d+)")
 IDLE: Final = 0
 """libpq's transaction status for a connection outside a transaction."""
@@ -84,12 +93,64 @@ def _check(*, autocommit: bool | None, is_open: bool) -> None:
         )
 
 
-def _cached(steps: Steps[T], owner: Any) -> Steps[T]:
-    """Serve cacheable queries from the earlier results of a connection or engine."""
+def is_sqlite() -> Steps[bool]:
+    """Return whether the connection is to a test's SQLite database; runs no query."""
+    return bool((yield _IS_SQLITE))
+
+
+def require_dialect(dialect: str) -> None:
+    """Raise UsageError unless the database is Postgres, or SQLite in a test."""
+    if dialect != POSTGRES and not (dialect == SQLITE and is_in_test()):
+        raise UsageError(
+            f"walferry requires Postgres, not {dialect}: no relay could deliver from"
+            " this database. SQLite works only in tests"
+        )
+
+
+def in_test_transaction(connection: Any) -> bool:
+    """Return whether only a Django ``TestCase`` has a transaction open.
+
+    As for ``atomic(durable=True)``, that transaction is not the service's own.
+    """
+    blocks = getattr(connection, "atomic_blocks", None)
+    return bool(blocks and getattr(blocks[-1], "_from_testcase", False))
+
+
+def warn_of_test_transaction(connection: Any) -> None:
+    """Warn if a call that needs a transaction would have none outside this test."""
+    if in_test_transaction(connection) and connection.settings_dict["AUTOCOMMIT"]:
+        warn(
+            NoTransactionWarning(
+                "outside a TestCase this call raises NoTransaction, because only the"
+                " test's own transaction is open: put transaction.atomic() around it."
+                " If its caller or ATOMIC_REQUESTS does that in production, do the same"
+                " in the test"
+            )
+        )
+
+
+def driver_in_transaction(connection: Any) -> bool:
+    """Return whether a psycopg, psycopg2 or sqlite3 connection is in a transaction."""
+    if hasattr(connection, "in_transaction"):
+        return bool(connection.in_transaction)
+    # Django's other drivers do not tell.
+    is_usable = hasattr(connection, "closed") and not connection.closed
+    return is_usable and connection.info.transaction_status != IDLE
+
+
+def _cached(steps: Steps[T], owner: Any, dialect: str = POSTGRES) -> Steps[T]:
+    """Answer what is known about a connection or engine, and pass on other queries."""
     try:
         query = next(steps)
         while True:
-            if query.is_cached:
+            if query is _IS_SQLITE:
+                rows: Rows = [(True,)] if dialect == SQLITE else []
+            elif query.dialect != dialect:
+                raise UsageError(
+                    "this call requires Postgres. On SQLite, tests can emit events,"
+                    " send tasks, and call an inbox's take(), take_all() and process()"
+                )
+            elif query.is_cached:
                 known = _CACHED.setdefault(owner, {})
                 rows = known[query] = known.get(query) or (yield query)
             else:
@@ -235,15 +296,14 @@ def _sqlalchemy(session: Any, steps: Steps[T], *, autocommit: bool | None) -> T:
     from sqlalchemy import text
 
     connection = session.connection() if hasattr(session, "bind") else session
-    if connection.dialect.name != "postgresql":
-        raise UsageError(f"walferry requires Postgres, not {connection.dialect.name}")
+    require_dialect(connection.dialect.name)
     require_transaction(connection, autocommit=autocommit)
 
     def execute(query: Query) -> Rows:
         found = connection.execute(text(_with_colon(query.sql)), _named(query.values))
         return [tuple(row) for row in found] if query.has_rows else []
 
-    return _loop(_cached(steps, connection.engine), execute)
+    return _loop(_cached(steps, connection.engine, connection.dialect.name), execute)
 
 
 def require_transaction(connection: Any, *, autocommit: bool | None = None) -> None:
@@ -272,26 +332,32 @@ def _django(connection: Any, steps: Steps[T], *, autocommit: bool | None) -> T:
     from django.db import connections
     from django.db.transaction import mark_for_rollback_on_error
 
-    if connection.vendor != "postgresql":
-        raise UsageError(f"walferry requires Postgres, not {connection.vendor}")
+    require_dialect(connection.vendor)
     _check(
         autocommit=autocommit,
         is_open=connection.in_atomic_block or not connection.get_autocommit(),
     )
+    if not autocommit:
+        warn_of_test_transaction(connection)
 
     def execute(query: Query) -> Rows:
         # As in Model.save(): atomic() must roll back even if the caller catches this.
         with (
             mark_for_rollback_on_error(connection.alias),
-            connection.cursor() as cursor,
+            connection.cursor() as logged,
+            connection.wrap_database_errors,
         ):
+            connection.validate_no_broken_transaction()
+            is_logged = query.is_logged and not query.is_cached
+            cursor = logged if is_logged else logged.cursor
             # Django 4.2.0 does not set the client encoding; psycopg2 needs no help.
             if hasattr(cursor, "adapters"):
                 _decode_text(cursor)
             cursor.execute(_with_percent(query.sql), _named(query.values))
             return cursor.fetchall() if query.has_rows else []
 
-    return _loop(_cached(steps, connections[connection.alias]), execute)
+    owner = connections[connection.alias]
+    return _loop(_cached(steps, owner, connection.vendor), execute)
 
 
 _RUNNERS: Final[dict[str, Callable[..., Any]]] = {

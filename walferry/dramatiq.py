@@ -18,7 +18,7 @@ from dramatiq.common import current_millis, dq_name
 from walferry.amqp import Message, message_row
 from walferry.callers import is_called_by
 from walferry.outbox import TABLE
-from walferry.tasks import outside_transaction, task_connection, tasks_in, write_task
+from walferry.tasks import task_connection, tasks_in, write_task
 
 __all__ = ["OutboxBroker", "tasks_in"]
 
@@ -53,15 +53,10 @@ class OutboxBroker(RabbitmqBroker):  # type: ignore[misc]
         given = options.pop("outbox", None)
         if "outbox" in message.options:
             message = replace(message, options=options)
-        connection = task_connection(self._using, given)
+        connection = task_connection(
+            self._using, given, task=message.actor_name, is_required=self._is_required
+        )
         if connection is None:
-            # A worker enqueues retries, delayed messages and pipelines by itself.
-            if (
-                self._is_strict
-                and given is None
-                and not is_called_by(("dramatiq.worker",), unless_inside=Actor.__call__)
-            ):
-                raise outside_transaction(message.actor_name)
             return super().enqueue(message, delay=delay)
         if delay is not None:
             message = message.copy(
@@ -82,3 +77,9 @@ class OutboxBroker(RabbitmqBroker):  # type: ignore[misc]
         write_task(connection, row, self._table)
         self.emit_after("enqueue", message, delay)
         return message
+
+    def _is_required(self) -> bool:
+        # A worker enqueues retries, delayed messages and pipelines by itself.
+        return self._is_strict and not is_called_by(
+            ("dramatiq.worker",), unless_inside=Actor.__call__
+        )

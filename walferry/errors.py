@@ -8,7 +8,11 @@ class UsageError(ValueError):
 
 
 class NoTransaction(UsageError):
-    """No transaction commits the event or task together with the business write."""
+    """Raised when an event or task is sent outside the caller's transaction."""
+
+
+class NoTransactionWarning(UserWarning):
+    """Only a test's own transaction keeps this call from raising NoTransaction."""
 
 
 class TransientError(Exception):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import sys
 import time
 from dataclasses import asdict, is_dataclass
 from datetime import date, datetime
@@ -23,6 +22,7 @@ from walferry.storable import (
     check_text,
     reject_depth,
 )
+from walferry.tracing import trace_headers
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -87,6 +87,17 @@ def raw_payload(payload: bytes, *, is_bytea: bool) -> str | bytes | None:
             f"{exc}. For a binary format such as Avro, use an outbox table whose"
             " payload column is bytea"
         ) from None
+
+
+def is_serialized(payload: object) -> bool:
+    """Return whether a payload is a string that holds a JSON object or array."""
+    if not isinstance(payload, str) or not payload.lstrip().startswith(("{", "[")):
+        return False
+    try:
+        json.loads(payload)
+    except (ValueError, RecursionError):
+        return False
+    return True
 
 
 def _event_id(given: UUID | str | None) -> str:
@@ -160,13 +171,3 @@ def _plain(value: Any) -> object:
     if isinstance(value, (UUID, Decimal)):
         return str(value)
     raise TypeError(f"{type(value).__name__} is not JSON serializable")
-
-
-def trace_headers() -> dict[str, object]:
-    """Return the headers of the current OpenTelemetry trace, if there is one."""
-    # Do not import OpenTelemetry: a service that traces has already done so.
-    propagate = sys.modules.get("opentelemetry.propagate")
-    carrier: dict[str, object] = {}
-    if propagate is not None:
-        propagate.inject(carrier)
-    return carrier

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Protocol, overload
 from uuid import UUID
 
+from walferry import sqlite
+from walferry.callers import warn
 from walferry.close_guard import watch_row
-from walferry.connections import Query, run
+from walferry.connections import Query, is_sqlite, run
 from walferry.errors import UsageError
-from walferry.event import BINARY, outbox_row, raw_payload
+from walferry.event import BINARY, is_serialized, outbox_row, raw_payload
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Mapping
@@ -127,6 +130,14 @@ def emit(  # noqa: PLR0913 - one argument per part of an event
         The event's id.
 
     """
+    if is_serialized(payload):
+        warn(
+            UserWarning(
+                f"the payload of {event_type} is a string that holds JSON, so it is"
+                " encoded twice and consumers receive a string: pass the object itself,"
+                " or the text as bytes with .encode()"
+            )
+        )
     raw = bytes(payload) if isinstance(payload, BINARY) else None
     value = payload if raw is None else None
     row = outbox_row(aggregate_type, key, event_type, value, headers, event_id)
@@ -141,6 +152,13 @@ def _insert_event(
 ) -> Steps[UUID]:
     """Insert an event, with its payload in the form that the column takes."""
     name = quoted(table)
+    if (yield from is_sqlite()):
+        if raw is not None:
+            # The column's type in production is unknown, so either form is accepted.
+            row = row._replace(payload=raw)
+            with suppress(UsageError):
+                row = row._replace(payload=raw_payload(raw, is_bytea=False))
+        return (yield from sqlite.insert(row, name))
     if raw is not None:
         is_bytea = yield from has_bytea_payload(table, is_cached=True)
         row = row._replace(payload=raw_payload(raw, is_bytea=is_bytea))
@@ -172,6 +190,8 @@ def insert(
     for, are omitted there.
     """
     name = quoted(table)
+    if (yield from is_sqlite()):
+        return (yield from sqlite.insert(row, name))
     values = f"CAST(CAST($1 AS text) AS uuid), $2, $3, $4, {payload}"
     if row.headers and (yield Query(_HAS_HEADERS, (name,), is_cached=True)):
         rest = f"({_COLUMNS}, headers) VALUES ({values}, {_JSONB.format(6)})"

@@ -8,7 +8,18 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import Column, DateTime, MetaData, Table, Text, event, func, text
+from sqlalchemy import (
+    JSON,
+    Column,
+    DateTime,
+    MetaData,
+    Table,
+    Text,
+    Uuid,
+    event,
+    func,
+    text,
+)
 from sqlalchemy.dialects.postgresql import JSONB, UUID
 from sqlalchemy.dialects.postgresql.base import ischema_names
 from sqlalchemy.types import UserDefinedType
@@ -48,15 +59,18 @@ def outbox_table(
     """
     if "alembic" in sys.modules:
         import walferry.alembic  # noqa: F401 - registers its autogenerate hook
+    # The variants let create_all() build a test database on SQLite.
+    uuid = UUID().with_variant(Uuid(), "sqlite")
+    json = JSONB().with_variant(JSON(), "sqlite")
     table = Table(
         name,
         metadata,
-        Column("id", UUID, primary_key=True, server_default=text("gen_random_uuid()")),
+        Column("id", uuid, primary_key=True, server_default=text("gen_random_uuid()")),
         Column("aggregatetype", Text, nullable=False),
         Column("aggregateid", Text, nullable=False),
         Column("type", Text, nullable=False),
-        Column("payload", JSONB),
-        Column("headers", JSONB),
+        Column("payload", json),
+        Column("headers", json),
         Column(
             "created_at",
             DateTime(timezone=True),

@@ -7,17 +7,24 @@ instead, and discards it if the enclosing savepoint is rolled back.
 from __future__ import annotations
 
 import re
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
-from sqlalchemy import MetaData, Text, cast, event, literal
+from sqlalchemy import MetaData, Text, cast, event, inspect, literal
 from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.orm import registry
 from sqlalchemy.sql.elements import quoted_name
 
+from walferry import sqlite
 from walferry.close_guard import PendingRow
-from walferry.connections import require_transaction
+from walferry.connections import (
+    POSTGRES,
+    SQLITE,
+    require_dialect,
+    require_transaction,
+    run,
+)
 from walferry.outbox import quoted
 from walferry.sqlalchemy import outbox_table
 
@@ -29,11 +36,17 @@ _QUOTED: Final = re.compile(r'"((?:[^"]|"")+)"')
 
 def add_row(session: Any, row: OutboxRow, table: str) -> None:
     """Add a row to the session, to be inserted at its next flush."""
-    added = _mapped(table)()
+    mapped = _mapped(quoted(table))
+    dialect = session.sync_session.get_bind(inspect(mapped)).dialect.name
+    require_dialect(dialect)
+    if dialect == SQLITE:
+        mapped = _mapped(sqlite.without_schema(quoted(table)))
+    added = mapped()
     values: dict[str, Any] = row._asdict() | {"id": UUID(row.id)}
     # Cast in SQL, to bypass any custom JSON serializer of the engine.
     for name in ("payload", "headers"):
-        values[name] = cast(literal(values[name], Text), JSONB)
+        text = literal(values[name], Text)
+        values[name] = cast(text, JSONB) if dialect == POSTGRES else text
     for name, value in values.items():
         setattr(added, name, value)
     session.add(added)
@@ -41,10 +54,10 @@ def add_row(session: Any, row: OutboxRow, table: str) -> None:
 
 @lru_cache(maxsize=64)
 def _mapped(table: str) -> type:
-    """Return an ORM class that is mapped to the table."""
+    """Return an ORM class that is mapped to a table, given as a quoted name."""
     *schema, name = (
         quoted_name(part.replace('""', '"'), quote=True)
-        for part in _QUOTED.findall(quoted(table))
+        for part in _QUOTED.findall(table)
     )
     mapped = type("OutboxRow", (PendingRow,), {})
     registry().map_imperatively(
@@ -54,9 +67,11 @@ def _mapped(table: str) -> type:
         eager_defaults=False,
     )
     # Autocommit is a property of the connection, which is unknown until the flush.
-    event.listen(mapped, "before_insert", _before_insert)
+    event.listen(mapped, "before_insert", partial(_before_insert, table))
     return mapped
 
 
-def _before_insert(_mapper: object, connection: Any, _row: object) -> None:
+def _before_insert(table: str, _mapper: object, connection: Any, _row: object) -> None:
     require_transaction(connection)
+    if connection.dialect.name == SQLITE:
+        run(connection, sqlite.create(sqlite.outbox_statement(table)))

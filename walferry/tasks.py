@@ -14,13 +14,29 @@ from typing import TYPE_CHECKING, Any, Final
 
 from walferry.callers import is_entered_by_thread_pool
 from walferry.close_guard import watch_request, watch_row, watch_scope
-from walferry.connections import IDLE, run
+from walferry.connections import (
+    POSTGRES,
+    SQLITE,
+    driver_in_transaction,
+    in_test_transaction,
+    run,
+    warn_of_test_transaction,
+)
 from walferry.errors import NoTransaction, UsageError
 from walferry.no_relay import warn_without_relay
 from walferry.outbox import TABLE, insert, quoted
+from walferry.session_hooks import (
+    can_commit,
+    is_session,
+    keep_for_hooks,
+    kept_session,
+    resolved,
+    session_in_hook,
+    sync_session,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from walferry.event import OutboxRow
 
@@ -39,7 +55,8 @@ _NOT_OPEN: Final = (
 def tasks_in(connection: Any = None, *, using: str | None = None) -> Iterator[None]:
     """Add the tasks that are sent in this block to a connection's transaction.
 
-    They are published if, and only if, that transaction commits.
+    They are published if, and only if, that transaction commits. Tasks from a session's
+    hooks also join it if the session flushes or commits after the block.
 
     Args:
         connection: a SQLAlchemy session or connection, or a psycopg or Django
@@ -54,7 +71,7 @@ def tasks_in(connection: Any = None, *, using: str | None = None) -> Iterator[No
 
         connection = connections[using]
     if not is_entered_by_thread_pool():
-        with _setting(_named, [connection]), watch_scope(connection):
+        with _setting(_named, [connection]), _scope(connection):
             yield
         return
     if not _is_request.get():
@@ -66,10 +83,19 @@ def tasks_in(connection: Any = None, *, using: str | None = None) -> Iterator[No
     shared = _named.get()
     shared.append(connection)
     try:
-        with watch_scope(connection):
+        with _scope(connection):
             yield
     finally:
         shared.remove(connection)
+
+
+@contextmanager
+def _scope(connection: Any) -> Iterator[None]:
+    try:
+        with watch_scope(connection):
+            yield
+    finally:
+        keep_for_hooks(connection)
 
 
 @contextmanager
@@ -92,39 +118,71 @@ def _setting(variable: ContextVar[Any], value: object) -> Iterator[None]:
         variable.reset(token)
 
 
-def task_connection(using: str | None = None, given: Any = None) -> Any:
+def task_connection(
+    using: str | None = None,
+    given: Any = None,
+    *,
+    task: str = "",
+    is_required: Callable[[], bool] = bool,
+) -> Any:
     """Return the connection whose transaction a task belongs to, or None.
 
     Args:
         using: a Django database alias; other databases are ignored.
         given: the task's ``outbox`` option: a connection, or False to send it directly.
+        task: the task's name.
+        is_required: returns whether strict mode forbids sending the task directly.
+
+    Raises:
+        NoTransaction: a transaction is required and none is open.
 
     """
-    if given is not None:
-        return None if given is False else given
+    if given is False:
+        return None
+    connection = _in_scope() if given is None else given
+    if connection is not None:
+        warn_of_test_transaction(connection)
+        return connection
+    in_django = _django_connections(using)
+    if (connection := _with_own_transaction(in_django)) is not None:
+        return connection
+    # Production sends this task directly. A TestCase finds it in the outbox instead.
+    connection = _with_test_transaction(in_django)
+    if is_required():
+        if connection is None:
+            raise NoTransaction(
+                f"task {task} was sent outside a transaction in strict mode: send it"
+                " inside atomic() or tasks_in() and before the commit, or pass the"
+                " option outbox=session. To send it directly to the broker, pass"
+                " outbox=False"
+            )
+        warn_of_test_transaction(connection)
+    return connection
+
+
+def _in_scope() -> Any:
+    """Return the connection of the ``tasks_in()`` block that applies, or None."""
     named = _named.get([])
-    return named[-1] if named else _open_in_django(using)
+    connection = named[-1] if named else None
+    if (session := session_in_hook()) is None:
+        return connection
+    if sync_session(resolved(connection)) is session:
+        # An after_commit hook is outside the transaction, like Django's on_commit().
+        return connection if can_commit(session) else None
+    return kept_session(session) or connection
 
 
-def outside_transaction(task: str) -> NoTransaction:
-    """Return the error that strict mode raises."""
-    return NoTransaction(
-        f"task {task} was sent outside a transaction in strict mode: send it inside"
-        " atomic() or tasks_in(), or pass the option outbox=session. To send it"
-        " directly to the broker, pass outbox=False"
-    )
-
-
-def _open_in_django(using: str | None) -> Any:
+def _django_connections(using: str | None) -> list[Any]:
     # Do not import Django: a service that uses it has already done so.
     conf, db = sys.modules.get("django.conf"), sys.modules.get("django.db")
     if conf is None or db is None or not conf.settings.configured:
-        return None
-    is_open = [
-        connection
-        for connection in db.connections.all(initialized_only=True)
-        if using in {None, connection.alias} and _has_transaction(connection)
-    ]
+        return []
+    known = db.connections.all(initialized_only=True)
+    return [connection for connection in known if using in {None, connection.alias}]
+
+
+def _with_own_transaction(connections: list[Any]) -> Any:
+    is_open = [connection for connection in connections if _has_transaction(connection)]
     if len(is_open) > 1:
         names = " and ".join(sorted(connection.alias for connection in is_open))
         raise UsageError(
@@ -136,13 +194,22 @@ def _open_in_django(using: str | None) -> Any:
 
 def _has_transaction(connection: Any) -> bool:
     if connection.in_atomic_block:
-        return True
-    # Django sets autocommit only when it connects.
-    if connection.connection is None or connection.autocommit:
-        return False
+        return not in_test_transaction(connection)
     # With "AUTOCOMMIT": False, any query begins a transaction. Joining an idle
     # connection would strand a chain's next task, which is sent after the commit.
-    return bool(connection.connection.info.transaction_status != IDLE)
+    return not connection.autocommit and driver_in_transaction(connection.connection)
+
+
+def _with_test_transaction(connections: list[Any]) -> Any:
+    """Return a ``TestCase`` connection that has an outbox, preferably the default."""
+    usable = [
+        connection
+        for connection in connections
+        if in_test_transaction(connection)
+        and connection.vendor in {POSTGRES, SQLITE}
+        and sys.modules["django.db"].router.allow_migrate(connection.alias, "walferry")
+    ]
+    return min(usable, key=lambda one: one.alias != "default", default=None)
 
 
 def write_task(connection: Any, row: OutboxRow, table: str = TABLE) -> None:
@@ -158,19 +225,37 @@ def write_task(connection: Any, row: OutboxRow, table: str = TABLE) -> None:
     # SQLAlchemy would begin a transaction implicitly, and nobody would commit it.
     if hasattr(connection, "in_transaction") and not connection.in_transaction():
         raise NoTransaction(_NOT_OPEN)
-    if hasattr(connection, "sync_session"):
-        from walferry.sqlalchemy_row import add_row
-
-        add_row(connection, row, table)
+    if is_session(connection):
+        _write_in_session(connection, row, table)
     else:
         _insert_now(connection, row, table)
     watch_row(connection, quoted(table))
     warn_without_relay(connection)
 
 
+def _write_in_session(given: Any, row: OutboxRow, table: str) -> None:
+    session = sync_session(given)
+    if not can_commit(session):
+        raise NoTransaction(_NOT_OPEN)
+    if session is session_in_hook():
+        # A flush accepts no new objects, and the hook of a savepoint that has just
+        # ended cannot query through the session.
+        outermost = session.get_transaction()
+        usable = session if session.is_active else outermost.connection(None)
+        _insert_now(usable, row, table)
+    elif session is given:
+        _insert_now(session, row, table)
+    else:
+        from walferry.sqlalchemy_row import add_row
+
+        add_row(given, row, table)
+
+
 def _insert_now(connection: Any, row: OutboxRow, table: str) -> None:
+    # For a TestCase, task_connection() has already decided whether to warn.
+    is_test = in_test_transaction(connection)
     try:
-        pending = run(connection, insert(row, table))
+        pending = run(connection, insert(row, table), autocommit=is_test)
     except NoTransaction:
         raise NoTransaction(_NOT_OPEN) from None
     if inspect.iscoroutine(pending):

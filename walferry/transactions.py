@@ -10,7 +10,12 @@ import inspect
 from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
-from walferry.connections import IDLE, by_class, run
+from walferry.connections import (
+    by_class,
+    driver_in_transaction,
+    in_test_transaction,
+    run,
+)
 from walferry.errors import UsageError
 
 if TYPE_CHECKING:
@@ -102,10 +107,6 @@ def _transaction(connection: Any) -> Any:
     return connection.transaction()
 
 
-def _libpq_is_open(connection: Any) -> bool:
-    return not connection.closed and connection.info.transaction_status != IDLE
-
-
 def _sqlalchemy_is_open(session: Any) -> bool:
     scoped = hasattr(session, "registry")
     return bool((session() if scoped else session).in_transaction())
@@ -126,9 +127,8 @@ def _psycopg2_begin(connection: Any) -> Iterator[None]:
 
 def _django_is_open(connection: Any) -> bool:
     if connection.atomic_blocks:
-        # As for atomic(durable=True), the transaction around a TestCase does not count.
-        return not getattr(connection.atomic_blocks[-1], "_from_testcase", False)
-    return connection.connection is not None and _libpq_is_open(connection.connection)
+        return not in_test_transaction(connection)
+    return driver_in_transaction(connection.connection)
 
 
 @contextmanager
@@ -158,9 +158,11 @@ _SQLALCHEMY: Final = _Library(_begin, _sqlalchemy_is_open)
 _ASYNC_SQLALCHEMY: Final = _SQLALCHEMY._replace(is_async=True)
 _DJANGO: Final = _Library(_django_begin, _django_is_open)
 _LIBRARIES: Final = {
-    "psycopg.Connection": _Library(_transaction, _libpq_is_open),
-    "psycopg.AsyncConnection": _Library(_transaction, _libpq_is_open, is_async=True),
-    "psycopg2.connection": _Library(_psycopg2_begin, _libpq_is_open),
+    "psycopg.Connection": _Library(_transaction, driver_in_transaction),
+    "psycopg.AsyncConnection": _Library(
+        _transaction, driver_in_transaction, is_async=True
+    ),
+    "psycopg2.connection": _Library(_psycopg2_begin, driver_in_transaction),
     "asyncpg.Connection": _ASYNCPG,
     "asyncpg.PoolConnectionProxy": _ASYNCPG,
     "asyncpg.Pool": _Library(_asyncpg_pool_begin, is_async=True),

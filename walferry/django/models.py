@@ -1,13 +1,36 @@
-"""The outbox table as a Django model, for queries and for flushing between tests.
+"""The outbox and inbox tables as Django models, so that Django's commands cover them.
 
-Write events with ``walferry.emit``, which validates them and requires a transaction.
+``flush`` empties all of them. ``dumpdata`` and ``loaddata`` carry the inbox along with
+the data that its events produced, but leave out the outbox: the relay would deliver a
+loaded row again. Write events with ``walferry.emit``, which validates them and requires
+a transaction.
 """
 
 from __future__ import annotations
 
 import uuid
+from typing import Any, Final
 
-from django.db import models
+from django.db import connections, models
+
+from walferry.callers import is_called_by
+
+_SERIALIZERS: Final = (
+    "django.core.management.commands.dumpdata",
+    "django.db.backends.base.creation",  # for serialized_rollback
+)
+
+
+class _Manager(models.Manager):
+    """Hides the outbox, and any table that a database lacks, from dumps."""
+
+    def using(self, alias: str | None) -> Any:
+        rows = super().using(alias)
+        if not is_called_by(_SERIALIZERS):
+            return rows
+        existing = connections[rows.db].introspection.table_names()
+        table = self.model._meta.db_table  # noqa: SLF001 - documented
+        return rows if table in existing and table != "outbox" else rows.none()
 
 
 class OutboxEvent(models.Model):
@@ -21,9 +44,107 @@ class OutboxEvent(models.Model):
     headers = models.JSONField(null=True)
     created_at = models.DateTimeField(auto_now_add=True)
 
+    objects = _Manager()
+
     class Meta:
+        base_manager_name = "objects"
         db_table = "outbox"
         verbose_name = "event"
 
     def __str__(self) -> str:
         return f"{self.type} of {self.aggregatetype} {self.aggregateid}"
+
+    # loaddata calls Model.save_base() directly, so no public method can intervene.
+    def _save_table(self, raw: bool = False, *args: Any, **kwargs: Any) -> Any:  # noqa: FBT001, FBT002
+        """Skip the rows in a fixture."""
+        return raw or super()._save_table(raw, *args, **kwargs)
+
+
+class _InboxRow(models.Model):
+    """A row of an inbox table, for dumps only.
+
+    Django 4.2 has no composite primary keys, so each model names a column that need not
+    be unique. Updating or deleting an instance could therefore affect other rows.
+    """
+
+    consumer = models.TextField()
+
+    objects = _Manager()
+
+    class Meta:
+        abstract = True
+        base_manager_name = "objects"
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return f"{self.pk} of {self.consumer}"
+
+    def _save_table(
+        self, _raw: Any, _cls: Any, _insert: Any, _update: Any, using: str, *_rest: Any
+    ) -> bool:
+        """Insert the row unless its real key exists, and never update."""
+        rows = type(self).objects.using(using)
+        if isinstance(self._meta.pk, models.AutoField):
+            self.pk = None  # generated again, in the order of the dump
+        rows.bulk_create([self], ignore_conflicts=True)
+        return False
+
+
+class InboxEvent(_InboxRow):
+    """The id of an applied event."""
+
+    event_id = models.TextField(primary_key=True)
+    taken_at = models.DateTimeField()
+
+    class Meta(_InboxRow.Meta):
+        db_table = "walferry_inbox"
+
+
+class JsonText(models.TextField):
+    """A ``json`` column, read as text because ``jsonb`` could not hold all values."""
+
+    def select_format(self, _compiler: Any, sql: str, params: Any) -> tuple[str, Any]:
+        """Keep the driver from parsing the value."""
+        return f"CAST({sql} AS text)", params
+
+
+class InboxFailure(_InboxRow):
+    """A failed or parked message."""
+
+    number = models.BigAutoField(primary_key=True)
+    event_id = models.TextField()
+    is_parked = models.BooleanField()
+    attempts = models.IntegerField()
+    failed_at = models.DateTimeField()
+    error = models.TextField(null=True)  # noqa: DJ001
+    ordered_by = models.TextField(null=True)  # noqa: DJ001
+    topic = models.TextField()
+    key = models.BinaryField(null=True)
+    value = models.BinaryField(null=True)
+    headers = JsonText()
+
+    class Meta(_InboxRow.Meta):
+        db_table = "walferry_inbox_failed"
+
+
+class InboxOffset(_InboxRow):
+    """The last applied offset of a Kafka partition."""
+
+    topic = models.TextField(primary_key=True)
+    partition = models.IntegerField()
+    epoch = models.BigIntegerField()
+    last_offset = models.BigIntegerField()
+    last_id = models.TextField()
+
+    class Meta(_InboxRow.Meta):
+        db_table = "walferry_inbox_offsets"
+
+
+class InboxVersion(_InboxRow):
+    """The last applied version of an aggregate."""
+
+    aggregate = models.TextField(primary_key=True)
+    version = models.BigIntegerField()
+
+    class Meta(_InboxRow.Meta):
+        db_table = "walferry_inbox_versions"

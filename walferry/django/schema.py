@@ -1,16 +1,19 @@
-"""The migration operations of the Django app. Migrating backwards drops nothing."""
+"""Creates and upgrades the Django app's tables. Migrating backwards drops nothing."""
 
 from __future__ import annotations
 
 import logging
 from typing import Any, Final
 
-from django.db import router
+from django.db import connections, router
+from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.operations.base import Operation
 
+from walferry import sqlite
+from walferry.connections import POSTGRES, SQLITE
 from walferry.errors import UsageError
-from walferry.inbox import Inbox
-from walferry.outbox import create_table
+from walferry.inbox import Inbox, tables
+from walferry.outbox import TABLE, create_table, quoted
 from walferry.upgrade import upgrade_statements
 
 # emit() and the relay default to public, so it is preferred wherever it is usable.
@@ -41,7 +44,7 @@ class _OnPostgres(Operation):
     def database_forwards(self, app_label: str, editor: Any, *_states: Any) -> None:
         connection = editor.connection
         is_allowed = router.allow_migrate(connection.alias, app_label)
-        if is_allowed and connection.vendor == "postgresql":
+        if is_allowed and connection.vendor == POSTGRES:
             for statement in self.statements(connection):
                 editor.execute(statement, params=None)
 
@@ -81,3 +84,27 @@ class UpgradeOutbox(_OnPostgres):
             "txid and seq were not added to the outbox table: %s", obstacle
         )
         return []
+
+
+def create_unmigrated_tables(*, app_config: Any, using: str, **_options: Any) -> None:
+    """Create the tables where the migrations will not; a ``pre_migrate`` receiver.
+
+    That is on SQLite, and with migrations disabled. Django would otherwise build the
+    tables from the models, which lack their defaults and keys.
+    """
+    connection = connections[using]
+    if not router.allow_migrate(using, app_config.label):
+        return
+    is_migrated = MigrationLoader.migrations_module(app_config.label)[0] is not None
+    if connection.vendor == SQLITE:
+        statements = [
+            sqlite.outbox_statement(quoted(TABLE)),
+            sqlite.inbox_statement(tables.in_schema(tables.SCHEMA).taken),
+        ]
+    elif connection.vendor == POSTGRES and not is_migrated:
+        statements = CreateTables().statements(connection)
+    else:
+        return
+    with connection.cursor() as cursor:
+        for statement in statements:
+            cursor.execute(statement)

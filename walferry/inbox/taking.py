@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from walferry.connections import Query
+from walferry import sqlite
+from walferry.connections import POSTGRES, SQLITE, Query, is_sqlite
 from walferry.inbox.failures import ParkedMessage, keys_of, park_behind, release
 from walferry.inbox.tables import FORCE_DURABLE_COMMIT
 
@@ -48,8 +49,11 @@ _IS_TAKEN: Final = "SELECT true FROM {taken} WHERE consumer = $1 AND event_id = 
 
 def is_taken(tables: Tables, consumer: str, arrival: Arrival) -> Steps[bool]:
     """Return whether an event's id is stored."""
-    query = _IS_TAKEN.format(taken=tables.taken)
-    return bool((yield Query(query, (consumer, arrival.event_id))))
+    table, dialect = tables.taken, POSTGRES
+    if (yield from is_sqlite()):
+        table, dialect = sqlite.without_schema(table), SQLITE
+    values = consumer, arrival.event_id
+    return bool((yield Query(_IS_TAKEN.format(taken=table), values, dialect=dialect)))
 
 
 def take_one(
@@ -69,6 +73,8 @@ def take(
     A message whose key has an earlier parked message is parked instead.
     """
     ids = [arrival.event_id for arrival in arrivals]
+    if (yield from is_sqlite()):
+        return (yield from sqlite.take(tables.taken, consumer, ids))
     keys = keys_of(arrivals, by_key=by_key)
     rows = yield Query(_TAKE_NORMALLY.format(**tables._asdict()), (consumer, ids, keys))
     if not rows:

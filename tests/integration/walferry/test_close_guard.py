@@ -1,6 +1,6 @@
 """A task or event that follows the commit is never discarded silently."""
 
-from contextlib import closing, nullcontext, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from typing import Annotated
 
 import httpx
@@ -8,7 +8,9 @@ import psycopg
 import psycopg2
 import pytest
 from dramatiq import Message
-from fastapi import Depends, FastAPI
+from fastapi import Depends, FastAPI, HTTPException
+from flask import Flask, abort
+from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import NullPool, create_engine, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
@@ -50,6 +52,14 @@ def commit_order(session):
     session.add(order := Order())
     session.commit()
     return order
+
+
+@contextmanager
+def logs_an_error(caplog):
+    caplog.clear()
+    yield
+    levels = [one.levelname for one in caplog.records if one.name == "walferry"]
+    assert levels == ["ERROR"]
 
 
 async def post(dependency, endpoint):
@@ -152,14 +162,14 @@ async def test_session_closed_after_the_scope_stores_tasks_only_if_committed(
     assert await database.value("SELECT count(*) FROM orders") == 1
 
 
-def test_without_a_scope_closing_the_session_raises(engine, task):
+def test_without_a_scope_closing_the_session_logs_an_error(engine, task, caplog):
     for send in (
         lambda session, order: task(order.id, outbox=session),
         lambda session, order: emit(session, "order", order.id, "Placed", {}),
     ):
         session = Session(engine)
         send(session, order := commit_order(session))
-        with pytest.raises(NoTransaction, match="discarded"):
+        with logs_an_error(caplog):
             session.close()
         assert order not in session
 
@@ -178,17 +188,18 @@ async def test_uncommitted_task_is_reported_despite_an_unrelated_write(
     await result(session.commit())
     session.add(Order())
     await result(session.flush() if is_flushed else session.connection())
-    if kind == "task":
-        task(1, outbox=session)
-    else:
-        await result(emit(session, "order", 1, "Placed", {}))
+    with tasks_in(session):
+        if kind == "task":
+            task(1)
+        else:
+            await result(emit(session, "order", 1, "Placed", {}))
 
     with pytest.raises(NoTransaction, match="discarded"):
         await result(session.close())
     assert await database.value(STORED) == 0
 
 
-async def test_deliberate_rollback_raises_no_error(database, engine, task):
+async def test_deliberate_rollback_is_not_reported(database, engine, task, caplog):
     with Session(engine) as session, tasks_in(session):
         session.execute(text("INSERT INTO orders DEFAULT VALUES"))
         task(1)
@@ -203,6 +214,7 @@ async def test_deliberate_rollback_raises_no_error(database, engine, task):
     with Session(engine) as session:
         emit(session, "order", commit_order(session).id, "Placed", {})
         session.rollback()
+    assert [one for one in caplog.records if one.name == "walferry"] == []
     assert await database.value(STORED) == 0
 
 
@@ -216,7 +228,12 @@ async def test_session_bound_to_a_connection_relies_on_the_connections_commit(
 
 
 @pytest.mark.parametrize("scope", [tasks_in, nullcontext])
-async def test_closing_a_connection_raises(database, engine, task, scope):
+async def test_closing_a_connection_is_reported(database, engine, task, scope, caplog):
+    def reported():
+        if scope is tasks_in:
+            return pytest.raises(NoTransaction, match="discarded")
+        return logs_an_error(caplog)
+
     connections = [
         engine.connect(),
         psycopg.connect(database.dsn),
@@ -225,15 +242,16 @@ async def test_closing_a_connection_raises(database, engine, task, scope):
     for connection in connections:
         with scope(connection):
             await result(emit(connection, "order", 1, "Placed", {}))
-        with pytest.raises(NoTransaction, match="discarded"):
+        with reported():
             await result(connection.close())
         assert connection.closed
 
     async with opened("Django", database.dsn, begin=False) as connection:
         connection.set_autocommit(False)
         connection.cursor().execute("SELECT 1")
-        task(1)
-        with pytest.raises(NoTransaction, match="discarded"):
+        with scope(connection):
+            task(1)
+        with reported():
             connection.close()
 
 
@@ -258,3 +276,40 @@ def test_psycopg2_outside_a_request_logs_a_warning(database, task, caplog):
     assert [one.levelname for one in caplog.records if one.name == "walferry"] == [
         "WARNING"
     ]
+
+
+@pytest.mark.parametrize("scope", [tasks_in, nullcontext])
+async def test_error_handled_before_a_middleware_closes_keeps_its_response(
+    engine, scope, caplog
+):
+    api, session = FastAPI(), Session(engine)
+
+    @api.middleware("http")
+    async def with_session(request, call_next):
+        with session, scope(session):
+            return await call_next(request)
+
+    @api.post("/")
+    def place():
+        emit(session, "order", commit_order(session).id, "Placed", {})
+        raise HTTPException(409)
+
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(api)) as http:
+        with logs_an_error(caplog):
+            assert (await http.post("http://test/")).status_code == 409
+
+
+@pytest.mark.parametrize("scope", [tasks_in, nullcontext])
+def test_error_handled_before_flasks_teardown_keeps_its_response(engine, scope, caplog):
+    api = Flask("shop")
+    api.config["SQLALCHEMY_DATABASE_URI"] = engine.url
+    db = SQLAlchemy(api, engine_options={"poolclass": NullPool})
+
+    @api.post("/")
+    def place():
+        with scope(db.session):
+            emit(db.session, "order", commit_order(db.session).id, "Placed", {})
+        abort(409)
+
+    with logs_an_error(caplog):
+        assert api.test_client().post("/").status_code == 409

@@ -8,6 +8,7 @@ import httpx
 import psycopg
 import pytest
 from celery import Celery, current_app, group
+from celery.app.amqp import AMQP
 from celery.app.trace import trace_task
 from django.core.checks import run_checks
 from fastapi import Depends, FastAPI
@@ -16,7 +17,7 @@ from docs.lists import ROOT
 from tests.services.shop import OUTBOX, make_app
 from tests.services.transactions import known_to_django, opened, result, uri
 from walferry import NoTransaction, UsageError
-from walferry.celery import tasks_in
+from walferry.celery import check_broker, tasks_in
 
 pytestmark = pytest.mark.postgres
 NO_BROKER = "amqp://127.0.0.1:1/shop"
@@ -152,3 +153,15 @@ def test_task_for_another_broker_is_rejected(database, url):
             app.send_task("a", connection=app.connection_for_write(url), outbox=db)
         app.send_task("a", connection=app.connection_for_write(), outbox=db)
         assert db.execute("SELECT count(*) FROM outbox").fetchone() == (1,)
+
+
+@pytest.mark.parametrize("name", ["_create_task_sender", "_producer_pool", None])
+def test_celery_without_our_hooks_fails_at_startup(monkeypatch, name):
+    if name:
+        monkeypatch.delattr(AMQP, name)
+    else:  # the method still exists, but nothing calls it
+        monkeypatch.setattr(AMQP, "send_task_message", lambda *_: None)
+    with make_app("memory://", amqp=OUTBOX) as app:
+        for start in (lambda: check_broker(app), lambda: app.send_task("mail")):
+            with pytest.raises(UsageError, match="bypass the outbox"):
+                start()

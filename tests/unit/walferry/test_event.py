@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from pydantic import BaseModel
 
 from walferry import UsageError, emit
-from walferry.event import json_text, new_id, outbox_row, raw_payload
+from walferry.event import is_serialized, json_text, new_id, outbox_row, raw_payload
 from walferry.outbox import quoted
 from walferry.storable import MAX_BYTES
 
@@ -166,3 +166,10 @@ def test_json_column_takes_bytes_of_json_text():
 def test_json_column_rejects_other_bytes_and_suggests_bytea(payload):
     with pytest.raises(UsageError, match="bytea"):
         raw_payload(payload, is_bytea=False)
+
+
+def test_only_strings_that_hold_an_object_or_array_count_as_serialized() -> None:
+    assert all(map(is_serialized, ['{"a": 1}', " [1]\n"]))
+    assert not any(
+        map(is_serialized, ["12", "[draft] a", "{a}", b"{}", {}, "[" * 10**5])
+    )

@@ -1,0 +1,66 @@
+"""Carries the OpenTelemetry trace from ``emit()`` to an inbox handler.
+
+OpenTelemetry is used only if the service has imported it, so it is no dependency.
+"""
+
+from __future__ import annotations
+
+import sys
+from contextlib import contextmanager
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping
+
+
+def trace_headers() -> dict[str, object]:
+    """Return the headers of the current trace, if there is one."""
+    carrier: dict[str, object] = {}
+    if (propagate := _api("propagate")) is not None:
+        propagate.inject(carrier)
+    return carrier
+
+
+@contextmanager
+def consumer_span(
+    name: str,
+    headers: Iterable[tuple[str, bytes | None]],
+    attributes: Mapping[str, str],
+) -> Iterator[None]:
+    """Run a block in a span of the trace that a message's headers name."""
+    if (propagate := _api("propagate")) is None:
+        yield
+        return
+    context, trace = _api("context"), _api("trace")
+    carrier = {
+        header.lower(): value.decode("utf-8", "replace")
+        for header, value in headers
+        if value is not None
+    }
+    parent = propagate.extract(carrier, context.get_current())
+    current, links = trace.get_current_span(), []
+    ambient = current.get_span_context()
+    if ambient.trace_id == trace.get_current_span(parent).get_span_context().trace_id:
+        # An instrumented broker client has already continued the trace.
+        parent = trace.set_span_in_context(current, parent)
+    elif ambient.is_valid:
+        links.append(trace.Link(ambient))
+    # Attached rather than passed as the span's parent, which would omit the baggage.
+    token = context.attach(parent)
+    try:
+        with trace.get_tracer("walferry").start_as_current_span(
+            name, kind=trace.SpanKind.CONSUMER, attributes=attributes, links=links
+        ):
+            yield
+    finally:
+        context.detach(token)
+
+
+def _api(module: str) -> Any:
+    """Return a module of OpenTelemetry's API, or None if the service does not trace."""
+    # The SDK imports opentelemetry.trace, but not opentelemetry.propagate.
+    name = f"opentelemetry.{module}"
+    if name not in sys.modules and "opentelemetry.trace" in sys.modules:
+        import_module(name)
+    return sys.modules.get(name)
