@@ -33,10 +33,12 @@ from cdc.recovery.disk_set import DiskSet
 from cdc.recovery.progress import Progress
 from cdc.recovery.published_ids import PublishedIds
 from cdc.recovery.read_back import boundary_of
+from cdc.recovery.sent_chunks import SentChunks
 from cdc.recovery.triage import Triage
 from cdc.relay.leadership import stored_position
 from cdc.relay.pump import Pump
-from cdc.sinks import remedies_of
+from cdc.sinks import Sender, remedies_of
+from cdc.sinks.custom import OwnSink
 from cdc.table.snapshot.inserts import Insert, read_inserts
 from cdc.table.snapshot.reader import open_snapshot
 from slots.postgres import connect
@@ -283,9 +285,12 @@ class RowPublisher:
         """
         self._limit, self._unacknowledged = asyncio.timeout(None), 0
         batches = self._batches(pieces, triage)
+        sink = self.sink.wrapped if isinstance(self.sink, OwnSink) else self.sink
         try:
             async with aclosing(pieces), aclosing(batches), self._limit:
-                if self.dry_run or self.config.on_refused != "stop":
+                if isinstance(sink, Sender) and not self.dry_run:
+                    await self._send_to_sender(sink, batches, triage)
+                elif self.dry_run or self.config.on_refused != "stop":
                     await self._send_singly(batches, triage)
                 else:
                     await self._send_pipelined(batches)
@@ -330,14 +335,30 @@ class RowPublisher:
         ) as pump:
             await pump.run()
 
+    async def _send_to_sender(
+        self, sender: Sender, batches: AsyncGenerator[EventBatch, None], triage: Triage
+    ) -> None:
+        """Keep the window full; the sender rejects rows without failing their batch."""
+        window_bytes = self.config.window_bytes
+        with SentChunks(sender, triage, window_bytes, self._renew_deadline) as chunks:
+            async for batch in batches:
+                await chunks.send(batch)
+                while chunks.is_oldest_due:
+                    self._count_finished(*await chunks.finish_oldest())
+            while chunks:
+                self._count_finished(*await chunks.finish_oldest())
+
     async def _send_singly(
         self, batches: AsyncGenerator[EventBatch, None], triage: Triage
     ) -> None:
         """Await each batch in turn: a cursor cannot rewind after a rejection."""
         async for batch in batches:
             sent = batch if self.dry_run else await self._deliver(batch, triage)
-            self._count_published(len(sent.events), sent.size_bytes)
-            self._expect(-len(batch.events))
+            self._count_finished(batch, sent)
+
+    def _count_finished(self, batch: EventBatch, accepted: EventBatch) -> None:
+        self._count_published(len(accepted.events), accepted.size_bytes)
+        self._expect(-len(batch.events))
 
     async def _deliver(self, batch: EventBatch, triage: Triage) -> EventBatch:
         """Deliver a batch without the events that the sink rejects; return the rest."""
@@ -380,7 +401,11 @@ class RowPublisher:
         """Count events as sent or, if negative, as acknowledged; move the deadline."""
         is_first = not self._unacknowledged
         self._unacknowledged += events
-        if (is_first or events < 0) and not self._limit.expired():
+        if is_first or events < 0:
+            self._renew_deadline()
+
+    def _renew_deadline(self) -> None:
+        if not self._limit.expired():
             deadline = asyncio.get_running_loop().time() + DELIVERY_LIMIT_S
             self._limit.reschedule(deadline if self._unacknowledged else None)
 

@@ -128,7 +128,7 @@ class Triage:
         retries: Collection[Outcome] = (),
     ) -> None:
         self._store = store
-        self._settings = settings
+        self.settings = settings
         self._outcomes = outcomes
         self._retries = retries
         self._positions = handover and _free_positions(store, handover)
@@ -215,29 +215,39 @@ class Triage:
             ]
             if len(events) == len(rows):
                 return events
-        events, blocked = [], Keys(are_ordered=self._settings.parks_key)
+        events, blocked = [], Keys(are_ordered=self.settings.parks_key)
         for row in rows:
-            head = self._head(row)
+            head = self.head(row)
             row.reason = self._fault(row)
             if not row.reason and (blocked.has(head) or self._blocked.has(head)):
                 row.reason = BEHIND
             if not row.reason:
                 events.append(row.event)
-            elif self._outcome(row) is Outcome.PARKED:
+            elif self.parks(row):
                 blocked.add(head)
         return events
 
-    async def record(self) -> None:
-        """Park or skip the rows that were withheld from the current chunk."""
-        rows = [row for row in self._rows if row.reason or row.entry]
-        self._rows = []
+    def parks(self, row: Candidate) -> bool:
+        """Return whether a withheld row is parked, and so blocks its key."""
+        return self._outcome(row) is Outcome.PARKED
+
+    def detach(self) -> list[Candidate]:
+        """Return the current chunk's rows, so that the next chunk can be selected."""
+        rows, self._rows = self._rows, []
+        for row in rows:
+            if row.reason and self.parks(row):
+                self._blocked.add(self.head(row))
+        return rows
+
+    async def record(self, chunk: list[Candidate] | None = None) -> None:
+        """Park or skip the withheld rows of a detached chunk, or of the current one."""
+        chunk = self.detach() if chunk is None else chunk
+        rows = [row for row in chunk if row.reason or row.entry]
         self.recovered += [row.entry for row in rows if row.entry and not row.reason]
         refused, moved, followers = [], [], dict[str, str]()
         for row in (one for one in rows if one.reason):
-            outcome, entry, head = self._outcome(row), row.entry, self._head(row)
+            outcome, entry, head = self._outcome(row), row.entry, self.head(row)
             self._count_withheld(row, outcome)
-            if outcome is Outcome.PARKED:
-                self._blocked.add(head)
             if self._positions is None or (entry and not self._must_move(entry, head)):
                 continue
             refused.append(_refused(row, next(self._positions), outcome))
@@ -338,7 +348,7 @@ class Triage:
         if row.is_undecided:
             return ORDER_UNKNOWN
         if isinstance(event, RefusedEvent):
-            if entry is None and self._settings.policy == "stop":
+            if entry is None and self.settings.policy == "stop":
                 raise MappingError(event.reason, hint="correct or delete this row")
             return event.reason
         if reason := self._rejections.too_large(event):
@@ -349,10 +359,11 @@ class Triage:
     def _outcome(self, row: Candidate) -> Outcome:
         if row.entry is not None:
             return row.entry.outcome
-        skips = self._settings.policy == "skip" and row.reason != BEHIND
+        skips = self.settings.policy == "skip" and row.reason != BEHIND
         return Outcome.SKIPPED if skips or row.is_undecided else Outcome.PARKED
 
-    def _head(self, row: Candidate) -> ParkedHead:
+    def head(self, row: Candidate) -> ParkedHead:
+        """Return the scope and key that a row would block if it were parked."""
         log, event = self._store.log, row.event
         if row.entry is not None and row.entry.position in log.events:
             return log.events[row.entry.position]

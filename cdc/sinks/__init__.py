@@ -21,6 +21,7 @@ from cdc.sinks.deprecated import (
     Parks,
     TellsPositions,
 )
+from cdc.sinks.failures import Throttled
 from cdc.sinks.interface import (
     Connectable,
     Delivery,
@@ -40,7 +41,7 @@ from cdc.sinks.interface import (
 )
 from cdc.sinks.reader import Record, RecordReader, Retained
 from cdc.sinks.registry import BUILT_IN
-from cdc.sinks.sender import Sender, Throttled
+from cdc.sinks.sender import Sender
 
 # Deprecated aliases.
 Kept = StoredPosition

@@ -1,7 +1,7 @@
 """A base class for sinks that send each event in a request of its own.
 
-It provides bounded concurrency, order per key, backoff, and the rejection of single
-events while the others keep flowing.
+It provides order per key, backoff, and the rejection of single events while the others
+keep flowing. ``key_queues`` chooses what to send, and ``failures`` whom to blame.
 """
 
 from __future__ import annotations
@@ -11,17 +11,23 @@ import math
 import random
 import time
 from abc import abstractmethod
-from contextlib import suppress
 from dataclasses import dataclass
-from itertools import islice, takewhile
+from itertools import islice
 from typing import TYPE_CHECKING, Final, Self, TypeAlias
 
 import structlog
 
 from cdc.errors import RecordRefused, SinkUnavailable, SinkUncertain
-from cdc.outbox.event import reference_of
+from cdc.outbox.event import position_of, reference_of
+from cdc.sinks.failures import (
+    PARKED_ATTEMPTS,
+    Throttled,
+    TimedOut,
+    blames_event,
+    is_final,
+)
 from cdc.sinks.interface import PartialDelivery, Sink, Taken, Withdrawn
-from cdc.sinks.key_queues import KeyQueue, KeyQueues
+from cdc.sinks.key_queues import MAX_TOPICS, OUTAGE_KEYS, KeyQueue, KeyQueues, Topic
 from slots.text import counted
 
 if TYPE_CHECKING:
@@ -32,28 +38,21 @@ if TYPE_CHECKING:
     from cdc.outbox import Event, EventBatch
     from cdc.sinks.interface import Delivery, RejectionHandler
 
-OUTAGE_KEYS: Final = 10
-"""When this many keys have failed and none has succeeded since, it is an outage."""
+__all__ = ["OUTAGE_KEYS", "Sender", "Throttled"]
 
 _FIRST_DELAY_S: Final = 0.1
 _OUTAGE_PAUSE_S: Final = 1.0
-"""During an outage, each round of requests is followed by this pause."""
+"""While a topic is down, each round of its requests is followed by this pause."""
 
-_MAX_FLOWING: Final = 5000
-"""Backpressure: more queued events would only cost memory."""
+_MAX_QUEUED: Final = 5000
+"""While every connection is busy, more queued events would only cost memory."""
 
-_MAX_TOPICS: Final = 1000
-"""Topics come from rows, so the counts for the status page need a bound."""
+_PROGRESS_S: Final = 1.0
+"""How often unfinished batches report their delivered events."""
+
+_MAX_TROUBLES: Final = 5
 
 _log = structlog.get_logger("cdc.sinks")
-
-
-class Throttled(SinkUnavailable):
-    """The destination asks for no requests, of any key, for ``seconds``."""
-
-    def __init__(self, message: str, seconds: float) -> None:
-        super().__init__(message)
-        self.seconds = seconds
 
 
 @dataclass(slots=True, eq=False)
@@ -64,6 +63,7 @@ class _Batch:
     delivery: PartialDelivery
     events: int
     size_bytes: int
+    is_parked: bool
     has_progressed: bool = False
 
     def report_progress(self) -> None:
@@ -81,10 +81,12 @@ class Sender(Sink):
 
     Attributes:
         concurrency: the limit on requests in flight; each key has at most one.
+            Timeouts lower the number in use.
         timeout_s: the time limit of one call of :meth:`send`.
         max_delay_s: the longest backoff between two attempts.
         max_attempts: an event is rejected after this many ``SinkUncertain`` failures
-            during which other keys succeeded. 0 means never.
+            between which other events of its topic succeeded. 0 means never.
+        is_recovering: set by the relay while it publishes rows from the table.
 
     """
 
@@ -93,6 +95,7 @@ class Sender(Sink):
     max_delay_s: float = 30.0
     max_attempts: int = 20
 
+    is_recovering: bool = False
     orders_across_topics = True
     preferred_batch_bytes = 64 << 10
     _session: _Session | None = None
@@ -133,7 +136,7 @@ class Sender(Sink):
             await self.disconnect()
 
     async def publish(self, batch: EventBatch) -> Delivery:
-        """Queue a batch; waits while many events are queued already."""
+        """Queue a batch; waits while many are queued and no connection is idle."""
         if self._session is None:
             raise SinkUnavailable("the sink is not connected")
         return await self._session.publish(batch)
@@ -145,7 +148,7 @@ class Sender(Sink):
 
     @property
     def troubles(self) -> Sequence[str]:
-        """One line while any key has failed repeatedly."""
+        """One line for each topic with a key that has failed repeatedly."""
         return () if self._session is None else self._session.troubles
 
 
@@ -156,7 +159,7 @@ class _Session:
         self._sink = sink
         self._taken = taken
         self._loop = asyncio.get_running_loop()
-        self._queues: KeyQueues[_Batch] = KeyQueues()
+        self._queues: KeyQueues[_Batch] = KeyQueues(sink.concurrency)
         self._batches: dict[int, _Batch] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._timers: dict[object, asyncio.TimerHandle] = {}
@@ -165,34 +168,35 @@ class _Session:
         # The sequence numbers of the newest batch accepted, and of the newest started.
         self._published = self._started = 0
         self._last_batch = math.inf  # batches with a higher number are withdrawn
-        self._in_flight = self._delivered = 0
-        self._paused_until = 0.0
-        self._failed_keys: set[object] = set()  # since the last delivery
-        self._suspects: dict[_Queue, tuple[float, RecordRefused]] = {}
-        self._delayed: dict[_Queue, CdcError] = {}
+        self._progress_due = 0.0
+        self._paused_until: dict[Topic[_Batch] | None, float] = {}  # None: all topics
+        self._delayed: dict[Topic[_Batch], dict[_Queue, CdcError]] = {}
 
     @property
     def troubles(self) -> Sequence[str]:
-        if not self._delayed:
-            return ()
-        queue, error = next(iter(self._delayed.items()))
-        keys, event = counted(len(self._delayed), "key"), queue.events[0].event
-        which = f"event {event.event_id} of topic {event.topic}"
-        return (f"retrying {keys}; {which}: {error}",)
+        return tuple(map(_trouble, islice(self._delayed.values(), _MAX_TROUBLES)))
 
     @property
-    def _is_outage(self) -> bool:
-        return len(self._failed_keys) >= OUTAGE_KEYS
+    def _is_full(self) -> bool:
+        # While a connection is idle, the queued events all wait for their key or topic,
+        # and the next batch may not. The relay's window bounds the memory then.
+        queues = self._queues
+        return queues.events > _MAX_QUEUED and queues.in_flight >= queues.limit.maximum
 
     async def publish(self, batch: EventBatch) -> Delivery:
-        while self._queues.flowing > _MAX_FLOWING and self._is_accepting:
+        while self._is_full and self._is_accepting:
             self._has_room.clear()
             await self._has_room.wait()
         if self._failure is not None:
             raise self._failure
         self._published += 1
-        size_bytes = sum(event.size_bytes for event in batch.events)
-        own = _Batch(self._published, PartialDelivery(), len(batch.events), size_bytes)
+        own = _Batch(
+            self._published,
+            PartialDelivery(),
+            len(batch.events),
+            sum(event.size_bytes for event in batch.events),
+            is_parked=batch.is_late,
+        )
         self._batches[own.number] = own
         if own.number > self._last_batch:
             self._abandon(own, Withdrawn())
@@ -266,18 +270,18 @@ class _Session:
 
     def _dispatch(self) -> None:
         """Start a worker for each ready key, up to the limit."""
-        while self._in_flight < self._sink.concurrency and (queue := self._next()):
-            self._in_flight += 1
+        while queue := self._next():
             self._spawn(self._work(queue))
+        if not self._has_room.is_set() and not self._is_full:
+            self._has_room.set()
 
     def _next(self) -> _Queue | None:
-        if self._failure is not None or "pause" in self._timers:
+        if self._failure is not None or None in self._paused_until:
             return None
-        # In a suspected outage, prefer untried events: if one succeeds, the failures
-        # were caused by individual events instead.
-        while queue := self._queues.take(fresh_first=self._is_outage):
+        while queue := self._queues.take():
             if queue.events[0].batch.number <= self._last_batch:
                 return queue
+            self._queues.release(queue)
         return None
 
     async def _work(self, queue: _Queue | None) -> None:
@@ -288,48 +292,42 @@ class _Session:
                 self._dispatch()
         except Exception as exc:  # noqa: BLE001 - raised by every delivery
             self._fail(exc)  # at once, before another worker starts a request
-            return
-        self._in_flight -= 1
-        if not self._in_flight and not self._queues.has_fresh:
-            # No other request remains that could reveal an outage, so treat the pending
-            # rejections as real.
-            self._confirm_rejections(math.inf)
 
     async def _attempt(self, queue: _Queue) -> None:
         sink, (_, event, batch) = self._sink, queue.events[0]
         if sink.before_send is not None:
             sink.before_send()
         self._started = max(self._started, batch.number)
-        started_at = time.monotonic()
+        started_at = self._loop.time()
         try:
-            async with asyncio.timeout(sink.timeout_s):
+            async with asyncio.timeout_at(started_at + sink.timeout_s):
                 await sink.send(event)
         except TimeoutError:
-            late = SinkUncertain(f"no response within {sink.timeout_s:g} s")
-            self._failed(queue, late)
+            self._failed(queue, TimedOut(f"no response within {sink.timeout_s:g} s"))
         except (RecordRefused, SinkUncertain, SinkUnavailable) as exc:
             self._failed(queue, exc)
         else:
-            self._delivered += 1
-            self._failed_keys.clear()
+            now = self._loop.time()
+            self._queues.succeed(queue, is_slow=now - started_at > sink.timeout_s / 2)
             self._count(event.topic)
-            self._advance(queue, 1)
+            self._advance(queue)
             self._settle(event, batch)
-            if self._suspects:
-                self._confirm_rejections(started_at)
+            if now > self._progress_due:
+                self._report_progress()
 
     def _count(self, topic: str) -> None:
         before = self._taken.get(topic)
-        if before is not None or len(self._taken) < _MAX_TOPICS:
+        if before is not None or len(self._taken) < MAX_TOPICS:
             self._taken[topic] = Taken(before.events + 1 if before else 1, time.time())
 
-    def _advance(self, queue: _Queue, count: int) -> list[tuple[Event, _Batch]]:
-        if self._delayed.pop(queue, None) is not None and not self._delayed:
-            _log.info("delivery_resumed")
-        done = self._queues.advance(queue, count)
-        if self._queues.flowing <= _MAX_FLOWING:
-            self._has_room.set()
-        return [(one.event, one.batch) for one in done]
+    def _advance(self, queue: _Queue) -> None:
+        if queue.failures and (delayed := self._delayed.get(queue.topic)):
+            delayed.pop(queue, None)
+            if not delayed:
+                del self._delayed[queue.topic]
+            if not self._delayed:
+                _log.info("delivery_resumed")
+        self._queues.advance(queue)
 
     def _settle(self, event: Event, batch: _Batch) -> None:
         batch.events -= 1
@@ -341,43 +339,48 @@ class _Session:
             del self._batches[batch.number]
             batch.delivery.set_result(None)
         elif self._delayed:
-            # Otherwise one stuck event would keep its whole batch in the window.
+            batch.report_progress()
+
+    def _report_progress(self) -> None:
+        """Keep a stuck or busy key from holding whole batches in the relay's window."""
+        self._progress_due = self._loop.time() + _PROGRESS_S
+        for batch in self._batches.values():
             batch.report_progress()
 
     def _failed(self, queue: _Queue, error: CdcError) -> None:
-        self._queues.fail(queue)
-        self._has_room.set()
-        others_succeed = queue.failures > 1 and self._delivered > queue.deliveries_seen
-        queue.deliveries_seen = self._delivered
-        if isinstance(error, SinkUncertain):
-            queue.own_failures += others_succeed
-            if 0 < self._sink.max_attempts <= queue.own_failures:
-                attempts = counted(queue.failures, "attempt")
-                error = RecordRefused(f"{error}, in {attempts}, while others succeeded")
-        if not isinstance(error, RecordRefused):
-            self._back_off(queue, error)
-        elif queue.was_rejected and others_succeed:
-            # Reject at once, or many bad events would look like an outage each round.
-            self._reject(queue, error)
-            return
-        else:
+        number, _, batch = queue.events[0]
+        # Neither parked events nor one key's oversized ones suggest an outage.
+        witness = None if batch.is_parked else queue.key if is_final(error) else number
+        self._queues.fail(queue, timed_out=isinstance(error, TimedOut), witness=witness)
+        if isinstance(error, RecordRefused) and is_final(error):
             self._require_handler(queue, error)
-            # Defer the rejection: if every key is rejected, it is an outage.
-            self._suspects[queue] = time.monotonic(), error
-        queue.was_rejected = isinstance(error, RecordRefused)
-        self._slow_down(queue, error)
-
-    def _slow_down(self, queue: _Queue, error: CdcError) -> None:
-        """Pause all keys if the destination asks for it, or seems to be down."""
-        if not self._is_outage:
-            self._failed_keys.add(queue.key)
+        if rejection := self._rejection(queue, error):
+            self._reject(queue, rejection)
+            return
+        topic = queue.topic
         if isinstance(error, Throttled):
-            self._pause(error.seconds)
-        if self._is_outage:
-            self._pause(_OUTAGE_PAUSE_S)
-            while self._suspects:
-                suspect, (_, refusal) = self._suspects.popitem()
-                self._back_off(suspect, refusal)
+            self._pause(topic if error.topic_only else None, error.seconds)
+        if topic.is_down:
+            self._pause(topic, _OUTAGE_PAUSE_S)
+        self._back_off(queue, error)
+
+    def _rejection(self, queue: _Queue, error: CdcError) -> RecordRefused | None:
+        """Count a failure if it is the event's; return why to give up, if at all."""
+        sink, is_parked = self._sink, queue.events[0].batch.is_parked
+        if not blames_event(
+            error, queue, is_parked=is_parked, is_recovering=sink.is_recovering
+        ):
+            return None
+        if isinstance(error, RecordRefused):
+            return error
+        queue.own_failures += 1
+        most = (
+            min(sink.max_attempts, PARKED_ATTEMPTS) if is_parked else sink.max_attempts
+        )
+        if not 0 < most <= queue.own_failures:
+            return None
+        attempts = counted(queue.failures, "attempt")
+        return RecordRefused(f"{error}, in {attempts}", hint=error.hint)
 
     def _require_handler(self, queue: _Queue, error: RecordRefused) -> RejectionHandler:
         """Return the rejection handler, if it accepts the key's first event.
@@ -391,24 +394,15 @@ class _Session:
             raise refusal from error
         return handler
 
-    def _confirm_rejections(self, before: float) -> None:
-        """Make final the rejections that happened before the time ``before``.
-
-        A later request has succeeded, so the destination is not rejecting everything.
-        """
-        for queue, (at, error) in [*self._suspects.items()]:
-            if at < before:
-                del self._suspects[queue]
-                self._reject(queue, error)
-
     def _reject(self, queue: _Queue, error: RecordRefused) -> None:
         """Hand a key's first event to the relay, with the later events it blocks."""
-        handler, event = self._require_handler(queue, error), queue.events[0].event
-        handler.reject(event, _reason(event, error))
-        successors = (one.event for one in islice(queue.events, 1, None))
-        count = 1 + len([*takewhile(handler.withhold, successors)])
-        self._spawn(self._settle_rejected(self._advance(queue, count)))
-        self._dispatch()
+        handler, events = self._require_handler(queue, error), queue.events
+        handler.reject(events[0].event, _reason(events[0].event, error))
+        rejected = [events[0]]
+        while len(events) > 1 and handler.withhold(events[1].event):
+            rejected.append(self._queues.remove_successor(queue))
+        self._advance(queue)
+        self._spawn(self._settle_rejected([(one.event, one.batch) for one in rejected]))
 
     async def _settle_rejected(self, events: Sequence[tuple[Event, _Batch]]) -> None:
         """Count rejected events as done, once the relay has stored them."""
@@ -420,15 +414,14 @@ class _Session:
                 self._settle(event, batch)
 
     def _back_off(self, queue: _Queue, error: CdcError) -> None:
-        if queue.failures > 1 or self._is_outage or isinstance(error, Throttled):
-            is_first = not self._delayed
-            self._delayed[queue] = error
+        if queue.failures > 1 or queue.topic.is_down or isinstance(error, Throttled):
+            delayed = self._delayed.setdefault(queue.topic, {})
+            is_first = not delayed
+            delayed[queue] = error
             if is_first:
-                _log.warning(
-                    "delivery_delayed", trouble=self.troubles[0], remedy=error.hint
-                )
-                for batch in self._batches.values():
-                    batch.report_progress()
+                trouble, remedy = _trouble(delayed), _remedy(queue, error)
+                _log.warning("delivery_delayed", trouble=trouble, remedy=remedy)
+                self._report_progress()
         limit_s = _FIRST_DELAY_S * 2 ** min(queue.failures - 1, 30)
         delay_s = min(limit_s, self._sink.max_delay_s) * random.uniform(0.5, 1)  # noqa: S311
         self._timers[queue] = self._loop.call_later(delay_s, self._retry, queue)
@@ -438,15 +431,39 @@ class _Session:
         self._queues.retry(queue)
         self._dispatch()
 
-    def _pause(self, seconds: float) -> None:
-        self._paused_until = max(self._paused_until, self._loop.time() + seconds)
-        with suppress(KeyError):
-            self._timers["pause"].cancel()
-        self._timers["pause"] = self._loop.call_at(self._paused_until, self._resume)
+    def _pause(self, topic: Topic[_Batch] | None, seconds: float) -> None:
+        """Start no request of a topic, or of any topic, for at least this long."""
+        until = self._loop.time() + seconds
+        if topic in self._paused_until:
+            until = max(until, self._paused_until[topic])
+            self._timers[topic].cancel()
+        self._paused_until[topic] = until
+        self._timers[topic] = self._loop.call_at(until, self._resume, topic)
+        if topic is not None:
+            topic.is_paused = True
 
-    def _resume(self) -> None:
-        del self._timers["pause"]
+    def _resume(self, topic: Topic[_Batch] | None) -> None:
+        del self._timers[topic], self._paused_until[topic]
+        if topic is not None:
+            self._queues.resume(topic)
         self._dispatch()
+
+
+def _trouble(delayed: dict[_Queue, CdcError]) -> str:
+    queue, error = next(iter(delayed.items()))
+    keys, event = counted(len(delayed), "key"), queue.events[0].event
+    return f"retrying {keys}; event {event.event_id} of topic {event.topic}: {error}"
+
+
+def _remedy(queue: _Queue, error: CdcError) -> str:
+    """Add the way past an event whose topic is too quiet to show who is at fault."""
+    _, event, batch = queue.events[0]
+    position = position_of(event.headers)
+    is_outage = queue.topic.is_down or isinstance(error, SinkUnavailable)
+    if is_outage or batch.is_parked or not position:
+        return error.hint
+    way_out = f"to continue without this event: cdc parked park {position}"
+    return "; ".join(filter(None, (error.hint, f"{way_out} and restart the relay")))
 
 
 def _reason(event: Event, error: RecordRefused) -> str:

@@ -17,7 +17,7 @@ from walferry.webhook import read_request
 
 # The receiver applies the event before it responds with this status.
 _FAILS_AFTER_COMMIT = 500
-FAILURES = (_FAILS_AFTER_COMMIT, _FAILS_AFTER_COMMIT, 307, 401, 409, 429, 503)
+FAILURES = (_FAILS_AFTER_COMMIT, _FAILS_AFTER_COMMIT, 307, 401, 403, 409, 429, 503, 504)
 
 
 class _Proxy(RunProxy):
@@ -31,11 +31,15 @@ class _Proxy(RunProxy):
 
 
 class HttpReceiver(Broker):
-    """Has a path for each topic. ``failures`` are the statuses of the next requests."""
+    """Has a path for each topic. ``failures`` are the statuses of the next requests.
+
+    An oversized event gets the status ``rejection``, and a missing topic 404.
+    """
 
     def __init__(self):
         super().__init__()
         self.failures = deque()
+        self.rejection = 413
         self._secret = "whsec_" + base64.b64encode(secrets.token_bytes(32)).decode()
         self._paths = set()
         self._has_size_limit = True
@@ -52,6 +56,8 @@ class HttpReceiver(Broker):
             "CDC_OUTBOX__TOPIC": "{aggregatetype}",
             "CDC_HTTP_SINK__URL": f"http://{proxy.address}/{{topic}}",
             "CDC_HTTP_SINK__SIGNING_SECRETS": self._secret,
+            # Low enough that blaming an event for its topic's outage would lose it.
+            "CDC_HTTP_SINK__MAX_ATTEMPTS": "6",
         }
 
     async def create_topic(self, topic):
@@ -72,7 +78,7 @@ class HttpReceiver(Broker):
         if seen.target not in self._paths:
             return web.Response(status=404)
         if len(seen.body) > SIZE_LIMIT and self._rejects_large(headers):
-            return web.Response(status=413)
+            return web.Response(status=self.rejection)
         status = self.failures.popleft() if self.failures else 204
         if status in {204, _FAILS_AFTER_COMMIT}:
             record = Record(message.topic, message.key.decode(), message.value, headers)

@@ -196,6 +196,25 @@ async def failing_receiver(system):
         await system.settle()
 
 
+@step("fault", 3, sink=("http",), rejected=("park",))
+async def forbidden_event(system):
+    """One event gets a status that only other traffic can tell from an outage."""
+    system.broker.rejection = system.rng.choice([403, 404, 422, 502])
+    event = await system.application.emit("orders-0f", is_oversized=True)
+    system.has_rejected_event = True
+
+    async def is_parked_or_delivered():
+        await system.settle()
+        parked = (await system.cdc("parked", "list", "--json")).json
+        arrived = {one.number for one in await system.broker.records()}
+        return event.number in arrived or any(one["id"] == event.id for one in parked)
+
+    try:
+        await system.operate_until(is_parked_or_delivered, "the event is parked")
+    finally:
+        system.broker.rejection = 413
+
+
 @step("fault", 4, sink=("redis",))
 async def restart_redis(system):
     async with _in_flight(system):

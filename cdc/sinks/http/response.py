@@ -1,6 +1,6 @@
-"""Decides from an HTTP response whether an event is delivered, retried or rejected.
+"""Turns an HTTP response into the error that the sender acts on. Does no I/O.
 
-Does no I/O.
+Whether a failure is the event's fault is not decided here: see ``cdc.sinks.failures``.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from datetime import UTC
 from email.utils import parsedate_to_datetime
 from typing import TYPE_CHECKING, Final
 
-from cdc.errors import RecordRefused, SinkDenied, SinkUnavailable, SinkUncertain
-from cdc.sinks.sender import Throttled
+from cdc.errors import RecordRefused, SinkUncertain
+from cdc.sinks.failures import Declined, Throttled, TimedOut
 
 if TYPE_CHECKING:
     from cdc.errors import CdcError
@@ -20,11 +20,10 @@ MAX_RETRY_AFTER_S: Final = 3600.0
 
 _SUCCESS: Final = range(200, 300)
 _REDIRECT: Final = range(300, 400)
-_REJECTED: Final = (400, 413, 414, 422, 431)
-_DENIED: Final = (401, 403)
+_TOO_LARGE: Final = (413, 414, 431)
+_INVALID: Final = (400, 422)
+_TIMEOUT: Final = (408, 504)
 _TOO_MANY_REQUESTS: Final = 429
-_UNAVAILABLE: Final = 503
-_UNCERTAIN: Final = {408, 409, *range(500, 600)} - {_UNAVAILABLE}
 _SEE_LOG: Final = "the receiver's log has the cause"
 
 
@@ -38,32 +37,39 @@ def error_of(
     if status in _SUCCESS:
         return None
     message = f"{origin} responded with status {status}"
-    if status in _REJECTED:
-        return RecordRefused(message, hint=_SEE_LOG)
-    if status in _DENIED:
-        return SinkDenied(
-            message,
-            hint="check CDC_HTTP_SINK__AUTHORIZATION, CDC_HTTP_SINK__SIGNING_SECRETS"
-            " and this host's clock",
-        )
+    if status in _TOO_LARGE:
+        return RecordRefused(message, hint="raise the receiver's size limit")
+    if status in _INVALID:
+        return Declined(message, hint=_SEE_LOG)
     seconds = _seconds(retry_after, now_s) or float(status == _TOO_MANY_REQUESTS)
     if seconds:
-        throttled = Throttled(f"{message}; pausing for {seconds:.0f} s", seconds)
+        message = f"{message}; pausing for {seconds:.0f} s"
+        throttled = Throttled(message, seconds, topic_only=True)
         throttled.hint = "if this persists, lower CDC_HTTP_SINK__CONCURRENCY"
         return throttled
-    if status in _UNCERTAIN:
-        return SinkUncertain(message, hint=_SEE_LOG)
-    # A wrong URL is not the event's fault. Treating it as a rejection would park every
-    # event.
-    return SinkUnavailable(message, hint=_remedy(status))
+    kind = TimedOut if status in _TIMEOUT else SinkUncertain
+    return kind(message, hint=_remedy(status))
 
 
 def _remedy(status: int) -> str:
     if status in _REDIRECT:
         return "redirects are not followed: set CDC_HTTP_SINK__URL to the final URL"
-    if status == _UNAVAILABLE:
-        return _SEE_LOG
-    return "check CDC_HTTP_SINK__URL, CDC_HTTP_SINK__METHOD and the content type"
+    match status:
+        case 401 | 403:
+            return (
+                "check CDC_HTTP_SINK__AUTHORIZATION, CDC_HTTP_SINK__SIGNING_SECRETS,"
+                " CDC_HTTP_SINK__HEADERS, this host's clock and any firewall"
+            )
+        case 404 | 405 | 410 | 415:
+            return (
+                "check CDC_HTTP_SINK__URL, CDC_HTTP_SINK__METHOD and the content type"
+            )
+        case 409:
+            return (
+                "if it means that the receiver has the event already, set"
+                " CDC_HTTP_SINK__DELIVERED_STATUSES=409"
+            )
+    return _SEE_LOG
 
 
 def _seconds(retry_after: str, now_s: float) -> float:

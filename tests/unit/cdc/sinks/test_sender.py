@@ -13,7 +13,10 @@ from cdc.errors import (
     SinkUncertain,
     Undelivered,
 )
+from cdc.outbox import Event, batch_of
 from cdc.sinks import Sender, Throttled, Withdrawn
+from cdc.sinks.failures import Declined
+from cdc.sinks.key_queues import MAX_TOPICS
 from cdc.sinks.sender import OUTAGE_KEYS
 from cdc.testing import MemoryParking
 from tests.unit.cdc.parking.shop import Shop, at
@@ -179,7 +182,9 @@ async def test_failed_retry_stays_parked_and_a_successful_one_unblocks_the_key()
     assert published(shop) == 6
 
 
-@pytest.mark.parametrize("error", [RecordRefused("no"), SinkUncertain("500")])
+@pytest.mark.parametrize(
+    "error", [RecordRefused("no"), Declined("400"), SinkUncertain("500")]
+)
 async def test_nothing_is_parked_when_every_key_fails(error):
     shop = shop_with()
     shop.sink.max_attempts = 1
@@ -218,6 +223,202 @@ async def test_event_that_fails_while_others_succeed_is_parked_at_the_limit():
             return shop.parked()
 
         assert await eventually(parked_amid_traffic) == ["id-1"]
+
+
+@pytest.mark.parametrize("policy", ["park", "skip", "stop"])
+async def test_declined_event_is_not_blamed_for_a_receiver_that_recovers(policy):
+    shop = shop_with(policy)
+    async with shop.session() as stream:
+        await confirmed(stream, play(stream, "a"))
+        shop.sink.errors["*"] = Declined("400")
+        play(stream, "bc", first=2)
+        await eventually(lambda: shop.sink.attempts["id-3"] > 30)
+        assert shop.sink.troubles
+        shop.sink.errors.clear()
+        await confirmed(stream, play(stream, "d", first=4))
+
+    assert sorted(shop.ids()) == ["id-1", "id-2", "id-3", "id-4"]
+
+
+async def test_declined_event_is_parked_after_one_later_success():
+    shop = shop_with()
+    shop.sink.errors["id-1"] = Declined("422")
+    async with shop.session() as stream:
+        play(stream, "a")
+        await eventually(lambda: shop.sink.troubles)
+        await confirmed(stream, play(stream, "b", first=2))
+        assert not shop.sink.troubles
+
+    assert shop.parked() == ["id-1"]
+
+
+async def test_run_of_oversized_events_under_one_key_is_not_an_outage():
+    shop = shop_with("skip")
+    shop.sink.errors["*"] = RecordRefused("413")
+    async with shop.session() as stream:
+        await confirmed(stream, play(stream, "a" * 3 * OUTAGE_KEYS))
+
+    assert len(shop.log.skipped) == 3 * OUTAGE_KEYS
+
+
+@pytest.mark.parametrize("error", [Declined("422"), SinkUncertain("404")])
+async def test_parked_events_that_still_fail_stay_parked_without_other_traffic(error):
+    shop, count = shop_with(), 3 * OUTAGE_KEYS
+    shop.sink.errors = {f"id-{n + 1}": Declined("422") for n in range(count)}
+    async with shop.session() as stream:
+        await confirmed(stream, play(stream, range(count + 1)))
+        shop.sink.errors = {"*": error}
+        shop.sink.attempts.clear()
+        answer = await shop.answer(await shop.ask("retry"))
+
+    assert len(answer["left"]) == len(shop.parked()) == count
+    assert max(shop.sink.attempts.values()) < shop.sink.max_attempts
+
+
+class Gateway(Sender):
+    """Awaits ``routes[topic](event)``; any other topic takes 30 ms."""
+
+    def __init__(self, **routes):
+        self.routes, self.attempts, self.arrived = routes, Counter(), {}
+        self.busy = self.peak = self.sent = 0
+
+    async def send(self, event):
+        self.attempts[event.topic] += 1
+        self.busy += 1
+        self.peak = max(self.peak, self.busy)
+        try:
+            await self.routes.get(event.topic, lambda _: asyncio.sleep(0.03))(event)
+        finally:
+            self.busy -= 1
+        self.arrived[event.event_id] = asyncio.get_running_loop().time()
+
+    async def emit(self, topic, count=1, key=None):
+        numbers = range(self.sent, self.sent + count)
+        self.sent += count
+        events = [Event(str(n), topic, key, b"", [], 0, key, 1) for n in numbers]
+        return await self.publish(batch_of(events))
+
+    async def latency(self, topic):
+        began = asyncio.get_running_loop().time()
+        await (await self.emit(topic))
+        return asyncio.get_running_loop().time() - began
+
+
+def failing(error):
+    async def route(_event):
+        raise error
+
+    return route
+
+
+def hanging(_event):
+    return asyncio.Event().wait()
+
+
+@pytest.mark.parametrize(
+    "route",
+    [
+        failing(SinkUncertain("502")),
+        failing(Declined("400")),
+        failing(Throttled("429", 60, topic_only=True)),
+        hanging,
+    ],
+    ids=["502", "400", "429", "hanging"],
+)
+@pytest.mark.parametrize("interval_s", [1, 45])
+async def test_topic_that_is_down_delays_no_other_and_is_not_rejected(
+    route, interval_s
+):
+    async with Gateway(mail=route) as sink:
+        sink.max_attempts = 1
+        await sink.latency("order")
+        stuck = await sink.emit("mail", 6000)
+        for _ in range(100 // interval_s + 3):
+            await asyncio.sleep(interval_s)
+            assert await sink.latency("order") < 0.5
+
+        assert not stuck.done()
+        assert ["topic mail" in line for line in sink.troubles] == [True]
+        assert sink.attempts["mail"] < 2000
+
+
+async def test_hanging_topics_leave_a_connection_to_a_responsive_one():
+    async with Gateway(mail=hanging, sms=hanging) as sink:
+        await sink.emit("mail", 100)
+        await sink.emit("sms", 100)
+        await asyncio.sleep(100)
+
+        assert sink.busy == 1
+        assert await sink.latency("order") < 0.5
+
+
+@pytest.mark.parametrize("topics", [1, 60])
+@pytest.mark.parametrize("work_s", [3, 20])
+async def test_receiver_with_one_worker_catches_up(topics, work_s):
+    """It runs requests in order of arrival, even those that have timed out."""
+    clock, free_at = asyncio.get_running_loop().time, 0
+
+    async def worker(_event):
+        nonlocal free_at
+        free_at = max(free_at, clock()) + work_s
+        await asyncio.sleep(free_at - clock())
+
+    async with Gateway(**{str(n): worker for n in range(topics)}) as sink:
+        async with asyncio.timeout(4 * 120 * work_s):
+            await asyncio.gather(
+                *[await sink.emit(str(n % topics)) for n in range(120)]
+            )
+        assert sink.attempts.total() < (1.5 if work_s == 3 else 3) * 120
+
+        sink.routes.clear()
+        sink.peak = 0
+        await (await sink.emit("0", 300))
+        assert sink.peak >= 14
+
+
+async def test_one_event_that_hangs_does_not_lower_the_concurrency():
+    def route(event):
+        return hanging(event) if event.event_id == "0" else asyncio.sleep(0.03)
+
+    async with Gateway(order=route) as sink:
+        await sink.emit("order", 2)
+        await asyncio.sleep(300)
+        assert await sink.latency("order") < 0.5
+        sink.peak = 0
+        await (await sink.emit("order", 20))
+
+    assert sink.peak == sink.concurrency
+
+
+async def test_backlog_of_one_key_delays_no_other_key():
+    async with Gateway() as sink:
+        await sink.emit("order", 10_000, key=b"job")
+        assert await sink.latency("order") < 0.5
+
+
+async def test_publishing_waits_while_many_events_are_queued_and_none_can_start():
+    async with Gateway() as sink:
+        await sink.emit("order", 5100)
+        await sink.emit("order")
+
+        assert 100 <= len(sink.arrived) < 200
+
+
+async def test_idle_topics_are_forgotten_beyond_a_limit():
+    async with Gateway() as sink:
+        await asyncio.gather(*[await sink.emit(str(n)) for n in range(MAX_TOPICS + 50)])
+
+        assert len(sink._session._queues._topics) == MAX_TOPICS
+
+
+async def test_busy_key_does_not_keep_delivered_events_in_the_window():
+    sink = Gateway()
+    sink.routes["outbox.event.order"] = lambda one: asyncio.sleep(5 * (one.key == b"0"))
+    async with running(sink, window_bytes=20_000, batch_bytes=8000) as (stream, _, _):
+        play(stream, [n % 50 and n for n in range(500)])
+        await eventually(lambda: len(sink.arrived) >= 490, 60)
+
+    assert "id-451" not in sink.arrived
 
 
 async def test_throttling_pauses_every_key():

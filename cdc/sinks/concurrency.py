@@ -1,0 +1,46 @@
+"""A limit on concurrent requests that adapts to the destination. No I/O."""
+
+from __future__ import annotations
+
+from typing import Final
+
+_FAST_STEP: Final = 0.25
+_SLOW_STEP: Final = 0.1
+
+
+class ConcurrencyLimit:
+    """Halves on a timeout, and grows again with each success.
+
+    A server with few workers queues the other requests, and runs them even after they
+    have timed out. At a fixed concurrency it would never catch up.
+
+    Attributes:
+        maximum: the configured limit.
+        value: the current limit, at least 1.
+        is_slow: whether the latest success came close to its timeout.
+        newest_success: the highest number of a request that succeeded; 0 for none.
+            Requests are numbered in the order in which they start.
+
+    """
+
+    __slots__ = ("_exact", "is_slow", "maximum", "newest_success", "value")
+
+    def __init__(self, maximum: int) -> None:
+        self.maximum = self.value = maximum
+        self._exact = float(maximum)
+        self.newest_success = 0
+        self.is_slow = False
+
+    def succeeded(self, request: int, *, is_slow: bool) -> None:
+        """Raise the limit; only slightly if the request came close to its timeout."""
+        if request > self.newest_success:  # noqa: PLR1730 - faster than max()
+            self.newest_success = request
+        self.is_slow = is_slow
+        if self.value < self.maximum:
+            self._exact += _SLOW_STEP / self.value if is_slow else _FAST_STEP
+            self.value = int(self._exact)
+
+    def timed_out(self, request: int) -> None:
+        """Lower the limit, unless a later success rules out a queue."""
+        if request > self.newest_success:
+            self._exact = self.value = max(1, self.value // 2)
