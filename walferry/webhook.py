@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import base64
 import hmac
+import logging
+import re
 import time
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import unquote, unquote_to_bytes
+from urllib.parse import quote, unquote, unquote_to_bytes
 
 from walferry.errors import UsageError
 from walferry.inbox.message import Message, with_ordering_key
@@ -18,11 +21,26 @@ __all__ = ["InvalidRequest", "read_request"]
 
 _STANDARD: Final = ("traceparent", "tracestate", "baggage", "content-type")
 _NOT_HEADERS: Final = ("walferry-topic", "walferry-key", "walferry-null")
+_EXACT_HEADERS: Final = "walferry-headers"
+"""Repeats, as ``name=value&...``, headers whose names a server may drop or alter."""
+
 _MAX_TIMESTAMP_DIGITS: Final = 12
+_MIN_KEY_BYTES: Final = 24
+_IS_VERSION: Final = re.compile(r"[vV]\d+a?").fullmatch
 
 
 class InvalidRequest(ValueError):
     """The request cannot be shown to come from the relay. Respond with status 401."""
+
+
+class _MixedCaseMessage(Message):
+    """Also finds a header by its lower-case name, as any HTTP header is found."""
+
+    def header(self, name: str) -> str | None:
+        if (found := super().header(name)) is not None or _is_reserved(name):
+            return found
+        names = (own for own, _ in self.headers if own.lower() == name)
+        return super().header(next(names, name))
 
 
 def read_request(
@@ -40,7 +58,7 @@ def read_request(
         headers: the request's headers, from any web framework.
         body: the raw bytes, not parsed JSON.
         secrets: one or several ``whsec_...``; a signature with any of them suffices.
-            None accepts unsigned requests.
+            None accepts unsigned requests. A key under 24 bytes is logged as a warning.
         tolerance_s: how far the signature's timestamp may be from this host's clock.
 
     Raises:
@@ -54,17 +72,21 @@ def read_request(
         )
     pairs = [(str(name).lower(), str(value)) for name, value in headers.items()]
     known = dict(pairs)
-    keys = None if secrets is None else _keys(secrets)
+    keys = None
+    if secrets is not None:
+        keys = _keys(secrets if isinstance(secrets, str) else ",".join(secrets))
     if not known.get("webhook-id"):
         raise InvalidRequest("the header webhook-id is missing")
     if keys is not None:
         _verify(known, body, keys, tolerance_s)
     topic, key = unquote(known.get("walferry-topic", "")), known.get("walferry-key")
-    message = Message(
+    own = [*_event_headers(pairs, _exact_headers(known.get(_EXACT_HEADERS, "")))]
+    is_lower = all(name == name.lower() for name, _ in own)
+    message = (Message if is_lower else _MixedCaseMessage)(
         topic=topic,
         key=None if key is None else _decoded(key),
         value=None if "walferry-null" in known and not body else body,
-        headers=(("id", _decoded(known["webhook-id"])), *_event_headers(pairs)),
+        headers=(("id", _decoded(known["webhook-id"])), *own),
         place=f"topic {topic}" if topic else "",
     )
     if message.key is None:
@@ -72,9 +94,12 @@ def read_request(
     return with_ordering_key(message, _bytes(f"{topic} ") + message.key)
 
 
-def _keys(secrets: str | Sequence[str]) -> list[bytes]:
-    text = secrets if isinstance(secrets, str) else ",".join(secrets)
-    encoded = [one.removeprefix("whsec_") for one in text.replace(",", " ").split()]
+@lru_cache(maxsize=64)  # so that a weak secret is reported once
+def _keys(secrets: str) -> list[bytes]:
+    # Supabase writes "v1,whsec_...". The version is valid base64, and must not become a
+    # key that everybody knows.
+    words = secrets.replace(",", " ").split()
+    encoded = [one.removeprefix("whsec_") for one in words if not _IS_VERSION(one)]
     try:
         keys = [
             base64.b64decode(one + "=" * (-len(one) % 4), validate=True)
@@ -86,6 +111,14 @@ def _keys(secrets: str | Sequence[str]) -> list[bytes]:
         raise UsageError(
             "each secret must be whsec_ followed by base64, as in the relay's"
             " CDC_HTTP_SINK__SIGNING_SECRETS"
+        )
+    if (shortest := min(map(len, keys))) < _MIN_KEY_BYTES:
+        logging.getLogger("walferry").warning(
+            "a signing secret has only %d of the %d bytes that Standard Webhooks"
+            " requires, so signatures may be forged; to generate one:"
+            " echo whsec_$(openssl rand -base64 32)",
+            shortest,
+            _MIN_KEY_BYTES,
         )
     return keys
 
@@ -109,14 +142,34 @@ def _verify(
     raise InvalidRequest("no signature matches")
 
 
-def _event_headers(pairs: Sequence[tuple[str, str]]) -> Iterator[tuple[str, bytes]]:
+def _exact_headers(text: str) -> list[tuple[str, bytes]]:
+    parts = (one.partition("=") for one in text.split("&") if one)
+    pairs = ((unquote(name), _decoded(value)) for name, _, value in parts)
+    return [(name, value) for name, value in pairs if not _is_reserved(name)]
+
+
+def _folded(name: str) -> str:
+    """Return a header's name as a WSGI server may report it."""
+    return name.lower().replace("_", "-")
+
+
+def _is_reserved(name: str) -> bool:
+    return name in ("id", "type") or name.startswith("cdc.")
+
+
+def _event_headers(
+    pairs: Sequence[tuple[str, str]], exact: Sequence[tuple[str, bytes]]
+) -> Iterator[tuple[str, bytes]]:
+    repeated = {_folded(quote(name, "")) for name, _ in exact}
     for name, value in pairs:
         if name in _STANDARD:
             yield name, _bytes(value)
+        elif name == _EXACT_HEADERS:
+            yield from exact
         elif name.startswith(("walferry-header-", "ce-")):
-            own = unquote(name.removeprefix("walferry-header-"))
+            field = name.removeprefix("walferry-header-")
             # A row's "ID" arrives in lower case, and must not pass for the event's id.
-            if own not in ("id", "type") and not own.startswith("cdc."):
+            if not (_is_reserved(own := unquote(field)) or _folded(field) in repeated):
                 yield own, _decoded(value)
         elif name == "walferry-type":
             yield "type", _decoded(value)

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from cdc.check_result import failure, ok, warning
 from cdc.errors import ColumnMissing, SettingsError
+from cdc.setup.numeric_ids import check_numeric_ids
 from cdc.setup.remedies import setting_at_fault
 from cdc.table.catalog.tables import TIME_TYPES, read_tables, require_privileges
 from cdc.table.catalog.time_zones import read_zones
@@ -74,6 +75,9 @@ class RowChecks:
                 results += found
                 if self._settings.retention.keep_s:
                     results.append(await self._retention(connection, table))
+            if self._settings.sink == "http":
+                id_columns = self._config.mapping.columns.id
+                results += await check_numeric_ids(connection, tables, id_columns)
         return results
 
     def pending_topics(self) -> list[str]:

@@ -1,6 +1,6 @@
 """Sends each event as a request to one HTTP endpoint.
 
 Start at ``sink``. ``request`` builds the headers and signatures, and ``response``
-decides whether an event is delivered, retried or rejected. Concurrency, order per key
-and backoff come from :mod:`cdc.sinks.sender`.
+reads the status. Concurrency, order per key, backoff and the decision to reject an
+event come from :mod:`cdc.sinks.sender`.
 """

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
+from weakref import WeakKeyDictionary
 
 import aiohttp
 from aiohttp.http import HttpProcessingError, StreamWriter
@@ -20,13 +21,20 @@ from cdc.sinks.http import access
 
 if TYPE_CHECKING:
     import ssl
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
 
     from aiohttp.client_proto import ResponseHandler
     from aiohttp.connector import Connection
 
     from cdc.sinks.http.endpoint import Endpoint
 
+MAX_AGE_S: Final = 30.0
+"""A connection stays with its server when a DNS name or a load balancer moves on.
+
+It is therefore closed after the first response at this age, and after a server error.
+"""
+
+_SERVER_ERROR: Final = 500
 _DRAIN_BYTES: Final = 64 << 10
 _DRAIN_S: Final = 1.0
 _CHUNK_BYTES: Final = 256 << 10
@@ -55,20 +63,25 @@ class Client:
         method: str,
         tls: ssl.SSLContext | None,
         connect_limit_s: float,
+        fixed_headers: Mapping[str, str],
     ) -> None:
         self._endpoint = endpoint
         self._method = method
         self._loop = asyncio.get_running_loop()
         self._pool = aiohttp.TCPConnector(limit=0, ssl=tls or True)
+        self._close_at: WeakKeyDictionary[ResponseHandler, float] = WeakKeyDictionary()
         self._timeout = aiohttp.ClientTimeout(connect=connect_limit_s)
         # This request is never sent. It only tells the pool where to connect.
         self._origin = aiohttp.ClientRequest(
             method, URL(endpoint.origin, encoded=True), loop=self._loop
         )
-        self._constant_headers = (
-            f"host: {self._origin.headers['host']}\r\n"
-            "user-agent: walferry\r\naccept: */*\r\n"
-        )
+        constant = {
+            "host": self._origin.headers["host"],
+            "user-agent": "walferry",
+            "accept": "*/*",
+            **fixed_headers,
+        }
+        self._constant_headers = "".join(f"{a}: {b}\r\n" for a, b in constant.items())
 
     async def close(self) -> None:
         """Close all connections."""
@@ -132,11 +145,17 @@ class Client:
             raise
         finally:
             is_uploading = upload is not None and upload.cancel()
-        if is_uploading:
+        if is_uploading or message.code >= _SERVER_ERROR or self._is_old(protocol):
             transport.abort()
         else:
             connection.release()
         return Response(message.code, message.headers.get("retry-after", ""))
+
+    def _is_old(self, protocol: ResponseHandler) -> bool:
+        now, close_at = self._loop.time(), self._close_at.get(protocol)
+        if close_at is None:
+            close_at = self._close_at[protocol] = now + MAX_AGE_S
+        return now >= close_at
 
     async def _upload(self, protocol: ResponseHandler, body: memoryview) -> None:
         writer = StreamWriter(protocol, self._loop)

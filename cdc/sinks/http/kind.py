@@ -25,5 +25,9 @@ def _location(settings: HttpSinkSettings) -> Location:
 
 # The group `http` belongs to the relay's status endpoint.
 KIND: Final = SinkKind(
-    group="http_sink", settings=HttpSinkSettings, naming=_naming, location=_location
+    group="http_sink",
+    settings=HttpSinkSettings,
+    naming=_naming,
+    location=_location,
+    sentences={"weak_secret": "Weak secret: {reason}"},
 )

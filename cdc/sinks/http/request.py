@@ -22,14 +22,24 @@ MAX_HEADER_BYTES: Final = 7 << 10
 _PRINTABLE: Final = bytes(range(0x20, 0x7F))
 _UNESCAPED: Final = _PRINTABLE.translate(None, b' "%')
 """The bytes that the CloudEvents HTTP binding does not escape in a header value."""
+_PARAMETER: Final = _UNESCAPED.translate(None, b"&=")
 
 # quote() is slow, and nearly all values have nothing to escape.
 _IS_PRINTABLE: Final = re.compile(b"[%s]*" % re.escape(_PRINTABLE)).fullmatch
 _IS_UNESCAPED: Final = re.compile(b"[%s]*" % re.escape(_UNESCAPED)).fullmatch
+_IS_PARAMETER: Final = re.compile(b"[%s]*" % re.escape(_PARAMETER)).fullmatch
 _IS_PLAIN_ID: Final = re.compile(r"[\w~-]*", re.ASCII).fullmatch
+_IS_PORTABLE: Final = re.compile(r"[a-z0-9-]+|cdc\..*").fullmatch
+_KAFKA_ATTRIBUTE: Final = re.compile(r"ce_(?!datacontenttype$)([a-z0-9]+)")
 
 _STANDARD: Final = frozenset({"traceparent", "tracestate", "baggage", "content-type"})
 """These headers have their own syntax, so spaces and % in them must not be escaped."""
+
+
+def is_generated(field: str) -> bool:
+    """Return whether this module may set a header, given its lower-case name."""
+    is_prefixed = field.startswith(("webhook-", "walferry-", "ce-"))
+    return is_prefixed or field in _STANDARD or field == "idempotency-key"
 
 
 def headers_of(
@@ -48,15 +58,45 @@ def headers_of(
     if event.value is None:
         headers.append(("walferry-null", "1"))
     standard = {"content-type": content_type} if content_type else {}
+    first_fragile = 0
     for name, value in event.headers:
         if value is None or name == "id":
             continue
-        field = _field_name(name)
+        field, is_portable = _field(name)
         if field in _STANDARD:
             standard[field] = _standard_text(value.strip())
-        else:
-            headers.append((field, _text(value)))
-    return [*headers, *standard.items()]
+            continue
+        if not (is_portable or first_fragile):
+            first_fragile = len(headers)
+        headers.append((field, _text(value)))
+    headers += standard.items()
+    return _with_exact(headers, event, first_fragile) if first_fragile else headers
+
+
+def _with_exact(
+    headers: list[tuple[str, str]], event: Event, at: int
+) -> list[tuple[str, str]]:
+    """Repeat, inside one header, those whose names would not arrive as they are.
+
+    HTTP ignores case, and nginx, gunicorn and Django drop a name with an underscore.
+    Other servers merge it with its hyphenated twin, so that one is repeated too.
+    """
+    own = [(name, value) for name, value in event.headers if value is not None]
+    fragile = {_folded_field(name) for name, _ in own if not _field(name)[1]}
+    exact = [(name, value) for name, value in own if _folded_field(name) in fragile]
+    taken = {field for field, _ in headers}
+    # CloudEvents attributes begin with ce_ in Kafka, and with ce- in HTTP.
+    added = [
+        (f"ce-{found[1]}", _text(value))
+        for name, value in exact
+        if (found := _KAFKA_ATTRIBUTE.fullmatch(name)) and f"ce-{found[1]}" not in taken
+    ]
+    pairs = "&".join(f"{_parameter(a.encode())}={_parameter(b)}" for a, b in exact)
+    headers[at:at] = [("walferry-headers", pairs), *added]
+    if not is_oversized(headers):
+        return headers
+    separate = {_field(name)[0] for name, _ in exact if not name.startswith("ce-")}
+    return [pair for pair in headers if pair[0] not in separate]
 
 
 def is_oversized(headers: Sequence[tuple[str, str]]) -> bool:
@@ -76,28 +116,6 @@ def signature_headers(
     return [("webhook-timestamp", str(now_s)), ("webhook-signature", signatures)]
 
 
-def signing_keys(secrets: str) -> list[bytes]:
-    """Decode comma- or space-separated secrets; raise ValueError if malformed."""
-    try:
-        keys = [
-            base64.b64decode(one + "=" * (-len(one) % 4), validate=True)
-            for one in encoded_keys(secrets)
-        ]
-    except ValueError:
-        keys = [b""]
-    if not all(keys):
-        raise ValueError(
-            "each secret must be whsec_ followed by base64; to generate one:"
-            " echo whsec_$(openssl rand -base64 32)"
-        )
-    return keys
-
-
-def encoded_keys(secrets: str) -> list[str]:
-    """Return the base64 part of each secret."""
-    return [one.removeprefix("whsec_") for one in secrets.replace(",", " ").split()]
-
-
 def _signature(key: bytes, content: bytes) -> str:
     return "v1," + base64.b64encode(hmac.digest(key, content, "sha256")).decode()
 
@@ -110,8 +128,20 @@ def _webhook_id(event: Event) -> str:
 
 
 @lru_cache(maxsize=MAX_HEADERS)
-def _field_name(name: str) -> str:
-    return name.lower() if name.lower() in _STANDARD else quote(_prefixed(name), "")
+def _field(name: str) -> tuple[str, bool]:
+    """Return a header's name in HTTP, and whether it reaches any receiver intact."""
+    if name.lower() in _STANDARD:
+        return name.lower(), True
+    return quote(_prefixed(name), ""), bool(_IS_PORTABLE(name))
+
+
+@lru_cache(maxsize=MAX_HEADERS)
+def _folded_field(name: str) -> str:
+    return "" if name == "id" else _field(name)[0].lower().replace("_", "-")
+
+
+def _parameter(value: bytes) -> str:
+    return value.decode() if _IS_PARAMETER(value) else quote(value, _PARAMETER)
 
 
 def _prefixed(name: str) -> str:

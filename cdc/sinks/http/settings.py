@@ -2,21 +2,77 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Any, Final, Literal, TypeAlias
 
-from pydantic import Field, SecretStr
+import orjson
+from pydantic import BeforeValidator, Field, SecretStr
 
 from cdc.setting_types import LIST, UNSET, Group, PartlySecret, PositiveSeconds, checked
 from cdc.sinks.http.endpoint import parse_url
-from cdc.sinks.http.request import encoded_keys, signing_keys
+from cdc.sinks.http.request import is_generated
+from cdc.sinks.http.signing_secrets import encoded_keys, signing_keys
 from slots.redaction import MASK, forms_of
+
+_IS_FIELD_NAME: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII).fullmatch
+_TRANSPORT: Final = frozenset(
+    {"host", "content-length", "transfer-encoding", "connection", "expect", "upgrade"}
+)
+_CLIENT_ERRORS: Final = frozenset(range(400, 500))
+_NEVER_DELIVERED: Final = frozenset({401, 403, 407, 408, 429})
 
 
 def check_header_value(text: str) -> None:
     """Raise ValueError unless the text, once stripped, can be sent as a header."""
-    if not (text.isascii() and text.strip().isprintable()):
+    if not _is_header_value(text):
         raise ValueError("must be one line of ASCII text")
+
+
+def _is_header_value(text: str) -> bool:
+    return text.isascii() and text.strip().isprintable()
+
+
+def fixed_headers(text: str) -> dict[str, str]:
+    """Parse a JSON object of headers. A ValueError never quotes a value."""
+    try:
+        given = orjson.loads(text.strip() or "{}")
+    except orjson.JSONDecodeError:
+        given = None
+    if not isinstance(given, dict) or not all(map(_IS_FIELD_NAME, given)):
+        raise ValueError(
+            'must be a JSON object of header names and values: {"X-API-Key": "..."}'
+        )
+    for name, value in given.items():
+        if (field := name.lower()) in ("authorization", "content-type"):
+            setting = f"CDC_HTTP_SINK__{field.upper().replace('-', '_')}"
+            raise ValueError(f"must not contain {name}: set {setting}")
+        if field in _TRANSPORT or is_generated(field):
+            raise ValueError(f"must not contain {name}, which walferry sets")
+        if not (isinstance(value, str) and _is_header_value(value)):
+            raise ValueError(f"the value of {name} must be one line of ASCII text")
+    return {name.lower(): value.strip() for name, value in given.items()}
+
+
+def _json_text(value: Any) -> Any:
+    """Accept a TOML table in place of JSON text."""
+    return orjson.dumps(value).decode() if isinstance(value, dict) else value
+
+
+def statuses(text: str) -> frozenset[int]:
+    """Parse the statuses that count as delivered although they are not 2xx."""
+    words = text.replace(",", " ").split()
+    found = frozenset(int(word) if word.isdecimal() else 0 for word in words)
+    if not found <= _CLIENT_ERRORS:
+        raise ValueError("must be statuses from 400 to 499, separated by commas")
+    if wrong := found & _NEVER_DELIVERED:
+        raise ValueError(f"{min(wrong)} means that the event was not processed")
+    return found
+
+
+def _status_text(value: Any) -> Any:
+    """Accept a number or a list, in TOML or as JSON text."""
+    return str(value).strip().strip("[]").replace("'", "").replace('"', "")
 
 
 def _check_url(url: SecretStr) -> None:
@@ -46,6 +102,18 @@ SigningSecrets: TypeAlias = Annotated[
         secrets=lambda secrets: forms_of(encoded_keys(secrets)),
     ),
 ]
+FixedHeaders: TypeAlias = Annotated[
+    SecretStr,
+    BeforeValidator(_json_text),
+    checked(lambda headers: fixed_headers(headers.get_secret_value())),
+    PartlySecret(
+        shown=lambda text: (
+            text and _json_text(dict.fromkeys(fixed_headers(text), MASK))
+        ),
+        secrets=lambda text: forms_of([*fixed_headers(text).values()]),
+    ),
+]
+Statuses: TypeAlias = Annotated[str, BeforeValidator(_status_text), checked(statuses)]
 Authorization: TypeAlias = Annotated[
     SecretStr, checked(lambda value: check_header_value(value.get_secret_value()))
 ]
@@ -79,6 +147,16 @@ class HttpSinkSettings(Group):
         description="a file with that value or a bare bearer token, reread every"
         " second; it overrides `CDC_HTTP_SINK__AUTHORIZATION`",
     )
+    headers: FixedHeaders = Field(
+        SecretStr(""),
+        description="headers for every request, as a JSON object or a TOML table:"
+        ' `{"X-API-Key": "..."}`. Their values are treated as secrets',
+    )
+    delivered_statuses: Statuses = Field(
+        "",
+        description="4xx statuses that count as delivered, separated by commas, such as"
+        " `409` for a duplicate",
+    )
     idempotency_key: bool = Field(
         default=True, description="send the event's id as `Idempotency-Key`"
     )
@@ -100,12 +178,13 @@ class HttpSinkSettings(Group):
         16,
         ge=1,
         le=1000,
-        description="the limit on requests in flight; each key has at most one",
+        description="the limit on requests in flight; each key has at most one."
+        " Timeouts lower the number in use",
     )
     timeout_s: PositiveSeconds = Field(30.0, description="the timeout of one attempt")
     max_attempts: int = Field(
         20,
         ge=0,
-        description="an event is rejected after this many timeouts or server errors"
-        " between which other keys succeeded; 0 retries indefinitely",
+        description="an event is rejected after this many failures between which other"
+        " events of its topic succeeded; 0 retries indefinitely",
     )

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from cdc.check_result import failure, ok
+from cdc.check_result import failure, ok, warning
 from cdc.errors import RecordRefused, SettingsError, SinkUnavailable
 from cdc.outbox.event import without_detected_headers
 from cdc.sinks.http import access
@@ -17,9 +17,10 @@ from cdc.sinks.http.request import (
     headers_of,
     is_oversized,
     signature_headers,
-    signing_keys,
 )
 from cdc.sinks.http.response import error_of
+from cdc.sinks.http.settings import fixed_headers, statuses
+from cdc.sinks.http.signing_secrets import NEW_SECRET, signing_keys, weakness
 from cdc.sinks.sender import Sender
 from cdc.sinks.stores.parking_table import TableParking
 from cdc.sinks.stores.position_table import TablePositions
@@ -34,6 +35,8 @@ if TYPE_CHECKING:
     from cdc.outbox import Event
     from cdc.sinks.http.settings import HttpSinkSettings
     from slots.postgres import Target
+
+_REPLACE_SECRET = f"replace it in CDC_HTTP_SINK__SIGNING_SECRETS: {NEW_SECRET}"
 
 _log = structlog.get_logger("cdc.sinks.http")
 
@@ -67,6 +70,7 @@ class HttpSink(Sender):
         self._settings = settings
         self._endpoint = parse_url(settings.url.get_secret_value())
         self._keys = signing_keys(settings.signing_secrets.get_secret_value())
+        self._also_delivered = statuses(settings.delivered_statuses)
         self._content_type = settings.content_type.strip()
         self._authorization = access.Authorization(settings)
         self.concurrency = settings.concurrency
@@ -79,7 +83,12 @@ class HttpSink(Sender):
         # A failure to connect must come before the attempt's timeout, since it is not
         # the event's fault.
         limit_s = min(access.CONNECT_LIMIT_S, self.timeout_s / 2)
-        self._client = Client(self._endpoint, self._settings.method, tls, limit_s)
+        fixed = fixed_headers(self._settings.headers.get_secret_value())
+        self._client = Client(
+            self._endpoint, self._settings.method, tls, limit_s, fixed
+        )
+        if weak := weakness(self._keys):
+            _log.warning("weak_secret", reason=weak, remedy=_REPLACE_SECRET)
 
     async def disconnect(self) -> None:
         """Close all connections."""
@@ -93,7 +102,10 @@ class HttpSink(Sender):
             found = ok("http.endpoint", f"{self._endpoint.origin} accepts connections")
         except (SinkUnavailable, SettingsError) as exc:
             found = failure("http.endpoint", str(exc), exc.hint)
-        return [found, *await self.positions.check()]
+        results = [found]
+        if weak := weakness(self._keys):
+            results.append(warning("http.signing_secrets", weak, _REPLACE_SECRET))
+        return [*results, *await self.positions.check()]
 
     def setup_sql(self, role: str) -> list[str]:
         """Return the SQL for the tables of positions and parked events."""
@@ -145,6 +157,8 @@ class HttpSink(Sender):
         if authorization := await self._authorization.current():
             headers.append(("authorization", authorization))
         response = await self._client.request(target, headers, event.value or b"")
+        if response.status in self._also_delivered:
+            return
         if error := error_of(endpoint.origin, *response, time.time()):
             raise error
 

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import re
+import tomllib
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -10,9 +11,12 @@ from pathlib import Path
 import httpx
 import pytest
 from aiohttp import web
+from cloudevents.core.bindings.http import HTTPMessage, from_http_event
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from sqlalchemy import URL
 
+from cdc.settings.loading import validated
+from cdc.setup.check import check_all
 from cdc.testing.contract import Destination, SinkContract
 from tests.relays.harness import Relay
 from tests.servers.receiver import Receiver
@@ -213,6 +217,82 @@ async def test_resnapshot_sends_what_a_lost_slot_missed(shop, receiver):
         assert await relay.stop() == 0
     rows = await shop.source.fetch("SELECT id::text FROM outbox")
     assert set(receiver.ids) == {row["id"] for row in rows}
+
+
+async def test_snapshot_parks_rejected_rows_in_order_and_resends_no_other(
+    shop, receiver
+):
+    """The rows span several chunks, and nothing follows the last one, which fails."""
+    statuses = {7: 422, 60: 403, 1199: 404}
+    shop.responds(lambda n: statuses.get(n, 200))
+    await shop.commit(1200, keys=400, padding=2000)
+    shop.overrides |= {"CDC_ON_REFUSED": "park", "CDC_HTTP_SINK__MAX_ATTEMPTS": "2"}
+    await shop.source.drop_slot()
+    async with shop.process(CDC_SNAPSHOT="outbox") as relay:
+        await relay.shows("walferry_parked_events", 7)
+        await relay.streaming()
+        assert len(receiver.ids) == 1193
+
+        shop.responds(lambda _: 200)
+        code, _, err = await shop.cdc("parked", "retry", "--all")
+        assert code == 0, err
+        await shop.has(1200)
+
+    assert len(receiver.ids) == 1200
+    retried = [int(json.loads(one.body)) for one in receiver.requests[-7:]]
+    assert sorted(retried, key=lambda n: n % 400) == [7, 407, 807, 60, 460, 860, 1199]
+
+
+async def test_event_that_fails_in_a_quiet_topic_can_be_parked_as_the_log_says(shop):
+    shop.responds(lambda n: 404 if n == 9 else 200)
+    await shop.commit(10, keys=1)
+    code, _, err = await shop.cdc("init")
+    assert code == 0, err
+    async with shop.process(CDC_GRACE_S="1") as relay:
+        await relay.logged(event="delivery_delayed")
+        assert (await relay.status())["troubles"]
+        remedy = logged(relay, "delivery_delayed")[0]["remedy"]
+        (command,) = re.findall(r"cdc (parked park [\w-]+)", remedy)
+        code, _, err = await shop.cdc(*command.split())
+        assert code == 0, err
+        await relay.stop()
+
+    async with shop.process() as relay:
+        await relay.shows("walferry_parked_events", 1)
+
+
+async def test_documented_cloudevents_settings_give_valid_cloudevents(shop, receiver):
+    page = GUIDE.with_name("formats.md").read_text().partition("## CloudEvents")[2]
+    record = tomllib.loads(re.findall(r"(?s)```toml\n(.*?)```", page)[0])["record"]
+    async with shop.process(
+        CDC_RECORD__TIME_FORMAT=record["time_format"],
+        CDC_RECORD__HEADERS=json.dumps(record["headers"]),
+    ):
+        sent = await shop.source.insert_event(payload={"total": 7})
+        await shop.has(1)
+
+    (seen,) = receiver.requests
+    read = from_http_event(HTTPMessage(dict(seen.headers), seen.body))
+    assert (read.get_id(), read.get_data()) == (sent, {"total": 7})
+    assert read.get_source().startswith("/shop/")
+
+
+async def test_check_warns_of_colliding_ids_and_a_short_secret(shop):
+    async def warnings(**settings):
+        results = await check_all(validated(shop.settings(**settings)))
+        return {one.name for one in results if one.status == "warning"}
+
+    for table in "ab":
+        await shop.source.execute(
+            f"CREATE TABLE {table} (id bigserial PRIMARY KEY, aggregatetype text,"
+            " aggregateid text, type text, payload jsonb)"
+        )
+    shop.overrides["CDC_OUTBOX__TABLES"] = "public.a,public.b"
+    ours = {"http.event_ids", "http.signing_secrets"}
+    assert await warnings(CDC_HTTP_SINK__SIGNING_SECRETS="whsec_c2hvcnQ=") >= ours
+
+    await shop.source.execute("ALTER TABLE b ALTER id SET DEFAULT nextval('a_id_seq')")
+    assert not await warnings(CDC_HTTP_SINK__SIGNING_SECRETS=NEW) & ours
 
 
 async def test_restricted_role_can_park_after_a_stop(source_of, receiver, topic):

@@ -12,6 +12,7 @@ from standardwebhooks import Webhook
 from cdc.errors import RecordRefused, SinkUnavailable, SinkUncertain
 from cdc.outbox import batch_of
 from cdc.outbox.event import with_detected_headers
+from cdc.sinks.http import client
 from cdc.sinks.http.settings import HttpSinkSettings
 from cdc.sinks.http.sink import HttpSink
 from tests.servers.certificates import make_certificate
@@ -78,7 +79,7 @@ async def test_redirect_is_not_followed_and_no_cookie_is_kept(receiver, status):
     receiver.respond = redirect
     async with sink_for(f"http://localhost:{receiver.port}/s3cret") as sink:
         for _ in range(2):
-            with pytest.raises(SinkUnavailable, match=str(status)) as caught:
+            with pytest.raises(SinkUncertain, match=str(status)) as caught:
                 await sink.send(event())
 
     assert [one.target for one in receiver.requests] == ["/s3cret"] * 2
@@ -183,6 +184,34 @@ async def test_connection_is_reused_after_each_kind_of_response():
         assert len(connections) == 2  # the first is the probe
         await sink.send(event())
         assert len(connections) == 3
+
+
+async def test_connection_is_replaced_after_a_server_error_and_when_it_is_old(
+    monkeypatch,
+):
+    gone = b"HTTP/1.1 503 Gone\r\ncontent-length: 0\r\n\r\n"
+    async with scripted(gone, NO_CONTENT, NO_CONTENT) as (sink, connections):
+        with pytest.raises(SinkUncertain):
+            await sink.send(event())
+        monkeypatch.setattr(client, "MAX_AGE_S", 0)
+        for _ in range(2):
+            await sink.send(event())
+
+        assert len(connections) == 4  # the first is the probe
+
+
+async def test_fixed_headers_are_sent_and_a_listed_status_counts_as_delivered(receiver):
+    async def conflict(_seen):
+        return web.Response(status=409)
+
+    receiver.respond = conflict
+    fixed = '{"X-API-Key": "a b", "User-Agent": "shop"}'
+    async with sink_for(receiver.url, headers=fixed, delivered_statuses=409) as sink:
+        await sink.send(event(("X-API-Key", b"from a row")))
+
+    (seen,) = receiver.requests
+    assert seen.headers.getall("x-api-key") == ["a b"]
+    assert seen.headers.getall("user-agent") == ["shop"]
 
 
 async def test_receiver_may_reject_a_large_body_without_reading_it():

@@ -9,21 +9,23 @@ from hypothesis import strategies as st
 from pydantic import ValidationError
 from standardwebhooks import Webhook
 
-from cdc.errors import RecordRefused, SinkDenied, SinkUnavailable, SinkUncertain
+from cdc.errors import RecordRefused, SinkUncertain
 from cdc.outbox import Event
 from cdc.settings import Settings
 from cdc.settings.redacted import effective, secrets_of
 from cdc.sinks import Throttled
+from cdc.sinks.failures import Declined, TimedOut
 from cdc.sinks.http.endpoint import parse_url
 from cdc.sinks.http.request import headers_of, is_oversized, signature_headers
-from cdc.sinks.http.request import signing_keys as keys_of
 from cdc.sinks.http.response import error_of
-from cdc.sinks.http.settings import HttpSinkSettings
+from cdc.sinks.http.settings import HttpSinkSettings, fixed_headers, statuses
+from cdc.sinks.http.signing_secrets import signing_keys as keys_of
 from walferry import UsageError
 from walferry.webhook import InvalidRequest, read_request
 
 NEW, OLD = "whsec_" + "bmV3" * 8, "whsec_" + "b2xk" * 8 + "bw"
 ORIGIN = "http://127.0.0.1:1"
+CONTENT_TYPE = ("content-type", b"a/b")
 
 
 def event(*headers, event_id="e1", key=b"k", value=b"{}"):
@@ -64,6 +66,14 @@ def test_key_that_would_escape_its_url_path_segment_is_rejected(key):
         ("url", ORIGIN + "/s3cret?{key}"),
         ("signing_secrets", f"{NEW},s3cret!"),
         ("signing_secrets", "whsec_"),
+        ("signing_secrets", "v1,"),
+        *(("headers", text) for text in ("X-Key: s3cret", '["s3cret"]')),
+        *(("headers", {"X-Key": value}) for value in ("s3cret\r\na: b", ["s3cret"])),
+        *(
+            ("headers", {name: "s3cret"})
+            for name in ("a b", "Host", "Authorization", "Webhook-Id", "traceparent")
+        ),
+        *(("delivered_statuses", text) for text in ("s3cret", "500", "302", "409,429")),
         ("authorization", "s3cret\r\nhost: x"),
     ],
 )
@@ -81,6 +91,22 @@ def test_secrets_are_masked():
     assert effective(settings)["CDC_HTTP_SINK__URL"] == f"{ORIGIN}/***"
     assert effective(settings)["CDC_HTTP_SINK__SIGNING_SECRETS"] == "***"
     assert {group["url"], NEW[6:], OLD[6:]} <= {*secrets_of(settings)}
+
+
+@pytest.mark.parametrize("given", [{"X-Key": "s3cret\n"}, '{"X-Key": "s3cret"}'])
+def test_fixed_headers_are_a_table_or_json_and_their_values_are_masked(given):
+    settings = Settings(sink="http", http_sink={"headers": given})
+
+    text = settings.http_sink.headers.get_secret_value()
+    assert fixed_headers(text) == {"x-key": "s3cret"}
+    assert effective(settings)["CDC_HTTP_SINK__HEADERS"] == '{"x-key":"***"}'
+    assert "s3cret" in secrets_of(settings)
+
+
+@pytest.mark.parametrize("given", [409, "409", [409], " [409, 409] ", ["409"]])
+def test_delivered_statuses_are_a_number_or_a_list(given):
+    settings = HttpSinkSettings(delivered_statuses=given)
+    assert statuses(settings.delivered_statuses) == {409}
 
 
 def test_standard_headers_pass_through_and_generated_headers_can_be_disabled():
@@ -118,23 +144,99 @@ def test_any_header_key_and_value_survive_as_text(name, text, key, value):
     assert all(a.isascii() and b.isascii() and (a + b).isprintable() for a, b in pairs)
     message = read_request(dict(pairs), value or b"", secrets=[OLD, NEW])
     assert (message.key, message.value) == (key, value)
-    assert message.headers[2][1] == text
-    assert message.headers[2][0].lower() == name.lower()
+    assert message.headers == (*sent.headers, CONTENT_TYPE)
+
+
+def portable(pairs):
+    """The headers that nginx passes on."""
+    return {a: b for a, b in pairs if a.replace("-", "").isalnum()}
+
+
+def as_wsgi(pairs):
+    """Merge the headers whose names differ only in case and underscores."""
+    merged = {}
+    for name, value in pairs:
+        merged.setdefault(name.replace("_", "-").title(), []).append(value)
+    return {name: ",".join(values) for name, values in merged.items()}
+
+
+@pytest.mark.parametrize("server", [dict, portable, as_wsgi])
+def test_header_names_arrive_exactly_as_emitted(server):
+    names = ["a_b", "a-b", "Zone", "zone", "a.b", "é=&", "ID", "Type", "ce_id", "plain"]
+    sent = event(*[(name, f"{name} &=%".encode()) for name in names])
+
+    message = read_request(server(headers(sent)), b"{}", secrets=None)
+
+    assert sorted(message.headers) == sorted([*sent.headers, CONTENT_TYPE])
+
+
+def test_receivers_of_earlier_releases_find_their_headers():
+    sent = dict(headers(event(("tenant_id", b"7"), ("X-Id", b"8"), ("CDC.xid", b"9"))))
+    message = read_request(sent, b"{}", secrets=None)
+
+    assert sent["walferry-header-tenant_id"] == "7"
+    assert (message.header("x-id"), message.header("X-Id")) == ("8", "8")
+    assert (message.header("cdc.xid"), message.header("other")) == (None, None)
+
+
+def test_large_header_is_not_repeated():
+    sent = event(("auth_token", b"x" * 5000))
+
+    assert not is_oversized(headers(sent))
+    message = read_request(dict(headers(sent)), b"", secrets=None)
+    assert message.headers == (*sent.headers, CONTENT_TYPE)
+
+
+def test_unsigned_header_cannot_replace_the_signed_id():
+    forged = signed() | {"walferry-headers": "id=e2&cdc.position=1"}
+    assert read_request(forged, b"{}", secrets=NEW).headers == (("id", b"e1"),)
+
+
+def test_cloudevents_attributes_get_the_prefix_of_the_http_binding():
+    own = [("ce_source", b"/a b"), ("ce_id", b"1"), ("ce-id", b"2"), ("ce_a_b", b"")]
+    sent = [pair for pair in headers(event(*own)) if pair[0].startswith("ce-")]
+
+    assert sorted(sent) == [("ce-id", "2"), ("ce-source", "/a%20b")]
+
+
+@pytest.mark.parametrize("form", ["v1,{}", "v1, {}", "v1,{0},v1,{0}"])
+def test_version_prefix_of_a_secret_is_not_a_key(form):
+    def request(keys):
+        return dict(
+            headers(event()) + signature_headers(event(), keys, int(time.time()))
+        )
+
+    assert set(keys_of(form.format(NEW))) == set(keys_of(NEW))
+    assert read_request(request(keys_of(NEW)), b"{}", secrets=form.format(NEW))
+    for keys in (keys_of(form.format(OLD)), keys_of("whsec_v1")):
+        with pytest.raises(InvalidRequest):
+            read_request(request(keys), b"{}", secrets=form.format(NEW))
+
+
+def test_receiver_warns_once_about_a_short_secret(caplog):
+    short = "whsec_" + "c2hv" * 7
+    read_request(signed(), b"{}", secrets=NEW)
+    for _ in range(2):
+        read_request(signed(), b"{}", secrets=[NEW, short])
+
+    (record,) = caplog.records
+    assert "21" in record.getMessage()
+    assert short[6:] not in record.getMessage()
 
 
 @pytest.mark.parametrize(
-    ("statuses", "kind"),
+    ("codes", "kind"),
     [
         ((200, 202, 204), type(None)),
-        ((400, 413, 414, 422, 431), RecordRefused),
-        ((401, 403), SinkDenied),
-        ((301, 404, 405, 410, 503), SinkUnavailable),
-        ((408, 409, 500, 502, 504), SinkUncertain),
+        ((413, 414, 431), RecordRefused),
+        ((400, 422), Declined),
+        ((301, 401, 403, 404, 405, 409, 410, 500, 502, 503), SinkUncertain),
+        ((408, 504), TimedOut),
         ((429,), Throttled),
     ],
 )
-def test_each_status_maps_to_its_error(statuses, kind):
-    assert {type(error_of(ORIGIN, status, "", 0)) for status in statuses} == {kind}
+def test_each_status_maps_to_its_error(codes, kind):
+    assert {type(error_of(ORIGIN, status, "", 0)) for status in codes} == {kind}
 
 
 @pytest.mark.parametrize(
@@ -178,7 +280,8 @@ def test_receiver_rejects_tampered_or_expired_requests(age_s, change):
 
 
 @pytest.mark.parametrize(
-    ("body", "secrets"), [(b"{}", ""), (b"{}", []), (b"{}", "whsec_!"), ({}, NEW)]
+    ("body", "secrets"),
+    [(b"{}", ""), (b"{}", []), (b"{}", "v1"), (b"{}", "whsec_!"), ({}, NEW)],
 )
 def test_receiver_never_treats_an_invalid_secret_as_absent(body, secrets):
     with pytest.raises(UsageError):

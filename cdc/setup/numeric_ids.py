@@ -1,0 +1,53 @@
+"""Warns if the HTTP sink would give events of different tables the same id."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from cdc.check_result import warning
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from cdc.check_result import CheckResult
+    from cdc.table.catalog.tables import Table
+    from slots.postgres import Connection
+
+_NUMBERS: Final = frozenset({"smallint", "integer", "bigint", "numeric"})
+_DEFAULT_SEQUENCE: Final = """
+SELECT s.oid::int8
+  FROM pg_catalog.pg_attribute a
+  JOIN pg_catalog.pg_attrdef d ON d.adrelid = a.attrelid AND d.adnum = a.attnum
+  JOIN pg_catalog.pg_depend p
+    ON p.classid = 'pg_catalog.pg_attrdef'::regclass AND p.objid = d.oid
+   AND p.refclassid = 'pg_catalog.pg_class'::regclass
+  JOIN pg_catalog.pg_class s ON s.oid = p.refobjid AND s.relkind = 'S'
+ WHERE a.attrelid = %s::oid AND a.attname = %s"""
+_SHOWN: Final = 3
+
+
+async def check_numeric_ids(
+    connection: Connection, tables: Iterable[Table], id_columns: Sequence[str]
+) -> list[CheckResult]:
+    """Report tables whose ids are numbers, unless one sequence provides them all."""
+    counters: dict[object, str] = {}
+    for table in tables:
+        column = next(filter(None, map(table.columns.get, id_columns)), None)
+        if column is not None and column.type in _NUMBERS:
+            found = await connection.rows(_DEFAULT_SEQUENCE, [table.oid, column.name])
+            name = str(table.table_name)
+            counters.setdefault(found[0][0] if found else name, name)
+        if len(counters) == _SHOWN:
+            break
+    if len(counters) <= 1:
+        return []
+    return [
+        warning(
+            "http.event_ids",
+            f"{' and '.join(counters.values())} number their events separately, so"
+            " different events can get the same webhook-id and Idempotency-Key, and a"
+            " receiver that deduplicates by it drops them",
+            "name a uuid column in CDC_OUTBOX__COLUMNS__ID, or fill the ids of all"
+            " tables from one sequence",
+        )
+    ]

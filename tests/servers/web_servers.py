@@ -1,0 +1,99 @@
+"""Receivers as people deploy them, with each server's default settings."""
+
+from __future__ import annotations
+
+import asyncio
+import grp
+import os
+import pwd
+import sys
+from contextlib import asynccontextmanager, suppress
+
+from cdc.local import PortLease
+from cdc.local.ports import LOOPBACK, is_listening
+from tests.servers.conda_forge import programs
+from tests.waiting import eventually
+
+_NGINX_VERSION = "1.31.1"
+_NGINX = """
+daemon off;
+user {user} {group};
+master_process off;
+pid nginx.pid;
+events {{}}
+http {{
+    access_log off;
+    client_body_temp_path body;
+    proxy_temp_path proxy;
+    fastcgi_temp_path fastcgi;
+    scgi_temp_path scgi;
+    uwsgi_temp_path uwsgi;
+    server {{
+        listen {address};
+        {locations}
+    }}
+}}
+"""
+
+
+@asynccontextmanager
+async def _serving(lease, folder, *command, **variables):
+    """Run a server in a folder, which is also its home; yield its URL."""
+    environment = os.environ | variables | {"HOME": str(folder)}
+    process = await asyncio.create_subprocess_exec(
+        *command, cwd=folder, env=environment
+    )
+    try:
+        await eventually(
+            lambda: process.returncode is not None or is_listening(lease.port), 60
+        )
+        assert process.returncode is None, f"{command} has exited"
+        yield f"http://{LOOPBACK}:{lease.port}"
+    finally:
+        with suppress(ProcessLookupError):
+            process.terminate()
+        async with asyncio.timeout(60):
+            await process.wait()
+
+
+@asynccontextmanager
+async def gunicorn(folder, application, **variables):
+    """Serve ``module:name`` from a folder, with one synchronous worker."""
+    with PortLease() as lease:
+        address = f"{LOOPBACK}:{lease.port}"
+        command = sys.executable, "-m", "gunicorn", "--bind", address, application
+        async with _serving(lease, folder, *command, **variables) as url:
+            yield url
+
+
+@asynccontextmanager
+async def uvicorn(folder, application, **variables):
+    """Serve ``module:name`` from a folder."""
+    with PortLease() as lease:
+        command = sys.executable, "-m", "uvicorn", f"--port={lease.port}", application
+        async with _serving(lease, folder, *command, **variables) as url:
+            yield url
+
+
+@asynccontextmanager
+async def nginx(folder, upstreams):
+    """Proxy each path in ``upstreams`` to its URL."""
+    program = await asyncio.to_thread(programs, "nginx", _NGINX_VERSION)
+    locations = "\n".join(
+        f"location {path} {{ proxy_pass {url}; }}" for path, url in upstreams.items()
+    )
+    with PortLease() as lease:
+        config, address = folder / "nginx.conf", f"{LOOPBACK}:{lease.port}"
+        config.write_text(
+            _NGINX.format(
+                address=address,
+                locations=locations,
+                user=pwd.getpwuid(os.getuid()).pw_name,
+                group=grp.getgrgid(os.getgid()).gr_name,
+            )
+        )
+        options = "-p", folder, "-c", config, "-e", "stderr"
+        async with _serving(
+            lease, folder, program.parent / "sbin/nginx", *options
+        ) as url:
+            yield url
