@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import structlog
 
 from cdc.retention.prune import PAUSES, prune, require_same_server
 from cdc.retention.result import REMEDY
+from cdc.retention.stall import Stall
 from slots.postgres import connect
+from slots.state import Finding, Kind, Level
+from slots.state.limits import show_seconds
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -22,14 +25,19 @@ if TYPE_CHECKING:
     from cdc.retention.result import TablePruned
     from slots.postgres import Target
 
+_ALARM_INTERVALS: Final = 5
+"""A stall raises an alarm after this many intervals; a migration's lock ends sooner."""
+
+_SHORTEST_ALARM_S: Final = 20.0
+"""The position needs up to two status intervals to show that a row is published."""
+
 _log = structlog.get_logger("cdc.retention")
 
 
 class Pruning:
     """Prunes periodically while the relay runs; a failed round is logged and retried.
 
-    A round is skipped until the position in ``outcomes`` shows which transactions are
-    published.
+    Rounds are skipped while ``outcomes`` has no position.
     """
 
     def __init__(
@@ -48,6 +56,23 @@ class Pruning:
         self._outcomes = outcomes
         self._warned: dict[TableName, list[str]] = {}
         self._unproven: dict[TableName, int] = {}
+        self._stalls = {table: Stall() for table in tables}
+
+    def stalled_s(self) -> float:
+        """Return how long the pruning of any table has been stalled; 0 if none is."""
+        return max(map(_lasted_s, self._stalls.values()))
+
+    def alarm(self) -> Finding | None:
+        """Return the alarm for the longest stall, if that has lasted long enough."""
+        table, stall = max(self._stalls.items(), key=lambda one: _lasted_s(one[1]))
+        lasted_s = _lasted_s(stall)
+        if lasted_s < max(_SHORTEST_ALARM_S, _ALARM_INTERVALS * self._interval_s):
+            return None
+        text = f"{table} has not been pruned for {show_seconds(lasted_s)}"
+        remedy = stall.remedy or "`cdc prune --dry-run` shows the details"
+        return Finding(
+            Kind.RETENTION_STALLED, Level.WARNING, f"{text}: {stall.reason}", remedy
+        )
 
     async def run(self) -> NoReturn:
         """Prune until cancelled; batches that have committed stay deleted."""
@@ -62,6 +87,7 @@ class Pruning:
                     await asyncio.sleep(max(0.0, until - time.monotonic()))
                 except Exception as exc:  # noqa: BLE001 - logged, and tried again
                     hint = getattr(exc, "hint", "")
+                    self._stalls[table].failed(str(exc), hint, time.monotonic())
                     _log.warning(
                         "prune_failed", table=str(table), reason=str(exc), remedy=hint
                     )
@@ -70,7 +96,8 @@ class Pruning:
         """Prune a table; return how many seconds that kept the server busy."""
         outcomes = self._outcomes()
         position = outcomes.position
-        if position is None or position.coverage.horizon is None:
+        if position is None:
+            self._stalls[table] = Stall()
             return 0.0
         async with await connect(self._target) as connection:
             await require_same_server(connection, position)
@@ -81,6 +108,7 @@ class Pruning:
                 position=position,
                 held=outcomes.held_rows(),
             )
+        self._stalls[table].finished(done, time.monotonic())
         for warning in done.warnings:
             if warning not in self._warned.get(table, []):
                 _log.warning("prune_warning", reason=warning)
@@ -104,3 +132,7 @@ class Pruning:
                 reason=done.unproven_text(),
                 remedy=REMEDY,
             )
+
+
+def _lasted_s(stall: Stall) -> float:
+    return 0.0 if stall.since_s is None else time.monotonic() - stall.since_s

@@ -29,6 +29,7 @@ from cdc.retention.rows import (
     COUNT_KEPT,
     DELETE_IN_BLOCKS,
     DELETE_OLDEST,
+    Route,
     Rows,
 )
 from cdc.table.catalog.history import server_started
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
     from cdc.outbox import TableName
     from cdc.parking.outcomes import HeldRows
     from cdc.position import Position
+    from cdc.table.catalog.partitions import Partition
     from cdc.table.catalog.tables import Table
     from slots.postgres import Connection
 
@@ -72,6 +74,10 @@ _LOCKED: Final = (
 _SERVER: Final = sql.SQL(
     "SELECT {}, pg_catalog.current_setting('track_commit_timestamp') = 'on'"
 ).format(SNAPSHOT_XMAX)
+_SIZE_AND_BOUNDS: Final = """
+SELECT pg_catalog.pg_relation_size(%(oid)s::oid),
+       pg_catalog.pg_get_partition_constraintdef(%(oid)s::oid)
+"""
 _HAS_INDEX: Final = """
 SELECT EXISTS (
     SELECT FROM pg_catalog.pg_index i
@@ -181,10 +187,9 @@ class _TablePruner:
             )
             self._done.warn(f"{self._table}: {stay}")
         for relay in self._lagging if self._done.unacknowledged else ():
-            self._done.warn(
-                f"{self._table}: rows stay until {relay.description} has published"
-                f" them; {relay.remedy}"
-            )
+            reason = f"rows stay until {relay.description} has published them"
+            self._done.warn(f"{self._table}: {reason}; {relay.remedy}")
+            self._done.awaited = self._done.awaited or (reason, relay.remedy)
         self._done.worked_s = time.monotonic() - began_at - self._paused_s
         return self._done
 
@@ -204,11 +209,7 @@ class _TablePruner:
         if table.oid is None:
             raise RequirementMissing(f"table {self._table} does not exist")
         partitions = await read_partitions(self._connection, table.oid)
-        await require_privileges(
-            self._connection,
-            [partition.oid for partition in partitions],
-            privileges=["SELECT", "DELETE"],
-        )
+        routes = await self._routes(table, partitions)
         column, time_type = _age(
             table, retention.age_column, tracks_commits=tracks_commits
         )
@@ -233,6 +234,7 @@ class _TablePruner:
         return [
             Rows(
                 partition=partition,
+                route=route,
                 time_column=column,
                 time_type=time_type,
                 zones=zones.possible,
@@ -252,8 +254,32 @@ class _TablePruner:
                 row_filter=table.row_filter,
                 limit=retention.batch_rows,
             )
-            for partition in partitions
+            for partition, route in routes
         ]
+
+    async def _routes(
+        self, table: Table, partitions: Sequence[Partition]
+    ) -> list[tuple[Partition, Route | None]]:
+        """Decide how to reach each partition's rows; raise PermissionDenied.
+
+        A new partition inherits no grants, but those on the root apply to all its rows.
+        """
+        routes: list[tuple[Partition, Route | None]] = []
+        for partition in partitions:
+            if partition.may_prune or partition.oid == partition.root:
+                routes.append((partition, None))
+                continue
+            ((size, bounds),) = await self._connection.rows(
+                _SIZE_AND_BOUNDS, {"oid": partition.oid}
+            )
+            if size:
+                routes.append((partition, Route(table.table_name, bounds or "true")))
+        await require_privileges(
+            self._connection,
+            dict.fromkeys(one.root if route else one.oid for one, route in routes),
+            privileges=["SELECT", "DELETE"],
+        )
+        return routes
 
     async def _drop(self, rows: Rows, *, dry_run: bool) -> bool:
         # Check without a lock first: most partitions stay, and then need none.
@@ -381,7 +407,8 @@ class _TablePruner:
     def _warn_of_locks(self, rows: Rows) -> None:
         partition = rows.partition
         role = sql.Identifier(partition.role)
-        grant = statement("GRANT UPDATE ON {} TO {}", partition.table_name, role)
+        table = rows.route.root if rows.route else partition.table_name
+        grant = statement("GRANT UPDATE ON {} TO {}", table, role)
         self._done.warn(
             f"{partition.table_name}: locked rows block pruning; {grant} lets it skip"
             " them"

@@ -13,6 +13,8 @@ if TYPE_CHECKING:
 REMEDY: Final = "to publish them, stop the relay and run: cdc replay --unproven --yes"
 """The hint for rows that may be unpublished; replaying them allows pruning."""
 
+_LIST_HELD: Final = "to list them: cdc parked list, and cdc parked list --skipped"
+
 
 @dataclass(slots=True, kw_only=True)
 class TablePruned:
@@ -30,6 +32,7 @@ class TablePruned:
         oldest: the time of the oldest remaining row; a resnapshot can reach back no
             further.
         warnings: one line each.
+        awaited: another relay that has yet to publish rows, and the remedy.
         worked_s: how long the server was kept busy.
 
     """
@@ -43,7 +46,35 @@ class TablePruned:
     ageless: int = 0
     oldest: datetime | None = None
     warnings: list[str] = field(default_factory=list)
+    awaited: tuple[str, str] | None = None
     worked_s: float = field(default=0.0, compare=False)
+
+    @property
+    def kept(self) -> int:
+        """How many rows stay for another reason than being too young."""
+        return self.unacknowledged + self.unproven + self.held + self.ageless
+
+    def obstacle(self) -> tuple[str, str]:
+        """Return the main reason why rows stay, and the remedy."""
+        if self.unacknowledged:
+            rows = counted(self.unacknowledged, "old row is", "old rows are")
+            return self.awaited or (
+                f"{rows} not known to be acknowledged",
+                "let the relay catch up, or end the oldest open write transaction",
+            )
+        most = max(self.unproven, self.held, self.ageless)
+        if most == self.unproven:
+            return self.unproven_text(), REMEDY
+        if most == self.held:
+            return self._held_text(), _LIST_HELD
+        return (
+            f"{counted(self.ageless, 'row has', 'rows have')} no age",
+            "give the age column a default, and fill it in",
+        )
+
+    def _held_text(self) -> str:
+        rows = counted(self.held, "row stays", "rows stay")
+        return f"{rows} for parked or skipped events"
 
     def add_kept(
         self,
@@ -81,10 +112,7 @@ class TablePruned:
         if self.unproven:
             facts.append(f"{self.unproven_text()}; {REMEDY}")
         if self.held:
-            facts.append(
-                f"{counted(self.held, 'row stays', 'rows stay')} for parked or skipped"
-                " events; to list them: cdc parked list, and cdc parked list --skipped"
-            )
+            facts.append(f"{self._held_text()}; {_LIST_HELD}")
         reach = f"reaches back to {self.oldest}" if self.oldest else "has no rows"
         facts.append(f"a resnapshot {reach}")
         return [*(f"{self.table}: {fact}" for fact in facts), *self.warnings]

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from psycopg import sql
 
@@ -21,6 +21,7 @@ from cdc.table.catalog.time_zones import earliest_local
 if TYPE_CHECKING:
     from typing import Any
 
+    from cdc.outbox import TableName
     from cdc.parking.outcomes import HeldRows
     from cdc.table.catalog.partitions import Partition
 
@@ -28,12 +29,12 @@ if TYPE_CHECKING:
 # name for a placeholder.
 DELETE_OLDEST: Final = sql.SQL("""
 WITH {held}, going AS MATERIALIZED (
-    SELECT ctid AS place, {age} AS at FROM ONLY {table}
-     WHERE {age} >= {since}::{type} AND {is_over} AND {is_published}
+    SELECT ctid AS place, {age} AS at FROM {table}
+     WHERE {is_here} AND {age} >= {since}::{type} AND {is_over} AND {is_published}
      ORDER BY {age} LIMIT {limit} {locking}),
 gone AS (
-    DELETE FROM ONLY {table}
-     WHERE ctid = ANY (ARRAY(SELECT place FROM going))
+    DELETE FROM {table}
+     WHERE {is_here} AND ctid = ANY (ARRAY(SELECT place FROM going))
        AND {is_over} AND {is_published}
     RETURNING 1)
 SELECT (SELECT pg_catalog.count(*) FROM gone), pg_catalog.count(*),
@@ -50,7 +51,7 @@ _SEEN: Final = """
                 WHEN {is_held} THEN 'held'
                 WHEN {is_unproven} THEN 'unproven'
                 ELSE 'unacknowledged' END AS verdict
-      FROM ONLY {table} WHERE {blocks}"""
+      FROM {table} WHERE {is_here} AND {blocks}"""
 _KEPT: Final = """
        pg_catalog.count(*) FILTER (WHERE verdict = 'unacknowledged'),
        pg_catalog.count(*) FILTER (WHERE verdict = 'unproven'),
@@ -61,12 +62,12 @@ _KEPT: Final = """
 
 DELETE_IN_BLOCKS: Final = sql.SQL(f"""
 WITH {{held}}, going AS MATERIALIZED (
-    SELECT ctid AS place FROM ONLY {{table}}
-     WHERE {{blocks}} AND {{is_over}} AND {{is_published}}
+    SELECT ctid AS place FROM {{table}}
+     WHERE {{is_here}} AND {{blocks}} AND {{is_over}} AND {{is_published}}
      LIMIT {{limit}} {{locking}}),
 gone AS (
-    DELETE FROM ONLY {{table}}
-     WHERE ctid = ANY (ARRAY(SELECT place FROM going))
+    DELETE FROM {{table}}
+     WHERE {{is_here}} AND ctid = ANY (ARRAY(SELECT place FROM going))
        AND {{is_over}} AND {{is_published}}
     RETURNING 1),
 seen AS MATERIALIZED ({_SEEN}
@@ -86,9 +87,10 @@ WITH {held}
 SELECT pg_catalog.count(*) FILTER (WHERE NOT {is_unproven} AND NOT {is_held}),
        pg_catalog.count(*) FILTER (WHERE {is_unproven}),
        pg_catalog.count(*) FILTER (WHERE {is_held}),
-       (SELECT pg_catalog.count(*) FROM ONLY {table} WHERE {age} IS NULL),
-       (SELECT pg_catalog.min({age})::timestamptz FROM ONLY {table} WHERE {is_shown})
-  FROM ONLY {table} WHERE {is_over} AND NOT {is_published}
+       (SELECT pg_catalog.count(*) FROM {table} WHERE {is_here} AND {age} IS NULL),
+       (SELECT pg_catalog.min({age})::timestamptz FROM {table}
+         WHERE {is_here} AND {is_shown})
+  FROM {table} WHERE {is_here} AND {is_over} AND NOT {is_published}
 """)
 """Returns how many old rows are not acknowledged, not proven published, parked or
 skipped, or without an age, and the time of the oldest row."""
@@ -103,8 +105,20 @@ SELECT pg_catalog.count(*) FILTER (WHERE verdict = 'published'), {_KEPT}
 HAS_UNPUBLISHED: Final = sql.SQL("""
 WITH {held}
 SELECT NOT {is_ours}
-       OR EXISTS (SELECT FROM {table} WHERE {blocks} AND NOT {is_published})
+       OR EXISTS (SELECT FROM {table}
+                   WHERE {is_here} AND {blocks} AND NOT {is_published})
 """)
+
+
+class Route(NamedTuple):
+    """The way to a partition's rows for a role that has privileges only on the root.
+
+    ``bounds`` is the partition's constraint, as SQL, which lets the planner skip the
+    other partitions.
+    """
+
+    root: TableName
+    bounds: str
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -113,6 +127,7 @@ class Rows:
 
     Attributes:
         partition: the partition, or an unpartitioned table.
+        route: None if the role may use the partition directly.
         time_column: the age column; None to use the commit time, which is unknown for
             very old transactions and for those from before it was tracked.
         time_type: the age column's type.
@@ -130,6 +145,7 @@ class Rows:
     """
 
     partition: Partition
+    route: Route | None
     time_column: str | None
     time_type: str
     zones: tuple[str, ...]
@@ -153,8 +169,10 @@ class Rows:
         is_in_filter = sql.SQL(f"({self.row_filter or 'true'}) IS TRUE")
         is_sent = sql.SQL("({} AND {})").format(is_in_filter, is_ours)
         is_in_gap, is_held = self.is_unproven, self._is_held()
+        table, is_here = self._source()
         return template.format(
-            table=sql.Identifier(self.partition.schema, self.partition.name),
+            table=table,
+            is_here=is_here,
             age=age,
             type=time_type,
             is_over=sql.SQL("({} < {}::{} AND {})").format(
@@ -173,6 +191,19 @@ class Rows:
             is_ours=is_ours,
             locking=sql.SQL("FOR UPDATE SKIP LOCKED" if skips_locked else ""),
             **{"limit": self.limit} | bounds,
+        )
+
+    def _source(self) -> tuple[sql.Composable, sql.Composable]:
+        """Return the relation to query, and the condition for the partition's rows."""
+        partition, route = self.partition, self.route
+        if route is None:
+            table = sql.Identifier(partition.schema, partition.name)
+            return sql.SQL("ONLY {}").format(table), sql.SQL("true")
+        # A ctid is unique only within a partition.
+        is_here = sql.SQL("(tableoid = {}::oid AND {})")
+        return (
+            sql.Identifier(route.root.schema, route.root.name),
+            is_here.format(partition.oid, sql.SQL(route.bounds)),
         )
 
     def cutoff(self, zones: tuple[str, ...]) -> sql.Composable:

@@ -50,11 +50,17 @@ SELECT (SELECT nspname::text FROM pg_catalog.pg_namespace WHERE oid = c.relnames
            AND y.typname IN ('timestamptz', 'timestamp', 'date')) AS upper,
        c.reltuples::int8 AS row_estimate,
        pg_catalog.pg_has_role(c.relowner, 'USAGE') AS may_drop,
-       pg_catalog.has_any_column_privilege(c.oid, 'UPDATE') AS may_lock,
+       may_prune,
+       pg_catalog.has_any_column_privilege(
+           CASE WHEN may_prune THEN c.oid ELSE %(root)s::oid END, 'UPDATE') AS may_lock,
        CURRENT_USER::text AS role
   FROM (SELECT relid FROM pg_catalog.pg_partition_tree(%(root)s::oid) WHERE isleaf
          UNION SELECT %(root)s::oid) AS t,
        LATERAL (SELECT * FROM pg_catalog.pg_class WHERE oid = t.relid OFFSET 0) AS c,
+       LATERAL (SELECT pg_catalog.has_schema_privilege(c.relnamespace, 'USAGE')
+                       AND pg_catalog.has_table_privilege(c.oid, 'SELECT')
+                       AND pg_catalog.has_table_privilege(c.oid, 'DELETE'))
+           AS privileges (may_prune),
        LATERAL (SELECT pg_catalog.array_agg({added_by}),
                        pg_catalog.array_agg({added_by}) FILTER (WHERE {was_attached}),
                        pg_catalog.array_agg({added_by}) FILTER (WHERE {is_overwritten})
@@ -85,7 +91,8 @@ class Partition:
         upper: the upper bound of a time range partition, as text; None for DEFAULT,
             MAXVALUE and any other table.
         row_estimate: from the planner's statistics.
-        may_lock: the role may lock individual rows.
+        may_prune: the role may read and delete its rows without going through the root.
+        may_lock: the role may lock individual rows, through the root if it has to.
         role: the current role.
 
     """
@@ -104,6 +111,7 @@ class Partition:
     upper: str | None
     row_estimate: int
     may_drop: bool
+    may_prune: bool
     may_lock: bool
     role: str
 

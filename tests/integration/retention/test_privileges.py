@@ -71,3 +71,34 @@ async def test_role_that_cannot_lock_keeps_locked_rows_and_warns(
             await outbox.execute(grant[0])
 
             assert (await pruned(outbox, position, dsn=dsn)).deleted == 2
+
+
+@pytest.mark.parametrize("is_indexed", [False, True])
+async def test_grant_on_the_root_covers_every_partition(
+    partitioned: Source, *, is_indexed: bool
+) -> None:
+    """Rows of different partitions share a ctid, and only the published ones go."""
+    if is_indexed:
+        await partitioned.execute("CREATE INDEX ON outbox (created_at)")
+    position = await certain(partitioned)
+    await partitioned.execute(INSERT, "2 hours", 3)
+    async with role(partitioned) as pruner:
+        dsn = make_conninfo(partitioned.dsn, user=pruner)
+        with pytest.raises(PermissionDenied) as told:
+            await pruned(partitioned, position, dsn=dsn)
+        await partitioned.execute(told.value.hint)
+
+        would = await pruned(partitioned, position, dsn=dsn, dry_run=True)
+        done = await pruned(partitioned, position, dsn=dsn)
+
+    assert (would.unacknowledged, done.unacknowledged) == (3, 3)
+    assert (done.deleted, await count(partitioned)) == (20, 3)
+
+
+async def test_empty_partition_needs_no_grant(partitioned: Source) -> None:
+    position = await certain(partitioned)
+    async with role(partitioned) as pruner:
+        await partitioned.execute(f'GRANT SELECT, DELETE ON outbox_old TO "{pruner}"')
+        dsn = make_conninfo(partitioned.dsn, user=pruner)
+
+        assert (await pruned(partitioned, position, dsn=dsn)).deleted == 20
