@@ -39,6 +39,7 @@ from slots.errors import (
 )
 from slots.postgres import connect
 from slots.state.causes import absent_standbys, waits_for_standbys
+from slots.state.synchronous import synchronous_risk
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -88,11 +89,13 @@ async def check_replication(
     is_free = slot is None or not slot.active
     results += capacity(server, needs_slot=slot is None, needs_wal_sender=is_free)
     results += slot_requirements(slot, server, config)
+    ours = connection.info.parameter_status("application_name") or ""
+    reading = await read(connection)
+    results.append(_asynchronous(reading, ours))
     if slot is not None:
-        ours = connection.info.parameter_status("application_name")
-        results.append(slot_in_use(slot, ours or ""))
+        results.append(slot_in_use(slot, ours))
     if slot is not None and slot.failover:
-        results.append(_standbys(await read(connection), slot))
+        results.append(_standbys(reading, slot))
     # Reported now: the next query may time out on a locked table.
     for result in results:
         yield result
@@ -111,6 +114,15 @@ async def check_replication(
         yield await _plugin_loads(connection, config)
         if slot is not None and config.uses_publication and not slot.is_lost:
             yield await publication_age(connection, config, slot)
+
+
+def _asynchronous(reading: Reading, application: str) -> CheckResult:
+    """Fail if commits could wait for the relay in place of a replica."""
+    name, server = "postgres.synchronous_standby_names", reading.server
+    risk = synchronous_risk(server.synchronous_standby_names, application)
+    if risk and not server.is_in_recovery:
+        return failure(name, *risk)
+    return ok(name, "the relay cannot become a synchronous standby")
 
 
 def _standbys(reading: Reading, slot: Slot) -> CheckResult:
